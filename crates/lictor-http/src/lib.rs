@@ -6,10 +6,13 @@
 //! ```text
 //! server ── accept, limits ──> conn ── hyper ──> service ── clean path, find route, check method ──> route
 //!                                                   │                                                 │
-//!                     non-blocking single-key read ─┘                            routes/* ── Ctx ──> handler
+//!                     non-blocking single-key read ─┘                            routes/* ─────────> handler
 //!                                   │                                                                 │
 //!                               response <──── headers, indentation, gzip <──── Reply or ApiError ────┘
 //! ```
+//!
+//! A handler receives its request as a `RequestContext`. `lictor-auth` resolves ACL tokens and verifies
+//! logins, and `lictor-filter` evaluates `?filter`.
 //!
 //! A waiting blocking query holds neither a thread nor hyper's buffers.
 //!
@@ -28,7 +31,8 @@ pub use ipnet::IpNet;
 pub use lictor_auth::{AclSettings, DownPolicy};
 pub use request::audit::{Audit, AuditSettings, AuditSink};
 pub use request::cors::Cors;
+pub use request::limits::Limits;
+pub use request::options::{Monitor, Options};
 pub use request::origin_check::AllowedHosts;
 pub use request::rate_limit::{RequestLimits, RequestMode};
-pub use request::shared::{Limits, Monitor, Options};
 pub use server::{Api, Handle, Listener, serve};

@@ -1,19 +1,21 @@
 //! Request parsing and authorization, and the state that all requests share.
 
 pub(crate) mod acl;
+pub(crate) mod api_state;
 pub(crate) mod audit;
 pub(crate) mod body;
+pub(crate) mod context;
 pub(crate) mod coordinates;
 pub(crate) mod cors;
-pub(crate) mod ctx;
 pub(crate) mod enterprise;
 pub(crate) mod form;
 pub(crate) mod glob;
 pub(crate) mod kv_extensions;
+pub(crate) mod limits;
 pub(crate) mod metrics;
+pub(crate) mod options;
 pub(crate) mod origin_check;
 pub(crate) mod path;
 pub(crate) mod query;
 pub(crate) mod rate_limit;
 pub(crate) mod response_cache;
-pub(crate) mod shared;

@@ -32,8 +32,10 @@ use tokio_util::task::TaskTracker;
 use self::conn_limit::{ConnLimiter, ConnPermit};
 use self::upstream::Upstream;
 use self::workers::Workers;
+use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
-use crate::request::shared::{Limits, Options, Shared};
+use crate::request::limits::Limits;
+use crate::request::options::Options;
 use crate::routes::acl::leader_tasks;
 use crate::routes::{event, table};
 
@@ -62,7 +64,7 @@ pub struct Api {
 
 /// State shared by all connections.
 pub(crate) struct Server {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) api: Arc<ApiState>,
     /// Forwards requests to the upstream server. Set only on a client agent.
     upstream: Option<Arc<Upstream>>,
 }
@@ -96,18 +98,23 @@ pub struct Handle {
 pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<Handle> {
     let workers = Arc::new(Workers::start()?);
     let conn_limiter = Arc::new(ConnLimiter::new(limits.connections_per_client));
-    let shared = Shared::new(
-        api.node,
-        api.agent,
-        api.options,
-        api.audit,
+    let Api {
+        node,
+        agent,
+        options,
+        audit,
+    } = api;
+    let api = Arc::new(ApiState::new(
+        node,
+        agent,
+        options,
+        audit,
         limits,
         table::labels(),
-    )?;
-    let shared = Arc::new(shared);
-    let upstream = shared.node.is_client().then(|| Upstream::new(&shared));
+    )?);
+    let upstream = api.node.is_client().then(|| Upstream::new(&api));
     let server = Arc::new(Server {
-        shared: Arc::clone(&shared),
+        api: Arc::clone(&api),
         upstream: upstream.map(Arc::new),
     });
     let (stage, _) = watch::channel(ShutdownStage::Serve);
@@ -116,7 +123,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         let accept_loop = AcceptLoop {
             server: Arc::clone(&server),
             conn_limiter: Arc::clone(&conn_limiter),
-            connections_max: connections_max(&shared.limits),
+            connections_max: connections_max(&api.limits),
             stage: stage.subscribe(),
             tasks: tasks.clone(),
             workers: Arc::clone(&workers),
@@ -127,7 +134,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
             Listener::Unix(listener) => tasks.spawn(accept_loop.unix(listener)),
         };
     }
-    if let Some(tunnels) = shared.node.take_tunnels() {
+    if let Some(tunnels) = api.node.take_tunnels() {
         tasks.spawn(serve_tunnels(
             tunnels,
             Arc::clone(&server),
@@ -135,8 +142,8 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
             tasks.clone(),
         ));
     }
-    if let Some(access) = &shared.options().acl {
-        let acl_maintenance = leader_tasks::run(Arc::clone(&shared), access.initial_management.clone());
+    if let Some(access) = &api.options().acl {
+        let acl_maintenance = leader_tasks::run(Arc::clone(&api), access.initial_management.clone());
         let mut stage_rx = stage.subscribe();
         tasks.spawn(async move {
             tokio::select! {
@@ -145,10 +152,10 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
             }
         });
     }
-    let (event_shared, mut stage_rx) = (Arc::clone(&shared), stage.subscribe());
+    let (event_api, mut stage_rx) = (Arc::clone(&api), stage.subscribe());
     tasks.spawn(async move {
         tokio::select! {
-            () = event::receive_events(&event_shared) => {}
+            () = event::receive_events(&event_api) => {}
             // The wait fails only if the handle was dropped, which also ends the task.
             _ = stage_rx.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
         }
@@ -184,7 +191,7 @@ async fn serve_tunnels(
 impl Handle {
     /// Replaces the API options. Subsequent requests use the new options.
     pub fn set_options(&self, options: Options) {
-        self.server.shared.set_options(options);
+        self.server.api.set_options(options);
     }
 
     /// Changes [`Limits::connections_per_client`]. Connections that are already open are not affected.
@@ -198,15 +205,15 @@ impl Handle {
     pub async fn shutdown(self) {
         // Set the flag before waking the queries, so that a query that registers after the wake-up sees the
         // flag and does not block.
-        let shared = &self.server.shared;
-        shared.stop();
+        let api = &self.server.api;
+        api.stop();
         self.stage.send_replace(ShutdownStage::Drain);
-        shared.node.watches().wake(&[Dirty::All]);
+        api.node.watches().wake(&[Dirty::All]);
         if let Some(upstream) = &self.server.upstream {
             upstream.stop();
         }
         self.tasks.close();
-        if tokio::time::timeout(shared.limits.drain_timeout, self.tasks.wait())
+        if tokio::time::timeout(api.limits.drain_timeout, self.tasks.wait())
             .await
             .is_err()
         {
@@ -216,7 +223,7 @@ impl Handle {
             self.stage.send_replace(ShutdownStage::Kill);
             self.tasks.wait().await;
         }
-        if let Some(audit) = &shared.audit {
+        if let Some(audit) = &api.audit {
             audit.flush().await;
         }
     }
@@ -253,7 +260,7 @@ impl AcceptLoop {
                     return;
                 };
                 let handshake = acceptor.accept(stream);
-                match tokio::time::timeout(server.shared.limits.handshake_timeout, handshake).await {
+                match tokio::time::timeout(server.api.limits.handshake_timeout, handshake).await {
                     Ok(Ok(stream)) => {
                         let is_h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
                         if is_h2 {
@@ -308,9 +315,9 @@ impl AcceptLoop {
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%error, "failed to set TCP_NODELAY on HTTP connection");
             }
-            let shared = &self.server.shared;
-            if shared.metrics.connections() >= self.connections_max {
-                shared.metrics.refused.inc();
+            let api = &self.server.api;
+            if api.metrics.connections() >= self.connections_max {
+                api.metrics.refused.inc();
                 conn::reject(
                     &stream,
                     "This server has too many connections, please try again later\n",
@@ -318,7 +325,7 @@ impl AcceptLoop {
                 continue;
             }
             let Some(permit) = ConnLimiter::try_acquire(&self.conn_limiter, canonical(address.ip())) else {
-                self.server.shared.metrics.refused.inc();
+                self.server.api.metrics.refused.inc();
                 conn::reject(&stream, conn::PER_CLIENT_LIMIT_MESSAGE);
                 continue;
             };
@@ -335,7 +342,7 @@ impl AcceptLoop {
         T: Future<Output = ()> + Send + 'static,
     {
         let token = self.tasks.token();
-        let metrics = Arc::clone(&self.server.shared.metrics);
+        let metrics = Arc::clone(&self.server.api.metrics);
         metrics.opened.inc();
         self.workers.spawn(move || async move {
             serve().await;

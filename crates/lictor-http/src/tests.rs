@@ -27,7 +27,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use self::client::Connection;
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::routes::{kv, session};
 use crate::server::ShutdownStage;
 use crate::server::conn_limit::ConnPermit;
@@ -110,7 +110,7 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     panic!("timed out waiting until {description}");
 }
 
-fn size_of_future<F>(_: fn(Ctx) -> F) -> usize {
+fn size_of_future<F>(_: fn(RequestContext) -> F) -> usize {
     size_of::<F>()
 }
 

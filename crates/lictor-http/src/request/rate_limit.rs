@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hyper::StatusCode;
 use lictor_telemetry::Counter;
 
-use super::ctx::Verb;
+use super::context::Verb;
 use crate::response::error::ApiError;
 
 /// Burst capacity, expressed as time at the configured rate. As in Consul, the burst is ten times the

@@ -17,7 +17,7 @@ use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking::{self, FnView};
@@ -61,8 +61,8 @@ const fn builtin_id(last: u8) -> [u8; 16] {
 }
 
 /// Returns a 401 error if ACLs are disabled.
-fn check_enabled(ctx: &Ctx) -> Result<(), ApiError> {
-    if ctx.shared.acl.is_enabled() {
+fn check_enabled(ctx: &RequestContext) -> Result<(), ApiError> {
+    if ctx.api.acl.is_enabled() {
         Ok(())
     } else {
         Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled"))
@@ -70,7 +70,7 @@ fn check_enabled(ctx: &Ctx) -> Result<(), ApiError> {
 }
 
 /// Reads the request body as a JSON object. `kind` names the object type in error messages.
-async fn body(ctx: &mut Ctx, kind: &str) -> Result<Object, ApiError> {
+async fn body(ctx: &mut RequestContext, kind: &str) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let value = decode::value(&decode::text(&body)).map_err(|cause| decode_error(kind, &cause))?;
     Object::new(value, kind).map_err(|cause| decode_error(kind, &cause))
@@ -80,12 +80,12 @@ fn decode_error(kind: &str, cause: &dyn std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("{kind} decoding failed: {cause}"))
 }
 
-fn authorize_write(ctx: &Ctx) -> Result<(), ApiError> {
+fn authorize_write(ctx: &RequestContext) -> Result<(), ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Acl, Access::Write)
 }
 
-async fn set(ctx: &Ctx, row: acl_set::Row, is_new: bool) -> Result<(), ApiError> {
+async fn set(ctx: &RequestContext, row: acl_set::Row, is_new: bool) -> Result<(), ApiError> {
     propose(
         ctx,
         Command::AclSet(AclSet {
@@ -98,12 +98,12 @@ async fn set(ctx: &Ctx, row: acl_set::Row, is_new: bool) -> Result<(), ApiError>
 }
 
 /// Deletes an ACL object. Returns whether it existed.
-async fn delete(ctx: &Ctx, row: acl_delete::Row) -> Result<bool, ApiError> {
+async fn delete(ctx: &RequestContext, row: acl_delete::Row) -> Result<bool, ApiError> {
     propose(ctx, Command::AclDelete(AclDelete { row: Some(row) })).await
 }
 
-async fn propose(ctx: &Ctx, command: Command) -> Result<bool, ApiError> {
-    match ctx.shared.node.propose(command).await? {
+async fn propose(ctx: &RequestContext, command: Command) -> Result<bool, ApiError> {
+    match ctx.api.node.propose(command).await? {
         Outcome::Bool(done) => Ok(done),
         Outcome::Failed(error) => Err(ApiError::internal(error.to_string())),
         outcome => {
@@ -116,7 +116,7 @@ async fn propose(ctx: &Ctx, command: Command) -> Result<bool, ApiError> {
 /// Serves a blocking query on an ACL table. If the object does not exist, returns the `missing` error without
 /// blocking.
 async fn read<T: Serialize>(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     area: WatchScope,
     missing: impl Fn() -> ApiError,
     find: impl Fn(&State) -> Option<T>,
@@ -127,7 +127,7 @@ async fn read<T: Serialize>(
     ctx.authorize(Resource::Acl, Access::Read)
         .map_err(ApiError::with_failed_read_headers)?;
     ctx.read_barrier(options.consistency).await?;
-    if find(&ctx.shared.node.view()).is_none() {
+    if find(&ctx.api.node.view()).is_none() {
         return Err(missing());
     }
     let view = FnView {
@@ -149,7 +149,7 @@ fn parse_id(text: &str, kind: &str) -> Result<Bytes, ApiError> {
 
 /// Returns whether a write creates an object: either it has no ID, or it has `?create` and the ID does not
 /// exist yet.
-fn is_create(ctx: &Ctx, id: Option<&Bytes>, is_known: impl Fn(&[u8]) -> bool) -> bool {
+fn is_create(ctx: &RequestContext, id: Option<&Bytes>, is_known: impl Fn(&[u8]) -> bool) -> bool {
     id.is_none_or(|id| ctx.query().has("create") && !is_known(id))
 }
 

@@ -26,7 +26,7 @@ pub(crate) use token::set as set_token;
 use hyper::StatusCode;
 use lictor_agent::{DefinitionError, Error, LocalError, Secret};
 
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::wire::decode;
 
@@ -65,15 +65,15 @@ impl From<DefinitionError> for ApiError {
 }
 
 /// Reads the request body as JSON.
-async fn json_body(ctx: &mut Ctx) -> Result<serde_json::Value, ApiError> {
+async fn json_body(ctx: &mut RequestContext) -> Result<serde_json::Value, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))
 }
 
 /// Returns the token that a client agent uses to sync this registration to the catalog. It is empty on a
 /// server, which needs no token.
-fn token(ctx: &Ctx) -> Secret {
-    let secret = if ctx.shared.node.is_client() {
+fn token(ctx: &RequestContext) -> Secret {
+    let secret = if ctx.api.node.is_client() {
         ctx.authz().secret()
     } else {
         ""
@@ -82,7 +82,7 @@ fn token(ctx: &Ctx) -> Secret {
 }
 
 /// Parses the `?enable` parameter that maintenance requests require.
-fn enable(ctx: &Ctx) -> Result<bool, ApiError> {
+fn enable(ctx: &RequestContext) -> Result<bool, ApiError> {
     match ctx.query().text("enable").as_deref() {
         None => Err(ApiError::bad_request("Missing value for enable")),
         Some(text) => super::parse_bool(text).ok_or_else(|| {

@@ -21,7 +21,7 @@ use lictor_state::{State, WatchScope};
 use lictor_telemetry::request_trace;
 use tokio::time::Sleep;
 
-use crate::request::ctx::{Ctx, ReadOptions};
+use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 
@@ -75,7 +75,7 @@ impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply> View for FnView<I, R> {
 ///
 /// Fails if there is no leader, the token is invalid, or too many blocking queries are already waiting.
 pub(crate) async fn read(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     options: ReadOptions,
     topics: &[Topic<'_>],
     view: &impl View,
@@ -85,7 +85,7 @@ pub(crate) async fn read(
         .check_token()
         .map_err(ApiError::with_failed_read_headers)?;
     if options.min_index == 0 {
-        let state = ctx.shared.node.view();
+        let state = ctx.api.node.view();
         let index = view.index(&state);
         let reply = view
             .render_for(&state, meta)
@@ -96,19 +96,19 @@ pub(crate) async fn read(
 }
 
 async fn wait(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     options: ReadOptions,
     topics: &[Topic<'_>],
     view: &impl View,
 ) -> Result<Reply, ApiError> {
-    let shared = &*ctx.shared;
-    let mut waiter = shared.node.watches().register(topics)?;
+    let api = &*ctx.api;
+    let mut waiter = api.node.watches().register(topics)?;
     let mut deadline = None;
     let mut timed_out = false;
     let mut last_read = LastRead::default();
     loop {
         {
-            let state = shared.node.view();
+            let state = api.node.view();
             let index = view.index(&state);
             let woken = deadline.is_some();
             // Index 1 means that the client has not seen any data yet.
@@ -123,15 +123,15 @@ async fn wait(
                 view.is_missing(&state),
                 state.replaced_at(),
             );
-            if changed || timed_out || shared.is_stopping() {
+            if changed || timed_out || api.is_stopping() {
                 if !changed && ctx.stream_awaits_change() {
                     return Ok(Reply::unchanged());
                 }
-                let read = shared.node.leader_contact();
+                let read = api.node.leader_contact();
                 let reply = match view.render_for(&state, read) {
                     Some(reply) => reply,
                     // Identical queries that were woken at the same index share one rendered response.
-                    None if woken => shared.response_cache.get_or_render(ctx.cache_key(index), || {
+                    None if woken => api.response_cache.get_or_render(ctx.cache_key(index), || {
                         ctx.authz().mark_if_filtered(view.render(&state))
                     }),
                     None => view.render(&state),
@@ -174,7 +174,7 @@ impl LastRead {
 
 /// Ends a blocking query on data outside the state store when its wait times out or the server shuts down.
 pub(crate) struct WaitDeadline<'a> {
-    ctx: &'a Ctx,
+    ctx: &'a RequestContext,
     wait: Duration,
     sleeping: Option<(Waiter, Pin<Box<Sleep>>)>,
     is_expired: bool,
@@ -182,7 +182,7 @@ pub(crate) struct WaitDeadline<'a> {
 
 impl<'a> WaitDeadline<'a> {
     /// Creates a deadline. The timer starts at the first call to [`Self::wait`].
-    pub(crate) fn new(ctx: &'a Ctx, wait: Duration) -> Self {
+    pub(crate) fn new(ctx: &'a RequestContext, wait: Duration) -> Self {
         Self {
             ctx,
             wait,
@@ -193,7 +193,7 @@ impl<'a> WaitDeadline<'a> {
 
     /// Returns whether the query must stop blocking and respond with the current data.
     pub(crate) fn is_expired(&self) -> bool {
-        self.is_expired || self.ctx.shared.is_stopping()
+        self.is_expired || self.ctx.api.is_stopping()
     }
 
     /// Waits until [`Self::is_expired`] may have changed. This method is cancel safe: the timer keeps
@@ -203,19 +203,19 @@ impl<'a> WaitDeadline<'a> {
     ///
     /// Fails if too many blocking queries are already waiting.
     pub(crate) async fn wait(&mut self) -> Result<(), ApiError> {
-        let shared = &self.ctx.shared;
+        let api = &self.ctx.api;
         let (waiter, sleep) = match &mut self.sleeping {
             Some(sleeping) => sleeping,
             sleeping => {
                 // No node has this name, so only a shutdown or a restore wakes this waiter.
-                let waiter = shared
+                let waiter = api
                     .node
                     .watches()
                     .register(&[Topic::Row(WatchScope::Node, b"\0")])?;
                 sleeping.insert((waiter, Box::pin(tokio::time::sleep(with_jitter(self.wait)))))
             }
         };
-        if shared.is_stopping() {
+        if api.is_stopping() {
             return Ok(());
         }
         let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);

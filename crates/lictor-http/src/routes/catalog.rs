@@ -13,7 +13,7 @@ use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
-use crate::request::ctx::{Ctx, ReadOptions};
+use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::list::{self, ListWriter};
 use crate::response::reply::Reply;
@@ -29,16 +29,16 @@ mod request;
 const BODY_MAX_BYTES: usize = 512 * 1024;
 
 /// Handles `GET /v1/catalog/datacenters`: returns only the local datacenter.
-pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
     Ok(with_cache_headers(
         &ctx,
-        Reply::json(&[&ctx.shared.node.identity().datacenter]),
+        Reply::json(&[&ctx.api.node.identity().datacenter]),
     ))
 }
 
 /// Adds the headers of Consul's agent cache if the request has `?cached`. Lictor serves every read from
 /// current in-memory state, so it always reports a hit with age 0.
-fn with_cache_headers(ctx: &Ctx, reply: Reply) -> Reply {
+fn with_cache_headers(ctx: &RequestContext, reply: Reply) -> Reply {
     if !ctx.query().has("cached") {
         return reply;
     }
@@ -49,7 +49,7 @@ fn with_cache_headers(ctx: &Ctx, reply: Reply) -> Reply {
 }
 
 /// Handles `GET /v1/catalog/nodes`.
-pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
     let params = ListParams::new(&ctx, catalog::NODE)?;
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Nodes).0,
@@ -75,7 +75,7 @@ pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/catalog/services`: returns each service name with the tags of all its instances.
-pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
     let params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?;
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Services).0,
@@ -107,7 +107,7 @@ pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/catalog/service/:service`.
-pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
     let params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?;
     let view = FnView {
@@ -144,7 +144,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/catalog/node/:node`. Responds with `null` for an unknown node.
-pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
     let params = ListParams::new(&ctx, catalog::SERVICE)?;
     let view = FnView {
@@ -180,7 +180,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/catalog/node-services/:node`: returns a node with its services as a list.
-pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
     let params = ListParams::new(&ctx, catalog::SERVICE)?;
     let view = FnView {
@@ -219,14 +219,14 @@ pub(crate) async fn node_services(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/catalog/connect/:service`. Lictor has no service mesh, so the list of proxies is always
 /// empty.
-pub(crate) async fn connect_service(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn connect_service(ctx: RequestContext) -> Result<Reply, ApiError> {
     required_name(&ctx, "Missing service name")?;
     let params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?;
     empty_mesh_list(&ctx, &params).await
 }
 
 /// Serves an empty list with the index of the services table.
-pub(super) async fn empty_mesh_list(ctx: &Ctx, params: &ListParams) -> Result<Reply, ApiError> {
+pub(super) async fn empty_mesh_list(ctx: &RequestContext, params: &ListParams) -> Result<Reply, ApiError> {
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Services).0,
         render: |_: &Arc<State>| Reply::json_bytes(&b"[]"[..]),
@@ -237,10 +237,10 @@ pub(super) async fn empty_mesh_list(ctx: &Ctx, params: &ListParams) -> Result<Re
 }
 
 /// Handles `PUT /v1/catalog/register`.
-pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let datacenter = &ctx.shared.node.identity().datacenter;
+    let datacenter = &ctx.api.node.identity().datacenter;
     let register = request::register(&body, datacenter)?;
     ctx.check_datacenter()?;
     authorize_register(&ctx, &register)?;
@@ -248,12 +248,12 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Authorizes a catalog registration. `node:write` is required only if the registration changes the node.
-fn authorize_register(ctx: &Ctx, register: &Register) -> Result<(), ApiError> {
-    if !ctx.shared.acl.is_enabled() {
+fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<(), ApiError> {
+    if !ctx.api.acl.is_enabled() {
         return Ok(());
     }
     let name = register.node.as_ref().map_or("", |node| &node.node);
-    let existing = ctx.shared.node.view().node(name).cloned();
+    let existing = ctx.api.node.view().node(name).cloned();
     let skips_node_update = existing.is_some() && register.skip_node_update;
     if let Some(node) = register.node.as_ref().filter(|_| !skips_node_update)
         && changes_node(existing.as_ref(), node)
@@ -264,7 +264,7 @@ fn authorize_register(ctx: &Ctx, register: &Register) -> Result<(), ApiError> {
         catalog_acl::authorize_service(ctx, name, &service.id, &service.service)?;
     }
     for check in &register.checks {
-        let view = ctx.shared.node.view();
+        let view = ctx.api.node.view();
         let registered = register
             .service
             .as_ref()
@@ -299,10 +299,10 @@ fn changes_node(existing: Option<&Arc<NodeRow>>, requested: &NodeRow) -> bool {
 }
 
 /// Handles `PUT /v1/catalog/deregister`. Responds with `true` even if the target does not exist.
-pub(crate) async fn deregister(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn deregister(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let datacenter = &ctx.shared.node.identity().datacenter;
+    let datacenter = &ctx.api.node.identity().datacenter;
     let deregister = request::deregister(&body, datacenter)?;
     ctx.check_datacenter()?;
     authorize_deregister(&ctx, &deregister)?;
@@ -311,9 +311,9 @@ pub(crate) async fn deregister(mut ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Authorizes a deregistration. `service:write` suffices for a service instance and its checks; anything else
 /// requires `node:write`.
-fn authorize_deregister(ctx: &Ctx, target: &Deregister) -> Result<(), ApiError> {
+fn authorize_deregister(ctx: &RequestContext, target: &Deregister) -> Result<(), ApiError> {
     let node_permission = catalog_acl::authorize_node(ctx, &target.node, "");
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let service = match view.check(&target.node, &target.check_id) {
         Some(check) => Some(&check.service_name),
         None if target.check_id.is_empty() => {
@@ -328,8 +328,8 @@ fn authorize_deregister(ctx: &Ctx, target: &Deregister) -> Result<(), ApiError> 
     }
 }
 
-async fn apply(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
-    match ctx.shared.node.propose(command).await? {
+async fn apply(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError> {
+    match ctx.api.node.propose(command).await? {
         Outcome::Failed(error) => Err(error.into()),
         _ => Ok(Reply::bool(true)),
     }
@@ -358,7 +358,7 @@ impl ListParams {
     ///
     /// Returns 400 or 500 with Consul's text. Errors that Consul detects during the read itself carry the
     /// query metadata headers of a failed read.
-    pub(super) fn new(ctx: &Ctx, fields: &'static [Field]) -> Result<Self, ApiError> {
+    pub(super) fn new(ctx: &RequestContext, fields: &'static [Field]) -> Result<Self, ApiError> {
         Self::parse(ctx, fields, ApiError::with_failed_read_headers)
     }
 
@@ -368,12 +368,15 @@ impl ListParams {
     /// # Errors
     ///
     /// Returns 400 or 500 with Consul's text.
-    pub(super) fn without_error_headers(ctx: &Ctx, fields: &'static [Field]) -> Result<Self, ApiError> {
+    pub(super) fn without_error_headers(
+        ctx: &RequestContext,
+        fields: &'static [Field],
+    ) -> Result<Self, ApiError> {
         Self::parse(ctx, fields, std::convert::identity)
     }
 
     fn parse(
-        ctx: &Ctx,
+        ctx: &RequestContext,
         fields: &'static [Field],
         decorate: fn(ApiError) -> ApiError,
     ) -> Result<Self, ApiError> {
@@ -421,7 +424,7 @@ impl ListParams {
     /// Returns the same errors as [`blocking::read`].
     pub(super) async fn read(
         &self,
-        ctx: &Ctx,
+        ctx: &RequestContext,
         topic: Topic<'_>,
         view: &impl blocking::View,
     ) -> Result<Reply, ApiError> {
@@ -436,7 +439,7 @@ impl ListParams {
     /// Returns the same errors as [`blocking::read`].
     pub(super) async fn read_cached(
         &self,
-        ctx: &Ctx,
+        ctx: &RequestContext,
         topic: Topic<'_>,
         view: &impl blocking::View,
     ) -> Result<Reply, ApiError> {
@@ -510,7 +513,7 @@ fn push_member(out: &mut Vec<u8>, name: &str, value: &impl Serialize) {
     json::push(out, value);
 }
 
-fn find_node<'a>(ctx: &Ctx, state: &'a State, name: &str) -> Option<&'a Arc<NodeRow>> {
+fn find_node<'a>(ctx: &RequestContext, state: &'a State, name: &str) -> Option<&'a Arc<NodeRow>> {
     state
         .node(name)
         .or_else(|| state.node_by_id(name))
@@ -522,7 +525,7 @@ fn find_node<'a>(ctx: &Ctx, state: &'a State, name: &str) -> Option<&'a Arc<Node
 /// # Errors
 ///
 /// Returns 400 with the text `missing` if the name is empty, or the error for invalid read options.
-pub(super) fn required_name(ctx: &Ctx, missing: &'static str) -> Result<String, ApiError> {
+pub(super) fn required_name(ctx: &RequestContext, missing: &'static str) -> Result<String, ApiError> {
     match ctx.param_text() {
         name if name.is_empty() => {
             // Invalid read options take precedence over the missing name.

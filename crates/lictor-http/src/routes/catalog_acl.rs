@@ -2,13 +2,13 @@
 //! that it replaces.
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 
 /// Authorizes writing a node. If another node has the same `id`, the write replaces that node and needs
 /// permission on it too.
-pub(super) fn authorize_node(ctx: &Ctx, name: &str, id: &str) -> Result<(), ApiError> {
-    let view = ctx.shared.node.view();
+pub(super) fn authorize_node(ctx: &RequestContext, name: &str, id: &str) -> Result<(), ApiError> {
+    let view = ctx.api.node.view();
     let authorize = |name| ctx.authorize(Resource::Node(name), Access::Write);
     // ACL rules are case-sensitive but node names are not, so check the stored spelling.
     authorize(view.node(name).map_or(name, |existing| &existing.node))?;
@@ -19,8 +19,13 @@ pub(super) fn authorize_node(ctx: &Ctx, name: &str, id: &str) -> Result<(), ApiE
 }
 
 /// Authorizes writing a service instance, including any existing instance with the same ID.
-pub(super) fn authorize_service(ctx: &Ctx, node: &str, id: &str, name: &str) -> Result<(), ApiError> {
-    let view = ctx.shared.node.view();
+pub(super) fn authorize_service(
+    ctx: &RequestContext,
+    node: &str,
+    id: &str,
+    name: &str,
+) -> Result<(), ApiError> {
+    let view = ctx.api.node.view();
     let authorize = |name| ctx.authorize(Resource::Service(name), Access::Write);
     authorize(name)?;
     view.service(node, id)
@@ -28,8 +33,13 @@ pub(super) fn authorize_service(ctx: &Ctx, node: &str, id: &str, name: &str) -> 
 }
 
 /// Authorizes writing a service check or, if `service` is empty, a node check.
-pub(super) fn authorize_check(ctx: &Ctx, node: &str, id: &str, service: &str) -> Result<(), ApiError> {
-    let view = ctx.shared.node.view();
+pub(super) fn authorize_check(
+    ctx: &RequestContext,
+    node: &str,
+    id: &str,
+    service: &str,
+) -> Result<(), ApiError> {
+    let view = ctx.api.node.view();
     let authorize = |service: &str| match service {
         "" => self::authorize_node(ctx, node, ""),
         service => ctx.authorize(Resource::Service(service), Access::Write),

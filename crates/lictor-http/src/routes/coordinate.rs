@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking;
@@ -28,13 +28,13 @@ fn origin() -> Value {
     json!({"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1.0e-5})
 }
 
-fn node_coordinate(ctx: &Ctx, node: &str) -> Value {
-    let stored = ctx.shared.coordinates.get(node);
+fn node_coordinate(ctx: &RequestContext, node: &str) -> Value {
+    let stored = ctx.api.coordinates.get(node);
     json!({"Node": node, "Segment": "", "Coord": stored.unwrap_or_else(origin)})
 }
 
 /// Handles `PUT /v1/coordinate/update`.
-pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let body = decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     let (node, coordinate) = decode_update(body).map_err(|cause| ApiError::decode(&cause))?;
@@ -45,9 +45,7 @@ pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
     if dimensions != DIMENSIONS {
         return Err(ApiError::internal("incompatible coordinate"));
     }
-    ctx.shared
-        .coordinates
-        .put(&ctx.shared.node.view(), &node, coordinate);
+    ctx.api.coordinates.put(&ctx.api.node.view(), &node, coordinate);
     Ok(Reply::empty_json())
 }
 
@@ -76,8 +74,8 @@ fn decode_update(body: Value) -> Result<(String, Value), String> {
 }
 
 /// Handles `GET /v1/coordinate/datacenters`.
-pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
-    let identity = ctx.shared.node.identity();
+pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
+    let identity = ctx.api.node.identity();
     let node = node_coordinate(&ctx, &identity.node);
     Ok(Reply::json(
         &json!([{"Datacenter": identity.datacenter, "AreaID": "wan", "Coordinates": [node]}]),
@@ -85,7 +83,7 @@ pub(crate) async fn datacenters(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/coordinate/nodes`.
-pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
@@ -104,14 +102,14 @@ pub(crate) async fn nodes(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/coordinate/node/:node`. Responds with 404 for an unknown node.
-pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = ctx.param_text();
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Node(&name), Access::Read)
         .map_err(ApiError::with_failed_read_headers)?;
-    if ctx.shared.node.view().node(&name).is_none() {
+    if ctx.api.node.view().node(&name).is_none() {
         return Ok(Reply::empty(StatusCode::NOT_FOUND));
     }
     let view = FnView {
@@ -135,6 +133,6 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
     .await
 }
 
-fn can_read(ctx: &Ctx, node: &str) -> bool {
+fn can_read(ctx: &RequestContext, node: &str) -> bool {
     ctx.authz().can_read(Resource::Node(node))
 }

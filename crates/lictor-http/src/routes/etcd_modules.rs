@@ -16,7 +16,7 @@ use hyper::StatusCode;
 use hyper::header::{self, HeaderName, HeaderValue};
 use lictor_node::ProposeError;
 
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::request::form::{self, Form};
 use crate::request::query::Query;
 use crate::response::error::ApiError;
@@ -35,7 +35,7 @@ struct Params<'a> {
 
 impl<'a> Params<'a> {
     /// Returns the parameters of a request that has no form body.
-    fn from_query(ctx: &'a Ctx) -> Self {
+    fn from_query(ctx: &'a RequestContext) -> Self {
         let form = Form::default();
         Self {
             query: ctx.query(),
@@ -77,8 +77,8 @@ struct NotANumber;
 ///
 /// # Errors
 ///
-/// Returns the same errors as [`Ctx::body`].
-async fn form(ctx: &mut Ctx) -> Result<Form, ApiError> {
+/// Returns the same errors as [`RequestContext::body`].
+async fn form(ctx: &mut RequestContext) -> Result<Form, ApiError> {
     match ctx.form() {
         None => Ok(Form::default()),
         Some(kind) => Ok(Form::new(kind, ctx.body(BODY_MAX_BYTES).await?)),

@@ -11,8 +11,8 @@ use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
-use crate::request::shared::Shared;
+use crate::request::api_state::ApiState;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking;
@@ -56,7 +56,7 @@ impl<'a> EventResponse<'a> {
 }
 
 /// Handles `PUT /v1/event/fire/:name`.
-pub(crate) async fn fire(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn fire(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = ctx.param_text().into_owned();
     if name.is_empty() {
         return Err(ApiError::bad_request("Missing name"));
@@ -75,7 +75,7 @@ pub(crate) async fn fire(mut ctx: Ctx) -> Result<Reply, ApiError> {
         );
         return Err(ApiError::internal(text));
     }
-    let matches = filters.match_this_agent(&ctx.shared);
+    let matches = filters.match_this_agent(&ctx.api);
     let event = Event {
         id: uuid::Uuid::new_v4(),
         name,
@@ -86,11 +86,9 @@ pub(crate) async fn fire(mut ctx: Ctx) -> Result<Reply, ApiError> {
         ltime: 0,
     };
     let reply = Reply::json(&EventResponse::from_event(&event));
-    ctx.shared
-        .node
-        .broadcast(&to_message(&event).encode_to_vec().into());
+    ctx.api.node.broadcast(&to_message(&event).encode_to_vec().into());
     if matches {
-        ctx.shared.agent.events().receive(event);
+        ctx.api.agent.events().receive(event);
     }
     Ok(reply)
 }
@@ -107,11 +105,11 @@ fn to_message(event: &Event) -> UserEvent {
 }
 
 /// Receives the user events fired on other servers. Runs until it is cancelled.
-pub(crate) async fn receive_events(shared: &Shared) {
-    let mut broadcasts = shared.node.subscribe_broadcasts();
+pub(crate) async fn receive_events(api: &ApiState) {
+    let mut broadcasts = api.node.subscribe_broadcasts();
     loop {
         match broadcasts.recv().await {
-            Ok(message) => handle_message(shared, message),
+            Ok(message) => handle_message(api, message),
             // Delivery is best effort, as with Consul's gossip.
             Err(RecvError::Lagged(count)) => {
                 tracing::warn!(count, "dropped user events because the receiver fell behind")
@@ -121,11 +119,11 @@ pub(crate) async fn receive_events(shared: &Shared) {
     }
 }
 
-fn handle_message(shared: &Shared, message: Bytes) {
+fn handle_message(api: &ApiState, message: Bytes) {
     if let Some((event, filters)) = from_message(message)
-        && filters.match_this_agent(shared)
+        && filters.match_this_agent(api)
     {
-        shared.agent.events().receive(event);
+        api.agent.events().receive(event);
     }
 }
 
@@ -152,16 +150,16 @@ fn from_message(message: Bytes) -> Option<(Event, EventFilters)> {
 }
 
 /// Handles `GET /v1/event/list`. Blocks while the index of the newest event equals `?index`.
-pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.wait_options()?;
     let query = ctx.query();
     ctx.authz().check_token()?;
     let name = query.text("name").unwrap_or_default();
-    let mut changed = ctx.shared.agent.events().watch();
+    let mut changed = ctx.api.agent.events().watch();
     let mut deadline = blocking::WaitDeadline::new(&ctx, options.wait);
     loop {
         changed.borrow_and_update();
-        let events = ctx.shared.agent.events().list(&name);
+        let events = ctx.api.agent.events().list(&name);
         let index = events.last().map_or(1, Event::index);
         let has_changed = options.min_index == 0 || options.min_index != index;
         if has_changed || deadline.is_expired() {
@@ -191,7 +189,7 @@ struct EventFilters {
 }
 
 impl EventFilters {
-    fn read(ctx: &Ctx) -> Result<Self, ApiError> {
+    fn read(ctx: &RequestContext) -> Result<Self, ApiError> {
         let text = |name: &str| ctx.query().text(name).unwrap_or_default().into_owned();
         Self::new(text("node"), text("service"), text("tag"))
     }
@@ -219,13 +217,13 @@ impl EventFilters {
         self.node.len() + self.service.len() + self.tag.len()
     }
 
-    fn match_this_agent(&self, shared: &Shared) -> bool {
+    fn match_this_agent(&self, api: &ApiState) -> bool {
         let [node, service, tag] = &self.patterns;
         let is_match =
             |pattern: &Option<Regex>, text: &str| pattern.as_ref().is_none_or(|p| p.is_match(text));
-        is_match(node, &shared.node.identity().node)
+        is_match(node, &api.node.identity().node)
             && (service.is_none()
-                || shared.agent.services().iter().any(|row| {
+                || api.agent.services().iter().any(|row| {
                     is_match(service, &row.service)
                         && (tag.is_none() || row.tags.iter().any(|t| is_match(tag, t)))
                 }))

@@ -19,7 +19,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 
-use crate::request::ctx::{Ctx, StreamRead};
+use crate::request::context::{RequestContext, StreamRead};
 use crate::request::kv_extensions;
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
@@ -60,12 +60,16 @@ pub(crate) fn last_id(headers: &HeaderMap) -> Option<HeaderValue> {
 
 /// Serves a read as an event stream. If the endpoint does not support blocking queries, or the first read
 /// fails, returns the ordinary response instead.
-pub(crate) async fn serve(ctx: Ctx, route: Route, last_id: Option<HeaderValue>) -> Result<Reply, ApiError> {
+pub(crate) async fn serve(
+    ctx: RequestContext,
+    route: Route,
+    last_id: Option<HeaderValue>,
+) -> Result<Reply, ApiError> {
     let slot = ctx
-        .shared
+        .api
         .streams
         .acquire()
-        .inspect_err(|_| ctx.shared.metrics.streams_refused.inc())?;
+        .inspect_err(|_| ctx.api.metrics.streams_refused.inc())?;
     // Without `Last-Event-ID`, the stream starts after `?index`, like a blocking query.
     let start_index = match last_id.as_ref().map(HeaderValue::as_bytes) {
         Some(id) if !id.is_empty() => parse_id(id)?,
@@ -107,7 +111,7 @@ fn parse_id(id: &[u8]) -> Result<u64, ApiError> {
 
 /// An open event stream to one client.
 struct EventStream {
-    ctx: Ctx,
+    ctx: RequestContext,
     route: Route,
     chunks: mpsc::Sender<io::Result<Bytes>>,
     position: StreamPosition,
@@ -135,8 +139,8 @@ impl StreamPosition {
 }
 
 /// Returns the current applied index. Any read that starts later includes all changes up to it.
-fn applied(ctx: &Ctx) -> u64 {
-    let state = ctx.shared.node.view();
+fn applied(ctx: &RequestContext) -> u64 {
+    let state = ctx.api.node.view();
     state.consul_index(state.applied().0).0
 }
 
@@ -155,7 +159,7 @@ impl EventStream {
             // Send a heartbeat, so that the client sees immediately that the stream is open.
             None => self.send(Bytes::from_static(b":\n\n")).await?,
         }
-        while !self.ctx.shared.is_stopping() {
+        while !self.ctx.api.is_stopping() {
             let now = applied(&self.ctx);
             let since = if self.ctx.query().has("changed") {
                 self.position.synced_through
@@ -212,9 +216,9 @@ impl EventStream {
             }
             JsonBody::Streamed(list) => {
                 self.send(format!("{head}data: ").into()).await?;
-                let shared = &self.ctx.shared;
-                let chunk_timeout = shared.limits.chunk_timeout();
-                let chunks = shared
+                let api = &self.ctx.api;
+                let chunk_timeout = api.limits.chunk_timeout();
+                let chunks = api
                     .writer_pool
                     .stream_list(*list, BodyFormat::default(), chunk_timeout);
                 while let Some(chunk) = chunks.next().await {
@@ -226,7 +230,7 @@ impl EventStream {
     }
 
     async fn send(&self, bytes: Bytes) -> Result<(), ClientGone> {
-        match timeout(self.ctx.shared.limits.write_timeout, self.chunks.send(Ok(bytes))).await {
+        match timeout(self.ctx.api.limits.write_timeout, self.chunks.send(Ok(bytes))).await {
             Ok(Ok(())) => Ok(()),
             _ => Err(ClientGone),
         }

@@ -9,7 +9,7 @@ use lictor_state::{State, WatchScope};
 
 use super::catalog::{ListParams, empty_mesh_list, required_name};
 use crate::request::acl::Resource;
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::list::{self, ListWriter};
 use crate::response::reply::Reply;
@@ -18,7 +18,7 @@ use crate::wire;
 use crate::wire::json;
 
 /// Handles `GET /v1/health/node/:node`.
-pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
     let params = ListParams::new(&ctx, catalog::CHECK)?;
     let view = FnView {
@@ -39,7 +39,7 @@ pub(crate) async fn node(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/health/checks/:service`: returns the checks of a service's instances, without node
 /// checks.
-pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
     let params = ListParams::new(&ctx, catalog::CHECK)?;
     let view = FnView {
@@ -63,7 +63,7 @@ pub(crate) async fn service_checks(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/health/state/:state`. The state `any` matches all checks.
-pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
     let status = required_name(&ctx, "Missing check state")?;
     let params = ListParams::new(&ctx, catalog::CHECK)?;
     let view = FnView {
@@ -83,7 +83,7 @@ pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/health/service/:service`: returns instances with their service and node checks.
-pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
     let params = ListParams::without_error_headers(&ctx, catalog::SERVICE_HEALTH)?;
     let passing = passing_only(&ctx)?;
@@ -134,7 +134,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/health/connect/:service` and `/v1/health/ingress/:service`. Lictor has no service mesh,
 /// so the list is always empty.
-pub(crate) async fn connect_service(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn connect_service(ctx: RequestContext) -> Result<Reply, ApiError> {
     required_name(&ctx, "Missing service name")?;
     let params = ListParams::without_error_headers(&ctx, catalog::SERVICE_HEALTH)?;
     passing_only(&ctx)?;
@@ -143,7 +143,7 @@ pub(crate) async fn connect_service(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Rejects `?sg` (sameness groups), as Consul Community Edition does.
-fn reject_sameness_group(ctx: &Ctx) -> Result<(), ApiError> {
+fn reject_sameness_group(ctx: &RequestContext) -> Result<(), ApiError> {
     match ctx.query().non_empty("sg") {
         None => Ok(()),
         Some(_) => Err(ApiError::internal(
@@ -153,7 +153,7 @@ fn reject_sameness_group(ctx: &Ctx) -> Result<(), ApiError> {
 }
 
 /// Parses `?passing`, which is either a bare flag or has a boolean value.
-fn passing_only(ctx: &Ctx) -> Result<bool, ApiError> {
+fn passing_only(ctx: &RequestContext) -> Result<bool, ApiError> {
     match ctx.query().text("passing").as_deref() {
         None => Ok(false),
         Some("") => Ok(true),

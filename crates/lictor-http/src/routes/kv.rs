@@ -13,11 +13,11 @@ use lictor_state::{KeySelector, Outcome, State};
 use tokio::time::Instant;
 
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
+use crate::request::api_state::ApiState;
 use crate::request::body;
-use crate::request::ctx::{self, Ctx, ParsedHeaders, Verb};
+use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
 use crate::request::kv_extensions::{self, KvExtensions};
 use crate::request::query::Query;
-use crate::request::shared::Shared;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::blocking::{self, View};
@@ -41,12 +41,12 @@ const CHUNKED_SLACK_BYTES: usize = 64 * 1024;
 
 /// Serves a KV read synchronously, or returns `None` if it has to wait, for example for a change or for the
 /// leader. This is the server's hottest path.
-pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
+pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
     let facts = ParsedHeaders::parse(headers);
-    let planned = ctx::read_options(query, facts, &shared.limits).and_then(|options| {
+    let planned = context::read_options(query, facts, &api.limits).and_then(|options| {
         // The token is resolved below, and only if this function serves the request.
         let view = plan(key, query, options.min_index, RequestAuthorizer::default())?;
-        ctx::check_datacenter(query, shared)?;
+        context::check_datacenter(query, api)?;
         Ok((options, view))
     });
     let (options, mut view) = match planned {
@@ -56,26 +56,26 @@ pub(crate) fn read_now(shared: &Shared, key: &[u8], query: Query<'_>, headers: &
     if options.min_index != 0 || view.extras.is_some() && kv_extensions::is_expensive_read(query) {
         return None;
     }
-    let read_meta = shared.node.try_read(options.consistency)?;
-    let state = shared.node.view();
-    let token = || ctx::token(query, headers);
+    let read_meta = api.node.try_read(options.consistency)?;
+    let state = api.node.view();
+    let token = || context::token(query, headers);
     let is_plain = matches!(view.mode, ReadMode::Single { .. }) && view.extras.is_none();
-    if !(is_plain && shared.acl.allows_cached_key_read(&state, key, token)) {
-        view.reader = RequestAuthorizer::new(&shared.acl, token);
+    if !(is_plain && api.acl.allows_cached_key_read(&state, key, token)) {
+        view.reader = RequestAuthorizer::new(&api.acl, token);
         if let Err(denied) = view.reader.authorize(view.resource(), Access::Read) {
-            return (!shared.acl.is_initial_token_pending()).then(|| denied.into_reply());
+            return (!api.acl.is_initial_token_pending()).then(|| denied.into_reply());
         }
     }
     let reply = view
         .render(&state)
         .with_meta(QueryHeaders::new(view.index(&state), read_meta));
     let reply = view.reader.finish(reply).unwrap_or_else(ApiError::into_reply);
-    Some(reply.formatted(ctx::body_format(query, facts, shared)))
+    Some(reply.formatted(context::body_format(query, facts, api)))
 }
 
 /// Dispatches a KV request by method. Each future is boxed separately, so that the many long-lived blocking
 /// reads do not pay for the size of a write's future.
-pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
+pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
     match ctx.verb {
         Verb::Put => Box::pin(put(ctx)),
         Verb::Delete => Box::pin(delete(ctx)),
@@ -84,7 +84,7 @@ pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
 }
 
 /// Handles the KV reads that [`read_now`] cannot serve, such as blocking queries.
-pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let view = plan(
         ctx.param(),
@@ -96,7 +96,7 @@ pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.authorize(view.resource(), Access::Read)?;
     let topic = match view.mode {
         ReadMode::Single { .. } => Topic::Key(view.key),
-        _ => Topic::Prefix(view.watched_prefix(&ctx.shared.node.view())),
+        _ => Topic::Prefix(view.watched_prefix(&ctx.api.node.view())),
     };
     blocking::read(&ctx, options, &[topic], &view).await
 }
@@ -308,7 +308,7 @@ fn list(
 /// Mutually exclusive query parameters of a write.
 const EXCLUSIVE: [&str; 3] = ["cas", "acquire", "release"];
 
-async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
+async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let query = ctx.query();
     let wait = ctx.read_options()?.wait;
     let exclusive_count = EXCLUSIVE.iter().filter(|name| query.has(name)).count();
@@ -324,7 +324,7 @@ async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
     if exclusive_count > 1 {
         return Err(conflicting_flags(query));
     }
-    let limit_bytes = ctx.shared.limits.kv_value_max_bytes;
+    let limit_bytes = ctx.api.limits.kv_value_max_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
         return Err(body::exceeds_setting(len, limit_bytes, "kv_max_value_size"));
     }
@@ -414,7 +414,7 @@ impl PutOptions {
     }
 }
 
-async fn delete(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
     let query = ctx.query();
     ctx.read_options()?;
     let recurse = query.has("recurse");
@@ -437,11 +437,11 @@ async fn delete(ctx: Ctx) -> Result<Reply, ApiError> {
     write(&ctx, command).await
 }
 
-async fn write(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
+async fn write(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError> {
     let proposed = if ctx.explain {
-        ctx.shared.node.propose_explained(command).await
+        ctx.api.node.propose_explained(command).await
     } else {
-        ctx.shared.node.propose(command).await
+        ctx.api.node.propose(command).await
     };
     match proposed {
         // During a lock-delay, an acquire returns `false` rather than an error.
@@ -452,9 +452,9 @@ async fn write(ctx: &Ctx, command: Command) -> Result<Reply, ApiError> {
 
 /// Waits in the key's lock queue. Responds with `true` once the session holds the lock, or with `false` if
 /// the wait times out first.
-async fn acquire_queued(ctx: &Ctx, lock: v1::KvLock, wait: Duration) -> Result<Reply, ApiError> {
+async fn acquire_queued(ctx: &RequestContext, lock: v1::KvLock, wait: Duration) -> Result<Reply, ApiError> {
     let until = Instant::now() + wait;
-    let attempt = ctx.shared.node.acquire_or_wait(LockRequest::Key(lock)).await?;
+    let attempt = ctx.api.node.acquire_or_wait(LockRequest::Key(lock)).await?;
     write_response(
         ctx,
         lock_queue::wait_for_lock::<ApiError>(ctx, attempt, Some(until)).await?,
@@ -462,7 +462,7 @@ async fn acquire_queued(ctx: &Ctx, lock: v1::KvLock, wait: Duration) -> Result<R
 }
 
 /// Converts the outcome of a KV write to a response.
-fn write_response(ctx: &Ctx, outcome: Outcome) -> Result<Reply, ApiError> {
+fn write_response(ctx: &RequestContext, outcome: Outcome) -> Result<Reply, ApiError> {
     match outcome {
         Outcome::Bool(done) => Ok(Reply::bool(done)),
         Outcome::Explained(explained) if ctx.explain => Ok(explain::reply(&explained)),

@@ -9,7 +9,7 @@ use lictor_state::{KeySelector, State};
 
 use super::kv::changes;
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::request::kv_extensions::KvExtensions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -20,7 +20,7 @@ const SPANS_MAX: usize = 64;
 
 /// Handles `GET /v1/kv-watch`. `?key` and `?prefix` may be repeated; `?index`, `?wait`, `?changed` and
 /// `?novalue` work as for a KV list.
-pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let extras = KvExtensions::parse(ctx.query())?.unwrap_or_default();
     let targets = parse_targets(&ctx)?;
@@ -50,7 +50,7 @@ pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
 /// A key or prefix to watch. The flag is true for a key.
 type WatchTarget<'a> = (bool, Cow<'a, [u8]>);
 
-fn parse_targets(ctx: &Ctx) -> Result<Vec<WatchTarget<'_>>, ApiError> {
+fn parse_targets(ctx: &RequestContext) -> Result<Vec<WatchTarget<'_>>, ApiError> {
     let query = ctx.query();
     let keys = query.all("key").map(|key| (true, key));
     let targets: Vec<_> = keys

@@ -6,13 +6,13 @@ use lictor_telemetry::request_trace;
 use tokio::time::Instant;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 
 /// Waits for the outcome of a lock attempt. Removes the waiter from the queue if `until` passes or the token
 /// loses write permission.
 pub(super) async fn wait_for_lock<E>(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     mut attempt: LockAttempt,
     until: Option<Instant>,
 ) -> Result<Outcome, E>
@@ -35,7 +35,7 @@ where
         if let Some(outcome) = attempt.outcome()? {
             return Ok(outcome);
         }
-        if ctx.shared.is_stopping() {
+        if ctx.api.is_stopping() {
             attempt.detach();
             return Err(ProposeError::Stopping.into());
         }
@@ -55,13 +55,13 @@ where
 }
 
 /// Registers a watch on ACL tokens and policies, or returns `None` if ACLs are disabled.
-fn watch_acls(ctx: &Ctx) -> Result<Option<Waiter>, TooManyWaiters> {
+fn watch_acls(ctx: &RequestContext) -> Result<Option<Waiter>, TooManyWaiters> {
     let topics = [
         Topic::Row(WatchScope::AclTokens, b""),
         Topic::Row(WatchScope::AclPolicies, b""),
     ];
-    let watches = ctx.shared.node.watches();
-    ctx.shared
+    let watches = ctx.api.node.watches();
+    ctx.api
         .acl
         .is_enabled()
         .then(|| watches.register(&topics))

@@ -15,7 +15,7 @@ use lictor_node::ClusterMembership;
 use lictor_proto::RaftId;
 use lictor_proto::v1::{ClusterHealthReport, ServerHealthReport, ServerRow};
 
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 
 /// The cluster membership, combined with the leader's health report.
@@ -35,10 +35,10 @@ struct ServerView<'a> {
 }
 
 impl ClusterView {
-    async fn fetch(ctx: &Ctx) -> Result<Self, ApiError> {
-        let health_report = ctx.shared.node.server_health().await?;
+    async fn fetch(ctx: &RequestContext) -> Result<Self, ApiError> {
+        let health_report = ctx.api.node.server_health().await?;
         Ok(Self {
-            membership: ctx.shared.node.membership(),
+            membership: ctx.api.node.membership(),
             health_report,
         })
     }

@@ -18,7 +18,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::{Ctx, ReadOptions, Verb};
+use crate::request::context::{ReadOptions, RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking::{self, FnView};
@@ -30,7 +30,7 @@ use definition::{Definition, PreparedQueryRequest, PreparedQueryResponse};
 const BODY_MAX_BYTES: usize = 512 * 1024;
 
 /// Handles `GET` and `POST /v1/query`: lists or creates prepared queries.
-pub(crate) async fn collection(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn collection(ctx: RequestContext) -> Result<Reply, ApiError> {
     match ctx.verb {
         Verb::Post => create(ctx).await,
         _ => list(ctx).await,
@@ -38,7 +38,7 @@ pub(crate) async fn collection(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET`, `PUT` and `DELETE /v1/query/:id`, and the `/execute` and `/explain` subpaths.
-pub(crate) async fn item(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn item(ctx: RequestContext) -> Result<Reply, ApiError> {
     let path = ctx.param_text().into_owned();
     if let Some(name) = path.strip_suffix("/execute") {
         require_get(&ctx)?;
@@ -56,7 +56,7 @@ pub(crate) async fn item(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Rejects methods other than `GET`, which is the only method of `/execute` and `/explain`.
-fn require_get(ctx: &Ctx) -> Result<(), ApiError> {
+fn require_get(ctx: &RequestContext) -> Result<(), ApiError> {
     if ctx.verb == Verb::Get {
         return Ok(());
     }
@@ -64,7 +64,7 @@ fn require_get(ctx: &Ctx) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, text))
 }
 
-async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
+async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = read_body(&mut ctx).await?;
     ctx.check_datacenter()?;
@@ -77,14 +77,13 @@ async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&json!({"ID": id.to_string()})))
 }
 
-async fn update(mut ctx: Ctx, id: String) -> Result<Reply, ApiError> {
+async fn update(mut ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = read_body(&mut ctx).await?;
     ctx.check_datacenter()?;
     let id = match parse_id(&id) {
         Ok(new)
-            if ctx.query().has("create")
-                && ctx.shared.node.view().prepared_query(new.as_bytes()).is_none() =>
+            if ctx.query().has("create") && ctx.api.node.view().prepared_query(new.as_bytes()).is_none() =>
         {
             new
         }
@@ -94,7 +93,7 @@ async fn update(mut ctx: Ctx, id: String) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-async fn delete(ctx: Ctx, id: String) -> Result<Reply, ApiError> {
+async fn delete(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     let id = authorize_existing(&ctx, &id).await?;
@@ -106,13 +105,13 @@ async fn delete(ctx: Ctx, id: String) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-async fn read_body(ctx: &mut Ctx) -> Result<PreparedQueryRequest, ApiError> {
+async fn read_body(ctx: &mut RequestContext) -> Result<PreparedQueryRequest, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let value = decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     PreparedQueryRequest::read(value).map_err(|error| ApiError::decode(&error.to_string()))
 }
 
-async fn set(ctx: &Ctx, id: Uuid, request: PreparedQueryRequest) -> Result<(), ApiError> {
+async fn set(ctx: &RequestContext, id: Uuid, request: PreparedQueryRequest) -> Result<(), ApiError> {
     ctx.authorize(Resource::Query(&request.name), Access::Write)?;
     request
         .check()
@@ -143,19 +142,19 @@ async fn set(ctx: &Ctx, id: Uuid, request: PreparedQueryRequest) -> Result<(), A
     .await
 }
 
-async fn propose(ctx: &Ctx, command: Command) -> Result<(), ApiError> {
-    match ctx.shared.node.propose(command).await? {
+async fn propose(ctx: &RequestContext, command: Command) -> Result<(), ApiError> {
+    match ctx.api.node.propose(command).await? {
         Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         _ => Ok(()),
     }
 }
 
 /// Returns the ID of an existing prepared query, after authorizing write access to it.
-async fn authorize_existing(ctx: &Ctx, id: &str) -> Result<Uuid, ApiError> {
+async fn authorize_existing(ctx: &RequestContext, id: &str) -> Result<Uuid, ApiError> {
     let parsed =
         parse_id(id).map_err(|cause| ApiError::internal(format!("Prepared Query lookup failed: {cause}")))?;
     ctx.read_barrier(lictor_node::Consistency::Default).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let Some(row) = view.prepared_query(parsed.as_bytes()) else {
         let text = format!("Cannot modify non-existent prepared query: '{id}'");
         return Err(ApiError::internal(text));
@@ -185,7 +184,7 @@ fn not_found() -> ApiError {
     ApiError::not_found("Query not found").with_failed_read_headers()
 }
 
-async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
@@ -198,14 +197,14 @@ async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
     .await
 }
 
-async fn get(ctx: Ctx, id: String) -> Result<Reply, ApiError> {
+async fn get(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     let id = parse_id(&id).map_err(|cause| ApiError::internal(cause).with_failed_read_headers())?;
     ctx.read_barrier(options.consistency).await?;
     let find = |state: &State| state.prepared_query(id.as_bytes()).cloned();
-    let row = find(&ctx.shared.node.view()).ok_or_else(not_found)?;
+    let row = find(&ctx.api.node.view()).ok_or_else(not_found)?;
     ctx.authorize(Resource::Query(&row.name), Access::Read)?;
     read(&ctx, options, |state| match find(state) {
         // The query may have been deleted, or become unreadable, while the request was blocked.
@@ -219,7 +218,7 @@ async fn get(ctx: Ctx, id: String) -> Result<Reply, ApiError> {
 
 /// Serves a blocking read that is woken by a change to any prepared query.
 async fn read(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     options: ReadOptions,
     render: impl Fn(&Arc<State>) -> Reply,
 ) -> Result<Reply, ApiError> {
@@ -237,7 +236,7 @@ async fn read(
     Ok(reply.with_effective_consistency(options.effective_consistency()))
 }
 
-fn list_response<'a>(ctx: &Ctx, rows: impl Iterator<Item = &'a Arc<PreparedQueryRow>>) -> Reply {
+fn list_response<'a>(ctx: &RequestContext, rows: impl Iterator<Item = &'a Arc<PreparedQueryRow>>) -> Reply {
     let can_read_tokens = ctx.authz().can_read_secrets();
     let rows: Vec<_> = rows
         .map(|row| (row, Definition::for_response(row, can_read_tokens)))

@@ -3,7 +3,7 @@
 use lictor_node::ReadMeta;
 use serde::Serialize;
 
-use crate::request::ctx::ReadOptions;
+use crate::request::context::ReadOptions;
 
 /// The metadata of a read, with fields in Consul's order.
 #[derive(Debug, Serialize)]

@@ -23,8 +23,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use self::entry::Entry;
 use crate::request::acl::{Access, RequiredPermission, Resource};
-use crate::request::ctx::Ctx;
-use crate::request::ctx::Verb::{self, Delete, Get, Post};
+use crate::request::context::RequestContext;
+use crate::request::context::Verb::{self, Delete, Get, Post};
 use crate::request::query::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
@@ -59,7 +59,7 @@ pub(crate) const ROUTES_LEN: usize = 4;
 const JOIN: &str = "/join";
 const REMOVE: &str = "/remove";
 
-const fn route(number: u16, path: &'static str, run: fn(Ctx) -> HandlerFuture) -> Route {
+const fn route(number: u16, path: &'static str, run: fn(RequestContext) -> HandlerFuture) -> Route {
     Route {
         number: FIRST_DEMO_NUMBER + number,
         path,
@@ -93,7 +93,7 @@ pub(crate) fn writes(route: &Route, verb: Verb) -> bool {
     verb != Get || [JOIN, REMOVE].contains(&route.path)
 }
 
-fn key(ctx: Ctx) -> HandlerFuture {
+fn key(ctx: RequestContext) -> HandlerFuture {
     match ctx.verb {
         Post => Box::pin(post(ctx)),
         Delete => Box::pin(delete(ctx)),
@@ -101,7 +101,7 @@ fn key(ctx: Ctx) -> HandlerFuture {
     }
 }
 
-async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let query = ctx.query();
     let Some(level) = level(query) else {
         return Ok(error_response(
@@ -119,11 +119,11 @@ async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
         return Ok(response);
     }
     // A node that is still waiting to join a cluster has no keys, so respond with 404.
-    let awaits_join = ctx.shared.node.membership().members().voters().next().is_none();
+    let awaits_join = ctx.api.node.membership().members().voters().next().is_none();
     if awaits_join && level == Consistency::Stale {
         return Ok(Reply::empty(StatusCode::NOT_FOUND));
     }
-    let read_meta = match timeout(REQUEST_TIMEOUT, ctx.shared.node.read(level)).await {
+    let read_meta = match timeout(REQUEST_TIMEOUT, ctx.api.node.read(level)).await {
         Ok(Ok(read_meta)) => read_meta,
         Ok(Err(error)) => return Ok(error_response(StatusCode::SERVICE_UNAVAILABLE, error)),
         Err(_) => {
@@ -133,7 +133,7 @@ async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
             ));
         }
     };
-    let state = ctx.shared.node.view();
+    let state = ctx.api.node.view();
     let reply = match state.kv_get(&key) {
         Some(row) => Reply::text(StatusCode::OK, Bytes::copy_from_slice(row.value())).with_header(
             header::X_CONTENT_TYPE_OPTIONS,
@@ -152,8 +152,8 @@ fn meta(read_meta: ReadMeta) -> QueryHeaders {
     }
 }
 
-async fn post(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    let limits = &ctx.shared.limits;
+async fn post(mut ctx: RequestContext) -> Result<Reply, ApiError> {
+    let limits = &ctx.api.limits;
     let (value_max_bytes, key_max_bytes) = (limits.kv_value_max_bytes, limits.header_max_bytes);
     let body = ctx
         .body(JSON_ESCAPE_BYTES * (value_max_bytes + key_max_bytes))
@@ -182,7 +182,7 @@ async fn post(mut ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(write(&ctx, Command::KvSet(set)).await)
 }
 
-async fn delete(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
     let Some(key) = text(ctx.query(), "key") else {
         return Ok(missing("key"));
     };
@@ -194,11 +194,11 @@ async fn delete(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(write(&ctx, Command::KvDelete(delete)).await)
 }
 
-async fn write(ctx: &Ctx, command: Command) -> Reply {
+async fn write(ctx: &RequestContext, command: Command) -> Reply {
     if let Err(response) = ensure_leader(ctx).await {
         return response;
     }
-    match timeout(REQUEST_TIMEOUT, ctx.shared.node.propose(ctx.with_author(command))).await {
+    match timeout(REQUEST_TIMEOUT, ctx.api.node.propose(ctx.with_author(command))).await {
         Ok(Ok(Outcome::Failed(error))) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
         Ok(Ok(_)) => Reply::empty(StatusCode::OK),
         Ok(Err(error @ ProposeError::TooLarge(_))) => error_response(StatusCode::PAYLOAD_TOO_LARGE, error),
@@ -210,7 +210,7 @@ async fn write(ctx: &Ctx, command: Command) -> Reply {
     }
 }
 
-async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     let query = ctx.query();
     let new_member = match parse_new_member(query) {
         Ok(new_member) => new_member,
@@ -220,7 +220,7 @@ async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
     if let Err(response) = ensure_leader(&ctx).await {
         return Ok(response);
     }
-    let node = ctx.shared.node.clone();
+    let node = ctx.api.node.clone();
     // Run in a separate task, so that a client disconnect does not leave the membership change half done.
     let added = tokio::spawn(async move { node.add_member(&new_member).await }).await;
     let error = match added {
@@ -258,7 +258,7 @@ fn parse_new_member(query: Query<'_>) -> Result<NewMember, &'static str> {
     })
 }
 
-async fn remove(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn remove(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = match name(ctx.query()) {
         Ok(name) => name,
         Err(cause) => return Ok(error_response(StatusCode::BAD_REQUEST, cause)),
@@ -267,7 +267,7 @@ async fn remove(ctx: Ctx) -> Result<Reply, ApiError> {
     if let Err(response) = ensure_leader(&ctx).await {
         return Ok(response);
     }
-    let node = &ctx.shared.node;
+    let node = &ctx.api.node;
     let Some(id) = node
         .membership()
         .by_name(&name)
@@ -326,9 +326,9 @@ fn error_response(status: StatusCode, cause: impl Display) -> Reply {
 
 /// Waits for a leader and succeeds if it is this server. Otherwise returns a redirect to the leader, or 503
 /// if there is none.
-async fn ensure_leader(ctx: &Ctx) -> Result<(), Reply> {
+async fn ensure_leader(ctx: &RequestContext) -> Result<(), Reply> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    let node = &ctx.shared.node;
+    let node = &ctx.api.node;
     loop {
         let leader = node.leader();
         match leader {
@@ -378,7 +378,7 @@ fn http_address(node: &Node, id: RaftId) -> Option<String> {
 
 /// Builds a 307 redirect, so that the client repeats the request at the leader with the same method, body,
 /// path and query.
-fn redirect(ctx: &Ctx, to: &str) -> Reply {
+fn redirect(ctx: &RequestContext, to: &str) -> Reply {
     let mut target = format!("http://{to}{}", ctx.route).into_bytes();
     // These routes have no path parameter, so the target holds only the query.
     let (query, _) = ctx.shared_target();

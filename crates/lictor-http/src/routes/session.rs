@@ -8,7 +8,7 @@ use lictor_proto::{Command, SessionId, v1};
 use lictor_state::{Outcome, State, WatchScope};
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::list::{self, ListWriter};
 use crate::response::reply::Reply;
@@ -24,7 +24,7 @@ pub(crate) use adopt::adopt;
 const BODY_MAX_BYTES: usize = 512 * 1024;
 
 /// Handles `PUT /v1/session/create`.
-pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     // Consul ignores a chunked body here, which silently drops the name and the TTL. Lictor reads a chunked
     // body if the request has a `Content-Type`.
@@ -38,7 +38,7 @@ pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let row = request.into_row().map_err(ApiError::internal)?;
     {
         // ACL rules are case-sensitive but node names are not, so check the stored spelling.
-        let view = ctx.shared.node.view();
+        let view = ctx.api.node.view();
         let node = view
             .node(&row.node)
             .map_or(&*row.node, |existing| &*existing.node);
@@ -51,7 +51,7 @@ pub(crate) async fn create(mut ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/session/destroy/:id`. Responds with `true` even if the session does not exist.
-pub(crate) async fn destroy(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = session_param(&ctx)?;
     ctx.check_datacenter()?;
@@ -68,26 +68,26 @@ pub(crate) async fn destroy(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/session/renew/:id`.
-pub(crate) async fn renew(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn renew(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let text = session_param(&ctx)?;
     ctx.check_datacenter()?;
     let missing = || ApiError::not_found(format!("Session id '{text}' not found"));
     let id = SessionId::parse(&text).ok_or_else(missing)?;
     authorize_write(&ctx, id)?;
-    let row = ctx.shared.node.renew_session(id).await?.ok_or_else(missing)?;
+    let row = ctx.api.node.renew_session(id).await?.ok_or_else(missing)?;
     Ok(render_single(Some(&row)))
 }
 
-fn authorize_write(ctx: &Ctx, id: SessionId) -> Result<(), ApiError> {
-    let view = ctx.shared.node.view();
+fn authorize_write(ctx: &RequestContext, id: SessionId) -> Result<(), ApiError> {
+    let view = ctx.api.node.view();
     view.session(id).map_or(Ok(()), |row| {
         ctx.authorize(Resource::Session(&row.node), Access::Write)
     })
 }
 
 /// Handles `GET /v1/session/info/:id`. Responds with a list of zero or one sessions.
-pub(crate) async fn info(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn info(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let id = SessionId::parse(&session_param(&ctx)?);
     ctx.check_datacenter()
@@ -99,7 +99,7 @@ pub(crate) async fn info(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 struct SessionInfoView<'a> {
-    ctx: &'a Ctx,
+    ctx: &'a RequestContext,
     id: Option<SessionId>,
 }
 
@@ -131,7 +131,7 @@ impl View for SessionInfoView<'_> {
 }
 
 /// Handles `GET /v1/session/node/:node`.
-pub(crate) async fn list_by_node(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn list_by_node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let node = ctx.param_text();
     if node.is_empty() {
@@ -157,7 +157,7 @@ pub(crate) async fn list_by_node(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/session/list`.
-pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
@@ -171,7 +171,7 @@ pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
 type Sessions<'a> = Box<dyn Iterator<Item = &'a Arc<SessionRow>> + Send + 'a>;
 
 /// Renders the sessions from `rows` that the request's token may read.
-fn render_list<R>(ctx: &Ctx, state: &Arc<State>, rows: R) -> Reply
+fn render_list<R>(ctx: &RequestContext, state: &Arc<State>, rows: R) -> Reply
 where
     R: for<'a> Fn(&'a State) -> Sessions<'a> + Send + 'static,
 {
@@ -195,15 +195,15 @@ fn render_single(row: Option<&SessionRow>) -> Reply {
     Reply::json_bytes(text)
 }
 
-fn session_param(ctx: &Ctx) -> Result<String, ApiError> {
+fn session_param(ctx: &RequestContext) -> Result<String, ApiError> {
     match ctx.param_text() {
         id if id.is_empty() => Err(ApiError::bad_request("Missing session")),
         id => Ok(id.into_owned()),
     }
 }
 
-async fn apply(ctx: &Ctx, command: Command) -> Result<(), ApiError> {
-    match ctx.shared.node.propose(command).await? {
+async fn apply(ctx: &RequestContext, command: Command) -> Result<(), ApiError> {
+    match ctx.api.node.propose(command).await? {
         Outcome::Failed(error) => Err(ApiError::internal(format!("apply failed: {error}"))),
         _ => Ok(()),
     }

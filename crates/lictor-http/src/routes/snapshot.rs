@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 
 use crate::request::acl::{Access, Resource};
 use crate::request::body;
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 
@@ -21,7 +21,7 @@ use crate::response::reply::{QueryHeaders, Reply};
 const CHUNKS_MAX: usize = 8;
 
 /// Handles `GET` and `PUT /v1/snapshot`. With `?log`, streams the log entries that follow a snapshot.
-pub(crate) async fn serve(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn serve(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     // A snapshot contains the secrets of all tokens, so it requires `acl:write`.
     ctx.authorize(Resource::Acl, Access::Write)?;
@@ -36,28 +36,26 @@ pub(crate) async fn serve(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-async fn save(ctx: &Ctx, read: lictor_node::ReadMeta) -> Result<Reply, ApiError> {
-    ctx.shared.admit_streamed_response()?;
-    let (node, writers) = (ctx.shared.node.clone(), &ctx.shared.writer_pool);
+async fn save(ctx: &RequestContext, read: lictor_node::ReadMeta) -> Result<Reply, ApiError> {
+    ctx.api.admit_streamed_response()?;
+    let (node, writers) = (ctx.api.node.clone(), &ctx.api.writer_pool);
     let saved = writers.run_blocking(move || node.save()).await;
     let saved = saved.unwrap_or_else(|| Err(io::Error::other("the server is shutting down")));
     let saved = saved.map_err(|error| snapshot_error("save", &error))?;
     let index = saved.meta().index;
-    let chunks = writers.stream_blocking(ctx.shared.limits.chunk_timeout(), move |pipe| {
-        saved.write_to(pipe)
-    });
+    let chunks = writers.stream_blocking(ctx.api.limits.chunk_timeout(), move |pipe| saved.write_to(pipe));
     let reply = Reply::chunked(chunks).with_meta(QueryHeaders::new(index, read));
     Ok(reply.with_header(CONTENT_TYPE, HeaderValue::from_static("application/x-gzip")))
 }
 
 /// Restores a snapshot. Responds with 200 and an empty body, or with Consul's error text. An invalid snapshot
 /// leaves the state unchanged.
-async fn restore(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    let upload = ctx.shared.node.upload().map_err(|error| staging_error(&error))?;
+async fn restore(mut ctx: RequestContext) -> Result<Reply, ApiError> {
+    let upload = ctx.api.node.upload().map_err(|error| staging_error(&error))?;
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let writing = tokio::task::spawn_blocking(move || write(upload, receiver));
     let received = match ctx.take_body() {
-        Some(body) => body::stream_to(body, ctx.shared.limits.body_grace, ctx.route, sender).await,
+        Some(body) => body::stream_to(body, ctx.api.limits.body_grace, ctx.route, sender).await,
         None => Ok(()),
     };
     let upload = writing
@@ -66,7 +64,7 @@ async fn restore(mut ctx: Ctx) -> Result<Reply, ApiError> {
         .and_then(|written| written);
     let upload = upload.map_err(|error| staging_error(&error))?;
     received?;
-    ctx.shared.node.restore(upload).await?;
+    ctx.api.node.restore(upload).await?;
     let octets = HeaderValue::from_static("application/octet-stream");
     Ok(Reply::empty(StatusCode::OK).with_header(CONTENT_TYPE, octets))
 }

@@ -12,8 +12,8 @@ use hyper::StatusCode;
 use lictor_acl::Resource::{Acl, Agent, Event, Key, Keyring, Node, Operator, Service, Session};
 
 use crate::request::acl::RequiredPermission::{self, Dynamic, Filtered, PerOp, Public, Requires};
-use crate::request::ctx::Ctx;
-use crate::request::ctx::Verb::{self, Delete, Get, Post, Put};
+use crate::request::context::RequestContext;
+use crate::request::context::Verb::{self, Delete, Get, Post, Put};
 use crate::request::metrics::UNMATCHED_ROUTE;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -35,14 +35,14 @@ pub(crate) struct Route {
     pub(crate) verbs: &'static [Verb],
     /// The permission that the endpoint requires when ACLs are enabled.
     pub(crate) permission: RequiredPermission,
-    pub(crate) run: fn(Ctx) -> HandlerFuture,
+    pub(crate) run: fn(RequestContext) -> HandlerFuture,
     /// The route's index in the per-route metrics; see [`label`].
     pub(crate) number: u16,
 }
 
 impl Route {
     /// Resolves the request's token, then runs the handler.
-    pub(crate) async fn handle(self, mut ctx: Ctx) -> Result<Reply, ApiError> {
+    pub(crate) async fn handle(self, mut ctx: RequestContext) -> Result<Reply, ApiError> {
         ctx.sync_for_acl().await?;
         // Filtered lists check the token only per row, so reject an unknown token here in case the list is
         // empty.
@@ -166,7 +166,7 @@ const fn numbered() -> [Route; LISTED.len()] {
 
 /// Responds with 501. Unsupported endpoints are in the table so that method checks and redirects match
 /// Consul's.
-async fn not_implemented(ctx: Ctx) -> Result<Reply, ApiError> {
+async fn not_implemented(ctx: RequestContext) -> Result<Reply, ApiError> {
     let text = format!("{} is not supported by this version of Lictor\n", ctx.route);
     Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
 }
@@ -175,7 +175,7 @@ const fn route(
     path: &'static str,
     verbs: &'static [Verb],
     permission: RequiredPermission,
-    run: fn(Ctx) -> HandlerFuture,
+    run: fn(RequestContext) -> HandlerFuture,
 ) -> Route {
     Route {
         path,

@@ -10,7 +10,7 @@ use lictor_state::{Outcome, TxnError, TxnOutcome, TxnResult};
 
 use crate::request::acl::{Access, Resource};
 use crate::request::body;
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::list::{self, ListWriter};
 use crate::response::reply::{QueryHeaders, Reply};
@@ -22,17 +22,17 @@ use lictor_proto::go_compat;
 mod request;
 
 /// Handles `PUT /v1/txn`.
-pub(crate) async fn apply(mut ctx: Ctx) -> Result<Reply, ApiError> {
-    let limit_bytes = ctx.shared.limits.txn_body_max_bytes;
+pub(crate) async fn apply(mut ctx: RequestContext) -> Result<Reply, ApiError> {
+    let limit_bytes = ctx.api.limits.txn_body_max_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
         return Err(body::exceeds_setting(len, limit_bytes, "txn_max_req_len"));
     }
     let body = ctx.body(limit_bytes).await?;
-    let datacenter = &ctx.shared.node.identity().datacenter;
+    let datacenter = &ctx.api.node.identity().datacenter;
     let request = request::decode(&body, datacenter)
         .map_err(|cause| ApiError::bad_request(format!("Failed to parse body: {cause}")))?;
     drop(body);
-    let ops_max = ctx.shared.limits.txn_ops_max;
+    let ops_max = ctx.api.limits.txn_ops_max;
     if request.count > ops_max {
         return Err(too_many_ops(request.count, ops_max));
     }
@@ -56,7 +56,7 @@ fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
 }
 
 /// Serves a read-only transaction from a snapshot of the state, at the requested consistency mode.
-async fn read(ctx: &Ctx, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
+async fn read(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
     request.errors.extend(permission_errors(ctx, &request.txn)?);
@@ -69,7 +69,7 @@ async fn read(ctx: &Ctx, mut request: request::TxnRequest) -> Result<Reply, ApiE
     }
     // All operations read from one snapshot of the state, so the results are consistent with each other.
     let meta = ctx.read_barrier(options.consistency).await?;
-    let (node, txn) = (ctx.shared.node.clone(), request.txn);
+    let (node, txn) = (ctx.api.node.clone(), request.txn);
     if !txn.ops.iter().any(reads_tree) {
         let mut outcome = node.view().txn_read(&txn);
         let is_filtered = filter(ctx, &mut outcome.results);
@@ -77,7 +77,7 @@ async fn read(ctx: &Ctx, mut request: request::TxnRequest) -> Result<Reply, ApiE
     }
     // A tree read can return many rows. Run it off the HTTP thread, so that it does not delay small requests.
     let read = ctx
-        .shared
+        .api
         .writer_pool
         .run_blocking(move || node.view().txn_read(&txn));
     let mut outcome = read
@@ -91,7 +91,7 @@ fn reads_tree(op: &v1::TxnOp) -> bool {
     matches!(&op.op, Some(v1::txn_op::Op::Kv(op)) if op.verb() == v1::KvVerb::GetTree)
 }
 
-async fn write(ctx: &Ctx, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
+async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     request.errors.extend(permission_errors(ctx, &request.txn)?);
     // If validation or authorization fails, report only those errors and do not propose the transaction.
@@ -100,7 +100,7 @@ async fn write(ctx: &Ctx, mut request: request::TxnRequest) -> Result<Reply, Api
     }
     let lock_keys = request.lock_keys();
     match ctx
-        .shared
+        .api
         .node
         .propose(ctx.with_author(Command::Txn(request.txn)))
         .await
@@ -143,11 +143,11 @@ fn failed_outcome(errors: Vec<TxnError>) -> TxnOutcome {
 /// # Errors
 ///
 /// Returns 403 if the token does not exist.
-fn permission_errors(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
+fn permission_errors(ctx: &RequestContext, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
     use v1::KvVerb::{CheckIndex, CheckNotExists, CheckSession, DeleteTree};
     use v1::txn_op::Op;
 
-    if !ctx.shared.acl.is_enabled() {
+    if !ctx.api.acl.is_enabled() {
         return Ok(Vec::new());
     }
     ctx.authz().check_token()?;
@@ -170,7 +170,7 @@ fn permission_errors(ctx: &Ctx, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError
         },
         Some(Op::Check(op)) if writes(op.verb()) => match &op.check {
             Some(row) => {
-                let view = ctx.shared.node.view();
+                let view = ctx.api.node.view();
                 let service = view.service(&row.node, &row.service_id);
                 let name = match (&*row.service_id, service) {
                     // A check without a service ID is a node check, regardless of its service name.
@@ -200,9 +200,9 @@ fn writes(verb: v1::CatalogVerb) -> bool {
 }
 
 /// Removes the results that the token may not read. Returns whether any were removed.
-fn filter(ctx: &Ctx, results: &mut Vec<TxnResult>) -> bool {
+fn filter(ctx: &RequestContext, results: &mut Vec<TxnResult>) -> bool {
     let count = results.len();
-    if ctx.shared.acl.is_enabled() {
+    if ctx.api.acl.is_enabled() {
         let can_read = |resource: Resource<'_>| ctx.authorize(resource, Access::Read).is_ok();
         results.retain(|result| match result {
             TxnResult::Kv { row, .. } => can_read(Resource::Key(row.key())),

@@ -8,7 +8,7 @@ use lictor_state::{State, WatchScope};
 use serde::Serialize;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::{Ctx, ReadOptions};
+use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking::{self, View};
@@ -47,14 +47,14 @@ struct UsageResponse<'a> {
 }
 
 /// Handles `GET /v1/operator/usage`. Counts only the local datacenter, so `?global` has no effect.
-pub(crate) async fn usage(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn usage(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let view = UsageView {
-        datacenter: &ctx.shared.node.identity().datacenter,
+        datacenter: &ctx.api.node.identity().datacenter,
         options,
     };
     let topics = [

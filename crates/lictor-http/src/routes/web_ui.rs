@@ -12,7 +12,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Method, StatusCode};
 use lictor_proto::Sha256;
 
-use crate::request::ctx::ParsedHeaders;
+use crate::request::context::ParsedHeaders;
 use crate::response::compress::gzip;
 use crate::response::reply::Reply;
 

@@ -21,11 +21,11 @@ use super::Server;
 use super::service::{self, Caller, ResponseFuture};
 use super::trace::WriteIndex;
 use crate::request::acl::RequestAuthorizer;
+use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
-use crate::request::ctx;
+use crate::request::context;
 use crate::request::path;
 use crate::request::query::Query;
-use crate::request::shared::Shared;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::wire::audit as wire;
@@ -59,7 +59,7 @@ pub(super) fn call(
     let summary = RequestSummary::of(&request);
     let is_write = matches!(summary.method, Method::PUT | Method::POST | Method::DELETE);
     let must_log = audit.log_reads || is_write || returns_secrets(summary.uri.path());
-    let record = |must_log| AuditRecord::new(audit, &server.shared, &summary, caller, must_log);
+    let record = |must_log| AuditRecord::new(audit, &server.api, &summary, caller, must_log);
     if must_log && audit.is_enforced {
         let (mut record, server, caller) = (record(true), Arc::clone(server), caller.clone());
         return ResponseFuture::Audited(Box::pin(async move {
@@ -110,7 +110,7 @@ impl RequestSummary {
         Self {
             method: request.method().clone(),
             uri: request.uri().clone(),
-            secret: ctx::token(query, request.headers()),
+            secret: context::token(query, request.headers()),
         }
     }
 }
@@ -119,7 +119,7 @@ impl RequestSummary {
 /// disconnected.
 struct AuditRecord {
     audit: Arc<Audit>,
-    shared: Arc<Shared>,
+    api: Arc<ApiState>,
     id: Uuid,
     received_at: OffsetDateTime,
     method: Method,
@@ -133,7 +133,7 @@ struct AuditRecord {
 impl AuditRecord {
     fn new(
         audit: &Arc<Audit>,
-        shared: &Arc<Shared>,
+        api: &Arc<ApiState>,
         summary: &RequestSummary,
         caller: &Caller,
         must_log: bool,
@@ -143,20 +143,20 @@ impl AuditRecord {
             id: Uuid::new_v4(),
             received_at: OffsetDateTime::now_utc(),
             method: summary.method.clone(),
-            endpoint: endpoint(&summary.uri, &shared.node.view()),
+            endpoint: endpoint(&summary.uri, &api.node.view()),
             source: match caller {
                 Caller::Tcp(client) => client.to_string(),
                 Caller::Unix => "unix socket".to_owned(),
                 Caller::Agent(agent) => format!("agent {agent}"),
             },
-            token: RequestAuthorizer::new(&shared.acl, || {
+            token: RequestAuthorizer::new(&api.acl, || {
                 // A forwarded request without a token is anonymous; this server's default token does not
                 // apply.
                 let none = || matches!(caller, Caller::Agent(_)).then(String::new);
                 summary.secret.clone().or_else(none)
             })
             .token(),
-            shared: Arc::clone(shared),
+            api: Arc::clone(api),
             must_log,
         }
     }
@@ -188,7 +188,7 @@ impl AuditRecord {
     }
 
     fn error_response(&self, message: &'static str) -> Response<Body> {
-        let (policy, options) = (self.shared.policy_header(), self.shared.options());
+        let (policy, options) = (self.api.policy_header(), self.api.options());
         let reply = ApiError::internal(message).into_reply();
         reply.into_response(HeaderMap::new(), policy, &options.response_headers)
     }

@@ -25,7 +25,7 @@ use super::service::{self, Caller, ResponseFuture};
 use super::timeouts::{HeadTracker, RequestProgress, TimeoutStream};
 use super::workers::{self, WorkerEvent};
 use super::{Server, ShutdownStage};
-use crate::request::shared::Shared;
+use crate::request::api_state::ApiState;
 use crate::response::body::Body;
 use crate::wire::framing::BodyLength;
 
@@ -51,8 +51,8 @@ pub(crate) async fn serve_h1<S>(
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let progress = Arc::new(RequestProgress::default());
-    let io = with_timeouts(stream, HeadTracker::http1(Arc::clone(&progress)), &server.shared);
-    let header_max_bytes = server.shared.limits.header_max_bytes;
+    let io = with_timeouts(stream, HeadTracker::http1(Arc::clone(&progress)), &server.api);
+    let header_max_bytes = server.api.limits.header_max_bytes;
     let caller = permit
         .as_ref()
         .map_or(Caller::Unix, |permit| Caller::Tcp(permit.address()));
@@ -113,16 +113,16 @@ async fn h2<S>(
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let header_max_bytes = u32::try_from(server.shared.limits.header_max_bytes).unwrap_or(u32::MAX);
-    let limits = &server.shared.limits;
+    let header_max_bytes = u32::try_from(server.api.limits.header_max_bytes).unwrap_or(u32::MAX);
+    let limits = &server.api.limits;
     let header_timeout = limits.header_timeout;
-    let io = with_timeouts(stream, HeadTracker::http2(), &server.shared);
+    let io = with_timeouts(stream, HeadTracker::http2(), &server.api);
     // Backpressure is not applied to client agents: they multiplex many clients, and one stalled client must
     // not block the rest.
     let backpressure = Arc::<Backpressure>::default();
     let is_agent = matches!(caller, Caller::Agent(_));
     let stall_timeout = limits.write_timeout;
-    let (tracker, shared) = (Arc::clone(&backpressure), Arc::clone(&server));
+    let (tracker, metrics) = (Arc::clone(&backpressure), Arc::clone(&server.api.metrics));
     let caller = Arc::new(caller);
     let service = service_fn(move |request: Request<Incoming>| {
         let (server, caller, tracker) = (Arc::clone(&server), Arc::clone(&caller), Arc::clone(&tracker));
@@ -152,19 +152,19 @@ async fn h2<S>(
     tokio::select! {
         () = driven => {}
         () = backpressure.stalled(stall_timeout), if !is_agent => {
-            shared.shared.metrics.stalled.inc();
+            metrics.stalled.inc();
         }
     }
 }
 
-fn with_timeouts<S>(stream: S, head: HeadTracker, shared: &Shared) -> TokioIo<TimeoutStream<S>> {
-    let limits = &shared.limits;
+fn with_timeouts<S>(stream: S, head: HeadTracker, api: &ApiState) -> TokioIo<TimeoutStream<S>> {
+    let limits = &api.limits;
     TokioIo::new(TimeoutStream::new(
         stream,
         head,
         limits.header_timeout,
         limits.write_timeout,
-        Arc::clone(&shared.metrics),
+        Arc::clone(&api.metrics),
     ))
 }
 

@@ -21,15 +21,15 @@ use super::Server;
 use super::audit;
 use super::conn;
 use super::trace::{self, Trace};
+use crate::request::api_state::ApiState;
 use crate::request::body::UnreadBody;
+use crate::request::context::{self, RequestContext, Verb};
 use crate::request::cors::{self, CorsHeaders};
-use crate::request::ctx::{self, Ctx, Verb};
 use crate::request::kv_extensions;
 use crate::request::metrics::{self, RequestLabels};
 use crate::request::origin_check;
 use crate::request::path::{self, BadPath};
 use crate::request::query::Query;
-use crate::request::shared::Shared;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, BodyFormat, Reply};
@@ -94,7 +94,7 @@ impl Future for ResponseFuture {
                     let write_index = trace.write_index(&reply);
                     let reply = reply.formatted(*format);
                     let response = reply.into_response(HeaderMap::new(), *policy, configured);
-                    let mut response = start_streaming(trace.shared(), response);
+                    let mut response = start_streaming(trace.api(), response);
                     if let Some(write_index) = write_index {
                         response.extensions_mut().insert(write_index);
                     }
@@ -142,7 +142,7 @@ struct RequestTiming {
 
 /// Handles one request, with audit logging if it is enabled.
 pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
-    match &server.shared.audit {
+    match &server.api.audit {
         Some(audit) => audit::call(audit, server, request, caller),
         None => call_unaudited(server, request, caller),
     }
@@ -160,7 +160,7 @@ pub(super) fn call_unaudited(server: &Server, request: Request<Incoming>, caller
     // Requests that complete asynchronously are recorded by their `Trace`.
     if let ResponseFuture::Ready(Some(response)) = &future {
         let duration = timing.duration.or_else(|| Some(timing.started?.elapsed()));
-        let metrics = &server.shared.metrics;
+        let metrics = &server.api.metrics;
         metrics.record_sync_request(timing.labels, response.status(), is_sampled, duration);
     }
     future
@@ -173,13 +173,13 @@ fn dispatch_with_cors(
     caller: &Caller,
     timing: &mut RequestTiming,
 ) -> ResponseFuture {
-    let options = server.shared.options();
+    let options = server.api.options();
     let cors = &options.cors;
     if let Caller::Tcp(client) = caller
         && let Err(message) = origin_check::check(*client, &request, &options.allowed_hosts, cors)
     {
         let rejection = Reply::text(StatusCode::FORBIDDEN, message);
-        return api_response(&server.shared, rejection, request.into_parts().0.headers);
+        return api_response(&server.api, rejection, request.into_parts().0.headers);
     }
     // For forwarded requests, the client agent applies its own CORS configuration.
     if cors.is_disabled() || matches!(caller, Caller::Agent(_)) {
@@ -187,7 +187,7 @@ fn dispatch_with_cors(
     }
     let cors_headers = cors.headers_for(request.headers());
     let future = if request.method() == Method::OPTIONS {
-        preflight(&server.shared, request, cors_headers.is_some())
+        preflight(&server.api, request, cors_headers.is_some())
     } else {
         dispatch(server, request, caller, timing)
     };
@@ -199,7 +199,7 @@ fn dispatch_with_cors(
 
 /// Responds to a CORS preflight. The response is never a redirect or an error, because the browser would then
 /// not send the actual request.
-fn preflight(shared: &Shared, request: Request<Incoming>, is_allowed: bool) -> ResponseFuture {
+fn preflight(api: &ApiState, request: Request<Incoming>, is_allowed: bool) -> ResponseFuture {
     let (parts, _) = request.into_parts();
     let decoded = path::decoded(parts.uri.path());
     let mut reply = match decoded.as_deref().map(table::find) {
@@ -210,7 +210,7 @@ fn preflight(shared: &Shared, request: Request<Incoming>, is_allowed: bool) -> R
         let (name, value) = cors::PREFLIGHT;
         reply = reply.with_header(name, value);
     }
-    api_response(shared, reply, parts.headers)
+    api_response(api, reply, parts.headers)
 }
 
 fn dispatch(
@@ -219,9 +219,9 @@ fn dispatch(
     caller: &Caller,
     timing: &mut RequestTiming,
 ) -> ResponseFuture {
-    let shared = &server.shared;
+    let api = &server.api;
     let (mut parts, body) = request.into_parts();
-    ctx::apply_agent_default_token(&shared.acl, matches!(caller, Caller::Agent(_)), &mut parts);
+    context::apply_agent_default_token(&api.acl, matches!(caller, Caller::Agent(_)), &mut parts);
     let mut body = UnreadBody::new(body, &parts.headers);
     let path = parts.uri.path();
     if let Some(clean) = path::cleaned(path) {
@@ -229,16 +229,16 @@ fn dispatch(
     }
     let decoded = match path::decoded(path) {
         Ok(decoded) => decoded,
-        Err(BadPath::Unprintable) if shared.options().allow_unprintable_paths => {
+        Err(BadPath::Unprintable) if api.options().allow_unprintable_paths => {
             percent_encoding::percent_decode_str(path).into()
         }
         Err(bad) => return non_api_response(bad_path(&bad), parts.headers),
     };
-    if shared.options().raft_kv_demo
+    if api.options().raft_kv_demo
         && let Some(route) = raft_kv_demo::find(&decoded)
     {
         timing.labels.route = route.number;
-        return dispatch_demo(shared, route, &parts, body, caller, timing);
+        return dispatch_demo(api, route, &parts, body, caller, timing);
     }
     let (route, param_at) = match table::find(&decoded) {
         RouteMatch::Route(route, at) => (route, at),
@@ -250,8 +250,8 @@ fn dispatch(
             );
         }
         RouteMatch::NotFound => {
-            let reply = no_route(shared, &parts, &decoded);
-            let configured = &shared.options().response_headers;
+            let reply = no_route(api, &parts, &decoded);
+            let configured = &api.options().response_headers;
             let response = reply.into_response(parts.headers, AclPolicyHeader::Omit, configured);
             return ResponseFuture::Ready(Some(response));
         }
@@ -260,42 +260,42 @@ fn dispatch(
     let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
     if !query.is_valid() {
         let empty_error = Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "");
-        return api_response(shared, empty_error, parts.headers);
+        return api_response(api, empty_error, parts.headers);
     }
-    let verb = match admit(shared, route, &decoded, query, &parts, caller) {
+    let verb = match admit(api, route, &decoded, query, &parts, caller) {
         Ok(verb) => verb,
-        Err(rejection) => return api_response(shared, *rejection, parts.headers),
+        Err(rejection) => return api_response(api, *rejection, parts.headers),
     };
     if let Some(upstream) = &server.upstream
         && upstream.should_forward(route.path)
         && let Some(body) = body.take()
     {
         let trace = Trace::forwarded(
-            shared,
+            api,
             timing.labels,
             timing.started,
             conn::is_potentially_blocking(&parts.uri),
         );
-        let forwarded = upstream.forward(shared, route.path, verb, parts, body);
+        let forwarded = upstream.forward(api, route.path, verb, parts, body);
         return ResponseFuture::Forwarded(forwarded, None, trace);
     }
-    if let Err(rejection) = shared
+    if let Err(rejection) = api
         .rate_limiter
-        .admit(route.path, verb, || shared.node.status().is_leader)
+        .admit(route.path, verb, || api.node.status().is_leader)
     {
-        return api_response(shared, rejection.into_reply(), parts.headers);
+        return api_response(api, rejection.into_reply(), parts.headers);
     }
     let param = &decoded[param_at..];
     let is_stream = verb == Verb::Get && event_stream::is_requested(&parts.headers) && !query.has("raw");
     if route.path == kv::PATH
         && verb == Verb::Get
         && !is_stream
-        && let Some(reply) = kv::read_now(shared, param, query, &parts.headers)
+        && let Some(reply) = kv::read_now(api, param, query, &parts.headers)
     {
-        log_if_slow(shared, timing, param, &reply);
-        return api_response(shared, reply, parts.headers);
+        log_if_slow(api, timing, param, &reply);
+        return api_response(api, reply, parts.headers);
     }
-    let ctx = context(shared, route, verb, param, &parts, body).forwarded_by(caller.agent());
+    let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent());
     // The handler must not retain `parts`, because they pin hyper's read buffer.
     start_handler(route, ctx, is_stream.then_some(&parts.headers), timing)
 }
@@ -304,28 +304,28 @@ fn dispatch(
 /// an event stream.
 fn start_handler(
     route: &Route,
-    ctx: Ctx,
+    ctx: RequestContext,
     stream: Option<&HeaderMap>,
     timing: &RequestTiming,
 ) -> ResponseFuture {
     if let Some(headers) = stream {
         return start_event_stream(route, ctx, headers, timing);
     }
-    let shared = Arc::clone(&ctx.shared);
+    let api = Arc::clone(&ctx.api);
     let format = ctx.body_format();
-    let configured = Arc::clone(&shared.options().response_headers);
-    let trace = Trace::local(&shared, timing.labels, timing.started, ctx.shared_target());
+    let configured = Arc::clone(&api.options().response_headers);
+    let trace = Trace::local(&api, timing.labels, timing.started, ctx.shared_target());
     let is_expensive = ctx.verb == Verb::Get && kv_extensions::is_expensive_read(ctx.query());
     let mut future = run(route, ctx);
     if is_expensive {
-        future = Box::pin(offload(Arc::clone(&shared), future));
+        future = Box::pin(offload(Arc::clone(&api), future));
     }
-    ResponseFuture::Handler(future, format, shared.policy_header(), configured, None, trace)
+    ResponseFuture::Handler(future, format, api.policy_header(), configured, None, trace)
 }
 
 /// Runs the route's handler, wrapped in ACL enforcement if ACLs are enabled.
-fn run(route: &Route, ctx: Ctx) -> HandlerFuture {
-    if !ctx.shared.acl.is_enabled() {
+fn run(route: &Route, ctx: RequestContext) -> HandlerFuture {
+    if !ctx.api.acl.is_enabled() {
         return (route.run)(ctx);
     }
     let (route, reader, is_read) = (*route, ctx.authz().clone(), ctx.verb == Verb::Get);
@@ -337,11 +337,8 @@ fn run(route: &Route, ctx: Ctx) -> HandlerFuture {
 
 /// Runs an expensive handler on the writer pool, so that it does not delay small requests on the connection's
 /// worker.
-async fn offload(shared: Arc<Shared>, future: HandlerFuture) -> Result<Reply, ApiError> {
-    let result = shared
-        .writer_pool
-        .run(request_trace::with_new_trace(future))
-        .await;
+async fn offload(api: Arc<ApiState>, future: HandlerFuture) -> Result<Reply, ApiError> {
+    let result = api.writer_pool.run(request_trace::with_new_trace(future)).await;
     let (reply, trace) = result.ok_or_else(|| ApiError::internal("server is shutting down"))?;
     request_trace::join(trace);
     reply
@@ -355,32 +352,32 @@ fn bad_path(bad: &BadPath) -> Reply {
 }
 
 /// Logs a fast-path read if it was timed and turned out to be slow.
-fn log_if_slow(shared: &Shared, timing: &mut RequestTiming, key: &[u8], reply: &Reply) {
+fn log_if_slow(api: &ApiState, timing: &mut RequestTiming, key: &[u8], reply: &Reply) {
     timing.duration = timing.started.map(|started| started.elapsed());
     if let Some(duration) = timing.duration
-        && shared.node.is_slow(duration)
+        && api.node.is_slow(duration)
     {
-        trace::log_slow_read(shared, timing.labels, key, reply.status(), duration);
+        trace::log_slow_read(api, timing.labels, key, reply.status(), duration);
     }
 }
 
 fn context(
-    shared: &Arc<Shared>,
+    api: &Arc<ApiState>,
     route: &Route,
     verb: Verb,
     param: &[u8],
     parts: &Parts,
     body: UnreadBody,
-) -> Ctx {
+) -> RequestContext {
     let query = parts.uri.query().unwrap_or_default().as_bytes();
-    let shared = Arc::clone(shared);
-    Ctx::new(shared, route.path, verb, param, query, &parts.headers, body)
+    let api = Arc::clone(api);
+    RequestContext::new(api, route.path, verb, param, query, &parts.headers, body)
 }
 
 /// Handles a path that matches no API route: serves the web UI if the path belongs to it, and the fallback
 /// response otherwise.
-fn no_route(shared: &Shared, parts: &Parts, path: &[u8]) -> Reply {
-    let options = shared.options();
+fn no_route(api: &ApiState, parts: &Parts, path: &[u8]) -> Reply {
+    let options = api.options();
     let home = options.ui_content_path.as_deref();
     let page = (options.ui_enabled)
         .then(|| web_ui::serve(home, &parts.method, path, parts.uri.query(), &parts.headers))
@@ -391,38 +388,38 @@ fn no_route(shared: &Shared, parts: &Parts, path: &[u8]) -> Reply {
 /// Checks the blocked endpoints, the method and the write restrictions. Returns the parsed method, or the
 /// error reply.
 fn admit(
-    shared: &Shared,
+    api: &ApiState,
     route: &Route,
     path: &[u8],
     query: Query<'_>,
     parts: &Parts,
     caller: &Caller,
 ) -> Result<Verb, Box<Reply>> {
-    check_not_blocked(shared, path, query, caller)?;
+    check_not_blocked(api, path, query, caller)?;
     let verb = Verb::parse(&parts.method).filter(|verb| route.verbs.contains(verb));
     let verb = verb.ok_or_else(|| Box::new(wrong_method(route, parts)))?;
     // Reading the keyring is restricted like a write, because the cluster keys grant more than write access.
-    check_write_allowed(shared, verb != Verb::Get || route.path == keyring::PATH, caller)?;
+    check_write_allowed(api, verb != Verb::Get || route.path == keyring::PATH, caller)?;
     Ok(verb)
 }
 
 /// Serves a read as a stream of server-sent events.
 fn start_event_stream(
     route: &Route,
-    ctx: Ctx,
+    ctx: RequestContext,
     headers: &HeaderMap,
     timing: &RequestTiming,
 ) -> ResponseFuture {
-    let (format, policy) = (ctx.body_format(), ctx.shared.policy_header());
-    let configured = Arc::clone(&ctx.shared.options().response_headers);
-    let trace = Trace::local(&ctx.shared, timing.labels, timing.started, ctx.shared_target());
+    let (format, policy) = (ctx.body_format(), ctx.api.policy_header());
+    let configured = Arc::clone(&ctx.api.options().response_headers);
+    let trace = Trace::local(&ctx.api, timing.labels, timing.started, ctx.shared_target());
     let future = Box::pin(event_stream::serve(ctx, *route, event_stream::last_id(headers)));
     ResponseFuture::Handler(future, format, policy, configured, None, trace)
 }
 
 /// Dispatches a request for one of the Raft-KV-Demo endpoints.
 fn dispatch_demo(
-    shared: &Arc<Shared>,
+    api: &Arc<ApiState>,
     route: &'static Route,
     parts: &Parts,
     body: UnreadBody,
@@ -433,15 +430,15 @@ fn dispatch_demo(
         return non_api_response(wrong_method(route, parts), HeaderMap::new());
     };
     let (path, query) = (route.path.as_bytes(), Query::new(b""));
-    let allowed = check_not_blocked(shared, path, query, caller)
-        .and_then(|()| check_write_allowed(shared, raft_kv_demo::writes(route, verb), caller));
+    let allowed = check_not_blocked(api, path, query, caller)
+        .and_then(|()| check_write_allowed(api, raft_kv_demo::writes(route, verb), caller));
     if let Err(rejection) = allowed {
         return non_api_response(*rejection, HeaderMap::new());
     }
-    let ctx = context(shared, route, verb, b"", parts, body);
+    let ctx = context(api, route, verb, b"", parts, body);
     let format = ctx.body_format();
-    let configured = Arc::clone(&shared.options().response_headers);
-    let trace = Trace::local(shared, timing.labels, timing.started, ctx.shared_target());
+    let configured = Arc::clone(&api.options().response_headers);
+    let trace = Trace::local(api, timing.labels, timing.started, ctx.shared_target());
     ResponseFuture::Handler(
         run(route, ctx),
         format,
@@ -454,12 +451,12 @@ fn dispatch_demo(
 
 /// Rejects a path that `http_config.block_endpoints` blocks.
 fn check_not_blocked(
-    shared: &Shared,
+    api: &ApiState,
     path: &[u8],
     query: Query<'_>,
     caller: &Caller,
 ) -> Result<(), Box<Reply>> {
-    if shared.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
+    if api.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
         let text = "Endpoint is blocked by agent configuration";
         return Err(Box::new(Reply::text(StatusCode::FORBIDDEN, text)));
     }
@@ -467,10 +464,10 @@ fn check_not_blocked(
 }
 
 /// Rejects a write from a network that `http_config.allow_write_http_from` does not list.
-fn check_write_allowed(shared: &Shared, is_write: bool, caller: &Caller) -> Result<(), Box<Reply>> {
+fn check_write_allowed(api: &ApiState, is_write: bool, caller: &Caller) -> Result<(), Box<Reply>> {
     let may_write = || match caller {
-        Caller::Tcp(client) => shared.options().may_write(Some(*client)),
-        Caller::Unix => shared.options().may_write(None),
+        Caller::Tcp(client) => api.options().may_write(Some(*client)),
+        Caller::Unix => api.options().may_write(None),
         Caller::Agent(_) => true,
     };
     if is_write && !may_write() {
@@ -482,23 +479,23 @@ fn check_write_allowed(shared: &Shared, is_write: bool, caller: &Caller) -> Resu
     Ok(())
 }
 
-fn api_response(shared: &Shared, reply: Reply, reuse: HeaderMap) -> ResponseFuture {
-    let response = reply.into_response(reuse, shared.policy_header(), &shared.options().response_headers);
-    ResponseFuture::Ready(Some(start_streaming(shared, response)))
+fn api_response(api: &ApiState, reply: Reply, reuse: HeaderMap) -> ResponseFuture {
+    let response = reply.into_response(reuse, api.policy_header(), &api.options().response_headers);
+    ResponseFuture::Ready(Some(start_streaming(api, response)))
 }
 
 /// Starts streaming the body if it is a large list. Replaces the response with 429 if the streaming limits
 /// are reached.
-fn start_streaming(shared: &Shared, response: Response<Body>) -> Response<Body> {
+fn start_streaming(api: &ApiState, response: Response<Body>) -> Response<Body> {
     if matches!(response.body(), Body::PendingList(..))
-        && let Err(rejection) = shared.admit_streamed_response()
+        && let Err(rejection) = api.admit_streamed_response()
     {
-        let configured = &shared.options().response_headers;
+        let configured = &api.options().response_headers;
         return rejection
             .into_reply()
-            .into_response(HeaderMap::new(), shared.policy_header(), configured);
+            .into_response(HeaderMap::new(), api.policy_header(), configured);
     }
-    response.map(|body| body.start_streaming(&shared.writer_pool, shared.limits.chunk_timeout()))
+    response.map(|body| body.start_streaming(&api.writer_pool, api.limits.chunk_timeout()))
 }
 
 /// Builds the response to a request that did not reach the API. As in Consul, it omits the

@@ -11,8 +11,8 @@ use lictor_telemetry::RequestTrace;
 use lictor_telemetry::request_trace::{self, Stage};
 use tracing::Span;
 
+use crate::request::api_state::ApiState;
 use crate::request::metrics::RequestLabels;
-use crate::request::shared::Shared;
 use crate::response::reply::Reply;
 use crate::routes::table;
 
@@ -25,7 +25,7 @@ pub(crate) struct WriteIndex(pub(crate) u64);
 
 /// Timing state of one request, from its headers to its response.
 pub(crate) struct Trace {
-    shared: Arc<Shared>,
+    api: Arc<ApiState>,
     labels: RequestLabels,
     started: Instant,
     /// The path parameter and query, and the length of the parameter.
@@ -41,7 +41,7 @@ impl Trace {
     /// Starts tracing a locally handled request. `target` holds the path parameter and query, and the length
     /// of the parameter.
     pub(crate) fn local(
-        shared: &Arc<Shared>,
+        api: &Arc<ApiState>,
         labels: RequestLabels,
         started: Option<Instant>,
         target: (Arc<[u8]>, u32),
@@ -51,7 +51,7 @@ impl Trace {
             Box::new(tracing::trace_span!("request", method = labels.method(), route, %key))
         });
         Self {
-            shared: Arc::clone(shared),
+            api: Arc::clone(api),
             labels,
             started: started.unwrap_or_else(Instant::now),
             target: Some(target),
@@ -63,13 +63,13 @@ impl Trace {
 
     /// Starts tracing a request that is forwarded to a server, where it may block.
     pub(crate) fn forwarded(
-        shared: &Arc<Shared>,
+        api: &Arc<ApiState>,
         labels: RequestLabels,
         started: Option<Instant>,
         may_block: bool,
     ) -> Self {
         Self {
-            shared: Arc::clone(shared),
+            api: Arc::clone(api),
             labels,
             started: started.unwrap_or_else(Instant::now),
             target: None,
@@ -79,8 +79,8 @@ impl Trace {
         }
     }
 
-    pub(crate) fn shared(&self) -> &Shared {
-        &self.shared
+    pub(crate) fn api(&self) -> &ApiState {
+        &self.api
     }
 
     /// Runs one poll of the handler within the request's span and timing context.
@@ -91,15 +91,15 @@ impl Trace {
 
     /// Returns the modify index for the audit log, if auditing is enabled and the request changed the state.
     pub(crate) fn write_index(&self, reply: &Reply) -> Option<WriteIndex> {
-        self.shared.audit.as_ref()?;
+        self.api.audit.as_ref()?;
         let has_changed = self.timings.index != 0 && reply.status().is_success() && !reply.is_false();
         let index = LogIndex(self.timings.index);
-        has_changed.then(|| WriteIndex(self.shared.node.view().consul_index(index).0))
+        has_changed.then(|| WriteIndex(self.api.node.view().consul_index(index).0))
     }
 
     /// Records the completed request in the metrics, and logs it if it failed or was slow.
     pub(crate) fn end(&self, status: StatusCode) {
-        let metrics = &self.shared.metrics;
+        let metrics = &self.api.metrics;
         if !self.records_latency {
             metrics.record_request(self.labels, status, None);
             return;
@@ -128,7 +128,7 @@ impl Trace {
         }
         // Time spent receiving the body is the client's delay, so it does not make a request slow.
         if self
-            .shared
+            .api
             .node
             .is_slow(took.saturating_sub(self.timings.waited(Stage::Body)))
         {
@@ -148,7 +148,7 @@ impl Trace {
     fn log_slow(&self, status: StatusCode, took: Duration, now: Instant) {
         let key = self.key();
         log_slow_request(
-            &self.shared,
+            &self.api,
             self.labels,
             &key,
             status,
@@ -162,7 +162,7 @@ impl Trace {
         LatencyBreakdown {
             took,
             timings: self.timings,
-            entry_timings: self.shared.node.entry_timings(self.timings.index, now),
+            entry_timings: self.api.node.entry_timings(self.timings.index, now),
         }
     }
 }
@@ -170,7 +170,7 @@ impl Trace {
 /// Logs a slow request that was handled synchronously.
 #[cold]
 pub(crate) fn log_slow_read(
-    shared: &Shared,
+    api: &ApiState,
     labels: RequestLabels,
     key: &[u8],
     status: StatusCode,
@@ -182,11 +182,11 @@ pub(crate) fn log_slow_read(
         entry_timings: None,
     };
     let key = escape_key(key);
-    log_slow_request(shared, labels, &key, status, took, Instant::now(), &spent);
+    log_slow_request(api, labels, &key, status, took, Instant::now(), &spent);
 }
 
 fn log_slow_request(
-    shared: &Shared,
+    api: &ApiState,
     labels: RequestLabels,
     key: &str,
     status: StatusCode,
@@ -194,8 +194,8 @@ fn log_slow_request(
     now: Instant,
     spent: &LatencyBreakdown,
 ) {
-    shared.metrics.slow.inc();
-    if let Some(suppressed) = shared.metrics.slow_log_limiter.try_acquire(now) {
+    api.metrics.slow.inc();
+    if let Some(suppressed) = api.metrics.slow_log_limiter.try_acquire(now) {
         tracing::warn!(
             method = labels.method(),
             route = table::label(labels.route.into()),

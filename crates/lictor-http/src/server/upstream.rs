@@ -40,10 +40,10 @@ use self::pool::{ConnPool, RequestClass};
 use self::singleflight::InFlightReads;
 use super::conn;
 use super::timeouts::RequestProgress;
+use crate::request::api_state::ApiState;
 use crate::request::body::{self, ForwardedRequestBody};
-use crate::request::ctx::Verb;
+use crate::request::context::Verb;
 use crate::request::query::Query;
-use crate::request::shared::Shared;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::reply::AclPolicyHeader;
@@ -111,10 +111,10 @@ struct ConnectionError {
 
 impl Upstream {
     /// Creates the forwarder. Must be called within the runtime that will drive the upstream connections.
-    pub(crate) fn new(shared: &Shared) -> Self {
+    pub(crate) fn new(api: &ApiState) -> Self {
         Self {
-            pool: Arc::new(ConnPool::new(shared.node.clone(), Arc::clone(&shared.metrics))),
-            node: shared.node.clone(),
+            pool: Arc::new(ConnPool::new(api.node.clone(), Arc::clone(&api.metrics))),
+            node: api.node.clone(),
             in_flight: InFlightReads::default(),
         }
     }
@@ -141,18 +141,18 @@ impl Upstream {
     /// separately, which keeps the many blocking queries small.
     pub(crate) fn forward(
         self: &Arc<Self>,
-        shared: &Arc<Shared>,
+        api: &Arc<ApiState>,
         route: &'static str,
         verb: Verb,
         parts: Parts,
         body: Incoming,
     ) -> BoxFuture<'static, Response<Body>> {
-        let (this, shared) = (Arc::clone(self), Arc::clone(shared));
+        let (this, api) = (Arc::clone(self), Arc::clone(api));
         let class = classify(route, verb, &parts, body.size_hint().exact());
         if verb != Verb::Get {
             return Box::pin(async move {
                 let response = this.forward_write(class, route, parts, body).await;
-                client_response(&shared, response)
+                client_response(&api, response)
             });
         }
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
@@ -165,12 +165,12 @@ impl Upstream {
         if can_coalesce {
             return Box::pin(async move {
                 let response = this.read_coalesced(request).await;
-                client_response(&shared, response.map_err(ApiError::from))
+                client_response(&api, response.map_err(ApiError::from))
             });
         }
         Box::pin(async move {
             let response = this.read(class, &request).await;
-            client_response(&shared, response.map(box_body).map_err(ApiError::from))
+            client_response(&api, response.map(box_body).map_err(ApiError::from))
         })
     }
 
@@ -358,13 +358,13 @@ fn classify(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> Re
 
 /// Converts a forwarding result into the response for this agent's client, adding the operator-configured
 /// headers.
-fn client_response(shared: &Shared, response: Result<Response<Body>, ApiError>) -> Response<Body> {
+fn client_response(api: &ApiState, response: Result<Response<Body>, ApiError>) -> Response<Body> {
     let mut response = response.unwrap_or_else(|error| {
         error
             .into_reply()
             .into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
     });
-    for (name, value) in &*shared.options().response_headers {
+    for (name, value) in &*api.options().response_headers {
         response
             .headers_mut()
             .entry(name)

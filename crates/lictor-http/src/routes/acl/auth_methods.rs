@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::tokens::{TTL_MAX, TTL_MIN};
 use super::{authorize_write, body, check_enabled, delete, read, set};
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -63,7 +63,7 @@ fn not_found() -> ApiError {
 }
 
 /// Handles `GET /v1/acl/auth-methods`.
-pub(crate) async fn list_auth_methods(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn list_auth_methods(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let all = |state: &State| {
         let rows = state.acl_auth_methods().map(|row| to_response(row, false));
@@ -73,13 +73,13 @@ pub(crate) async fn list_auth_methods(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/acl/auth-method`: creates an auth method.
-pub(crate) async fn create_auth_method(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn create_auth_method(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     write(ctx, "").await
 }
 
 /// Handles `/v1/acl/auth-method/:name`: reads, updates or deletes an auth method.
-pub(crate) async fn auth_method(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn auth_method(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let name = ctx.param_text().into_owned();
     if name.is_empty() {
@@ -100,7 +100,7 @@ pub(crate) async fn auth_method(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Creates or updates an auth method. `name` comes from the URL and is empty if the URL has none.
-async fn write(mut ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
+async fn write(mut ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
     let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
     let mut object = body(&mut ctx, OBJECT_KIND).await?;
     let mut row = AclAuthMethodRow {
@@ -126,7 +126,7 @@ async fn write(mut ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     authorize_write(&ctx)?;
     config.sort_all_objects();
     row.config = config.to_string();
-    let old = ctx.shared.node.view().acl_auth_method(&row.name).cloned();
+    let old = ctx.api.node.view().acl_auth_method(&row.name).cloned();
     if let Some(old) = old.as_ref().filter(|_| row.r#type.is_empty()) {
         row.r#type.clone_from(&old.r#type);
     }
@@ -137,7 +137,7 @@ async fn write(mut ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     method.check().await.map_err(invalid)?;
     let name = row.name.clone();
     set(&ctx, acl_set::Row::AuthMethod(row), old.is_none()).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let written = view.acl_auth_method(&name);
     let written = written
         .ok_or_else(|| ApiError::internal("the auth method was deleted immediately after it was written"))?;

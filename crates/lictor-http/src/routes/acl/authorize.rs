@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{BODY_MAX_BYTES, check_enabled};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::decode;
@@ -25,7 +25,7 @@ struct AuthorizeResponse {
 }
 
 /// Handles `POST /v1/internal/acl/authorize`: checks a list of permissions for the request's token.
-pub(crate) async fn authorize(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let decode_error = |cause: &dyn std::fmt::Display| {
@@ -71,7 +71,7 @@ pub(crate) async fn authorize(mut ctx: Ctx) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/acl/replication`. Always reports replication as disabled, because each datacenter has its
 /// own tokens.
-pub(crate) async fn replication(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn replication(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     ctx.read_options()?;
     ctx.check_datacenter()?;

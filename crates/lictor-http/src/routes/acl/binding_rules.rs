@@ -12,7 +12,7 @@ use super::{
     TemplateVariables, authorize_write, body, check_enabled, delete, format_id, is_create, new_id, parse_id,
     read, set,
 };
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -54,7 +54,7 @@ fn not_found() -> ApiError {
 
 /// Handles `GET /v1/acl/binding-rules`: lists all binding rules, or those of the auth method in
 /// `?authmethod`.
-pub(crate) async fn list_binding_rules(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn list_binding_rules(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let method = ctx.query().text("authmethod").filter(|name| !name.is_empty());
     let all = |state: &State| {
@@ -68,13 +68,13 @@ pub(crate) async fn list_binding_rules(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/acl/binding-rule`: creates a binding rule.
-pub(crate) async fn create_binding_rule(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn create_binding_rule(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/binding-rule/:id`: reads, updates or deletes a binding rule.
-pub(crate) async fn binding_rule(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn binding_rule(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
@@ -95,7 +95,7 @@ pub(crate) async fn binding_rule(ctx: Ctx) -> Result<Reply, ApiError> {
     }
 }
 
-async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
+async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
     let mut object = body(&mut ctx, OBJECT_KIND).await?;
     let body_id = object.string("ID").map_err(bad_body)?;
@@ -120,13 +120,13 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
         ));
     }
     authorize_write(&ctx)?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let is_new = is_create(&ctx, id.as_ref(), |id| view.acl_binding_rule(id).is_some());
     check(&view, &mut row, id.as_ref().filter(|_| !is_new)).map_err(ApiError::internal)?;
     drop(view);
     let row_id = row.id.clone();
     set(&ctx, acl_set::Row::BindingRule(row), is_new).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let written = view.acl_binding_rule(&row_id);
     let written = written
         .ok_or_else(|| ApiError::internal("the binding rule was deleted immediately after it was written"))?;

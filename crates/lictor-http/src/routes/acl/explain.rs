@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{Link, check_enabled, format_id, parse_id};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::request::query::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, Reply};
@@ -125,7 +125,7 @@ fn access(text: &str, kind: Kind) -> Result<Level, ApiError> {
 
 /// Handles `GET /v1/acl/explain?key=app/x&access=write` for the request's token, or for the token in
 /// `?accessor`. If the query names no resource, lists all rules of the token.
-pub(crate) async fn explain(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn explain(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
@@ -142,10 +142,10 @@ pub(crate) async fn explain(ctx: Ctx) -> Result<Reply, ApiError> {
     let level = level.transpose()?;
     ctx.read_barrier(options.consistency).await?;
 
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let permissions = ctx.authz().permissions(&view, accessor.as_deref())?;
     let accessor_id = permissions.token.map(|token| format_id(&token.accessor));
-    let default_policy = match ctx.shared.acl.policy_header() {
+    let default_policy = match ctx.api.acl.policy_header() {
         AclPolicyHeader::Allow => "allow",
         _ => "deny",
     };

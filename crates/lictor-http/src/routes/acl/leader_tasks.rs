@@ -12,7 +12,7 @@ use lictor_state::{Outcome, State};
 
 use super::tokens::management_token;
 use super::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
-use crate::request::shared::Shared;
+use crate::request::api_state::ApiState;
 
 /// Poll interval until ACLs are initialized, and after a proposal fails.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,13 +25,13 @@ const READ_ONLY_DESCRIPTION: &str = "A built-in policy that grants read-only acc
 
 /// Runs the ACL leader tasks until the server stops. `management` is the secret of the initial management
 /// token, or empty if none is configured.
-pub(crate) async fn run(shared: Arc<Shared>, management: String) {
+pub(crate) async fn run(api: Arc<ApiState>, management: String) {
     // Create the initial management token at most once per term, so that an operator can delete it.
     let mut initialized_term = None;
-    while !shared.is_stopping() {
-        let status = shared.node.status();
+    while !api.is_stopping() {
+        let status = api.node.status();
         let pending = {
-            let state = shared.node.view();
+            let state = api.node.view();
             let is_term_initialized = initialized_term == Some(status.term);
             let management = if is_term_initialized { "" } else { &*management };
             status
@@ -42,9 +42,9 @@ pub(crate) async fn run(shared: Arc<Shared>, management: String) {
         if pending.is_none() && status.is_leader {
             initialized_term = Some(status.term);
         }
-        let is_initialized = shared.node.view().acl_policy(&MANAGEMENT_POLICY_ID).is_some();
+        let is_initialized = api.node.view().acl_policy(&MANAGEMENT_POLICY_ID).is_some();
         let pause = match pending {
-            Some(command) => match shared.node.propose(command).await {
+            Some(command) => match api.node.propose(command).await {
                 Ok(Outcome::Failed(error)) => {
                     tracing::warn!(%error, "failed to initialize ACLs or to delete an expired token");
                     SLOW_POLL_INTERVAL

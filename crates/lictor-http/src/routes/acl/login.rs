@@ -13,7 +13,7 @@ use lictor_proto::v1::acl_delete;
 use serde_json::json;
 
 use super::{BODY_MAX_BYTES, check_enabled, delete, tokens};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::decode;
@@ -22,7 +22,7 @@ fn body_error(cause: &dyn std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("Failed to decode request body: {cause}"))
 }
 
-async fn body(ctx: &mut Ctx) -> Result<Object, ApiError> {
+async fn body(ctx: &mut RequestContext) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let value = decode::value(&decode::text(&body)).map_err(|cause| body_error(&cause))?;
     Object::new(value, "Login").map_err(|cause| body_error(&cause))
@@ -43,7 +43,7 @@ fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ApiError> {
 }
 
 /// Handles `POST /v1/acl/login`.
-pub(crate) async fn login(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn login(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let bad_body = |cause: DecodeError| body_error(&cause);
     let mut object = body(&mut ctx).await?;
@@ -55,13 +55,13 @@ pub(crate) async fn login(mut ctx: Ctx) -> Result<Reply, ApiError> {
     object.finish().map_err(bad_body)?;
     check_meta(&meta)?;
     ctx.check_datacenter()?;
-    let method = Authenticator::find(&ctx.shared.node.view(), &name)?;
+    let method = Authenticator::find(&ctx.api.node.view(), &name)?;
     let identity = method.identify(&token).await?;
     issue_token(&ctx, &method, &identity, "token created via login", &meta).await
 }
 
 /// Handles `POST /v1/acl/oidc/auth-url`: returns the provider URL for the browser to open.
-pub(crate) async fn oidc_auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn oidc_auth_url(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let mut object = body(&mut ctx).await?;
     let bad_body = |cause: DecodeError| body_error(&cause);
@@ -72,14 +72,14 @@ pub(crate) async fn oidc_auth_url(mut ctx: Ctx) -> Result<Reply, ApiError> {
     object.finish().map_err(bad_body)?;
     check_meta(&meta)?;
     ctx.check_datacenter()?;
-    let method = Authenticator::find(&ctx.shared.node.view(), &name)?;
+    let method = Authenticator::find(&ctx.api.node.view(), &name)?;
     let url = method.oidc_auth_url(redirect, &client_nonce, meta).await?;
     Ok(Reply::json(&json!({ "AuthURL": url })))
 }
 
 /// Handles `POST /v1/acl/oidc/callback`: completes a login with the state and code from the browser's
 /// redirect.
-pub(crate) async fn oidc_callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn oidc_callback(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let mut object = body(&mut ctx).await?;
     let bad_body = |cause: DecodeError| body_error(&cause);
@@ -89,20 +89,20 @@ pub(crate) async fn oidc_callback(mut ctx: Ctx) -> Result<Reply, ApiError> {
     let client_nonce = object.string("ClientNonce").map_err(bad_body)?;
     object.finish().map_err(bad_body)?;
     ctx.check_datacenter()?;
-    let method = Authenticator::find(&ctx.shared.node.view(), &name)?;
+    let method = Authenticator::find(&ctx.api.node.view(), &name)?;
     let (identity, meta) = method.oidc_callback(&state, &code, &client_nonce).await?;
     issue_token(&ctx, &method, &identity, "token created via OIDC login", &meta).await
 }
 
 /// Creates and stores the token for an identity that `method` verified.
 async fn issue_token(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     method: &Authenticator,
     identity: &Identity,
     description: &str,
     meta: &BTreeMap<String, String>,
 ) -> Result<Reply, ApiError> {
-    let node = &ctx.shared.node;
+    let node = &ctx.api.node;
     // The identity provider may have been slow, so wait for up-to-date state.
     node.read(Consistency::Default).await?;
     let token = method.new_token(
@@ -116,11 +116,11 @@ async fn issue_token(
 }
 
 /// Handles `POST /v1/acl/logout`: deletes the request's token.
-pub(crate) async fn logout(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn logout(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     ctx.check_datacenter()?;
     let token = {
-        let state = ctx.shared.node.view();
+        let state = ctx.api.node.view();
         state
             .acl_token_by_secret(ctx.authz().secret())
             .filter(|token| !is_expired(token))

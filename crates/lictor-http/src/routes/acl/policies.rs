@@ -12,7 +12,7 @@ use super::{
     MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID, authorize_write, body, check_body_id, check_enabled, delete,
     format_id, hash, is_create, new_id, parse_id, read, set,
 };
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -51,7 +51,7 @@ pub(super) fn to_response(row: &AclPolicyRow, with_rules: bool) -> Policy {
 }
 
 /// Handles `GET /v1/acl/policies`.
-pub(crate) async fn policies(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn policies(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let all = |state: &State| {
         let rows = state.acl_policies().map(|row| to_response(row, false));
@@ -65,13 +65,13 @@ fn not_found() -> ApiError {
 }
 
 /// Handles `PUT /v1/acl/policy`: creates a policy.
-pub(crate) async fn create_policy(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn create_policy(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/policy/:id`: reads, updates or deletes a policy.
-pub(crate) async fn policy(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn policy(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
@@ -100,7 +100,7 @@ pub(crate) async fn policy(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/acl/policy/name/:name`.
-pub(crate) async fn policy_by_name(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn policy_by_name(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let name = ctx.param_text().into_owned();
     if name.is_empty() {
@@ -118,7 +118,7 @@ fn builtin_name(id: &[u8]) -> Option<&'static str> {
     }
 }
 
-async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
+async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let mut object = body(&mut ctx, OBJECT_KIND).await?;
     let bad_body = |cause: lictor_agent::decode::DecodeError| super::decode_error(OBJECT_KIND, &cause);
     let body_id = object.string("ID").map_err(bad_body)?;
@@ -138,19 +138,19 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     check_body_id(OBJECT_KIND, id.as_ref(), &body_id)?;
     authorize_write(&ctx)?;
     let is_new = is_create(&ctx, id.as_ref(), |id| {
-        ctx.shared.node.view().acl_policy(id).is_some()
+        ctx.api.node.view().acl_policy(id).is_some()
     });
     check(&ctx, &row, is_new)?;
     let row_id = row.id.clone();
     set(&ctx, acl_set::Row::Policy(row), is_new).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let written = view.acl_policy(&row_id);
     let written = written
         .ok_or_else(|| ApiError::internal("the policy was deleted immediately after it was written"))?;
     Ok(Reply::json(&to_response(written, true)))
 }
 
-fn check(ctx: &Ctx, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {
+fn check(ctx: &RequestContext, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {
     let reject = |text: String| Err(ApiError::internal(text));
     if row.name.is_empty() {
         return reject("Invalid Policy: no Name is set".to_owned());
@@ -160,7 +160,7 @@ fn check(ctx: &Ctx, row: &AclPolicyRow, is_new: bool) -> Result<(), ApiError> {
             "Invalid Policy: invalid Name. Only alphanumeric characters, a single '/', '-' and '_' are allowed".to_owned(),
         );
     }
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let old = view.acl_policy(&row.id);
     if !is_new && old.is_none() {
         return reject(format!("cannot find policy {}", format_id(&row.id)));

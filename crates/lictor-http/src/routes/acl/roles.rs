@@ -12,7 +12,7 @@ use super::{
     check_enabled, delete, format_id, hash, is_create, new_id, parse_id, read, resolve, set, to_links,
     to_node_identities, to_service_identities, to_templated_policies,
 };
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -62,7 +62,7 @@ fn not_found() -> ApiError {
 }
 
 /// Handles `GET /v1/acl/roles`: lists all roles, or those linked to the policy in `?policy`.
-pub(crate) async fn roles(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn roles(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let policy = ctx.query().text("policy").filter(|text| !text.is_empty());
     let policy = policy.map(|text| parse_id(&text, "policy")).transpose()?;
@@ -75,13 +75,13 @@ pub(crate) async fn roles(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/acl/role`: creates a role.
-pub(crate) async fn create_role(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn create_role(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/role/:id`: reads, updates or deletes a role.
-pub(crate) async fn role(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn role(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
@@ -106,7 +106,7 @@ pub(crate) async fn role(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/acl/role/name/:name`.
-pub(crate) async fn role_by_name(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn role_by_name(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let name = ctx.param_text().into_owned();
     if name.is_empty() {
@@ -116,7 +116,7 @@ pub(crate) async fn role_by_name(ctx: Ctx) -> Result<Reply, ApiError> {
     read(&ctx, WatchScope::AclPolicies, not_found, find).await
 }
 
-async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
+async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
     let mut object = body(&mut ctx, OBJECT_KIND).await?;
     let body_id = object.string("ID").map_err(bad_body)?;
@@ -139,7 +139,7 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
         );
     }
     attachments.check(OBJECT_KIND)?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let is_new = is_create(&ctx, id.as_ref(), |id| view.acl_role(id).is_some());
     if let Some(id) = id.as_ref().filter(|id| !is_new && view.acl_role(id).is_none()) {
         return reject(format!("cannot find role {}", format_id(id)));
@@ -162,7 +162,7 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
     drop(view);
     let row_id = row.id.clone();
     set(&ctx, acl_set::Row::Role(row), is_new).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let written = view.acl_role(&row_id);
     let written =
         written.ok_or_else(|| ApiError::internal("the role was deleted immediately after it was written"))?;

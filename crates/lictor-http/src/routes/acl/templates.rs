@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::{body, check_enabled, hash};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -44,7 +44,7 @@ fn to_response(template: Template) -> TemplatedPolicy {
     }
 }
 
-fn authorize_read(ctx: &Ctx) -> Result<(), ApiError> {
+fn authorize_read(ctx: &RequestContext) -> Result<(), ApiError> {
     check_enabled(ctx)?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Acl, Access::Read)
@@ -56,7 +56,7 @@ fn find_template(name: &str) -> Result<Template, ApiError> {
 }
 
 /// Handles `GET /v1/acl/templated-policies`: returns all templates, keyed by name.
-pub(crate) async fn templates(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn templates(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_read(&ctx)?;
     let all: BTreeMap<_, _> = Template::ALL
         .map(|template| (template.name(), to_response(template)))
@@ -65,14 +65,14 @@ pub(crate) async fn templates(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/acl/templated-policy/name/:name`.
-pub(crate) async fn template(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn template(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_read(&ctx)?;
     Ok(Reply::json(&to_response(find_template(&ctx.param_text())?)))
 }
 
 /// Handles `POST /v1/acl/templated-policy/preview/:name`: renders the template with the variables in the
 /// body.
-pub(crate) async fn preview(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn preview(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let bad_body = |cause: DecodeError| super::decode_error("TemplatedPolicy", &cause);
     let mut variables = body(&mut ctx, "TemplatedPolicy").await?;

@@ -19,7 +19,7 @@ use super::{
     new_id, parse_id, parse_time, propose, read, resolve, set, to_links, to_node_identities,
     to_service_identities, to_templated_policies,
 };
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -94,7 +94,7 @@ fn to_response(state: &State, row: &AclTokenRow, with_secret: bool) -> Token {
 
 /// Returns the fields that `?expanded` adds to a token: its effective policies and roles, and the agent's ACL
 /// settings.
-fn expand(ctx: &Ctx, state: &State, row: &AclTokenRow) -> Value {
+fn expand(ctx: &RequestContext, state: &State, row: &AclTokenRow) -> Value {
     let mut effective = state.acl_expand_roles(row);
     effective.policies.sort_unstable();
     effective.policies.dedup();
@@ -106,7 +106,7 @@ fn expand(ctx: &Ctx, state: &State, row: &AclTokenRow) -> Value {
         .map(|row| json!(super::policies::to_response(row, true)))
         .chain(synthetic);
     let roles = row.roles.iter().filter_map(|id| state.acl_role(id));
-    let access = ctx.shared.options().acl.clone().unwrap_or_default();
+    let access = ctx.api.options().acl.clone().unwrap_or_default();
     json!({
         "ExpandedPolicies": policies.collect::<Vec<_>>(),
         "ExpandedRoles": roles.map(|row| super::roles::to_response(state, row)).collect::<Vec<_>>(),
@@ -119,7 +119,7 @@ fn expand(ctx: &Ctx, state: &State, row: &AclTokenRow) -> Value {
             DownPolicy::ExtendCache => "extend-cache",
             DownPolicy::AsyncCache => "async-cache",
         },
-        "ResolvedByAgent": ctx.shared.node.identity().node,
+        "ResolvedByAgent": ctx.api.node.identity().node,
     })
 }
 
@@ -132,7 +132,7 @@ fn missing() -> ApiError {
 }
 
 /// Handles `GET /v1/acl/tokens`: lists tokens, optionally filtered by policy, role, auth method or service.
-pub(crate) async fn tokens(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn tokens(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let param = |name: &str| ctx.query().text(name).filter(|text| !text.is_empty());
     let id = |name: &str| param(name).map(|text| Uuid::try_parse(&text).unwrap_or_default());
@@ -174,13 +174,13 @@ pub(crate) async fn tokens(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/acl/token/self`: returns the request's own token.
-pub(crate) async fn token_self(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn token_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     let read = ctx.read_barrier(options.consistency).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let secret = ctx.authz().secret();
     let token = view
         .acl_token_by_secret(secret)
@@ -193,13 +193,13 @@ pub(crate) async fn token_self(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/acl/token`: creates a token.
-pub(crate) async fn create_token(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn create_token(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     write(ctx, None).await
 }
 
 /// Handles `/v1/acl/token/:accessor` (read, update, delete) and `/v1/acl/token/:accessor/clone`.
-pub(crate) async fn token(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn token(ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let text = ctx.param_text().into_owned();
     if text.is_empty() {
@@ -229,7 +229,7 @@ pub(crate) async fn token(ctx: Ctx) -> Result<Reply, ApiError> {
                 ));
             }
             if delete(&ctx, acl_delete::Row::Token(id)).await? {
-                warn_if_no_management_token(&ctx.shared.node.view());
+                warn_if_no_management_token(&ctx.api.node.view());
                 Ok(Reply::bool(true))
             } else {
                 Err(ApiError::not_found("Cannot find token to delete"))
@@ -249,20 +249,14 @@ fn warn_if_no_management_token(state: &State) {
     }
 }
 
-async fn clone(mut ctx: Ctx, id: &[u8]) -> Result<Reply, ApiError> {
+async fn clone(mut ctx: RequestContext, id: &[u8]) -> Result<Reply, ApiError> {
     let bad_body = |cause: DecodeError| super::decode_error(OBJECT_KIND, &cause);
     let description = body(&mut ctx, OBJECT_KIND)
         .await?
         .string("Description")
         .map_err(bad_body)?;
     authorize_write(&ctx)?;
-    let old = ctx
-        .shared
-        .node
-        .view()
-        .acl_token(id)
-        .cloned()
-        .ok_or_else(missing)?;
+    let old = ctx.api.node.view().acl_token(id).cloned().ok_or_else(missing)?;
     if !old.auth_method.is_empty() {
         return Err(ApiError::internal(
             "Cannot clone a token created from an auth method",
@@ -283,10 +277,14 @@ async fn clone(mut ctx: Ctx, id: &[u8]) -> Result<Reply, ApiError> {
     store_token(&ctx, row, true).await
 }
 
-pub(super) async fn store_token(ctx: &Ctx, row: AclTokenRow, is_new: bool) -> Result<Reply, ApiError> {
+pub(super) async fn store_token(
+    ctx: &RequestContext,
+    row: AclTokenRow,
+    is_new: bool,
+) -> Result<Reply, ApiError> {
     let id = row.accessor.clone();
     set(ctx, acl_set::Row::Token(row), is_new).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let written = view.acl_token(&id);
     let written = written
         .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;
@@ -421,7 +419,7 @@ impl TokenRequest {
     }
 }
 
-async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
+async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let object = body(&mut ctx, OBJECT_KIND).await?;
     let request = TokenRequest::read(object).map_err(|cause| super::decode_error(OBJECT_KIND, &cause))?;
     if let Some(id) = &id
@@ -440,7 +438,7 @@ async fn write(mut ctx: Ctx, id: Option<Bytes>) -> Result<Reply, ApiError> {
             "AuthMethod field is disallowed outside of login",
         ));
     }
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let old = id.as_ref().map(|id| {
         let old = view.acl_token(id);
         old.ok_or_else(|| ApiError::internal(format!("Cannot find token {:?}", format_id(id))))
@@ -513,7 +511,7 @@ async fn reset_index(file: &Path) -> u64 {
 
 /// Handles `PUT /v1/acl/bootstrap`, which requires no token. It succeeds only once, unless the
 /// `acl-bootstrap-reset` file in the data directory contains the current reset index.
-pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_enabled(&ctx)?;
     let mut secret = String::new();
     if ctx.content_length() != Some(0) {
@@ -528,8 +526,8 @@ pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
     };
     let row = management_token(secret, "Bootstrap Token (Global Management)");
     let id = row.accessor.clone();
-    let last = ctx.shared.node.view().acl_bootstrap_index();
-    let reset = match &ctx.shared.options().acl {
+    let last = ctx.api.node.view().acl_bootstrap_index();
+    let reset = match &ctx.api.options().acl {
         Some(access) if last > 0 => access.bootstrap_reset.clone(),
         _ => None,
     };
@@ -555,7 +553,7 @@ pub(crate) async fn bootstrap(mut ctx: Ctx) -> Result<Reply, ApiError> {
         // Ignore errors: the reset index in the file is now outdated, so the file has no effect.
         let _ = tokio::fs::remove_file(file).await;
     }
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let written = view.acl_token(&id);
     let written = written
         .ok_or_else(|| ApiError::internal("the token was deleted immediately after it was written"))?;

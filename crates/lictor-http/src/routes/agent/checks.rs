@@ -8,19 +8,19 @@ use lictor_filter::{Filter, Validate, catalog};
 
 use super::{json_body, token};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::catalog_acl;
 use crate::wire;
 
 /// Handles `GET /v1/agent/checks`: returns the local checks, keyed by check ID.
-pub(crate) async fn checks(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn checks(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let text = ctx.query().text("filter").unwrap_or_default();
     let filter = Filter::new(&text, catalog::CHECK, Validate::PerRow)?;
     ctx.authz().check_token()?;
-    let rows = ctx.shared.agent.checks();
+    let rows = ctx.api.agent.checks();
     let mut response = BTreeMap::new();
     for row in &rows {
         if filter.matches(&**row)? && authorize_check(&ctx, &row.service_name, Access::Read).is_ok() {
@@ -31,52 +31,52 @@ pub(crate) async fn checks(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/agent/check/register`.
-pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let mut check = CheckDefinition::from_json(json_body(&mut ctx).await?)?;
     check.token = token(&ctx);
-    let service = ctx.shared.agent.service(&check.service_id);
+    let service = ctx.api.agent.service(&check.service_id);
     let id = if check.id.is_empty() {
         &check.name
     } else {
         &check.id
     };
     let service = service.as_ref().map_or("", |service| &service.service);
-    catalog_acl::authorize_check(&ctx, &ctx.shared.node.identity().node, id, service)?;
+    catalog_acl::authorize_check(&ctx, &ctx.api.node.identity().node, id, service)?;
     // Also authorize replacing a local check that has not been synced to the catalog yet.
-    if ctx.shared.agent.check(id).is_some() {
+    if ctx.api.agent.check(id).is_some() {
         authorize_update(&ctx, id)?;
     }
-    ctx.shared.agent.register_check(check).await?;
+    ctx.api.agent.register_check(check).await?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/check/deregister/:id`.
-pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn deregister(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = ctx.param_text();
     authorize_update(&ctx, &id)?;
-    ctx.shared.agent.deregister_check(&id).await?;
+    ctx.api.agent.deregister_check(&id).await?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/check/pass/:id`.
-pub(crate) async fn pass(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn pass(ctx: RequestContext) -> Result<Reply, ApiError> {
     report_with_note(&ctx, Health::Passing)
 }
 
 /// Handles `PUT /v1/agent/check/warn/:id`.
-pub(crate) async fn warn(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn warn(ctx: RequestContext) -> Result<Reply, ApiError> {
     report_with_note(&ctx, Health::Warning)
 }
 
 /// Handles `PUT /v1/agent/check/fail/:id`.
-pub(crate) async fn fail(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn fail(ctx: RequestContext) -> Result<Reply, ApiError> {
     report_with_note(&ctx, Health::Critical)
 }
 
 /// Handles `PUT /v1/agent/check/update/:id`.
-pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let bad_body = |error: lictor_agent::decode::DecodeError| ApiError::decode(&error.to_string());
     let mut body = Object::new(json_body(&mut ctx).await?, "update").map_err(bad_body)?;
     let status = body.string("Status").map_err(bad_body)?;
@@ -88,20 +88,20 @@ pub(crate) async fn update(mut ctx: Ctx) -> Result<Reply, ApiError> {
     report(&ctx, health, &output)
 }
 
-fn report_with_note(ctx: &Ctx, health: Health) -> Result<Reply, ApiError> {
+fn report_with_note(ctx: &RequestContext, health: Health) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     report(ctx, health, &ctx.query().text("note").unwrap_or_default())
 }
 
-fn report(ctx: &Ctx, health: Health, output: &str) -> Result<Reply, ApiError> {
+fn report(ctx: &RequestContext, health: Health, output: &str) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     authorize_update(ctx, &id)?;
-    ctx.shared.agent.update_ttl(&id, health, output)?;
+    ctx.api.agent.update_ttl(&id, health, output)?;
     Ok(Reply::empty_json())
 }
 
-fn authorize_update(ctx: &Ctx, check: &str) -> Result<(), ApiError> {
-    let row = ctx.shared.agent.check(check);
+fn authorize_update(ctx: &RequestContext, check: &str) -> Result<(), ApiError> {
+    let row = ctx.api.agent.check(check);
     authorize_check(
         ctx,
         row.as_ref().map_or("", |row| &row.service_name),
@@ -111,9 +111,9 @@ fn authorize_update(ctx: &Ctx, check: &str) -> Result<(), ApiError> {
 
 /// Authorizes access to a check. A service check requires the permission on its service, a node check on the
 /// node.
-fn authorize_check(ctx: &Ctx, service: &str, access: Access) -> Result<(), ApiError> {
+fn authorize_check(ctx: &RequestContext, service: &str, access: Access) -> Result<(), ApiError> {
     let resource = if service.is_empty() {
-        Resource::Node(&ctx.shared.node.identity().node)
+        Resource::Node(&ctx.api.node.identity().node)
     } else {
         Resource::Service(service)
     };

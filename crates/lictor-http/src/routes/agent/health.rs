@@ -6,7 +6,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use lictor_proto::v1::{CheckRow, ServiceRow};
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::agent::{AgentService, HealthCheck, ServiceStatus};
@@ -52,13 +52,13 @@ impl AggregatedStatus {
 }
 
 /// Handles `GET /v1/agent/health/service/id/:id`.
-pub(crate) async fn by_id(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn by_id(ctx: RequestContext) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     if id.is_empty() {
         return Err(ApiError::internal("Missing serviceID"));
     }
     ctx.reject_enterprise_params()?;
-    let Some(service) = ctx.shared.agent.service(&id) else {
+    let Some(service) = ctx.api.agent.service(&id) else {
         let reason = format!("ServiceId {id} not found");
         let not_found = ServiceStatus {
             aggregated_status: "critical",
@@ -73,7 +73,7 @@ pub(crate) async fn by_id(ctx: Ctx) -> Result<Reply, ApiError> {
         return Ok(with_reason(reply, StatusCode::NOT_FOUND, &reason));
     };
     ctx.authorize(Resource::Service(&service.service), Access::Read)?;
-    let all = ctx.shared.agent.checks();
+    let all = ctx.api.agent.checks();
     let checks: Vec<&CheckRow> = checks_for(&all, &service).collect();
     let health = AggregatedStatus::from_checks(checks.iter().copied());
     let reply = if wants_text(&ctx) {
@@ -85,16 +85,16 @@ pub(crate) async fn by_id(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/agent/health/service/name/:name`: reports the worst status among the local instances.
-pub(crate) async fn by_name(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn by_name(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = ctx.param_text();
     if name.is_empty() {
         return Err(ApiError::internal("Missing service Name"));
     }
     ctx.reject_enterprise_params()?;
     ctx.authorize(Resource::Service(&name), Access::Read)?;
-    let all = ctx.shared.agent.checks();
+    let all = ctx.api.agent.checks();
     let services: Vec<_> = ctx
-        .shared
+        .api
         .agent
         .services()
         .into_iter()
@@ -135,7 +135,7 @@ fn checks_for<'a>(
 }
 
 fn service_status<'a>(
-    ctx: &'a Ctx,
+    ctx: &'a RequestContext,
     service: &'a ServiceRow,
     health: AggregatedStatus,
     checks: &[&'a CheckRow],
@@ -144,7 +144,7 @@ fn service_status<'a>(
         aggregated_status: health.name(),
         service: Some(AgentService::from_row(
             service,
-            &ctx.shared.node.identity().datacenter,
+            &ctx.api.node.identity().datacenter,
         )),
         checks: Some(checks.iter().map(|check| HealthCheck::from_row(check)).collect()),
     }
@@ -155,7 +155,7 @@ fn plain_text(text: impl Into<Bytes>) -> Reply {
     Reply::file(HeaderValue::from_static("text/plain"), text.into())
 }
 
-fn wants_text(ctx: &Ctx) -> bool {
+fn wants_text(ctx: &RequestContext) -> bool {
     ctx.query().text("format").as_deref() == Some("text")
 }
 

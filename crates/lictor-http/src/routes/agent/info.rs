@@ -8,21 +8,21 @@ use serde_json::{Value, json};
 
 use super::members::{lan_stats, this_member};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-pub(super) fn authorize_agent_read(ctx: &Ctx) -> Result<(), ApiError> {
-    ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Read)
+pub(super) fn authorize_agent_read(ctx: &RequestContext) -> Result<(), ApiError> {
+    ctx.authorize(Resource::Agent(&ctx.api.node.identity().node), Access::Read)
 }
 
 /// Handles `GET /v1/agent/self`.
-pub(crate) async fn agent_self(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_read(&ctx)?;
-    let identity = ctx.shared.node.identity();
-    let status = ctx.shared.node.status();
-    let agent = &ctx.shared.agent;
-    let is_server = !ctx.shared.node.is_client();
+    let identity = ctx.api.node.identity();
+    let status = ctx.api.node.status();
+    let agent = &ctx.api.agent;
+    let is_server = !ctx.api.node.is_client();
     Ok(Reply::json(&json!({
         "Config": {
             "Datacenter": identity.datacenter,
@@ -35,7 +35,7 @@ pub(crate) async fn agent_self(ctx: Ctx) -> Result<Reply, ApiError> {
             "BuildDate": "1970-01-01T00:00:00Z",
         },
         "DebugConfig": {
-            "ACLsEnabled": ctx.shared.acl.is_enabled(),
+            "ACLsEnabled": ctx.api.acl.is_enabled(),
             "AdvertiseAddrLAN": identity.address,
             "BindAddr": identity.address,
             "Datacenter": identity.datacenter,
@@ -70,14 +70,14 @@ pub(crate) async fn agent_self(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Builds `Stats.consul`. As in Consul, a client agent reports the number of servers that it knows.
-fn consul_stats(ctx: &Ctx, status: &Status) -> Value {
-    let node = &ctx.shared.node;
+fn consul_stats(ctx: &RequestContext, status: &Status) -> Value {
+    let node = &ctx.api.node;
     if node.is_client() {
         let known = node.known_servers().len().to_string();
         return json!({"acl": "disabled", "known_servers": known, "server": "false"});
     }
     json!({
-        "acl": if ctx.shared.acl.is_enabled() { "enabled" } else { "disabled" },
+        "acl": if ctx.api.acl.is_enabled() { "enabled" } else { "disabled" },
         "bootstrap": (status.peers.len() <= 1).to_string(),
         "known_datacenters": "1",
         "leader": status.is_leader.to_string(),
@@ -87,9 +87,9 @@ fn consul_stats(ctx: &Ctx, status: &Status) -> Value {
 }
 
 /// Builds `Stats.raft`, or returns `None` on a client agent.
-fn raft_stats(ctx: &Ctx, status: &Status) -> Option<Value> {
+fn raft_stats(ctx: &RequestContext, status: &Status) -> Option<Value> {
     let number = |number: u64| number.to_string();
-    (!ctx.shared.node.is_client()).then(|| {
+    (!ctx.api.node.is_client()).then(|| {
         json!({
             "applied_index": number(status.applied.0),
             "commit_index": number(status.commit.0),
@@ -122,8 +122,8 @@ fn runtime_stats() -> Value {
 }
 
 /// Formats the time since the last contact with the leader as `hashicorp/raft` does.
-fn last_contact(ctx: &Ctx) -> String {
-    let meta = ctx.shared.node.leader_contact();
+fn last_contact(ctx: &RequestContext) -> String {
+    let meta = ctx.api.node.leader_contact();
     match (meta.known_leader, meta.last_contact_ms) {
         (true, 0) => "0".to_owned(),
         (true, ms) => {
@@ -134,8 +134,8 @@ fn last_contact(ctx: &Ctx) -> String {
 }
 
 /// Formats the Raft membership as `hashicorp/raft` prints its configuration.
-fn latest_configuration(ctx: &Ctx) -> String {
-    let membership = ctx.shared.node.membership();
+fn latest_configuration(ctx: &RequestContext) -> String {
+    let membership = ctx.api.node.membership();
     let voters: Vec<_> = membership.members().voters().collect();
     let entries: Vec<String> = membership
         .servers()
@@ -150,9 +150,9 @@ fn latest_configuration(ctx: &Ctx) -> String {
 }
 
 /// Handles `GET /v1/agent/version`.
-pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn version(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_read(&ctx)?;
-    let version = ctx.shared.agent.version();
+    let version = ctx.api.agent.version();
     Ok(Reply::json(&json!({
         "SHA": "",
         "BuildDate": "1970-01-01T00:00:00Z",
@@ -162,7 +162,7 @@ pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/agent/host`: returns host information read from `/proc`.
-pub(crate) async fn host(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn host(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Operator, Access::Read)?;
     let info = tokio::task::spawn_blocking(host_info).await;
     info.map(|info| Reply::json(&info))
@@ -218,8 +218,8 @@ pub(super) fn parse_kib(text: &str, name: &str) -> u64 {
 }
 
 /// Handles `GET /v1/agent/connect/ca/roots`: returns this agent's CA root certificate.
-pub(crate) async fn ca_roots(ctx: Ctx) -> Result<Reply, ApiError> {
-    let ca = ctx.shared.agent.certificate_authority();
+pub(crate) async fn ca_roots(ctx: RequestContext) -> Result<Reply, ApiError> {
+    let ca = ctx.api.agent.certificate_authority();
     Ok(Reply::json(&json!({
         "ActiveRootID": ca.id,
         "TrustDomain": ca.trust_domain,

@@ -5,7 +5,7 @@ use lictor_proto::RaftId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::agent::Member;
@@ -48,7 +48,7 @@ impl Row for Member {
 
 /// Handles `GET /v1/agent/members`: lists servers and client agents. Their status comes from the `serfHealth`
 /// checks that the leader last wrote, so the endpoint works without a leader.
-pub(crate) async fn members(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let query = ctx.query();
     let segment = query.non_empty("segment");
@@ -75,8 +75,8 @@ pub(crate) async fn members(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Returns this agent, the other servers and the client agents, including those that left gracefully.
-fn all_members(ctx: &Ctx) -> Vec<Member> {
-    let node = &ctx.shared.node;
+fn all_members(ctx: &RequestContext) -> Vec<Member> {
+    let node = &ctx.api.node;
     let membership = node.membership();
     let others = membership
         .servers()
@@ -101,7 +101,7 @@ fn all_members(ctx: &Ctx) -> Vec<Member> {
 }
 
 /// Builds `Stats.serf_lan`. The member count includes members that have failed or left.
-pub(super) fn lan_stats(ctx: &Ctx) -> serde_json::Value {
+pub(super) fn lan_stats(ctx: &RequestContext) -> serde_json::Value {
     let members = all_members(ctx);
     let count = |status| {
         members
@@ -110,7 +110,7 @@ pub(super) fn lan_stats(ctx: &Ctx) -> serde_json::Value {
             .count()
             .to_string()
     };
-    let is_encrypted = matches!(ctx.shared.node.peers(), Some(peers) if peers.is_authenticated());
+    let is_encrypted = matches!(ctx.api.node.peers(), Some(peers) if peers.is_authenticated());
     serde_json::json!({
         "encrypted": is_encrypted.to_string(),
         "members": members.len().to_string(),
@@ -120,14 +120,14 @@ pub(super) fn lan_stats(ctx: &Ctx) -> serde_json::Value {
 }
 
 /// Returns the known servers of all datacenters, named `<node>.<datacenter>`.
-fn wan_members(ctx: &Ctx) -> Vec<Member> {
-    let datacenter = &ctx.shared.node.identity().datacenter;
+fn wan_members(ctx: &RequestContext) -> Vec<Member> {
+    let datacenter = &ctx.api.node.identity().datacenter;
     let local_servers = all_members(ctx).into_iter().filter(|member| !member.is_client());
     let own = local_servers.map(|mut member| {
         member.name = format!("{}.{datacenter}", member.name);
         member
     });
-    let remote_servers = ctx.shared.node.wan_members();
+    let remote_servers = ctx.api.node.wan_members();
     let remote_servers = remote_servers.iter().map(|remote| {
         let mut member = server_member(ctx, &remote.server);
         member.name = format!("{}.{}", remote.server.name, remote.datacenter);
@@ -139,7 +139,7 @@ fn wan_members(ctx: &Ctx) -> Vec<Member> {
 }
 
 /// Builds the member entry for a client agent.
-fn client_member(ctx: &Ctx, node: &NodeRow, status: u8) -> Member {
+fn client_member(ctx: &RequestContext, node: &NodeRow, status: u8) -> Member {
     let mut member = this_member(ctx);
     let client = node.client.as_ref();
     member.name.clone_from(&node.node);
@@ -173,9 +173,9 @@ fn make_client(member: &mut Member) {
     member.set_tag("role", CLIENT_ROLE);
 }
 
-fn is_failed(ctx: &Ctx, node: &str) -> bool {
+fn is_failed(ctx: &RequestContext, node: &str) -> bool {
     let is_critical = |check: &CheckRow| check.status == "critical";
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     view.check(node, SERF_HEALTH)
         .is_some_and(|check| is_critical(check))
 }
@@ -188,7 +188,7 @@ const LEFT: u8 = 3;
 const FAILED: u8 = 4;
 
 /// Builds the member entry for another server in this datacenter.
-fn other_member(ctx: &Ctx, server: &ServerRow) -> Member {
+fn other_member(ctx: &RequestContext, server: &ServerRow) -> Member {
     let mut member = server_member(ctx, server);
     if is_failed(ctx, &server.name) {
         member.status = FAILED;
@@ -197,7 +197,7 @@ fn other_member(ctx: &Ctx, server: &ServerRow) -> Member {
 }
 
 /// Builds the member entry for a server, with status alive.
-fn server_member(ctx: &Ctx, server: &ServerRow) -> Member {
+fn server_member(ctx: &RequestContext, server: &ServerRow) -> Member {
     let mut member = this_member(ctx);
     // This agent does not know whether the other server bootstrapped on its own.
     member.tags.remove("bootstrap");
@@ -211,18 +211,18 @@ fn server_member(ctx: &Ctx, server: &ServerRow) -> Member {
 }
 
 /// Builds the member entry for this agent.
-pub(super) fn this_member(ctx: &Ctx) -> Member {
-    let identity = ctx.shared.node.identity();
-    let agent = &ctx.shared.agent;
+pub(super) fn this_member(ctx: &RequestContext) -> Member {
+    let identity = ctx.api.node.identity();
+    let agent = &ctx.api.agent;
     let text = |text: &str| text.to_owned();
     let version = text(agent.version());
     let mut tags = Vec::new();
     if ctx
-        .shared
+        .api
         .node
         .membership()
         .members()
-        .is_sole_voter(ctx.shared.node.raft_id())
+        .is_sole_voter(ctx.api.node.raft_id())
     {
         tags.push(("bootstrap", text("1")));
     }
@@ -233,7 +233,7 @@ pub(super) fn this_member(ctx: &Ctx) -> Member {
         tags: tags
             .into_iter()
             .chain([
-                ("acls", text(if ctx.shared.acl.is_enabled() { "1" } else { "0" })),
+                ("acls", text(if ctx.api.acl.is_enabled() { "1" } else { "0" })),
                 ("build", format!("{version}:")),
                 ("dc", identity.datacenter.clone()),
                 ("id", identity.node_id.clone()),
@@ -255,7 +255,7 @@ pub(super) fn this_member(ctx: &Ctx) -> Member {
         delegate_max: 5,
         delegate_cur: 4,
     };
-    if ctx.shared.node.is_client() {
+    if ctx.api.node.is_client() {
         make_client(&mut member);
     }
     member
@@ -263,25 +263,25 @@ pub(super) fn this_member(ctx: &Ctx) -> Member {
 
 /// Handles `PUT /v1/agent/join/:address`. A client agent joins the given server. A server cannot join another
 /// cluster this way: the request succeeds only if the address already belongs to a member.
-pub(crate) async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     authorize_agent_write(&ctx)?;
     let address = ctx.param_text();
     if ctx.query().non_empty("wan").is_some() {
         return join_wan(&ctx, &address).await;
     }
-    let own_address = &ctx.shared.node.identity().address;
+    let own_address = &ctx.api.node.identity().address;
     let is_own = *address == **own_address
         || address.rsplit_once(':').is_some_and(|(host, port)| {
-            host == own_address && port.parse() == Ok(ctx.shared.agent.serf_lan_port())
+            host == own_address && port.parse() == Ok(ctx.api.agent.serf_lan_port())
         });
-    if ctx.shared.node.is_client() {
-        let joined = ctx.shared.node.join_at(&address).await;
+    if ctx.api.node.is_client() {
+        let joined = ctx.api.node.join_at(&address).await;
         return joined
             .map(|()| Reply::empty_json())
             .map_err(|cause| join_error(&address, &cause));
     }
-    let membership = ctx.shared.node.membership();
+    let membership = ctx.api.node.membership();
     let mut servers = membership.servers();
     let mut is_member = || {
         servers.any(|server| {
@@ -292,7 +292,7 @@ pub(crate) async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
     if is_own || is_member() {
         return Ok(Reply::empty_json());
     }
-    let cause = if ctx.shared.node.leader().is_some() {
+    let cause = if ctx.api.node.leader().is_some() {
         "this server already belongs to a cluster; start the other server with -retry-join"
     } else {
         "this server can only join the addresses given in -retry-join at startup"
@@ -301,8 +301,8 @@ pub(crate) async fn join(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Joins this server with a server of another datacenter.
-async fn join_wan(ctx: &Ctx, address: &str) -> Result<Reply, ApiError> {
-    let node = &ctx.shared.node;
+async fn join_wan(ctx: &RequestContext, address: &str) -> Result<Reply, ApiError> {
+    let node = &ctx.api.node;
     if node.is_client() {
         return Err(ApiError::internal("Must be a server to join a WAN cluster"));
     }
@@ -327,51 +327,45 @@ fn join_error(address: &str, cause: &str) -> ApiError {
 
 /// Handles `PUT /v1/agent/force-leave/:node`: removes a failed server or client agent. A live member stays,
 /// because in Consul it would rejoin immediately. Removal is complete, so `?prune` has no effect.
-pub(crate) async fn force_leave(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
     let name = ctx.param_text();
     let is_target = |node: &NodeRow| node.node.eq_ignore_ascii_case(&name);
-    if is_target(&ctx.shared.agent.own_node()) {
+    if is_target(&ctx.api.agent.own_node()) {
         return Ok(Reply::empty_json());
     }
-    if let Some(agent) = ctx
-        .shared
-        .node
-        .client_agents()
-        .iter()
-        .find(|agent| is_target(agent))
-    {
+    if let Some(agent) = ctx.api.node.client_agents().iter().find(|agent| is_target(agent)) {
         if is_failed(&ctx, &agent.node) {
-            ctx.shared.node.remove_agent((**agent).clone()).await?;
+            ctx.api.node.remove_agent((**agent).clone()).await?;
         }
         return Ok(Reply::empty_json());
     }
     let unknown = || ApiError::internal(format!("agent: No node found with name '{name}'"));
     // WAN member names have the form `<node>.<datacenter>`.
-    let datacenter = &ctx.shared.node.identity().datacenter;
+    let datacenter = &ctx.api.node.identity().datacenter;
     let bare = name.strip_suffix(&format!(".{datacenter}")).unwrap_or(&name);
-    let former = ctx.shared.node.former_servers();
+    let former = ctx.api.node.former_servers();
     if former.iter().any(|name| name.eq_ignore_ascii_case(bare)) {
-        ctx.shared.node.deregister(bare).await?;
+        ctx.api.node.deregister(bare).await?;
         return Ok(Reply::empty_json());
     }
-    let membership = ctx.shared.node.membership();
+    let membership = ctx.api.node.membership();
     let mut servers = membership.servers();
     let server = servers.find(|server| server.name.eq_ignore_ascii_case(bare));
     let server = server.ok_or_else(unknown)?;
     let id = RaftId(server.raft_id);
-    if !ctx.shared.node.is_alive(id).await? {
-        ctx.shared.node.remove_member(id).await?;
+    if !ctx.api.node.is_alive(id).await? {
+        ctx.api.node.remove_member(id).await?;
     }
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/leave`: leaves the cluster and shuts the agent down gracefully. A client agent has
 /// left by the time the response is sent. A server whose removal the cluster rejects keeps running.
-pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_write(&ctx)?;
-    let node = &ctx.shared.node;
+    let node = &ctx.api.node;
     let departed = match node.check_removal(node.raft_id()).await {
         Ok(()) => node.leave_as_client_agent().await,
         Err(refusal @ lictor_node::ProposeError::Refused(_)) => return Err(refusal.into()),
@@ -379,19 +373,19 @@ pub(crate) async fn leave(ctx: Ctx) -> Result<Reply, ApiError> {
             "{error}: this server is shutting down, but may still be a cluster member"
         )),
     };
-    ctx.shared.agent.leave();
+    ctx.api.agent.leave();
     departed.map_err(ApiError::internal)?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/reload`: reloads the configuration files.
-pub(crate) async fn reload(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn reload(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_write(&ctx)?;
-    let reloaded = ctx.shared.agent.request_reload().await;
+    let reloaded = ctx.api.agent.request_reload().await;
     reloaded.map_err(ApiError::internal)?;
     Ok(Reply::empty_json())
 }
 
-fn authorize_agent_write(ctx: &Ctx) -> Result<(), ApiError> {
-    ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Write)
+fn authorize_agent_write(ctx: &RequestContext) -> Result<(), ApiError> {
+    ctx.authorize(Resource::Agent(&ctx.api.node.identity().node), Access::Write)
 }

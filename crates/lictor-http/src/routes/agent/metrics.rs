@@ -14,8 +14,8 @@ use lictor_telemetry::{MetricKind, MetricsEncoder};
 
 use self::process::ProcessStats;
 use super::info::{authorize_agent_read, hostname};
-use crate::request::ctx::Ctx;
-use crate::request::shared::Shared;
+use crate::request::api_state::ApiState;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -24,11 +24,11 @@ const PROMETHEUS_CONTENT_TYPE: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Handles `GET /v1/agent/metrics`. Responds with JSON, or with Prometheus text for `?format=prometheus`.
-pub(crate) async fn metrics(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn metrics(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_read(&ctx)?;
     let process = tokio::task::spawn_blocking(|| (hostname(), ProcessStats::read())).await;
     let (hostname, process) = process.map_err(|error| ApiError::internal(error.to_string()))?;
-    let encoder = collect_metrics(&ctx.shared, &process).await;
+    let encoder = collect_metrics(&ctx.api, &process).await;
     if ctx.query().text("format").as_deref() == Some("prometheus") {
         return Ok(Reply::file(
             PROMETHEUS_CONTENT_TYPE,
@@ -39,25 +39,25 @@ pub(crate) async fn metrics(ctx: Ctx) -> Result<Reply, ApiError> {
     Ok(Reply::json(&encoder.json(
         &now,
         &hostname,
-        ctx.shared.metrics.uptime(),
+        ctx.api.metrics.uptime(),
     )))
 }
 
 /// Collects the current values of all metrics.
-pub(crate) async fn collect_metrics(shared: &Shared, process: &ProcessStats) -> MetricsEncoder {
+pub(crate) async fn collect_metrics(api: &ApiState, process: &ProcessStats) -> MetricsEncoder {
     let mut encoder = MetricsEncoder::default();
-    add_state(&mut encoder, shared);
-    add_watches(&mut encoder, shared);
-    shared.node.encode_metrics(&mut encoder).await;
-    shared.metrics.export(&mut encoder);
-    add_queues(&mut encoder, shared);
-    add_rates(&mut encoder, shared);
-    let slow = shared.node.slow_counts().into_iter();
+    add_state(&mut encoder, api);
+    add_watches(&mut encoder, api);
+    api.node.encode_metrics(&mut encoder).await;
+    api.metrics.export(&mut encoder);
+    add_queues(&mut encoder, api);
+    add_rates(&mut encoder, api);
+    let slow = api.node.slow_counts().into_iter();
     encoder.counters(
         "lictor.slow_operations_total",
         "Total number of operations that took longer than slow_operation_threshold.",
         "operation",
-        slow.chain([("request", shared.metrics.slow.get())]),
+        slow.chain([("request", api.metrics.slow.get())]),
     );
     encoder.gauge(
         "consul.runtime.alloc_bytes",
@@ -75,8 +75,8 @@ pub(crate) async fn collect_metrics(shared: &Shared, process: &ProcessStats) -> 
 }
 
 /// Adds the gauges for the state store and the Raft indexes.
-fn add_state(encoder: &mut MetricsEncoder, shared: &Shared) {
-    let (status, view) = (shared.node.status(), shared.node.view());
+fn add_state(encoder: &mut MetricsEncoder, api: &ApiState) {
+    let (status, view) = (api.node.status(), api.node.view());
     let count = |count: usize| count as u64;
     let keys = count(view.kv_len());
     let gauges = [
@@ -148,8 +148,8 @@ fn add_state(encoder: &mut MetricsEncoder, shared: &Shared) {
     }
 }
 
-fn add_watches(encoder: &mut MetricsEncoder, shared: &Shared) {
-    let watches = shared.node.watches();
+fn add_watches(encoder: &mut MetricsEncoder, api: &ApiState) {
+    let watches = api.node.watches();
     let waiting = watches.waiters() as u64;
     encoder.gauge(
         "consul.watches.waiting",
@@ -169,44 +169,44 @@ fn add_watches(encoder: &mut MetricsEncoder, shared: &Shared) {
 }
 
 /// Adds the count of requests that exceeded `limits.request_limits`, under Consul's metric name.
-fn add_rates(encoder: &mut MetricsEncoder, shared: &Shared) {
+fn add_rates(encoder: &mut MetricsEncoder, api: &ApiState) {
     encoder.counters(
         "consul.rpc.rate_limit.exceeded",
         "Total number of requests that exceeded a rate limit in request_limits.",
         "limit_type",
-        shared.rate_limiter.exceeded(),
+        api.rate_limiter.exceeded(),
     );
 }
 
 /// Adds the depth, capacity and rejection count of every queue, labelled by queue name.
-fn add_queues(encoder: &mut MetricsEncoder, shared: &Shared) {
-    let (streams, streams_max) = shared.streams.depth();
+fn add_queues(encoder: &mut MetricsEncoder, api: &ApiState) {
+    let (streams, streams_max) = api.streams.depth();
     let streams = QueueStats {
         name: "event_streams",
         depth: streams,
         limit: Some(streams_max),
-        rejected: Some(shared.metrics.streams_refused.get()),
+        rejected: Some(api.metrics.streams_refused.get()),
     };
     let responses = QueueStats {
         name: "streamed_responses",
-        depth: shared.writer_pool.load().responses.load(Ordering::Relaxed),
-        limit: Some(shared.limits.streamed_responses_max),
-        rejected: Some(shared.metrics.responses_refused.get()),
+        depth: api.writer_pool.load().responses.load(Ordering::Relaxed),
+        limit: Some(api.limits.streamed_responses_max),
+        rejected: Some(api.metrics.responses_refused.get()),
     };
     let unsent = QueueStats {
         name: "unsent_bytes",
-        depth: shared.writer_pool.load().unsent_bytes.load(Ordering::Relaxed),
-        limit: Some(shared.limits.unsent_max_bytes),
+        depth: api.writer_pool.load().unsent_bytes.load(Ordering::Relaxed),
+        limit: Some(api.limits.unsent_max_bytes),
         rejected: None,
     };
     let http_queues = [streams, responses, unsent];
-    let forwarded = shared.node.is_client().then(|| QueueStats {
+    let forwarded = api.node.is_client().then(|| QueueStats {
         name: "forwarded",
-        depth: shared.metrics.forwarded.load(Ordering::Relaxed),
+        depth: api.metrics.forwarded.load(Ordering::Relaxed),
         limit: None,
-        rejected: Some(shared.metrics.forwards_refused.get()),
+        rejected: Some(api.metrics.forwards_refused.get()),
     });
-    let audit = shared.audit.as_ref().map(|audit| {
+    let audit = api.audit.as_ref().map(|audit| {
         let (depth, limit, lost) = audit.load();
         QueueStats {
             name: "audit_bytes",
@@ -215,7 +215,7 @@ fn add_queues(encoder: &mut MetricsEncoder, shared: &Shared) {
             rejected: Some(lost),
         }
     });
-    let queues = shared.node.queues().into_iter().chain(http_queues);
+    let queues = api.node.queues().into_iter().chain(http_queues);
     let queues: Vec<_> = queues.chain(forwarded).chain(audit).collect();
     encoder.gauges(
         "lictor.queue.depth",

@@ -9,38 +9,32 @@ use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
-use crate::request::ctx::Ctx;
-use crate::request::shared::Shared;
+use crate::request::api_state::ApiState;
+use crate::request::context::RequestContext;
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
 /// Streams log lines until the client disconnects or the agent stops. `?loglevel` sets the minimum level, and
 /// `?logjson` selects JSON output.
-pub(crate) async fn monitor(ctx: Ctx) -> Result<Reply, ApiError> {
-    ctx.authorize(Resource::Agent(&ctx.shared.node.identity().node), Access::Read)?;
+pub(crate) async fn monitor(ctx: RequestContext) -> Result<Reply, ApiError> {
+    ctx.authorize(Resource::Agent(&ctx.api.node.identity().node), Access::Read)?;
     let name = ctx.query().text("loglevel").filter(|name| !name.is_empty());
     let name = name.as_deref().unwrap_or("INFO");
     let level =
         parse_level(name).ok_or_else(|| ApiError::bad_request(format!("Unknown log level: {name}")))?;
     let is_json = ctx.query().has("logjson");
-    let Some(monitor) = &ctx.shared.options().monitor else {
+    let Some(monitor) = &ctx.api.options().monitor else {
         return Err(ApiError::internal("Streaming not supported"));
     };
-    let stop = ctx.shared.node.watches().register(&[Shared::SHUTDOWN_TOPIC])?;
+    let stop = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;
     let lines = monitor.subscribe(level, is_json).ok_or_else(|| {
         let text = "too many clients are streaming this agent's log";
         ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
     })?;
     let (sender, body) = mpsc::channel(1);
     let reader = ctx.authz().clone();
-    tokio::spawn(forward_lines(
-        Arc::clone(&ctx.shared),
-        reader,
-        lines,
-        sender,
-        stop,
-    ));
+    tokio::spawn(forward_lines(Arc::clone(&ctx.api), reader, lines, sender, stop));
     Ok(Reply::stream(ChunkReceiver::new(body)))
 }
 
@@ -57,13 +51,13 @@ fn parse_level(name: &str) -> Option<LevelFilter> {
 }
 
 async fn forward_lines(
-    shared: Arc<Shared>,
+    api: Arc<ApiState>,
     reader: RequestAuthorizer,
     mut lines: mpsc::Receiver<Bytes>,
     body: mpsc::Sender<std::io::Result<Bytes>>,
     mut stop: Waiter,
 ) {
-    while !shared.is_stopping() {
+    while !api.is_stopping() {
         tokio::select! {
             line = lines.recv() => {
                 let Some(line) = line else { return };

@@ -8,7 +8,7 @@ use lictor_filter::{Filter, Validate, catalog};
 
 use super::{enable, json_body, token};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking::WaitDeadline;
@@ -18,12 +18,12 @@ use crate::wire::agent::AgentService;
 const X_CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
 
 /// Handles `GET /v1/agent/services`: returns the local services, keyed by service ID.
-pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let text = ctx.query().text("filter").unwrap_or_default();
     let filter = Filter::new(&text, catalog::SERVICE, Validate::Always)?;
-    let rows = ctx.shared.agent.services();
-    let datacenter = &ctx.shared.node.identity().datacenter;
+    let rows = ctx.api.agent.services();
+    let datacenter = &ctx.api.node.identity().datacenter;
     let mut response = BTreeMap::new();
     for row in &rows {
         let readable = ctx.authz().can_read(Resource::Service(&row.service));
@@ -35,16 +35,16 @@ pub(crate) async fn services(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/agent/service/:id`. Blocks while the service's content hash equals `?hash`.
-pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.wait_options()?;
     let id = ctx.param_text();
     let hash = ctx.query().non_empty("hash");
-    let mut changed = ctx.shared.agent.watch_services();
+    let mut changed = ctx.api.agent.watch_services();
     let mut deadline = WaitDeadline::new(&ctx, options.wait);
     loop {
         changed.borrow_and_update();
         let row = ctx
-            .shared
+            .api
             .agent
             .service(&id)
             .ok_or_else(|| ApiError::not_found(format!("unknown service ID: {id}")))?;
@@ -52,7 +52,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
         let content = lictor_agent::content_hash(&row);
         if hash.as_deref() != Some(content.as_str()) || deadline.is_expired() {
             let response =
-                AgentService::from_row(&row, &ctx.shared.node.identity().datacenter).with_hash(&content);
+                AgentService::from_row(&row, &ctx.api.node.identity().datacenter).with_hash(&content);
             let reply = Reply::json(&response);
             return Ok(match HeaderValue::from_str(&content) {
                 Ok(value) => reply.with_header(X_CONTENT_HASH, value),
@@ -69,7 +69,7 @@ pub(crate) async fn service(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `PUT /v1/agent/service/register`.
-pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let mut service = ServiceDefinition::from_json(json_body(&mut ctx).await?)?;
     service.token = token(&ctx);
@@ -78,10 +78,10 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     } else {
         &service.id
     };
-    let node = &ctx.shared.node.identity().node;
+    let node = &ctx.api.node.identity().node;
     catalog_acl::authorize_service(&ctx, node, id, &service.name)?;
     // Also authorize replacing a local service that has not been synced to the catalog yet.
-    if ctx.shared.agent.service(id).is_some() {
+    if ctx.api.agent.service(id).is_some() {
         authorize_update(&ctx, id)?;
     }
     for check in service.checks.iter().filter(|check| !check.id.is_empty()) {
@@ -90,21 +90,21 @@ pub(crate) async fn register(mut ctx: Ctx) -> Result<Reply, ApiError> {
     // As in Consul, only an empty value or `true` enables this option; `1` does not.
     let replace_checks = ctx.query().text("replace-existing-checks");
     let replace_checks = replace_checks.is_some_and(|value| ["", "true"].contains(&&*value));
-    ctx.shared.agent.register_service(service, replace_checks).await?;
+    ctx.api.agent.register_service(service, replace_checks).await?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/service/deregister/:id`.
-pub(crate) async fn deregister(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn deregister(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = ctx.param_text();
     authorize_update(&ctx, &id)?;
-    ctx.shared.agent.deregister_service(&id).await?;
+    ctx.api.agent.deregister_service(&id).await?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/service/maintenance/:id`.
-pub(crate) async fn maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn maintenance(ctx: RequestContext) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     if id.is_empty() {
         return Err(ApiError::bad_request("Missing service ID"));
@@ -113,25 +113,22 @@ pub(crate) async fn maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     authorize_update(&ctx, &id)?;
     let reason = ctx.query().text("reason").unwrap_or_default();
-    ctx.shared
-        .agent
-        .set_maintenance(Some(&id), enable, &reason)
-        .await?;
+    ctx.api.agent.set_maintenance(Some(&id), enable, &reason).await?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/maintenance`.
-pub(crate) async fn node_maintenance(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn node_maintenance(ctx: RequestContext) -> Result<Reply, ApiError> {
     let enable = enable(&ctx)?;
-    ctx.authorize(Resource::Node(&ctx.shared.node.identity().node), Access::Write)?;
+    ctx.authorize(Resource::Node(&ctx.api.node.identity().node), Access::Write)?;
     let reason = ctx.query().text("reason").unwrap_or_default();
-    ctx.shared.agent.set_maintenance(None, enable, &reason).await?;
+    ctx.api.agent.set_maintenance(None, enable, &reason).await?;
     Ok(Reply::empty_json())
 }
 
-fn authorize_update(ctx: &Ctx, id: &str) -> Result<(), ApiError> {
+fn authorize_update(ctx: &RequestContext, id: &str) -> Result<(), ApiError> {
     let row = ctx
-        .shared
+        .api
         .agent
         .service(id)
         .ok_or_else(|| LocalError::UnknownService(id.to_owned()))?;

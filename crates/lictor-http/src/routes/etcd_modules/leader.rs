@@ -5,12 +5,12 @@ use bytes::Bytes;
 
 use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, lock};
 use crate::request::acl::Access;
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::reply::Reply;
 use crate::routes::table::HandlerFuture;
 
 /// Dispatches a leader election request by method.
-pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
+pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
     match ctx.verb {
         Verb::Put => Box::pin(async move { into_api_result(set(ctx).await) }),
         Verb::Delete => Box::pin(async move { into_api_result(delete(&ctx).await) }),
@@ -18,7 +18,7 @@ pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
     }
 }
 
-async fn set(mut ctx: Ctx) -> Result<Reply, ModuleError> {
+async fn set(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
     let form = form(&mut ctx).await?;
     let params = Params {
         query: ctx.query(),
@@ -29,13 +29,13 @@ async fn set(mut ctx: Ctx) -> Result<Reply, ModuleError> {
     lock::enqueue(&ctx, name, Some(candidate), &params).await
 }
 
-async fn delete(ctx: &Ctx) -> Result<Reply, ModuleError> {
+async fn delete(ctx: &RequestContext) -> Result<Reply, ModuleError> {
     let candidate = candidate(&Params::from_query(ctx), "Delete")?;
     let name = lock::authorized_name(ctx, "Delete", Access::Write)?;
     lock::remove_entry(ctx, name, None, Some(candidate)).await
 }
 
-async fn get(ctx: &Ctx) -> Result<Reply, ModuleError> {
+async fn get(ctx: &RequestContext) -> Result<Reply, ModuleError> {
     let name = lock::authorized_name(ctx, "Get", Access::Read)?;
     lock::holder(ctx, &name, b"value").await
 }

@@ -7,7 +7,7 @@ use lictor_proto::v1::FairLockEntryRow;
 use lictor_state::{State, WatchScope};
 
 use crate::request::acl::Resource;
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::list::{self, ListWriter};
 use crate::response::reply::Reply;
@@ -16,7 +16,7 @@ use crate::wire::json;
 
 /// Handles `GET /v1/fair-locks`. Entries are ordered by lock name and queue position; the first entry of each
 /// lock is its holder.
-pub(crate) async fn list(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, plain_text};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::reply::Reply;
 use crate::routes::lock_queue;
 use crate::routes::table::HandlerFuture;
@@ -24,7 +24,7 @@ const TIMEOUT_MAX_SECONDS: u64 = 10 * 365 * 24 * 60 * 60;
 const NO_VALUE: &[u8] = b"-";
 
 /// Dispatches a fair lock request by method.
-pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
+pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
     match ctx.verb {
         Verb::Post => Box::pin(async move { into_api_result(acquire(ctx).await) }),
         Verb::Put => Box::pin(async move { into_api_result(renew(ctx).await) }),
@@ -33,7 +33,7 @@ pub(crate) fn serve(ctx: Ctx) -> HandlerFuture {
     }
 }
 
-async fn acquire(mut ctx: Ctx) -> Result<Reply, ModuleError> {
+async fn acquire(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
     let name = authorized_name(&ctx, "Acquire", Access::Write)?;
     let form = form(&mut ctx).await?;
     let params = Params {
@@ -44,7 +44,7 @@ async fn acquire(mut ctx: Ctx) -> Result<Reply, ModuleError> {
     enqueue(&ctx, name, value, &params).await
 }
 
-async fn renew(mut ctx: Ctx) -> Result<Reply, ModuleError> {
+async fn renew(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
     const CAUSE: &str = "Renew";
     let name = authorized_name(&ctx, CAUSE, Access::Write)?;
     let form = form(&mut ctx).await?;
@@ -66,7 +66,7 @@ async fn renew(mut ctx: Ctx) -> Result<Reply, ModuleError> {
     propose_for_entry(&ctx, command, CAUSE, &name, index.is_some()).await
 }
 
-async fn release(ctx: &Ctx) -> Result<Reply, ModuleError> {
+async fn release(ctx: &RequestContext) -> Result<Reply, ModuleError> {
     const CAUSE: &str = "Release";
     let name = authorized_name(ctx, CAUSE, Access::Write)?;
     let params = Params::from_query(ctx);
@@ -77,7 +77,7 @@ async fn release(ctx: &Ctx) -> Result<Reply, ModuleError> {
     }
 }
 
-async fn get(ctx: &Ctx) -> Result<Reply, ModuleError> {
+async fn get(ctx: &RequestContext) -> Result<Reply, ModuleError> {
     let name = authorized_name(ctx, "Get", Access::Read)?;
     let params = Params::from_query(ctx);
     let field = params.get("field").unwrap_or(Cow::Borrowed(b"value"));
@@ -85,7 +85,11 @@ async fn get(ctx: &Ctx) -> Result<Reply, ModuleError> {
 }
 
 /// Returns the lock name from the path, after authorizing `access` to the key of that name.
-pub(super) fn authorized_name(ctx: &Ctx, cause: &'static str, access: Access) -> Result<Bytes, ModuleError> {
+pub(super) fn authorized_name(
+    ctx: &RequestContext,
+    cause: &'static str,
+    access: Access,
+) -> Result<Bytes, ModuleError> {
     if ctx.param().is_empty() {
         return Err(EtcdError::new(EtcdErrorCode::NameIsRequired, cause).into());
     }
@@ -106,7 +110,7 @@ fn index(params: &Params<'_>) -> Option<u64> {
 
 /// Joins the lock's queue and waits until the lock is granted or the client's timeout expires.
 pub(super) async fn enqueue(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     name: Bytes,
     value: Option<Bytes>,
     params: &Params<'_>,
@@ -128,7 +132,7 @@ pub(super) async fn enqueue(
     });
     let attempt = tokio::select! {
         biased;
-        attempt = ctx.shared.node.acquire_or_wait(request) => attempt?,
+        attempt = ctx.api.node.acquire_or_wait(request) => attempt?,
         () = lock_queue::sleep_until(until) => return Ok(watch_closed()),
     };
     match lock_queue::wait_for_lock::<ModuleError>(ctx, attempt, until).await? {
@@ -142,7 +146,7 @@ pub(super) async fn enqueue(
 
 /// Removes a holder or waiter, identified by its index or its value.
 pub(super) async fn remove_entry(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     name: Bytes,
     index: Option<u64>,
     value: Option<Bytes>,
@@ -156,8 +160,8 @@ pub(super) async fn remove_entry(
 }
 
 /// Responds with the lock holder's value or index, as selected by `field`.
-pub(super) async fn holder(ctx: &Ctx, name: &[u8], field: &[u8]) -> Result<Reply, ModuleError> {
-    let node = &ctx.shared.node;
+pub(super) async fn holder(ctx: &RequestContext, name: &[u8], field: &[u8]) -> Result<Reply, ModuleError> {
+    let node = &ctx.api.node;
     if node.try_read(Consistency::Default).is_none() {
         let read = node.read(Consistency::Default).await;
         read.map_err(|_| EtcdError::new(EtcdErrorCode::DuringElection, ""))?;
@@ -179,13 +183,13 @@ pub(super) async fn holder(ctx: &Ctx, name: &[u8], field: &[u8]) -> Result<Reply
 /// Proposes a command on one queue entry and builds the response. As in etcd, a missing entry that was named
 /// by index is reported with the lock's path and the store's index.
 async fn propose_for_entry(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     command: Command,
     cause: &'static str,
     name: &[u8],
     is_by_index: bool,
 ) -> Result<Reply, ModuleError> {
-    let Outcome::Queue(result) = ctx.shared.node.propose(command).await? else {
+    let Outcome::Queue(result) = ctx.api.node.propose(command).await? else {
         return Err(ProposeError::OutcomeUnknown.into());
     };
     match result {
@@ -198,8 +202,8 @@ async fn propose_for_entry(
     }
 }
 
-fn lock_not_found(ctx: &Ctx, name: &[u8]) -> EtcdError {
-    let state = ctx.shared.node.view();
+fn lock_not_found(ctx: &RequestContext, name: &[u8]) -> EtcdError {
+    let state = ctx.api.node.view();
     let path = format!("/mod/v2/lock/{}", String::from_utf8_lossy(name));
     EtcdError {
         index: state.consul_index(state.applied().0).0,

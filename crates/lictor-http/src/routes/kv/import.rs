@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 
 use crate::request::acl::{Access, Resource};
 use crate::request::body;
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
@@ -44,7 +44,7 @@ struct ImportEntry {
 }
 
 /// Handles `PUT /v1/kv/PREFIX?import`. The prefix is prepended to every key.
-pub(super) async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(super) async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     let Some(body) = ctx.take_body() else {
         return Err(ApiError::bad_request("Missing body\n"));
@@ -56,7 +56,7 @@ pub(super) async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
         batch_bytes: 0,
         imported_count: 0,
     };
-    let receiving = body::stream_to(body, ctx.shared.limits.body_grace, ctx.route, sender);
+    let receiving = body::stream_to(body, ctx.api.limits.body_grace, ctx.route, sender);
     let (received, written) = tokio::join!(receiving, import.write_all(chunks));
     // A client disconnect also truncates the array. Report the body error first, because it is the root
     // cause.
@@ -73,7 +73,7 @@ pub(super) async fn put(mut ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 struct Import<'a> {
-    ctx: &'a Ctx,
+    ctx: &'a RequestContext,
     batch: Vec<v1::TxnOp>,
     batch_bytes: usize,
     /// Number of keys committed so far.
@@ -82,7 +82,7 @@ struct Import<'a> {
 
 impl Import<'_> {
     async fn write_all(&mut self, mut chunks: mpsc::Receiver<Bytes>) -> Result<(), ApiError> {
-        let value_max_bytes = self.ctx.shared.limits.kv_value_max_bytes;
+        let value_max_bytes = self.ctx.api.limits.kv_value_max_bytes;
         let mut objects = JsonArraySplitter::new(value_max_bytes.div_ceil(3) * 4 + OBJECT_SLACK_BYTES);
         while let Some(chunk) = chunks.recv().await {
             let mut rest = &chunk[..];
@@ -108,7 +108,7 @@ impl Import<'_> {
         let value = imported.value.unwrap_or_default();
         let value = go_compat::decode_base64(&value, |text| STANDARD.decode(text));
         let value = value.map_err(|error| bad(with_key(&error.to_string())))?;
-        let limit_bytes = self.ctx.shared.limits.kv_value_max_bytes;
+        let limit_bytes = self.ctx.api.limits.kv_value_max_bytes;
         if value.len() > limit_bytes {
             let cause = format!(
                 "value of {} bytes exceeds kv_max_value_size ({limit_bytes} bytes)",
@@ -151,7 +151,7 @@ impl Import<'_> {
             author: None,
         };
         let command = self.ctx.with_author(Command::Txn(txn));
-        match self.ctx.shared.node.propose(command).await? {
+        match self.ctx.api.node.propose(command).await? {
             Outcome::Txn(outcome) if outcome.errors.is_empty() => {
                 self.imported_count += count;
                 Ok(())

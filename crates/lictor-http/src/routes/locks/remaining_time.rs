@@ -8,19 +8,19 @@ use lictor_proto::SessionId;
 use lictor_proto::v1::{RemainingTtlMessage, RemainingTtlRequest, RemainingTtlsMessage};
 
 use crate::request::acl::Resource;
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::json;
 
 /// Handles `GET /v1/locks/times`. `?session`, `?key` and `?fair-lock` may be repeated. The response omits
 /// objects that have no expiry time.
-pub(crate) async fn get(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let request = RemainingTimeRequest::read(&ctx)?;
     ctx.check_datacenter()?;
     let request = request.readable(&ctx);
-    let remaining = ctx.shared.node.remaining_ttls(request.to_message()).await?;
+    let remaining = ctx.api.node.remaining_ttls(request.to_message()).await?;
     let remaining = remaining.ok_or_else(|| {
         let text =
             "The leader's version of Lictor does not report the remaining time of sessions and locks\n";
@@ -39,7 +39,7 @@ struct RemainingTimeRequest {
 }
 
 impl RemainingTimeRequest {
-    fn read(ctx: &Ctx) -> Result<Self, ApiError> {
+    fn read(ctx: &RequestContext) -> Result<Self, ApiError> {
         let sessions = param_values(ctx, "session");
         let keys = param_values(ctx, "key");
         let fair_locks = param_values(ctx, "fair-lock");
@@ -59,8 +59,8 @@ impl RemainingTimeRequest {
     }
 
     /// Removes the objects that the request's token may not read.
-    fn readable(mut self, ctx: &Ctx) -> Self {
-        let view = ctx.shared.node.view();
+    fn readable(mut self, ctx: &RequestContext) -> Self {
+        let view = ctx.api.node.view();
         let may_read = |resource: Resource<'_>| ctx.authz().can_read(resource);
         self.sessions.retain(|(_, id)| {
             let row = view.session(*id);
@@ -98,7 +98,7 @@ impl RemainingTimeRequest {
 }
 
 /// Returns the sorted, distinct values of a query parameter. Reads at most one more value than the limit.
-fn param_values(ctx: &Ctx, parameter: &str) -> Vec<Bytes> {
+fn param_values(ctx: &RequestContext, parameter: &str) -> Vec<Bytes> {
     let values = ctx.query().all(parameter).take(TTL_QUERY_MAX + 1);
     let mut names: Vec<_> = values.map(|name| Bytes::from(name.into_owned())).collect();
     names.sort_unstable();

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::{ClusterView, ServerView};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::decode;
@@ -18,7 +18,7 @@ use crate::wire::decode;
 const BODY_MAX_BYTES: usize = 64 * 1024;
 
 /// Handles `GET` and `PUT /v1/operator/autopilot/configuration`.
-pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
     if ctx.verb == Verb::Put {
@@ -26,8 +26,8 @@ pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
     }
     ctx.authorize(Resource::Operator, Access::Read)?;
     ctx.read_barrier(options.consistency).await?;
-    let autopilot = ctx.shared.node.autopilot_config();
-    let membership = ctx.shared.node.membership();
+    let autopilot = ctx.api.node.autopilot_config();
+    let membership = ctx.api.node.membership();
     let (created, modified) = membership
         .autopilot()
         .map_or((0, 0), |row| (row.create_index, row.modify_index));
@@ -45,7 +45,7 @@ pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
     })))
 }
 
-async fn set(mut ctx: Ctx) -> Result<Reply, ApiError> {
+async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Operator, Access::Write)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let bad = |cause: String| ApiError::bad_request(format!("Error parsing autopilot config: {cause}"));
@@ -59,7 +59,7 @@ async fn set(mut ctx: Ctx) -> Result<Reply, ApiError> {
             Some(parsed.map_err(|cause| ApiError::bad_request(format!("Error parsing cas value: {cause}")))?)
         }
     };
-    let done = ctx.shared.node.set_autopilot(&autopilot, cas).await?;
+    let done = ctx.api.node.set_autopilot(&autopilot, cas).await?;
     Ok(Reply::json(&done))
 }
 
@@ -143,13 +143,13 @@ impl HealthSummary {
 }
 
 /// Handles `GET /v1/operator/autopilot/health`. Responds with 429 if any server is unhealthy.
-pub(crate) async fn health(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn health(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let servers = ClusterView::fetch(&ctx).await?;
     let summary = HealthSummary::from_servers(&servers);
-    let (now, version) = (SystemTime::now(), ctx.shared.agent.version());
+    let (now, version) = (SystemTime::now(), ctx.api.agent.version());
     let to_json = |server: ServerView<'_>| {
         json!({
             "ID": server.row.node_id,
@@ -180,13 +180,13 @@ pub(crate) async fn health(ctx: Ctx) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/operator/autopilot/state`.
-pub(crate) async fn state(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
     let servers = ClusterView::fetch(&ctx).await?;
     let summary = HealthSummary::from_servers(&servers);
-    let (now, version) = (SystemTime::now(), ctx.shared.agent.version());
+    let (now, version) = (SystemTime::now(), ctx.api.agent.version());
     let to_json = |server: ServerView<'_>| {
         let (status, kind) = match (server.is_leader, server.is_voter) {
             (true, _) => ("leader", "voter"),

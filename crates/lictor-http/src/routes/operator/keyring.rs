@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::{Ctx, Verb};
+use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::parse_bool;
@@ -42,10 +42,10 @@ pub(crate) const PATH: &str = "/v1/operator/keyring";
 /// Handles `/v1/operator/keyring`. `GET` lists the keys and the number of nodes that have each. `POST`
 /// installs a key, `PUT` makes it the primary key and `DELETE` removes it. Changes go to all servers, and
 /// client agents take their keys from the servers.
-pub(crate) async fn keyring(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     check_relay_factor(&ctx)?;
     let local_only = is_local_only(&ctx)?;
-    let datacenter = ctx.shared.node.identity().datacenter.clone();
+    let datacenter = ctx.api.node.identity().datacenter.clone();
     let access = if ctx.verb == Verb::Get {
         Access::Read
     } else {
@@ -53,7 +53,7 @@ pub(crate) async fn keyring(mut ctx: Ctx) -> Result<Reply, ApiError> {
     };
     ctx.authorize(Resource::Keyring, access)?;
     if ctx.verb == Verb::Get {
-        let responses = ctx.shared.node.cluster_keys().await;
+        let responses = ctx.api.node.cluster_keys().await;
         check(&responses, &datacenter)?;
         let keyrings = [true, false].map(|wan| summarize(&responses, &datacenter, wan));
         return Ok(Reply::json(&keyrings[usize::from(local_only)..]));
@@ -77,12 +77,12 @@ pub(crate) async fn keyring(mut ctx: Ctx) -> Result<Reply, ApiError> {
         Verb::Put => KeyringChange::MakePrimary(key),
         _ => KeyringChange::Remove(key),
     };
-    let responses = ctx.shared.node.change_cluster_keys(change).await;
+    let responses = ctx.api.node.change_cluster_keys(change).await;
     check(&responses, &datacenter)?;
     Ok(Reply::empty_json())
 }
 
-fn check_relay_factor(ctx: &Ctx) -> Result<(), ApiError> {
+fn check_relay_factor(ctx: &RequestContext) -> Result<(), ApiError> {
     let Some(text) = ctx.query().non_empty("relay-factor") else {
         return Ok(());
     };
@@ -100,7 +100,7 @@ fn check_relay_factor(ctx: &Ctx) -> Result<(), ApiError> {
     )))
 }
 
-fn is_local_only(ctx: &Ctx) -> Result<bool, ApiError> {
+fn is_local_only(ctx: &RequestContext) -> Result<bool, ApiError> {
     let Some(text) = ctx.query().non_empty("local-only") else {
         return Ok(false);
     };

@@ -8,18 +8,18 @@ use serde_json::{Value, json};
 
 use super::{ClusterView, ServerView};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
 /// Handles `GET /v1/operator/raft/configuration`.
-pub(crate) async fn configuration(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError> {
     let is_stale = ctx.read_options()?.consistency == lictor_node::Consistency::Stale;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let servers = if is_stale && ctx.shared.node.leader().is_none() {
+    let servers = if is_stale && ctx.api.node.leader().is_none() {
         ClusterView {
-            membership: ctx.shared.node.membership(),
+            membership: ctx.api.node.membership(),
             health_report: ClusterHealthReport::default(),
         }
     } else {
@@ -42,7 +42,7 @@ fn server_json(server: &ServerView<'_>) -> Value {
 }
 
 /// Handles `DELETE /v1/operator/raft/peer`.
-pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn remove_peer(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
     let query = ctx.query();
@@ -60,7 +60,7 @@ pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
     };
     // Catch up with the leader first, so that a lagging server uses the current membership.
     ctx.read_barrier(lictor_node::Consistency::Default).await?;
-    let membership = ctx.shared.node.membership();
+    let membership = ctx.api.node.membership();
     let found = membership.servers().find(|server| match param {
         "id" => server.node_id == *value,
         _ => membership.address(RaftId(server.raft_id)).as_deref() == Some(&*value),
@@ -72,15 +72,15 @@ pub(crate) async fn remove_peer(ctx: Ctx) -> Result<Reply, ApiError> {
         )));
     };
     let id = RaftId(server.raft_id);
-    ctx.shared.node.remove_member(id).await?;
+    ctx.api.node.remove_member(id).await?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `POST /v1/operator/raft/transfer-leader`.
-pub(crate) async fn transfer_leader(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn transfer_leader(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     ctx.authorize(Resource::Operator, Access::Write)?;
-    let node = &ctx.shared.node;
+    let node = &ctx.api.node;
     let to = match ctx.query().non_empty("id") {
         None => None,
         Some(id) => {

@@ -4,15 +4,15 @@
 use serde_json::{Value, json};
 
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-pub(crate) async fn version(ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn version(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Operator, Access::Read)?;
-    let membership = ctx.shared.node.membership();
+    let membership = ctx.api.node.membership();
     let servers = membership.servers().map(|server| {
         json!({
             "ID": server.node_id,

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::definition::{Definition, Dns, PreparedQueryResponse, Service};
 use super::{not_found, parse_id, template};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::query_meta::QueryMeta;
@@ -45,7 +45,7 @@ struct ExplainResponse<'a> {
 }
 
 /// Handles `GET /v1/query/:id-or-name/execute`.
-pub(super) async fn execute(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
+pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
     let (query, near) = (ctx.query(), ctx.query().non_empty("near"));
     let limit = match query.non_empty("limit") {
         None => 0,
@@ -54,7 +54,7 @@ pub(super) async fn execute(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
     let (query_meta, meta, row, definition) = resolve(&ctx, name).await?;
     let mut service = definition.service;
     service.connect |= query.text("connect").is_some_and(|text| &*text == "true");
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let reader = match &*definition.token {
         "" => ctx.authz().clone(),
         token => ctx.authz().with_token(token),
@@ -74,7 +74,7 @@ pub(super) async fn execute(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
         service: &service.service,
         nodes: found.iter().map(Instance::to_service_health).collect(),
         dns: &definition.dns,
-        datacenter: &ctx.shared.node.identity().datacenter,
+        datacenter: &ctx.api.node.identity().datacenter,
         peer_name: "",
         failovers: 0,
         read: query_meta,
@@ -83,7 +83,7 @@ pub(super) async fn execute(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
 }
 
 /// Handles `GET /v1/query/:id-or-name/explain`.
-pub(super) async fn explain(ctx: Ctx, name: &str) -> Result<Reply, ApiError> {
+pub(super) async fn explain(ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
     let (query_meta, meta, row, mut definition) = resolve(&ctx, name).await?;
     ctx.authorize(Resource::Query(&row.name), Access::Read)?;
     if ctx.authorize(Resource::Acl, Access::Write).is_err() {
@@ -105,14 +105,14 @@ fn bad_limit(text: &str) -> ApiError {
 
 /// Looks up a prepared query by ID or name, and renders it if it is a template.
 async fn resolve(
-    ctx: &Ctx,
+    ctx: &RequestContext,
     name: &str,
 ) -> Result<(QueryMeta, QueryHeaders, Arc<PreparedQueryRow>, Definition), ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     let meta = ctx.read_barrier(options.consistency).await?;
-    let view = ctx.shared.node.view();
+    let view = ctx.api.node.view();
     let by_id = parse_id(name)
         .ok()
         .and_then(|id| view.prepared_query(id.as_bytes()));

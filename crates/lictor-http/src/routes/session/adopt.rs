@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{apply, request};
 use crate::request::acl::{Access, Resource};
-use crate::request::ctx::Ctx;
+use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::decode;
@@ -36,7 +36,7 @@ struct Lock {
 }
 
 /// Handles `PUT /v1/operator/adopt`.
-pub(crate) async fn adopt(mut ctx: Ctx) -> Result<Reply, ApiError> {
+pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
     ctx.check_datacenter()?;
     // Like a snapshot restore, this request can make any session the holder of any lock, so it requires

@@ -12,16 +12,16 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 
 use crate::request::acl::RequestAuthorizer;
-use crate::request::ctx::Ctx;
+use crate::request::api_state::ApiState;
+use crate::request::context::RequestContext;
 use crate::request::kv_extensions;
-use crate::request::shared::Shared;
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
 /// Streams the log from its current end, or from the entry after `?from`. Responds with 410 if the log cannot
 /// be resumed from that index.
-pub(super) async fn stream_log(ctx: &Ctx) -> Result<Reply, ApiError> {
+pub(super) async fn stream_log(ctx: &RequestContext) -> Result<Reply, ApiError> {
     let from = ctx.query().non_empty("from").map(|from| {
         let index = go_compat::parse_uint(from.as_bytes());
         index.map_err(|_| kv_extensions::invalid_param("from", from.as_bytes(), "not a valid index"))
@@ -29,15 +29,15 @@ pub(super) async fn stream_log(ctx: &Ctx) -> Result<Reply, ApiError> {
     let from = from.transpose()?.map(LogIndex);
     // Catch up first, because the stream does not include entries committed before it starts.
     ctx.read_barrier(ctx.read_options()?.consistency).await?;
-    let slot = ctx.shared.streams.acquire()?;
-    let shutdown = ctx.shared.node.watches().register(&[Shared::SHUTDOWN_TOPIC])?;
-    let node = ctx.shared.node.clone();
+    let slot = ctx.api.streams.acquire()?;
+    let shutdown = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;
+    let node = ctx.api.node.clone();
     let tail = tokio::task::spawn_blocking(move || node.tail_log(from)).await;
     let tail = tail.map_err(|error| ApiError::internal(error.to_string()))?;
     let tail = tail.map_err(|cause| ApiError::new(StatusCode::GONE, cause.to_string()))?;
     let (chunks, body) = mpsc::channel(1);
     let sending = send_entries(
-        Arc::clone(&ctx.shared),
+        Arc::clone(&ctx.api),
         ctx.authz().clone(),
         tail,
         chunks,
@@ -50,14 +50,14 @@ pub(super) async fn stream_log(ctx: &Ctx) -> Result<Reply, ApiError> {
 }
 
 async fn send_entries(
-    shared: Arc<Shared>,
+    api: Arc<ApiState>,
     reader: RequestAuthorizer,
     mut tail: LogTail,
     chunks: mpsc::Sender<io::Result<Bytes>>,
     mut shutdown: Waiter,
     _slot: OwnedSemaphorePermit,
 ) {
-    let write_timeout = shared.limits.write_timeout;
+    let write_timeout = api.limits.write_timeout;
     let sending = async {
         while let Some(records) = tail.next().await {
             // End the stream if the token has been deleted since the request began.
@@ -73,6 +73,6 @@ async fn send_entries(
     tokio::select! {
         () = sending => {}
         () = chunks.closed() => {}
-        () = async { while !shared.is_stopping() { shutdown.changed().await } } => {}
+        () = async { while !api.is_stopping() { shutdown.changed().await } } => {}
     }
 }

@@ -1,5 +1,5 @@
-//! [`Ctx`], the parsed request that handlers receive. It owns its data, so a blocking query does not pin
-//! hyper's read buffer.
+//! [`RequestContext`], the parsed request that handlers receive. It owns its data, so a blocking query
+//! does not pin hyper's read buffer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +13,13 @@ use lictor_node::{Consistency, ReadMeta};
 use smallvec::SmallVec;
 
 use crate::request::acl::{Access, Acl, RequestAuthorizer, Resource};
+use crate::request::api_state::ApiState;
 use crate::request::body::{self, UnreadBody};
 use crate::request::enterprise::{EnterpriseCheck, EnterpriseHeaders};
 use crate::request::form;
+use crate::request::limits::Limits;
 use crate::request::query::Query;
 use crate::request::response_cache::ResponseCacheKey;
-use crate::request::shared::{Limits, Shared};
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, Indent};
 use lictor_proto::v1::Author;
@@ -135,8 +136,8 @@ pub(crate) enum StreamRead {
 }
 
 /// The context of one request, passed to its handler.
-pub(crate) struct Ctx {
-    pub(crate) shared: Arc<Shared>,
+pub(crate) struct RequestContext {
+    pub(crate) api: Arc<ApiState>,
     /// Path of the matched route.
     pub(crate) route: &'static str,
     pub(crate) verb: Verb,
@@ -159,9 +160,9 @@ pub(crate) struct Ctx {
     read_meta: Option<Box<ReadMeta>>,
 }
 
-impl Ctx {
+impl RequestContext {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        api: Arc<ApiState>,
         route: &'static str,
         verb: Verb,
         param: &[u8],
@@ -173,8 +174,8 @@ impl Ctx {
         target.extend_from_slice(query);
         let secret = || token(Query::new(query), headers);
         let authz = match verb {
-            Verb::Get => RequestAuthorizer::for_read(&shared.acl, secret),
-            _ => RequestAuthorizer::new(&shared.acl, secret),
+            Verb::Get => RequestAuthorizer::for_read(&api.acl, secret),
+            _ => RequestAuthorizer::new(&api.acl, secret),
         };
         Self {
             route,
@@ -193,7 +194,7 @@ impl Ctx {
                 .then(|| form::Encoding::from_headers(headers))
                 .flatten(),
             read_meta: None,
-            shared,
+            api,
         }
     }
 
@@ -206,13 +207,13 @@ impl Ctx {
     /// Returns the name of the node that the client contacted: the forwarding client agent if there is one,
     /// otherwise this node.
     pub(crate) fn agent_node(&self) -> &str {
-        self.agent.as_deref().unwrap_or(&self.shared.node.identity().node)
+        self.agent.as_deref().unwrap_or(&self.api.node.identity().node)
     }
 
     /// Returns a copy of the request, without its body, for one iteration of an event stream.
     pub(crate) fn for_stream(&self, stream_read: StreamRead) -> Self {
         Self {
-            shared: Arc::clone(&self.shared),
+            api: Arc::clone(&self.api),
             route: self.route,
             verb: self.verb,
             explain: false,
@@ -270,7 +271,7 @@ impl Ctx {
             route: self.route,
             target: Arc::clone(&self.target),
             format: self.body_format(),
-            permissions: self.shared.acl.is_enabled().then(|| format!("{:?}", self.authz)),
+            permissions: self.api.acl.is_enabled().then(|| format!("{:?}", self.authz)),
             stream_index: self.stream_index(),
             index,
         }
@@ -281,7 +282,7 @@ impl Ctx {
             // The data of a server-sent event must not contain line breaks.
             return BodyFormat::default();
         }
-        body_format(self.query(), self.parsed_headers, &self.shared)
+        body_format(self.query(), self.parsed_headers, &self.api)
     }
 
     /// Prepares for ACL checks. On a client agent, resolves the token. On a server, performs the request's
@@ -293,7 +294,7 @@ impl Ctx {
     /// Returns an error if the read barrier fails, for example because there is no leader.
     pub(crate) async fn sync_for_acl(&mut self) -> Result<(), ApiError> {
         self.authz.prefetch().await;
-        if !self.shared.acl.is_enabled() || self.shared.node.is_client() {
+        if !self.api.acl.is_enabled() || self.api.node.is_client() {
             return Ok(());
         }
         // Invalid read options are reported later by the handler.
@@ -313,7 +314,7 @@ impl Ctx {
         // A client that has waited for a leader expects the initial management token to work, so wait briefly
         // for its creation.
         for _ in 0..INITIAL_TOKEN_POLLS {
-            if !self.shared.acl.is_initial_token_pending() || self.shared.node.leader().is_none() {
+            if !self.api.acl.is_initial_token_pending() || self.api.node.leader().is_none() {
                 break;
             }
             tokio::time::sleep(INITIAL_TOKEN_POLL_INTERVAL).await;
@@ -328,9 +329,9 @@ impl Ctx {
     /// Returns an error if there is no leader or the server is shutting down.
     pub(crate) async fn read_barrier(&self, consistency: Consistency) -> Result<ReadMeta, ApiError> {
         let cached = self.read_meta.as_deref().copied();
-        match cached.or_else(|| self.shared.node.try_read(consistency)) {
+        match cached.or_else(|| self.api.node.try_read(consistency)) {
             Some(meta) => Ok(meta),
-            None => Ok(self.shared.node.read(consistency).await?),
+            None => Ok(self.api.node.read(consistency).await?),
         }
     }
 
@@ -351,8 +352,8 @@ impl Ctx {
     /// Adds the token's accessor ID and the current time to the command, if author recording is enabled.
     pub(crate) fn with_author(&self, mut command: Command) -> Command {
         // During a rolling upgrade, older servers cannot decode the author field.
-        if self.shared.options().record_authors
-            && self.shared.node.membership().cluster_version() >= AUTHOR_CLUSTER_VERSION
+        if self.api.options().record_authors
+            && self.api.node.membership().cluster_version() >= AUTHOR_CLUSTER_VERSION
         {
             let token = self.authz.token();
             command.set_author(Author {
@@ -369,7 +370,7 @@ impl Ctx {
     ///
     /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
-        let options = parse_read_options(self.query(), self.parsed_headers, &self.shared.limits)?;
+        let options = parse_read_options(self.query(), self.parsed_headers, &self.api.limits)?;
         self.reject_enterprise_params()?;
         Ok(self.apply_stream_options(options))
     }
@@ -381,7 +382,7 @@ impl Ctx {
     ///
     /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn wait_options(&self) -> Result<ReadOptions, ApiError> {
-        let options = parse_blocking_options(Consistency::Default, self.query(), &self.shared.limits)?;
+        let options = parse_blocking_options(Consistency::Default, self.query(), &self.api.limits)?;
         self.reject_enterprise_params()?;
         Ok(self.apply_stream_options(options))
     }
@@ -411,7 +412,7 @@ impl Ctx {
     ///
     /// Returns 500 `No path to datacenter` for any other datacenter.
     pub(crate) fn check_datacenter(&self) -> Result<(), ApiError> {
-        check_datacenter(self.query(), &self.shared)
+        check_datacenter(self.query(), &self.api)
     }
 
     /// Returns the declared body length, or `None` for a chunked body.
@@ -442,7 +443,7 @@ impl Ctx {
     pub(crate) async fn body(&mut self, limit_bytes: usize) -> Result<Bytes, ApiError> {
         match self.take_body() {
             Some(body) => {
-                let grace = self.shared.limits.body_grace;
+                let grace = self.api.limits.body_grace;
                 body::read(body, limit_bytes, grace, self.route).await
             }
             None => Ok(Bytes::new()),
@@ -451,8 +452,8 @@ impl Ctx {
 }
 
 /// Determines the indentation and compression of the response body.
-pub(crate) fn body_format(query: Query<'_>, parsed_headers: ParsedHeaders, shared: &Shared) -> BodyFormat {
-    let indent = match (query.has("pretty"), shared.options().indent_json) {
+pub(crate) fn body_format(query: Query<'_>, parsed_headers: ParsedHeaders, api: &ApiState) -> BodyFormat {
+    let indent = match (query.has("pretty"), api.options().indent_json) {
         (true, _) => Indent::Pretty,
         (false, true) => Indent::Development,
         (false, false) => Indent::None,
@@ -463,17 +464,17 @@ pub(crate) fn body_format(query: Query<'_>, parsed_headers: ParsedHeaders, share
     }
 }
 
-/// Implements [`Ctx::check_datacenter`]. An empty name means the local datacenter, and `?datacenter` takes
-/// precedence over `?dc`.
-pub(crate) fn check_datacenter(query: Query<'_>, shared: &Shared) -> Result<(), ApiError> {
+/// Implements [`RequestContext::check_datacenter`]. An empty name means the local datacenter, and
+/// `?datacenter` takes precedence over `?dc`.
+pub(crate) fn check_datacenter(query: Query<'_>, api: &ApiState) -> Result<(), ApiError> {
     let requested = query.non_empty("datacenter").or_else(|| query.non_empty("dc"));
     match requested {
-        Some(name) if *name != *shared.node.identity().datacenter => Err(ApiError::no_path_to_datacenter()),
+        Some(name) if *name != *api.node.identity().datacenter => Err(ApiError::no_path_to_datacenter()),
         _ => Ok(()),
     }
 }
 
-/// Like [`Ctx::read_options`], for a route that rejects both namespaces and partitions.
+/// Like [`RequestContext::read_options`], for a route that rejects both namespaces and partitions.
 pub(crate) fn read_options(
     query: Query<'_>,
     parsed_headers: ParsedHeaders,

@@ -1,0 +1,127 @@
+//! The settings of the API that can be replaced while it runs.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::HeaderMap;
+use ipnet::IpNet;
+use lictor_auth::AclSettings;
+use tokio::sync::mpsc;
+use tracing::level_filters::LevelFilter;
+
+use super::cors::Cors;
+use super::origin_check::AllowedHosts;
+use super::query::Query;
+
+/// Settings that control the API's behaviour.
+#[derive(Debug, Clone, Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each field is an independent configuration setting"
+)]
+pub struct Options {
+    /// Whether to indent all JSON by four spaces, as Consul does in development mode.
+    pub indent_json: bool,
+    /// Headers added to every response (Consul's `http_config.response_headers`). The API's own headers take
+    /// precedence, except for `Vary`.
+    pub response_headers: Arc<HeaderMap>,
+    /// API path prefixes that are rejected with 403 (Consul's `http_config.block_endpoints`). Blocking a KV
+    /// prefix also blocks the other endpoints that could reach its keys.
+    pub blocked_prefixes: Vec<String>,
+    /// Networks from which writes are allowed (Consul's `http_config.allow_write_http_from`). An empty list
+    /// allows all clients. Unix socket clients belong to no network.
+    pub allow_write_from: Vec<IpNet>,
+    /// Origins that may read responses (CORS).
+    pub cors: Cors,
+    /// Host names that loopback clients may use in the `Host` header.
+    pub allowed_hosts: AllowedHosts,
+    /// ACL settings, or `None` if ACLs are disabled. Read only at startup.
+    pub acl: Option<AclSettings>,
+    /// Whether to store the author and time of each KV write with the key.
+    pub record_authors: bool,
+    /// Whether to serve the web UI (Consul's `ui_config.enabled`).
+    pub ui_enabled: bool,
+    /// Path of the web UI, with leading and trailing slashes (Consul's `ui_config.content_path`). Defaults to
+    /// `/ui/`.
+    pub ui_content_path: Option<String>,
+    /// Whether paths may contain unprintable characters (Consul's `disable_http_unprintable_char_filter`).
+    pub allow_unprintable_paths: bool,
+    /// Whether to also serve the Raft-KV-Demo endpoints.
+    pub raft_kv_demo: bool,
+    /// Source of log lines for `/v1/agent/monitor`. If `None`, that endpoint returns an error.
+    pub monitor: Option<Monitor>,
+}
+
+impl Options {
+    /// Returns `true` if the path is blocked or could reach blocked keys.
+    pub(crate) fn is_blocked(&self, path: &[u8], query: Query<'_>) -> bool {
+        let is_blocked = |prefix: &String| {
+            let prefix = prefix.as_bytes();
+            path.starts_with(prefix) || overlaps_kv(prefix) && can_reach_blocked_keys(path, query, prefix)
+        };
+        self.blocked_prefixes.iter().any(is_blocked)
+    }
+
+    /// Returns `true` if writes are allowed from `client`. `None` denotes a Unix socket client.
+    pub(crate) fn may_write(&self, client: Option<IpAddr>) -> bool {
+        let is_allowed = |client| {
+            self.allow_write_from
+                .iter()
+                .any(|network| network.contains(&client))
+        };
+        self.allow_write_from.is_empty() || client.is_some_and(is_allowed)
+    }
+}
+
+const KV_PREFIX: &[u8] = b"/v1/kv/";
+
+fn overlaps_kv(prefix: &[u8]) -> bool {
+    prefix.starts_with(KV_PREFIX) || KV_PREFIX.starts_with(prefix)
+}
+
+/// Returns `true` if a request could read or modify keys under the `blocked` KV prefix through another path.
+/// Endpoints that can address any key are blocked entirely; a transaction, for example, names its keys in the
+/// body, which a client agent does not parse.
+fn can_reach_blocked_keys(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool {
+    const ANY_KEY_ENDPOINTS: [&[u8]; 5] = [
+        b"/key",
+        b"/v1/kv-watch",
+        b"/v1/locks",
+        b"/v1/snapshot",
+        b"/v1/txn",
+    ];
+    const MULTI_KEY_PARAMS: [&str; 4] = ["recurse", "keys", "export", "import"];
+    let is_ancestor = path.starts_with(KV_PREFIX) && blocked.starts_with(path);
+    is_ancestor && MULTI_KEY_PARAMS.iter().any(|name| query.has(name))
+        || ANY_KEY_ENDPOINTS.iter().any(|other| path.starts_with(other))
+}
+
+/// A source of live log output, for `/v1/agent/monitor`.
+#[derive(Clone)]
+pub struct Monitor(Arc<Subscribe>);
+
+/// Subscribes to log lines at or above a level, as text or JSON. Returns `None` if there are too many
+/// subscribers.
+type Subscribe = dyn Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync;
+
+impl Monitor {
+    /// Creates a monitor. `subscribe` receives the minimum log level and whether to format lines as JSON. It
+    /// returns `None` if there are too many subscribers.
+    pub fn new(
+        subscribe: impl Fn(LevelFilter, bool) -> Option<mpsc::Receiver<Bytes>> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(subscribe))
+    }
+
+    pub(crate) fn subscribe(&self, level: LevelFilter, is_json: bool) -> Option<mpsc::Receiver<Bytes>> {
+        (self.0)(level, is_json)
+    }
+}
+
+impl fmt::Debug for Monitor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Monitor")
+    }
+}
