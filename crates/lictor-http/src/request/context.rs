@@ -307,7 +307,7 @@ impl RequestContext {
                 .any(|path| self.route.starts_with(path)) => {}
             (Consistency::Stale, Verb::Get) => {}
             (Consistency::Stale, _) => {
-                self.read_meta = Some(Box::new(self.read_barrier(Consistency::Default).await?))
+                self.read_meta = Some(Box::new(self.read_barrier(Consistency::Default).await?));
             }
             _ => self.read_meta = Some(Box::new(self.read_barrier(requested).await?)),
         }

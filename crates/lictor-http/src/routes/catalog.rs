@@ -62,7 +62,7 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
                             && selector.includes_node(node)
                             && selector.matches(&**node);
                         out.row(is_included, |text| {
-                            json::push(text, &wire::catalog::Node::from_row(node))
+                            json::push(text, &wire::catalog::Node::from_row(node));
                         })
                         .await;
                     }

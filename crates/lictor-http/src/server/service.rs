@@ -243,11 +243,8 @@ fn dispatch(
     let (route, param_at) = match table::find(&decoded) {
         RouteMatch::Route(route, at) => (route, at),
         RouteMatch::Redirect => {
-            let with_slash = format!("{path}/");
-            return non_api_response(
-                redirect(&parts.method, &with_slash, parts.uri.query()),
-                parts.headers,
-            );
+            let reply = redirect(&parts.method, &format!("{path}/"), parts.uri.query());
+            return non_api_response(reply, parts.headers);
         }
         RouteMatch::NotFound => {
             let reply = no_route(api, &parts, &decoded);
@@ -270,19 +267,13 @@ fn dispatch(
         && upstream.should_forward(route.path)
         && let Some(body) = body.take()
     {
-        let trace = Trace::forwarded(
-            api,
-            timing.labels,
-            timing.started,
-            conn::is_potentially_blocking(&parts.uri),
-        );
+        let may_block = conn::is_potentially_blocking(&parts.uri);
+        let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
         let forwarded = upstream.forward(api, route.path, verb, parts, body);
         return ResponseFuture::Forwarded(forwarded, None, trace);
     }
-    if let Err(rejection) = api
-        .rate_limiter
-        .admit(route.path, verb, || api.node.status().is_leader)
-    {
+    let is_leader = || api.node.status().is_leader;
+    if let Err(rejection) = api.rate_limiter.admit(route.path, verb, is_leader) {
         return api_response(api, rejection.into_reply(), parts.headers);
     }
     let param = &decoded[param_at..];
