@@ -317,8 +317,9 @@ fn http_layers_use_only_lower_layers() {
         let Some(relative) = name.strip_prefix("crates/lictor-http/src/") else {
             continue;
         };
-        let dir = relative.split('/').next().unwrap_or_default();
-        if matches!(dir, "lib.rs" | "tests") {
+        // A layer consists of `NAME.rs` and the directory `NAME/`.
+        let dir = relative.split(['/', '.']).next().unwrap_or_default();
+        if matches!(dir, "lib" | "tests") {
             continue;
         }
         let layer = HTTP_LAYERS.iter().position(|layer| *layer == dir);
