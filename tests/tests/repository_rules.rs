@@ -106,6 +106,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-telemetry",
         ],
     ),
+    ("lictor-client", &["lictor-proto", "lictor-peer"]),
     (
         "lictor-cli",
         &[
@@ -114,6 +115,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-archive",
             "lictor-hcl",
             "lictor-peer",
+            "lictor-client",
         ],
     ),
     ("lictor-bench", &[]),
@@ -129,6 +131,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-agent",
             "lictor-http",
             "lictor-cli",
+            "lictor-client",
         ],
     ),
 ];

@@ -22,10 +22,10 @@ pub(crate) mod membership;
 pub(crate) mod mirror;
 pub(crate) mod monitor;
 pub(crate) mod operator;
-pub(crate) mod process;
 pub(crate) mod rtt;
 pub(crate) mod services;
 pub(crate) mod session;
+pub(crate) mod signals;
 pub(crate) mod snapshot;
 pub(crate) mod tls;
 pub(crate) mod validate;
@@ -35,9 +35,9 @@ pub(crate) mod watch;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Read, Write};
 
+use lictor_client::{Client, ClientError, Endpoint, os_error};
+
 use crate::args::client::ClientArgs;
-use crate::client::endpoint::Endpoint;
-use crate::client::{Client, ClientError, os_error};
 use crate::config::DefinitionValidators;
 
 /// A command failure. The message is printed to standard error, and the process exits with code 1.
@@ -95,7 +95,7 @@ impl Ui<'_> {
 
     /// Creates an HTTP API client from the flags and environment, and prints any configuration warnings.
     pub(crate) fn client(&mut self, args: &ClientArgs) -> Result<Client, CommandError> {
-        let endpoint = Endpoint::resolve(args, self.env).map_err(connect_failed)?;
+        let endpoint = Endpoint::resolve(&args.to_options(), self.env).map_err(connect_failed)?;
         for warning in &endpoint.warnings {
             self.warn(format_args!("Warning: {warning}"))?;
         }

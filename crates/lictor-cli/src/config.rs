@@ -34,4 +34,4 @@ pub use runtime::{
     Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig, TlsFiles,
 };
 pub use tls::read_pem;
-pub(crate) use watches::WatchConfig;
+pub(crate) use watches::{WatchConfig, WatchHandler};

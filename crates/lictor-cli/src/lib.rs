@@ -13,7 +13,6 @@
 
 mod agent;
 mod args;
-mod client;
 mod commands;
 pub mod config;
 mod lifecycle;
@@ -31,7 +30,6 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 
 pub use agent::{Server, StartContext};
 pub use args::recover::RecoverArgs;
-pub use client::join::request_join;
 pub use commands::version::{CONSUL_VERSION, VERSION};
 pub use lifecycle::{
     Control, ControlHandle, Leave, LogFile, LogLevelHandle, Monitors, ReloadRequest, Watches,

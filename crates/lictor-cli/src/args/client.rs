@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use lictor_client::EndpointOptions;
+
 /// The help heading of the connection flags.
 pub(super) const CONNECTION_HEADING: &str = "Connection";
 
@@ -46,4 +48,24 @@ pub(crate) struct ClientArgs {
     /// Consul Enterprise admin partition. Only the default partition is supported.
     #[arg(long, value_name = "NAME", hide = true)]
     pub(crate) partition: Option<String>,
+}
+
+impl ClientArgs {
+    /// Converts the flags into the settings of an API client.
+    pub(crate) fn to_options(&self) -> EndpointOptions {
+        EndpointOptions {
+            http_addr: self.http_addr.clone(),
+            token: self.token.clone(),
+            token_file: self.token_file.clone(),
+            ca_file: self.ca_file.clone(),
+            ca_path: self.ca_path.clone(),
+            client_cert: self.client_cert.clone(),
+            client_key: self.client_key.clone(),
+            tls_server_name: self.tls_server_name.clone(),
+            datacenter: self.datacenter.clone(),
+            namespace: self.namespace.clone(),
+            partition: self.partition.clone(),
+            stale: self.stale.unwrap_or(false),
+        }
+    }
 }

@@ -1,9 +1,8 @@
 //! Flags for S3-compatible object storage. The flags and their configuration file keys match those of
 //! Consul's `snapshot agent`.
 
+use lictor_client::s3::Secret;
 use serde::Deserialize;
-
-use crate::client::s3::Secret;
 
 /// Connection settings for an S3-compatible service. Unset flags fall back to environment variables.
 #[derive(Debug, Clone, Default, clap::Args, Deserialize)]

@@ -1,10 +1,11 @@
 //! Flags of the `watch` command.
 
 use clap::Args;
+use lictor_client::watch::{HandlerCommand, WatchParams};
 
 use super::client::ClientArgs;
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+#[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     /// Command to run on each change. It receives the new state as JSON on stdin. If omitted, the current
     /// state is printed once.
@@ -52,4 +53,29 @@ pub(crate) struct WatchArgs {
     pub(crate) shell: Option<bool>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
+}
+
+impl WatchArgs {
+    /// Returns the parameters that select the data to watch.
+    pub(crate) fn to_params(&self) -> WatchParams {
+        WatchParams {
+            kind: self.kind.clone(),
+            key: self.key.clone(),
+            prefix: self.prefix.clone(),
+            service: self.service.clone(),
+            tag: self.tag.clone(),
+            passingonly: self.passingonly.clone(),
+            state: self.state.clone(),
+            name: self.name.clone(),
+            filter: self.filter.clone(),
+        }
+    }
+
+    /// Returns the command to run on each change.
+    pub(crate) fn to_handler(&self) -> HandlerCommand {
+        HandlerCommand {
+            argv: self.child.clone(),
+            shell: self.shell.unwrap_or(true),
+        }
+    }
 }

@@ -15,13 +15,13 @@ mod tests;
 mod token;
 
 use hyper::StatusCode;
+use lictor_client::{ApiRequest, Client, ClientError};
 use serde_json::{Map, Value};
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::acl::{
     AclCommand, AgentTokenArgs, BootstrapArgs, DeleteArgs, IdOrNameArgs, OutputArgs, ReadArgs,
 };
-use crate::client::{ApiRequest, Client, ClientError};
 
 /// Length of a full UUID. An ID of any other length is treated as a prefix.
 const ID_CHARS: usize = 36;

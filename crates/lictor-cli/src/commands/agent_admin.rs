@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::node::ClientOnlyArgs;
-use crate::client::ApiRequest;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui, print_table, reject_arguments};
 use crate::args::catalog::{CatalogCommand, DatacentersArgs, NodesArgs, ServicesArgs};
-use crate::client::ApiRequest;
 
 /// Number of characters of a node ID that are printed without `-detailed`.
 const SHORT_ID_CHARS: usize = 8;

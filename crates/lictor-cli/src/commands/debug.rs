@@ -13,6 +13,7 @@ mod bundle;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use lictor_client::{ApiRequest, Client, ClientError};
 use lictor_proto::go_compat;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -20,10 +21,9 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::process::ShutdownSignals;
+use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::node::DebugArgs;
-use crate::client::{ApiRequest, Client, ClientError};
 use bundle::Bundle;
 
 const DURATION_MIN: Duration = Duration::from_secs(10);

@@ -8,12 +8,12 @@ mod shop;
 
 use std::time::Duration;
 
+use lictor_client::Address;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::process::ShutdownSignals;
+use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::demo::DemoArgs;
-use crate::client::endpoint::Address;
 use shop::Shop;
 
 /// Interval between demo steps.

@@ -1,11 +1,11 @@
 //! Implements `event`, which fires a user event.
 
+use lictor_client::ApiRequest;
 use regex::Regex;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::cluster::EventArgs;
-use crate::client::ApiRequest;
 
 #[derive(Debug, Deserialize)]
 struct FireEventResponse {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use lictor_client::ApiRequest;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::operator::KeyringArgs;
-use crate::client::ApiRequest;
 
 const RELAY_FACTOR_MAX: i64 = 5;
 

@@ -7,9 +7,7 @@ mod put;
 #[cfg(test)]
 mod tests;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
+use lictor_client::{KvEntry, strip_leading_slash};
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::kv::KvCommand;
@@ -22,35 +20,6 @@ pub(crate) async fn run(command: KvCommand, ui: &mut Ui<'_>) -> CommandResult {
         KvCommand::Delete(args) => delete::run(args, ui).await,
         KvCommand::Export(args) => import_export::export(args, ui).await,
         KvCommand::Import(args) => import_export::import(args, ui).await,
-    }
-}
-
-/// A KV entry as returned by the HTTP API.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct KvEntry {
-    pub(crate) key: String,
-    #[serde(default)]
-    pub(crate) value: Option<String>,
-    pub(crate) flags: u64,
-    pub(crate) lock_index: u64,
-    pub(crate) create_index: u64,
-    pub(crate) modify_index: u64,
-    #[serde(default)]
-    pub(crate) session: String,
-}
-
-impl KvEntry {
-    /// Decodes the Base64 value into bytes.
-    pub(crate) fn bytes(&self) -> Result<Vec<u8>, CommandError> {
-        STANDARD
-            .decode(self.value.as_deref().unwrap_or_default())
-            .map_err(|error| CommandError(format!("Error decoding the value of {}: {error}", self.key)))
-    }
-
-    /// Returns the value in Base64, as received from the server.
-    fn base64(&self) -> &str {
-        self.value.as_deref().unwrap_or_default()
     }
 }
 
@@ -69,11 +38,6 @@ fn optional_argument(arguments: &[String]) -> Result<Option<&str>, CommandError>
             more.len()
         ))),
     }
-}
-
-/// Strips one leading slash. Keys cannot start with a slash, but users often write them like absolute paths.
-pub(super) fn strip_leading_slash(key: &str) -> &str {
-    key.strip_prefix('/').unwrap_or(key)
 }
 
 /// Normalizes a key prefix like a file path: resolves `.` and `..`, removes repeated slashes, and ends each

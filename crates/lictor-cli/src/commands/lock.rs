@@ -17,14 +17,15 @@ use std::fmt;
 use std::process::Stdio;
 use std::time::Duration;
 
+use lictor_client::subprocess;
+use lictor_client::{ApiRequest, Client, ClientError};
 use rustix::process::Signal;
 use tokio::process::Child;
 use tokio::sync::watch;
 
-use super::process::{self, GRACE_PERIOD, ShutdownSignals};
+use super::signals::{GRACE_PERIOD, ShutdownSignals, send_signal};
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
-use crate::client::{ApiRequest, Client, ClientError};
 use contender::{Cleanup, Contender};
 use mutex::Mutex;
 use session::Session;
@@ -212,7 +213,7 @@ async fn run_child(
 ) -> Result<ChildOutcome, CommandError> {
     let mut monitor = contender.watch(client.with_new_connection(), options.retries);
     options.print_verbose(ui, "Starting handler")?;
-    let mut command = process::command(&options.child, options.args.shell.unwrap_or(true), ui.env);
+    let mut command = subprocess::command(&options.child, options.args.shell.unwrap_or(true), ui.env);
     command.env("CONSUL_LOCK_HELD", "true");
     if options.args.pass_stdin != Some(true) {
         command.stdin(Stdio::null());
@@ -221,7 +222,7 @@ async fn run_child(
         Ok(child) => child,
         Err(error) => {
             let program = command.as_std().get_program().to_string_lossy().into_owned();
-            let reason = process::start_error(&program, &error);
+            let reason = subprocess::start_error(&program, &error);
             ui.warn(format_args!("Error starting handler: {reason}"))?;
             return Ok(ChildOutcome::Failed);
         }
@@ -240,7 +241,7 @@ async fn run_child(
             (terminate_child(options, &mut child, signal, ui).await?, ChildOutcome::Terminated)
         }
     };
-    match process::exit_error(status?) {
+    match subprocess::exit_error(status?) {
         None => Ok(ChildOutcome::Succeeded),
         Some(reason) => {
             ui.warn(format_args!("Error running handler: {reason}"))?;
@@ -343,7 +344,7 @@ async fn terminate_child(
 ) -> std::io::Result<std::io::Result<std::process::ExitStatus>> {
     let pid = child.id().unwrap_or_default();
     options.print_verbose(ui, format_args!("Terminating child pid {pid}"))?;
-    process::send_signal(child, signal);
+    send_signal(child, signal);
     if let Ok(status) = tokio::time::timeout(GRACE_PERIOD, child.wait()).await {
         options.print_verbose(ui, "Child terminated")?;
         return Ok(status);
@@ -354,7 +355,7 @@ async fn terminate_child(
         format_args!("Child did not exit after grace period of {grace}s"),
     )?;
     options.print_verbose(ui, format_args!("Killing child pid {pid}"))?;
-    process::send_signal(child, Signal::KILL);
+    send_signal(child, Signal::KILL);
     Ok(child.wait().await)
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use http::Uri;
+use lictor_client::{ApiRequest, Client, os_error};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::login::{LoginArgs, LogoutArgs};
-use crate::client::{ApiRequest, Client, os_error};
 
 /// Maximum size of the request line and headers of an OIDC callback, in bytes.
 const HEAD_MAX_BYTES: u64 = 64 * 1024;

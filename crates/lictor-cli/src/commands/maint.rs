@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use lictor_client::{ApiRequest, Client};
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::node::MaintArgs;
-use crate::client::{ApiRequest, Client};
 
 /// ID of the check that marks a node as being in maintenance mode.
 const NODE_CHECK: &str = "_node_maintenance";

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use lictor_client::ApiRequest;
 use regex::Regex;
 use serde::Deserialize;
 
 use super::{CommandError, ExitCodeResult, Ui, print_table};
 use crate::args::cluster::MembersArgs;
-use crate::client::ApiRequest;
 
 /// Exit code when no member matches the filters.
 const EXIT_NO_MEMBERS: u8 = 2;

@@ -1,8 +1,9 @@
 //! Implements the `join`, `leave` and `force-leave` commands.
 
+use lictor_client::ApiRequest;
+
 use super::{CommandError, CommandResult, Ui};
 use crate::args::cluster::{ForceLeaveArgs, JoinArgs, LeaveArgs};
-use crate::client::ApiRequest;
 
 pub(crate) async fn join(args: &JoinArgs, ui: &mut Ui<'_>) -> CommandResult {
     if args.addresses.is_empty() {

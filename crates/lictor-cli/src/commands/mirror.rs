@@ -30,23 +30,23 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use diff::{Difference, KeyDiff, LockStates};
 use indicatif::ProgressBar;
-use metrics::MirrorMetrics;
-use remote_store::{MirrorError, RemoteStore, STATE_PREFIX};
-use resources::ResourceMirror;
+use lictor_client::Client;
+use lictor_client::Endpoint;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use txn_writer::{MirrorState, TxnWriter};
-use write_tracker::WriteTracker;
 
 use super::kv::progress_bar;
-use super::process::ShutdownSignals;
+use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, ExitCodeResult, Ui};
 use crate::args::client::ClientArgs;
 use crate::args::mirror::MirrorArgs;
-use crate::client::Client;
-use crate::client::endpoint::Endpoint;
+use diff::{Difference, KeyDiff, LockStates};
+use metrics::MirrorMetrics;
+use remote_store::{MirrorError, RemoteStore, STATE_PREFIX};
+use resources::ResourceMirror;
+use txn_writer::{MirrorState, TxnWriter};
+use write_tracker::WriteTracker;
 
 /// Maximum number of differing keys that are listed individually.
 const LISTED_DIFFERENCES_MAX: u64 = 20;
@@ -194,7 +194,7 @@ fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, CommandEr
         client_key: args.client.client_key.clone(),
         ..ClientArgs::default()
     };
-    Endpoint::resolve(&client, &env).map_err(CommandError::error)
+    Endpoint::resolve(&client.to_options(), &env).map_err(CommandError::error)
 }
 
 impl Mirror {
@@ -296,7 +296,9 @@ impl Mirror {
                 Ok(None) | Err(MirrorError::Permanent(_)) => continue,
                 Err(error) => return Err(error.into()),
             };
-            let other: MirrorState = serde_json::from_slice(&entry.bytes()?).unwrap_or_default();
+            let other: MirrorState =
+                serde_json::from_slice(&entry.bytes().map_err(|error| CommandError(error.to_string()))?)
+                    .unwrap_or_default();
             let source_prefix = format!("{}{rest}", other.from_prefix);
             if !other.is_switched
                 && !other

@@ -2,10 +2,11 @@
 
 use std::io::Write as _;
 
-use super::process::ShutdownSignals;
+use lictor_client::ApiRequest;
+
+use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, Ui};
 use crate::args::node::MonitorArgs;
-use crate::client::ApiRequest;
 
 pub(crate) async fn run(args: &MonitorArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;

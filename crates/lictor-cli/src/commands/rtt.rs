@@ -1,10 +1,10 @@
 //! Implements `rtt`, which estimates the round-trip time between two nodes from their network coordinates.
 
+use lictor_client::{ApiRequest, Client};
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::cluster::RttArgs;
-use crate::client::{ApiRequest, Client};
 
 /// A Vivaldi network coordinate: a Euclidean position, a height that models the access link, and an
 /// adjustment term. All values are in seconds.

@@ -3,11 +3,11 @@
 mod config_file;
 mod export;
 
+use lictor_client::{ApiRequest, Client};
 use serde_json::{Map, Value, json};
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::services::{DeregisterArgs, RegisterArgs, ServicesCommand};
-use crate::client::{ApiRequest, Client};
 
 pub(crate) async fn run(command: ServicesCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {

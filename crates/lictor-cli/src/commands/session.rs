@@ -2,13 +2,13 @@
 //! other commands.
 
 use hyper::StatusCode;
+use lictor_client::{ApiRequest, ApiResponse, ClientError};
 use serde_json::{Map, Value, json};
 
 use super::{CommandError, CommandResult, Ui, print_table, query_failed};
 use crate::args::OutputFormat;
 use crate::args::client::ClientArgs;
 use crate::args::session::{CreateArgs, SessionCommand};
-use crate::client::{ApiRequest, ApiResponse, ClientError};
 
 pub(crate) async fn run(command: SessionCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {

@@ -13,14 +13,14 @@ use std::io::{BufWriter, Read};
 use bytes::{Buf as _, Bytes};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use lictor_archive::{ConsulExport, KvBreakdownOptions, SnapshotStats};
+use lictor_client::RequestBody;
+use lictor_client::{ApiRequest, Client, os_error};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::s3::StoreArgs;
 use crate::args::snapshot::{InspectArgs, RestoreArgs, SaveArgs, SnapshotCommand, SnapshotFormat};
-use crate::client::body::RequestBody;
-use crate::client::{ApiRequest, Client, os_error};
 use crate::commands::version::CONSUL_VERSION;
 
 /// URL scheme of snapshot locations in an S3-compatible object store.
@@ -217,12 +217,7 @@ async fn restore(args: RestoreArgs, ui: &mut Ui<'_>) -> CommandResult {
     let len_bytes = file.metadata().map_err(|error| failed(&error))?.len();
     let bar = progress_bar(ui, Some(len_bytes));
     let body = RequestBody::file(file, bar.clone()).map_err(|error| failed(&error))?;
-    let restored = client
-        .send(ApiRequest {
-            body,
-            ..ApiRequest::put("snapshot", "")
-        })
-        .await;
+    let restored = client.send(ApiRequest::put("snapshot", body)).await;
     bar.finish_and_clear();
     restored.map_err(|error| failed(&error))?;
     ui.line("Restored snapshot")?;

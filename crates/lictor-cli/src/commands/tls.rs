@@ -7,11 +7,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use lictor_client::os_error;
 use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage};
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::tls::{CaArgs, CaCommand, CertArgs, CertCommand, TlsCommand};
-use crate::client::os_error;
 
 /// Runs a `tls` subcommand, reading and writing files relative to `dir`.
 pub(crate) fn run(command: TlsCommand, dir: &Path, ui: &mut Ui<'_>) -> CommandResult {

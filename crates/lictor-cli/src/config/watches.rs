@@ -1,26 +1,37 @@
-//! Parses the `watches` key into the same arguments that `lictor watch` takes.
+//! Parses the `watches` key. A watch takes the same parameters as `lictor watch`.
 
 use std::time::Duration;
 
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Uri};
+use lictor_client::EndpointOptions;
+use lictor_client::watch::{HandlerCommand, WatchParams, WatchQuery, Webhook, build_query};
 use serde_json::Value;
 
 use super::parse_duration;
-use crate::args::client::ClientArgs;
-use crate::args::watch::WatchArgs;
-use crate::client::webhook::Webhook;
-use crate::commands::watch::build_query;
 
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A watch defined in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WatchConfig {
-    /// The data to watch and the command to run.
-    pub(crate) args: WatchArgs,
-    /// The HTTP handler to notify instead of running a command.
-    pub(crate) webhook: Option<Webhook>,
+    /// The watch type, for log messages.
+    pub(crate) kind: String,
+    /// The request that the watch repeats.
+    pub(crate) query: WatchQuery,
+    /// The token, datacenter and consistency mode of the requests. The agent adds its own address.
+    pub(crate) endpoint: EndpointOptions,
+    /// The receiver of each new result.
+    pub(crate) handler: WatchHandler,
+}
+
+/// The receiver of a watch's results.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum WatchHandler {
+    /// A command that receives the result on standard input.
+    Command(HandlerCommand),
+    /// A URL that receives the result in a request body.
+    Http(Box<Webhook>),
 }
 
 impl WatchConfig {
@@ -39,7 +50,7 @@ impl WatchConfig {
                 .collect::<Vec<_>>()
         };
         let (program, shell_command) = (texts("args"), non_empty("handler"));
-        let args = WatchArgs {
+        let params = WatchParams {
             kind: text("type"),
             key: text("key"),
             prefix: text("prefix"),
@@ -52,33 +63,45 @@ impl WatchConfig {
             state: text("state"),
             name: text("name"),
             filter: text("filter"),
-            shell: Some(shell_command.is_some()),
-            child: program.iter().cloned().chain(shell_command.clone()).collect(),
-            client: ClientArgs {
-                token: non_empty("token"),
-                datacenter: non_empty("datacenter"),
-                stale: value["stale"].as_bool(),
-                ..ClientArgs::default()
-            },
         };
-        build_query(&args)?;
-        let webhook = match (&*text("handler_type"), args.child.is_empty()) {
-            ("http", true) => Some(parse_webhook(&value["http_handler_config"])?),
-            ("" | "script", false) if program.is_empty() || shell_command.is_none() => None,
-            ("" | "script" | "http", _) => {
+        let query = build_query(&params).map_err(|error| error.to_string())?;
+        let handler = match (&*text("handler_type"), program.is_empty(), shell_command) {
+            ("http", true, None) => {
+                WatchHandler::Http(Box::new(parse_webhook(&value["http_handler_config"])?))
+            }
+            ("" | "script", false, None) => WatchHandler::Command(HandlerCommand {
+                argv: program,
+                shell: false,
+            }),
+            ("" | "script", true, Some(command)) => WatchHandler::Command(HandlerCommand {
+                argv: vec![command],
+                shell: true,
+            }),
+            ("" | "script" | "http", ..) => {
                 return Err(
                     "specify exactly one of args, handler, or handler_type = \"http\" with \
                      http_handler_config"
                         .to_owned(),
                 );
             }
-            (other, _) => {
+            (other, ..) => {
                 return Err(format!(
                     "handler_type: invalid value {other:?}; expected \"script\" or \"http\""
                 ));
             }
         };
-        Ok(Self { args, webhook })
+        let endpoint = EndpointOptions {
+            token: non_empty("token"),
+            datacenter: non_empty("datacenter"),
+            stale: value["stale"].as_bool().unwrap_or(false),
+            ..EndpointOptions::default()
+        };
+        Ok(Self {
+            kind: params.kind,
+            query,
+            endpoint,
+            handler,
+        })
     }
 }
 
@@ -121,23 +144,26 @@ mod tests {
 
     #[test]
     fn watch_handler_is_program_shell_command_or_http() {
-        let read = |value: Value| WatchConfig::parse(&value);
+        let read = |value: Value| {
+            WatchConfig::parse(&value)
+                .expect("configuration should be valid")
+                .handler
+        };
+        let command = |argv: &[&str], shell| {
+            let argv = argv.iter().map(|&arg| arg.to_owned()).collect();
+            WatchHandler::Command(HandlerCommand { argv, shell })
+        };
 
-        let program = read(json!({"type": "key", "key": "a", "args": ["sh", "-c", "x"]}))
-            .expect("configuration should be valid");
-        assert_eq!((program.args.shell, program.args.child.len()), (Some(false), 3));
+        let program = read(json!({"type": "key", "key": "a", "args": ["sh", "-c", "x"]}));
+        assert_eq!(program, command(&["sh", "-c", "x"], false));
         let shell_command =
             read(json!({"type": "service", "service": "a", "passingonly": true, "handler": "cat >> f"}));
-        assert_eq!(
-            shell_command.expect("configuration should be valid").args.shell,
-            Some(true)
-        );
+        assert_eq!(shell_command, command(&["cat >> f"], true));
         let webhook = json!({"type": "nodes", "handler_type": "http",
             "http_handler_config": {"path": "https://h:1/a?b", "header": {"X-A": ["1", "2"]}, "timeout": "3s"}});
-        let webhook = read(webhook)
-            .expect("configuration should be valid")
-            .webhook
-            .expect("watch should have an HTTP handler");
+        let WatchHandler::Http(webhook) = read(webhook) else {
+            panic!("watch should have an HTTP handler");
+        };
         assert_eq!(
             (webhook.method, webhook.headers.len(), webhook.timeout),
             (Method::POST, 2, Duration::from_secs(3))

@@ -1,15 +1,14 @@
 //! Runs the watches defined in the configuration. Each watch queries this agent's own HTTP API and runs its
 //! handler on every change.
 
+use lictor_client::watch::RunningWatch;
+use lictor_client::{Client, ClientError, Endpoint, subprocess};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
 use super::Control;
-use crate::client::{Client, ClientError, endpoint::Endpoint};
-use crate::commands::process;
-use crate::commands::watch::{RunningWatch, spawn_handler};
-use crate::config::{ListenAddr, RuntimeConfig, WatchConfig, connectable_addr};
+use crate::config::{ListenAddr, RuntimeConfig, WatchConfig, WatchHandler, connectable_addr};
 
 /// The running watches and their definitions.
 #[derive(Debug, Default)]
@@ -46,14 +45,14 @@ impl Watches {
 
 /// Creates an API client for this agent.
 fn client(config: &RuntimeConfig, watch: &WatchConfig) -> Result<Client, ClientError> {
-    let mut args = watch.args.client.clone();
-    args.http_addr = match (config.http.first(), config.https.first()) {
+    let mut options = watch.endpoint.clone();
+    options.http_addr = match (config.http.first(), config.https.first()) {
         (Some(ListenAddr::Tcp(address)), _) => Some(connectable_addr(*address).to_string()),
         (Some(ListenAddr::Unix(path)), _) => Some(format!("unix://{}", path.display())),
         (None, Some(ListenAddr::Tcp(address))) => {
             let tls = config.tls.as_ref();
-            args.client_cert = tls.map(|tls| tls.cert_file.clone());
-            args.client_key = tls.map(|tls| tls.key_file.clone());
+            options.client_cert = tls.map(|tls| tls.cert_file.clone());
+            options.client_key = tls.map(|tls| tls.key_file.clone());
             Some(format!("https://{}", connectable_addr(*address)))
         }
         _ => {
@@ -64,20 +63,21 @@ fn client(config: &RuntimeConfig, watch: &WatchConfig) -> Result<Client, ClientE
     };
     // Skip verification, because the agent's certificate does not have to be valid for a loopback address.
     let env = |name: &str| (name == "LICTOR_HTTP_SSL_VERIFY").then(|| "false".into());
-    Client::new(Endpoint::resolve(&args, &env)?)
+    Client::new(Endpoint::resolve(&options, &env)?)
 }
 
 async fn run(client: Client, watch: WatchConfig) {
-    // The arguments were validated when the configuration was loaded.
-    let Ok(mut watched) = RunningWatch::new(client, &watch.args) else {
-        return;
+    let mut watched = RunningWatch::new(client, watch.query);
+    let kind = &watch.kind;
+    let handler = match &watch.handler {
+        WatchHandler::Command(command) => command.argv.join(" "),
+        WatchHandler::Http(_) => String::new(),
     };
-    let (kind, handler) = (&watch.args.kind, watch.args.child.join(" "));
     loop {
         match watched.next().await {
             Ok(state) => {
-                if let Err(error) = handle(&watch, &state, watched.index()).await {
-                    tracing::error!(handler, error, "Failed to run watch handler");
+                if let Err(error) = handle(&watch.handler, &state, watched.index()).await {
+                    tracing::error!(handler, error = error.to_string(), "Failed to run watch handler");
                 }
             }
             Err((error, backoff)) => {
@@ -88,14 +88,13 @@ async fn run(client: Client, watch: WatchConfig) {
     }
 }
 
-async fn handle(watch: &WatchConfig, state: &Value, index: u64) -> Result<(), String> {
-    if let Some(hook) = &watch.webhook {
-        return hook.notify(state.to_string(), index).await;
+async fn handle(handler: &WatchHandler, state: &Value, index: u64) -> anyhow::Result<()> {
+    match handler {
+        WatchHandler::Http(webhook) => Ok(webhook.notify(state.to_string(), index).await?),
+        WatchHandler::Command(command) => {
+            let (mut child, write_stdin) = command.spawn(state, index, &|name| std::env::var_os(name))?;
+            let ((), status) = tokio::join!(write_stdin, child.wait());
+            subprocess::exit_error(status?).map_or(Ok(()), |reason| Err(anyhow::Error::msg(reason)))
+        }
     }
-    let (mut child, write_stdin) = spawn_handler(&watch.args, state, index, &|name| std::env::var_os(name))?;
-    let ((), status) = tokio::join!(write_stdin, child.wait());
-    let failure = status
-        .map_err(|error| error.to_string())
-        .map(process::exit_error)?;
-    failure.map_or(Ok(()), Err)
 }

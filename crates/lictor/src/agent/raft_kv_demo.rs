@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use lictor_cli::config::{RaftKvDemoConfig, RuntimeConfig};
-use lictor_cli::request_join;
+use lictor_client::request_join;
 use lictor_node::{ClusterMembership, Node};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -53,7 +53,7 @@ pub(super) async fn join(demo: Option<RaftKvDemoConfig>, node: Node) -> anyhow::
         let request = request_join(member, &node.identity().node, &demo.raddr);
         let reason = match timeout_at(deadline, request).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(reason)) => reason,
+            Ok(Err(error)) => error.to_string(),
             Err(_) => format!("join request to {member} timed out"),
         };
         if Instant::now() + backoff < deadline {

@@ -1,10 +1,10 @@
 //! Implements the `acl auth-method` subcommands.
 
+use lictor_client::Client;
 use serde_json::{Map, Value, json};
 
 use super::{AclObjectKind, CommandError, CommandResult, Ui, clear_fields, fields, output, read_text_arg};
 use crate::args::acl::{AuthMethodArgs, AuthMethodCommand, AuthMethodUpdateArgs};
-use crate::client::Client;
 
 const KIND: AclObjectKind = AclObjectKind {
     name: "auth-method",

@@ -1,10 +1,10 @@
 //! Implements the `acl binding-rule` subcommands.
 
+use lictor_client::{ApiRequest, Client};
 use serde_json::{Map, Value};
 
 use super::{AclObjectKind, CommandError, CommandResult, Ui, clear_fields, fields, output, variables};
 use crate::args::acl::{BindingArgs, BindingCommand, BindingListArgs, BindingUpdateArgs};
-use crate::client::{ApiRequest, Client};
 
 const KIND: AclObjectKind = AclObjectKind {
     name: "binding-rule",

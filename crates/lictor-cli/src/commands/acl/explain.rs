@@ -1,11 +1,11 @@
 //! Implements `acl explain`, which shows whether a token is allowed an operation and which rule decides.
 
+use lictor_client::ApiRequest;
 use serde_json::Value;
 
 use super::{CommandError, CommandResult, Ui, token};
 use crate::args::OutputFormat;
 use crate::args::acl::ExplainArgs;
-use crate::client::ApiRequest;
 use crate::commands::print_json;
 
 pub(super) async fn run(args: ExplainArgs, ui: &mut Ui<'_>) -> CommandResult {

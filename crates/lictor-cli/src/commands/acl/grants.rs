@@ -1,10 +1,10 @@
 //! Converts command-line flags into the policies, roles and identities that are attached to a token or role.
 
+use lictor_client::Client;
 use serde_json::{Map, Value, json};
 
 use super::{AclObjectKind, CommandError, policy, role};
 use crate::args::acl::{GrantArgs, RolesArgs};
-use crate::client::Client;
 
 /// The four grant fields of a token or role, each as its JSON field name and the values to add.
 pub(super) type Grants = [(&'static str, Vec<Value>); 4];

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use lictor_client::ApiRequest;
 use serde_json::Value;
 
 use super::{CommandError, CommandResult, Ui, output, policy, variables};
 use crate::args::OutputFormat;
 use crate::args::acl::{NameReadArgs, OutputArgs, PreviewArgs, TemplatedPolicyCommand};
-use crate::client::ApiRequest;
 use crate::commands::print_json;
 
 pub(super) async fn run(command: TemplatedPolicyCommand, ui: &mut Ui<'_>) -> CommandResult {

@@ -1,12 +1,12 @@
 //! Implements the `acl token` subcommands.
 
+use lictor_client::{ApiRequest, Client};
 use serde_json::{Map, Value};
 
 use super::{AclObjectKind, CommandError, CommandResult, Ui, fields, grants, output};
 use crate::args::acl::{
     TokenCloneArgs, TokenCommand, TokenCreateArgs, TokenIdArgs, TokenReadArgs, TokenUpdateArgs,
 };
-use crate::client::{ApiRequest, Client};
 
 pub(super) const KIND: AclObjectKind = AclObjectKind {
     name: "token",

@@ -1,10 +1,10 @@
 //! The demo scenario: a simulated shop with configuration keys, a lock shared by two workers, and services.
 
+use lictor_client::KvEntry;
+use lictor_client::{ApiRequest, Client, ClientError};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::client::{ApiRequest, Client, ClientError};
-use crate::commands::kv::KvEntry;
 use crate::commands::{CommandError, query_failed};
 
 /// Prefix of all demo keys.

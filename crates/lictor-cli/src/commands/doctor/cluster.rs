@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use hyper::StatusCode;
+use lictor_client::Address;
+use lictor_client::{ApiRequest, Client, ClientError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -11,8 +13,6 @@ use time::format_description::well_known::Rfc3339;
 
 use super::Severity::{Critical, Note, Warning};
 use super::{EXPIRY_WARNING_DAYS, Findings};
-use crate::client::endpoint::Address;
-use crate::client::{ApiRequest, Client, ClientError};
 use crate::commands::{CommandError, query_failed};
 
 /// ID of the built-in `global-management` policy.

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use lictor_client::os_error;
 use lictor_peer::Security;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
@@ -15,7 +16,6 @@ use rustls::sign::CertifiedKey;
 
 use super::Findings;
 use super::Severity::{Critical, Note, Warning};
-use crate::client::os_error;
 use crate::config::{ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, read_pem};
 
 /// Free disk space is reported as low if it is below this size and also below 10% of the disk.

@@ -1,7 +1,8 @@
 //! Implements `kv delete`.
+use lictor_client::ApiRequest;
+
 use super::{CommandError, CommandResult, Ui, missing_key, optional_argument, strip_leading_slash};
 use crate::args::kv::DeleteArgs;
-use crate::client::ApiRequest;
 
 pub(super) async fn run(args: DeleteArgs, ui: &mut Ui<'_>) -> CommandResult {
     let key = strip_leading_slash(optional_argument(&args.key)?.unwrap_or_default());

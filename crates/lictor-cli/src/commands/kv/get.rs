@@ -1,12 +1,13 @@
 //! Implements `kv get`.
 use std::io::{self, Write as _};
 
+use lictor_client::ApiRequest;
+
 use super::{
     CommandError, CommandResult, KvEntry, Ui, missing_key, optional_argument, parse_entries,
     strip_leading_slash,
 };
 use crate::args::kv::GetArgs;
-use crate::client::ApiRequest;
 use crate::commands::query_failed;
 
 pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
@@ -71,7 +72,7 @@ impl EntryPrinter {
         if self.base64 {
             Ok(entry.base64().as_bytes().to_vec())
         } else {
-            entry.bytes()
+            entry.bytes().map_err(|error| CommandError(error.to_string()))
         }
     }
 

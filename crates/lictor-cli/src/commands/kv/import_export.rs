@@ -6,13 +6,13 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use lictor_client::ApiRequest;
 use lictor_proto::go_compat;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::{CommandError, CommandResult, Ui, optional_argument, parse_entries, strip_leading_slash};
 use crate::args::kv::{ExportArgs, ImportArgs};
-use crate::client::ApiRequest;
 use crate::commands::query_failed;
 
 /// One entry of an export file. Deserialization also accepts the HTTP API's listing format: field names are

@@ -1,11 +1,11 @@
 //! Implements `kv put`.
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use lictor_client::ApiRequest;
 use lictor_proto::go_compat;
 
 use super::{CommandError, CommandResult, Ui, missing_key};
 use crate::args::kv::PutArgs;
-use crate::client::ApiRequest;
 
 /// The kind of write. If several flags are set, the first matching variant takes precedence, as in Consul.
 enum PutMode {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use lictor_client::{Client, ClientError};
+
 use super::mutex::Mutex;
 use super::semaphore::Semaphore;
 use super::{LockError, LockOptions, LossMonitor};
-use crate::client::{Client, ClientError};
 
 /// The `wait` parameter of the blocking queries that wait for the lock to be released.
 pub(super) const BLOCKING_WAIT: &str = "15000ms";

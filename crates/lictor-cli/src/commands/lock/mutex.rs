@@ -1,11 +1,11 @@
 //! A single-holder lock, implemented as a key that the holder's session acquires.
 
+use lictor_client::KvEntry;
+use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
 use tokio::time::sleep;
 
 use super::LockError;
 use super::contender::{BLOCKING_WAIT, Cleanup, LOCK_DELAY_RETRY_INTERVAL, RetryBudget};
-use crate::client::{ApiRequest, ApiResponse, Client, ClientError};
-use crate::commands::kv::KvEntry;
 
 /// KV flags value that identifies a key as a lock. Consul's client library sets and checks the same value.
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lictor_client::KvEntry;
+use lictor_client::{ApiRequest, ApiResponse, Client};
 use serde::{Deserialize, Serialize};
 
 use super::LockError;
 use super::contender::{BLOCKING_WAIT, Cleanup, RetryBudget};
-use crate::client::{ApiRequest, ApiResponse, Client};
-use crate::commands::kv::KvEntry;
 
 /// KV flags value that identifies the keys of a semaphore. Consul's client library sets and checks the same
 /// value.
@@ -206,7 +206,7 @@ fn live_holders(entries: &[KvEntry], lock: &str, limit: u64) -> Result<(Semaphor
     }
     let value = entry
         .bytes()
-        .map_err(|failure| LockError::InvalidValue(failure.0))?;
+        .map_err(|error| LockError::InvalidValue(error.to_string()))?;
     let mut holders: SemaphoreLock =
         serde_json::from_slice(&value).map_err(|error| LockError::InvalidValue(error.to_string()))?;
     if holders.limit != limit {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
+use lictor_client::{ApiRequest, Client, ClientError};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{LockError, LossMonitor};
-use crate::client::{ApiRequest, Client, ClientError};
 
 /// Session TTL. Long enough to survive a leader election, and short enough that a crashed holder is replaced
 /// quickly.

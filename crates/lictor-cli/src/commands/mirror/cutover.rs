@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use lictor_client::{ApiRequest, Client};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,9 +19,8 @@ use super::remote_store::MirrorError;
 use super::txn_writer::MirrorState;
 use super::write_tracker::WriteTracker;
 use super::{CommandError, CommandResult, ExitCodeResult, Mirror, VERIFY_LABELS};
-use crate::client::{ApiRequest, Client};
 use crate::commands::Ui;
-use crate::commands::process::ShutdownSignals;
+use crate::commands::signals::ShutdownSignals;
 
 /// Maximum time for which clients are paused. A slower cutover is aborted, and the clients continue on the
 /// source.

@@ -4,8 +4,9 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use lictor_client::KvEntry;
+
 use super::remote_store::{EntryStream, MirrorError};
-use crate::commands::kv::KvEntry;
 
 /// Maps each key that has ever been locked to its holder's session ID (empty if unlocked) and its
 /// `LockIndex`, which clients use as a fencing token.

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::pin::Pin;
 
-use super::diff::{Difference, KeyDiff, record_lock};
+use lictor_client::KvEntry;
 use tokio::task::JoinSet;
 
 use super::Mirror;
+use super::diff::{Difference, KeyDiff, record_lock};
 use super::remote_store::{KeyListing, MirrorError, RemoteStore, is_url_safe};
 use super::write_tracker::WriteScope;
-use crate::commands::kv::KvEntry;
 
 /// Below this number of keys, every sync is a full comparison, because its two requests are cheaper than
 /// searching for the changes.

@@ -24,6 +24,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use lictor_client::{Client, RequestBody, os_error};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, watch};
 use tokio::time::timeout;
@@ -31,7 +32,6 @@ use tokio::time::timeout;
 use super::CommandError;
 use super::remote_store::MirrorError;
 use super::write_tracker::WriteTracker;
-use crate::client::{Client, os_error};
 
 /// Maximum time that the cutover waits for in-flight writes.
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -95,7 +95,7 @@ impl ConnPool {
         let mut client = idle.unwrap_or_else(|| self.upstream.with_new_connection());
         let mut response = match client.forward(build_request(head, body)).await {
             Ok(response) => response,
-            Err(reason) => return error_response(StatusCode::BAD_GATEWAY, &reason),
+            Err(error) => return error_response(StatusCode::BAD_GATEWAY, &error.to_string()),
         };
         strip_hop_by_hop_headers(response.headers_mut());
         let conn = PooledConn(Arc::clone(self), Some(client));
@@ -240,7 +240,7 @@ fn strip_hop_by_hop_headers(headers: &mut HeaderMap) {
     }
 }
 
-fn build_request(head: &Parts, body: &Bytes) -> Request<crate::client::body::RequestBody> {
+fn build_request(head: &Parts, body: &Bytes) -> Request<RequestBody> {
     let mut request = Request::new(body.clone().into());
     request.method_mut().clone_from(&head.method);
     request.uri_mut().clone_from(&head.uri);

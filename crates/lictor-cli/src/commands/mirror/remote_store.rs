@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use hyper::StatusCode;
+use lictor_client::KvEntry;
+use lictor_client::{ApiRequest, ApiResponse, Client, ClientError, ResponseStream};
 use lictor_proto::{JsonArraySplitter, go_compat};
 use serde_json::{Value, json};
 use tokio::time::timeout;
-
-use crate::client::{ApiRequest, ApiResponse, Client, ClientError, ResponseStream};
-use crate::commands::kv::KvEntry;
 
 /// Prefix of the keys in which mirrors store their state. These keys are never copied.
 pub(super) const STATE_PREFIX: &str = "lictor-mirror/";

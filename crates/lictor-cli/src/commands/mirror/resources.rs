@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
+use lictor_client::{ApiRequest, Client, ClientError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::remote_store::{MirrorError, RemoteStore};
 use crate::args::mirror::MirrorDataKind;
-use crate::client::{ApiRequest, Client, ClientError};
 
 /// Resource kinds in dependency order: each kind comes after the kinds that it can refer to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -1,11 +1,11 @@
 //! Uses the target's `operator/adopt` endpoint to keep clients working across the cutover: raises the
 //! target's indexes above the source's, and imports the source's sessions and locks.
 
+use lictor_client::ApiRequest;
 use serde_json::{Value, json};
 
 use super::remote_store::MirrorError;
 use super::{CommandResult, Mirror};
-use crate::client::ApiRequest;
 use crate::commands::Ui;
 
 /// Margin by which the target's indexes start above the source's. The source keeps accepting writes until the

@@ -9,14 +9,14 @@ use std::collections::BTreeSet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
+use lictor_client::KvEntry;
+use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::remote_store::{MirrorError, RESPONSE_TIMEOUT, RemoteStore, is_url_safe};
 use crate::args::mirror::MirrorDataKind;
-use crate::client::{ApiRequest, ApiResponse, Client, ClientError};
-use crate::commands::kv::KvEntry;
 
 /// Maximum number of operations per transaction, including the fencing check. Every Consul version accepts
 /// this many.
@@ -203,7 +203,7 @@ impl TxnWriter {
     async fn set_large_value(&mut self, key: &str, entry: &KvEntry) -> Result<(), MirrorError> {
         let value = entry
             .bytes()
-            .map_err(|failure| MirrorError::Permanent(failure.0))?;
+            .map_err(|error| MirrorError::Permanent(error.to_string()))?;
         let check = self.fenced_txn_body(b"")?;
         send_txn(&mut self.client, check).await?;
         let path = format!("kv/{key}");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lictor_client::ApiRequest;
 use lictor_proto::go_compat;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -11,7 +12,6 @@ use super::{CommandError, CommandResult, Ui};
 use crate::args::OutputFormat;
 use crate::args::node::ClientOnlyArgs;
 use crate::args::operator::{AutopilotCommand, SetConfigArgs, StateArgs};
-use crate::client::ApiRequest;
 
 const CONFIG_PATH: &str = "operator/autopilot/configuration";
 
@@ -141,7 +141,7 @@ async fn state(args: &StateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let failed = |error| CommandError(format!("Error querying Autopilot state: {error}"));
     let response = client.send(ApiRequest::get("operator/autopilot/state")).await;
     let response = response
-        .and_then(crate::client::ApiResponse::require_found)
+        .and_then(lictor_client::ApiResponse::require_found)
         .map_err(failed)?;
     if args.format == OutputFormat::Json {
         return crate::commands::print_json(ui, &response.json::<Value>().map_err(failed)?);

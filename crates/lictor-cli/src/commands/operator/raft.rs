@@ -1,11 +1,11 @@
 //! Implements the `operator raft` subcommands.
 
+use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::node::ClientOnlyArgs;
 use crate::args::operator::{RaftCommand, RemovePeerArgs, TransferLeaderArgs};
-use crate::client::ApiRequest;
 use crate::commands::print_table;
 
 #[derive(Debug, Deserialize)]

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::operator::{InstancesArgs, UsageCommand};
-use crate::client::ApiRequest;
 
 /// Number of spaces between columns.
 const COLUMN_GAP: usize = 6;

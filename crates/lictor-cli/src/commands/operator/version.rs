@@ -1,10 +1,10 @@
 //! Implements `operator version`, which shows the cluster version and the version of each server.
 
+use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandResult, Ui};
 use crate::args::node::ClientOnlyArgs;
-use crate::client::ApiRequest;
 use crate::commands::{print_table, query_failed};
 
 #[derive(Debug, Deserialize)]

@@ -2,11 +2,11 @@
 //! `exported-services` config entry.
 
 use hyper::StatusCode;
+use lictor_client::ApiRequest;
 use serde_json::{Map, Value, json};
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::services::ExportArgs;
-use crate::client::ApiRequest;
 
 const CONFIG_ENTRY_PATH: &str = "config/exported-services/default";
 

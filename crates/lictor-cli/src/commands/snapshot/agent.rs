@@ -5,15 +5,15 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use lictor_client::Client;
 use tokio::time::{sleep, timeout};
 
 use super::backup_log::BackupLogWriter;
 use super::settings::SnapshotAgentSettings;
 use super::{CommandError, CommandResult, Ui};
 use crate::args::snapshot::SnapshotAgentArgs;
-use crate::client::Client;
 use crate::commands::lock::HeldLock;
-use crate::commands::process::ShutdownSignals;
+use crate::commands::signals::ShutdownSignals;
 
 /// Delay before retrying after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

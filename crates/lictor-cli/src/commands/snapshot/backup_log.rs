@@ -19,11 +19,11 @@ use std::time::{Duration, Instant};
 use hyper::StatusCode;
 use indicatif::ProgressBar;
 use lictor_archive::log::{BackupLogPosition as LogPlace, Decoder, MAGIC};
+use lictor_client::{ApiRequest, Client, ClientError, ResponseStream};
 use tokio::time::{sleep, timeout};
 
 use super::CommandError;
 use super::storage::{SnapshotDestination, SnapshotStorage, log_name, object_key, scratch_error};
-use crate::client::{ApiRequest, Client, ClientError, ResponseStream};
 
 /// Age at which a segment with entries is uploaded. `IDLE_SEGMENT_MAX_AGE` applies to a segment without
 /// entries.

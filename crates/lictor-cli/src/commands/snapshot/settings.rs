@@ -6,6 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lictor_client::os_error;
+use lictor_client::s3::{self, Bucket, Secret};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -14,8 +16,6 @@ use super::{CommandError, S3_SCHEME};
 use crate::args::client::ClientArgs;
 use crate::args::s3::{BucketArgs, StoreArgs};
 use crate::args::snapshot::{ScheduleArgs, SnapshotAgentArgs};
-use crate::client::os_error;
-use crate::client::s3::{self, Bucket, Secret};
 
 /// Settings of Consul's snapshot agent that are accepted and ignored, because they do not affect the saved
 /// data.

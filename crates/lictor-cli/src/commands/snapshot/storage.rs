@@ -12,11 +12,11 @@ use std::io::{self, Seek as _};
 use std::path::PathBuf;
 
 use indicatif::ProgressBar;
+use lictor_client::s3::{Bucket, S3Error};
+use lictor_client::{Client, os_error};
 use tempfile::TempDir;
 
 use super::{CommandError, Ui, progress_bar, save_to};
-use crate::client::s3::{Bucket, S3Error};
-use crate::client::{Client, os_error};
 
 /// Prefix of all snapshot and backup log file names.
 const FILE_PREFIX: &str = "lictor-";

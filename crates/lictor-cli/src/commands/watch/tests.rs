@@ -1,4 +1,3 @@
-use super::*;
 use crate::testing::run;
 
 const ONE_ENTRY: &str =
@@ -121,69 +120,4 @@ fn missing_handler_program_is_reported() {
     let expected =
         "Error starting handler: exec: \"lictor-has-no-such-program\": executable file not found in $PATH";
     assert_eq!(result.failure.as_deref(), Some(expected));
-}
-
-fn response(index: u64, body: &'static str) -> ApiResponse {
-    ApiResponse {
-        status: hyper::StatusCode::OK,
-        index: Some(index),
-        is_filtered: false,
-        body: bytes::Bytes::from_static(body.as_bytes()),
-    }
-}
-
-#[test]
-fn unchanged_results_are_skipped_and_a_lower_index_resets() {
-    let mut state = LastResult::default();
-    let mut changed = |index, body| {
-        let value = state.update(&response(index, body), ResponseKind::Any);
-        (
-            value.expect("the response should be valid JSON").is_some(),
-            state.index,
-        )
-    };
-
-    assert_eq!(changed(5, "[1]"), (true, 5));
-    assert_eq!(changed(5, "[1]"), (false, 5));
-    assert_eq!(changed(6, "[1]"), (false, 6));
-    assert_eq!(changed(7, "[2]"), (true, 7));
-    assert_eq!(changed(3, "[3]"), (true, 0));
-}
-
-#[test]
-fn each_event_is_delivered_once() {
-    let mut state = LastResult::default();
-    let mut delivered = |index, body| {
-        let events = state
-            .update(&response(index, body), ResponseKind::Events)
-            .expect("the response should be valid JSON");
-        events.map(|events| {
-            let ids = events.as_array().expect("the events should be an array").iter();
-            ids.map(|event| event["ID"].as_str().unwrap_or_default().to_owned())
-                .collect::<String>()
-        })
-    };
-
-    assert_eq!(delivered(1, "[]").as_deref(), Some(""));
-    assert_eq!(delivered(9, r#"[{"ID":"a"}]"#).as_deref(), Some("a"));
-    assert_eq!(delivered(9, r#"[{"ID":"a"}]"#), None);
-    let three = r#"[{"ID":"a"},{"ID":"b"},{"ID":"c"}]"#;
-    assert_eq!(
-        delivered(4, three).as_deref(),
-        Some("bc"),
-        "a lower event index must not reset the watch"
-    );
-    assert_eq!(delivered(5, three), None);
-    assert_eq!(
-        delivered(6, r#"[{"ID":"x"},{"ID":"y"}]"#).as_deref(),
-        Some("xy"),
-        "all events should be delivered if the last delivered one is no longer listed"
-    );
-}
-
-#[test]
-fn retry_delay_grows_up_to_a_maximum() {
-    assert_eq!(retry_delay(1), Duration::from_secs(5));
-    assert_eq!(retry_delay(3), Duration::from_secs(45));
-    assert_eq!(retry_delay(u32::MAX), RETRY_MAX_DELAY);
 }

@@ -9,26 +9,61 @@ use lictor_proto::HostPort;
 use percent_encoding::utf8_percent_encode;
 use tokio::net::TcpStream;
 
-use super::{PERCENT_ENCODED, os_error};
+use crate::client::PERCENT_ENCODED;
+use crate::os_error;
 
 /// A follower redirects once, but more redirects are possible during a leadership change.
 const REDIRECTS_MAX: usize = 5;
+
+/// The reason a join request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// The member's address or a redirect does not form a valid URL.
+    #[error("invalid join URL {0}")]
+    InvalidUrl(String),
+    /// No response was received.
+    #[error("{url}: {reason}")]
+    Transport {
+        /// The request URL.
+        url: String,
+        /// The cause of the failure.
+        reason: String,
+    },
+    /// The member rejected the request.
+    #[error("{url} responded with status {status} {reason}")]
+    Rejected {
+        /// The request URL.
+        url: String,
+        /// The response status.
+        status: StatusCode,
+        /// The value of the `X-Lictor-Reason` header, or an empty string.
+        reason: String,
+    },
+    /// The redirect limit was reached.
+    #[error("too many redirects; the last was to {0}")]
+    TooManyRedirects(String),
+}
 
 /// Sends a join request for the node `name` with Raft address `raddr` to `member`, following redirects.
 /// Returns once the node is a voter. The caller must apply a timeout.
 ///
 /// # Errors
 ///
-/// Returns a one-line description if the request fails or is rejected.
-pub async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Result<(), String> {
+/// Returns a [`JoinError`] if the request fails or is rejected.
+pub async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Result<(), JoinError> {
     let mut target = format!(
         "http://{member}/join?id={}&addr={}",
         utf8_percent_encode(name, PERCENT_ENCODED),
         utf8_percent_encode(&raddr.to_string(), PERCENT_ENCODED)
     );
     for _ in 0..=REDIRECTS_MAX {
-        let uri: Uri = target.parse().map_err(|_| format!("invalid join URL {target}"))?;
-        let response = get(&uri).await.map_err(|reason| format!("{target}: {reason}"))?;
+        let uri: Uri = target
+            .parse()
+            .map_err(|_| JoinError::InvalidUrl(target.clone()))?;
+        let response = get(&uri).await.map_err(|reason| JoinError::Transport {
+            url: target.clone(),
+            reason,
+        })?;
         let text = |name: &str| {
             let value = response.headers().get(name)?;
             Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
@@ -38,11 +73,15 @@ pub async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Re
             StatusCode::TEMPORARY_REDIRECT => target = text("location").unwrap_or_default(),
             status => {
                 let reason = text("x-lictor-reason").unwrap_or_default();
-                return Err(format!("{target} responded with status {status} {reason}"));
+                return Err(JoinError::Rejected {
+                    url: target,
+                    status,
+                    reason,
+                });
             }
         }
     }
-    Err(format!("too many redirects; the last was to {target}"))
+    Err(JoinError::TooManyRedirects(target))
 }
 
 async fn get(uri: &Uri) -> Result<hyper::Response<hyper::body::Incoming>, String> {

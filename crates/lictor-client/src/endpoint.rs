@@ -1,26 +1,61 @@
-//! Resolves the agent's address, credentials and TLS settings from flags and environment variables.
+//! Resolves the agent's address, credentials and TLS settings from options and environment variables.
 
 use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
-use super::{ClientError, os_error};
-use crate::args::client::ClientArgs;
+use crate::{ClientError, os_error};
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
 
+/// Explicit connection settings. [`Endpoint::resolve`] completes them from environment variables.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EndpointOptions {
+    /// The agent's address: `host:port`, `http://...`, `https://...` or `unix://PATH`.
+    pub http_addr: Option<String>,
+    /// The ACL token.
+    pub token: Option<String>,
+    /// A file that contains the ACL token. It overrides `token`.
+    pub token_file: Option<PathBuf>,
+    /// A PEM file of trusted CA certificates.
+    pub ca_file: Option<PathBuf>,
+    /// A directory of PEM files with trusted CA certificates.
+    pub ca_path: Option<PathBuf>,
+    /// The PEM file of the client certificate for mutual TLS.
+    pub client_cert: Option<PathBuf>,
+    /// The PEM file of the client certificate's private key.
+    pub client_key: Option<PathBuf>,
+    /// The name to verify the agent's certificate against, instead of its host.
+    pub tls_server_name: Option<String>,
+    /// The datacenter to query, instead of the agent's own.
+    pub datacenter: Option<String>,
+    /// The Consul Enterprise namespace.
+    pub namespace: Option<String>,
+    /// The Consul Enterprise admin partition.
+    pub partition: Option<String>,
+    /// Whether any server may respond to reads, even with stale data.
+    pub stale: bool,
+}
+
 /// The network address of an HTTP server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Address {
+pub enum Address {
     /// A TCP host and port, with or without TLS.
-    Tcp { host: String, port: u16, tls: bool },
+    Tcp {
+        /// The host name or IP address, without brackets.
+        host: String,
+        /// The TCP port.
+        port: u16,
+        /// Whether the connection uses TLS.
+        tls: bool,
+    },
     /// A Unix domain socket.
     Unix(PathBuf),
 }
 
 /// The address, credentials and default query parameters of an API client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     pub(crate) address: Address,
     /// Path prefix before `/v1`, without a trailing slash.
     pub(crate) base_path: String,
@@ -35,7 +70,7 @@ pub(crate) struct Endpoint {
     pub(crate) stale: bool,
     pub(crate) tls: TlsSettings,
     /// One warning for each environment variable that was ignored because it is invalid.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// Settings for verifying the server's certificate and presenting a client certificate.
@@ -73,13 +108,13 @@ impl fmt::Display for Address {
 }
 
 impl Endpoint {
-    /// Resolves the endpoint. Flags override `LICTOR_*` variables, which override `CONSUL_*` variables.
+    /// Resolves the endpoint. Options override `LICTOR_*` variables, which override `CONSUL_*` variables.
     ///
     /// # Errors
     ///
     /// Returns [`ClientError::Setup`] if the address is invalid or the token file cannot be read.
-    pub(crate) fn resolve(
-        args: &ClientArgs,
+    pub fn resolve(
+        options: &EndpointOptions,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<Self, ClientError> {
         let var = |name: &str| {
@@ -101,33 +136,36 @@ impl Endpoint {
         };
         let tls_by_default = bool_var("HTTP_SSL").unwrap_or(false);
         let skip_verify = bool_var("HTTP_SSL_VERIFY") == Some(false);
-        let address = args.http_addr.clone().or_else(|| text("HTTP_ADDR"));
+        let address = options.http_addr.clone().or_else(|| text("HTTP_ADDR"));
         let mut address = address.unwrap_or_else(|| DEFAULT_ADDRESS.to_owned());
         // If `HTTP_SSL` is true, use TLS even for an `http://` address.
         if let Some(rest) = address.strip_prefix("http://").filter(|_| tls_by_default) {
             address = format!("https://{rest}");
         }
         let (address, base_path) = parse_address(&address, tls_by_default)?;
-        let token_file = path(&args.token_file, "HTTP_TOKEN_FILE");
+        let token_file = path(&options.token_file, "HTTP_TOKEN_FILE");
         let token = match token_file {
             Some(file) => Some(read_token(&file)?),
-            None => args.token.clone().or_else(|| text("HTTP_TOKEN")),
+            None => options.token.clone().or_else(|| text("HTTP_TOKEN")),
         };
         Ok(Self {
             address,
             base_path,
             token: token.filter(|token| !token.is_empty()),
             basic_auth: text("HTTP_AUTH"),
-            datacenter: args.datacenter.clone().filter(|name| !name.is_empty()),
-            namespace: not_default(args.namespace.clone().or_else(|| text("NAMESPACE"))),
-            partition: not_default(args.partition.clone().or_else(|| text("PARTITION"))),
-            stale: args.stale.unwrap_or(false),
+            datacenter: options.datacenter.clone().filter(|name| !name.is_empty()),
+            namespace: not_default(options.namespace.clone().or_else(|| text("NAMESPACE"))),
+            partition: not_default(options.partition.clone().or_else(|| text("PARTITION"))),
+            stale: options.stale,
             tls: TlsSettings {
-                ca_file: path(&args.ca_file, "CACERT"),
-                ca_path: path(&args.ca_path, "CAPATH"),
-                client_cert: path(&args.client_cert, "CLIENT_CERT"),
-                client_key: path(&args.client_key, "CLIENT_KEY"),
-                server_name: args.tls_server_name.clone().or_else(|| text("TLS_SERVER_NAME")),
+                ca_file: path(&options.ca_file, "CACERT"),
+                ca_path: path(&options.ca_path, "CAPATH"),
+                client_cert: path(&options.client_cert, "CLIENT_CERT"),
+                client_key: path(&options.client_key, "CLIENT_KEY"),
+                server_name: options
+                    .tls_server_name
+                    .clone()
+                    .or_else(|| text("TLS_SERVER_NAME")),
                 skip_verify,
             },
             warnings,
@@ -141,7 +179,7 @@ fn not_default(name: Option<String>) -> Option<String> {
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-pub(crate) fn parse_bool(text: &str) -> Option<bool> {
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
@@ -165,7 +203,7 @@ fn read_token(file: &std::path::Path) -> Result<String, ClientError> {
 /// # Errors
 ///
 /// Returns [`ClientError::Setup`] if `text` is not a valid address.
-pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address, String), ClientError> {
+pub(crate) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address, String), ClientError> {
     let invalid = || {
         ClientError::Setup(format!(
             "invalid address {text:?}: expected host:port, http://, https:// or unix://"
@@ -223,7 +261,7 @@ pub(super) fn parse_address(text: &str, tls_by_default: bool) -> Result<(Address
 mod tests {
     use super::*;
 
-    fn resolve(args: &ClientArgs, env: &[(&str, &str)]) -> Result<Endpoint, String> {
+    fn resolve(options: &EndpointOptions, env: &[(&str, &str)]) -> Result<Endpoint, String> {
         let env: Vec<(String, OsString)> = env
             .iter()
             .map(|(name, value)| ((*name).to_owned(), OsString::from(value)))
@@ -233,12 +271,12 @@ mod tests {
                 .find(|(known, _)| known == name)
                 .map(|(_, value)| value.clone())
         };
-        Endpoint::resolve(args, &lookup).map_err(|error| error.to_string())
+        Endpoint::resolve(options, &lookup).map_err(|error| error.to_string())
     }
 
     #[test]
     fn default_address_matches_consul() {
-        let endpoint = resolve(&ClientArgs::default(), &[]).expect("endpoint should resolve");
+        let endpoint = resolve(&EndpointOptions::default(), &[]).expect("endpoint should resolve");
 
         assert_eq!(endpoint.address.to_string(), "http://127.0.0.1:8500");
     }
@@ -250,9 +288,9 @@ mod tests {
             ("LICTOR_HTTP_ADDR", "b:2"),
             ("CONSUL_HTTP_TOKEN", "t"),
         ];
-        let flag = ClientArgs {
+        let flag = EndpointOptions {
             http_addr: Some("c:3".to_owned()),
-            ..ClientArgs::default()
+            ..EndpointOptions::default()
         };
 
         assert_eq!(
@@ -262,7 +300,7 @@ mod tests {
                 .to_string(),
             "http://c:3"
         );
-        let endpoint = resolve(&ClientArgs::default(), &env).expect("endpoint should resolve");
+        let endpoint = resolve(&EndpointOptions::default(), &env).expect("endpoint should resolve");
         assert_eq!(endpoint.address.to_string(), "http://b:2");
         assert_eq!(endpoint.token.as_deref(), Some("t"));
     }
@@ -279,7 +317,7 @@ mod tests {
             ("unix:///run/l.sock", "false", "http://localhost", ""),
         ] {
             let env = [("CONSUL_HTTP_ADDR", text), ("CONSUL_HTTP_SSL", ssl)];
-            let endpoint = resolve(&ClientArgs::default(), &env).expect(text);
+            let endpoint = resolve(&EndpointOptions::default(), &env).expect(text);
             assert_eq!(
                 (endpoint.address.to_string().as_str(), endpoint.base_path.as_str()),
                 (expected, base)
@@ -291,14 +329,15 @@ mod tests {
     fn invalid_addresses_are_rejected() {
         for text in ["ftp://a", "unix://", "host:port", "[::1", "a b:1"] {
             let env = [("CONSUL_HTTP_ADDR", text)];
-            assert!(resolve(&ClientArgs::default(), &env).is_err(), "{text}");
+            assert!(resolve(&EndpointOptions::default(), &env).is_err(), "{text}");
         }
     }
 
     #[test]
     fn certificates_are_verified_unless_ssl_verify_is_false() {
         let skips = |value| {
-            resolve(&ClientArgs::default(), &[("CONSUL_HTTP_SSL_VERIFY", value)]).map(|e| e.tls.skip_verify)
+            resolve(&EndpointOptions::default(), &[("CONSUL_HTTP_SSL_VERIFY", value)])
+                .map(|e| e.tls.skip_verify)
         };
 
         assert_eq!(skips("false"), Ok(true));
@@ -310,7 +349,7 @@ mod tests {
     fn invalid_boolean_variable_is_ignored_with_warning() {
         let env = [("CONSUL_HTTP_SSL", "junk"), ("CONSUL_HTTP_SSL_VERIFY", "junk")];
 
-        let endpoint = resolve(&ClientArgs::default(), &env).expect("endpoint should resolve");
+        let endpoint = resolve(&EndpointOptions::default(), &env).expect("endpoint should resolve");
 
         assert_eq!(endpoint.address.to_string(), "http://127.0.0.1:8500");
         assert_eq!(endpoint.warnings.len(), 2);
@@ -319,7 +358,7 @@ mod tests {
 
     #[test]
     fn only_non_default_namespace_is_sent() {
-        let namespace = |value| resolve(&ClientArgs::default(), &[("CONSUL_NAMESPACE", value)]);
+        let namespace = |value| resolve(&EndpointOptions::default(), &[("CONSUL_NAMESPACE", value)]);
 
         assert_eq!(
             namespace("default").expect("endpoint should resolve").namespace,
@@ -338,22 +377,22 @@ mod tests {
     fn token_file_overrides_token_and_must_be_readable() {
         let file = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
         std::fs::write(file.path(), "secret\n").expect("failed to write the token file");
-        let args = ClientArgs {
+        let options = EndpointOptions {
             token: Some("other".to_owned()),
             token_file: Some(file.path().to_owned()),
-            ..ClientArgs::default()
+            ..EndpointOptions::default()
         };
 
         assert_eq!(
-            resolve(&args, &[])
+            resolve(&options, &[])
                 .expect("endpoint should resolve")
                 .token
                 .as_deref(),
             Some("secret")
         );
-        let missing = ClientArgs {
+        let missing = EndpointOptions {
             token_file: Some("/nowhere/t".into()),
-            ..ClientArgs::default()
+            ..EndpointOptions::default()
         };
         assert!(
             resolve(&missing, &[])

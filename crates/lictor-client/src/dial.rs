@@ -14,9 +14,9 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::body::RequestBody;
-use super::endpoint::Address;
-use super::os_error;
+use crate::body::RequestBody;
+use crate::endpoint::Address;
+use crate::error::TransportError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -25,12 +25,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 ///
-/// Returns a description of the connection or transport failure.
-pub(super) async fn send(
+/// Returns the connection or transport failure.
+pub(crate) async fn send(
     idle: Option<SendRequest<RequestBody>>,
     mut request: Request<RequestBody>,
-    connect: impl Future<Output = Result<SendRequest<RequestBody>, String>>,
-) -> Result<(Response<Incoming>, SendRequest<RequestBody>), String> {
+    connect: impl Future<Output = Result<SendRequest<RequestBody>, TransportError>>,
+) -> Result<(Response<Incoming>, SendRequest<RequestBody>), TransportError> {
     if let Some(mut idle) = idle
         && idle.ready().await.is_ok()
     {
@@ -39,13 +39,13 @@ pub(super) async fn send(
             // hyper returns the request only if none of it was written, so it is safe to resend.
             Err(mut error) => match error.take_message() {
                 Some(unsent) => request = unsent,
-                None => return Err(error.into_error().to_string()),
+                None => return Err(TransportError::Http(error.into_error())),
             },
         }
     }
     let mut connection = connect.await?;
     let response = connection.send_request(request).await;
-    Ok((response.map_err(|error| error.to_string())?, connection))
+    Ok((response.map_err(TransportError::Http)?, connection))
 }
 
 /// Connects to `address`, using TLS if `tls` is set. The server's certificate is verified against `name`, or
@@ -53,19 +53,21 @@ pub(super) async fn send(
 ///
 /// # Errors
 ///
-/// Returns a description of the connection or handshake failure.
-pub(super) async fn dial(
+/// Returns the connection or handshake failure.
+pub(crate) async fn dial(
     address: &Address,
     tls: Option<&Arc<ClientConfig>>,
     name: Option<&str>,
-) -> Result<SendRequest<RequestBody>, String> {
+) -> Result<SendRequest<RequestBody>, TransportError> {
     // The handshake future is large. Box it so that it does not enlarge every future that sends a request.
     let connecting = Box::pin(async {
         match address {
             Address::Unix(path) => {
                 let stream = UnixStream::connect(path).await;
-                let connect_error =
-                    |error| format!("dial unix {}: connect: {}", path.display(), os_error(&error));
+                let connect_error = |cause| TransportError::ConnectUnix {
+                    path: path.clone(),
+                    cause,
+                };
                 handshake(stream.map_err(connect_error)?).await
             }
             Address::Tcp { host, port, .. } => {
@@ -84,12 +86,12 @@ pub(super) async fn dial(
 ///
 /// # Errors
 ///
-/// Returns a description of the connection or handshake failure.
-pub(super) async fn certificate(
+/// Returns the connection or handshake failure.
+pub(crate) async fn certificate(
     (host, port): (&str, u16),
     tls: &Arc<ClientConfig>,
     name: Option<&str>,
-) -> Result<Option<CertificateDer<'static>>, String> {
+) -> Result<Option<CertificateDer<'static>>, TransportError> {
     let connecting = Box::pin(async {
         let stream = connect_tls(connect_tcp(host, port).await?, tls, name.unwrap_or(host)).await?;
         let chain = stream.get_ref().1.peer_certificates();
@@ -98,14 +100,20 @@ pub(super) async fn certificate(
     with_connect_timeout(connecting).await
 }
 
-async fn with_connect_timeout<T>(connecting: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn with_connect_timeout<T>(
+    connecting: impl Future<Output = Result<T, TransportError>>,
+) -> Result<T, TransportError> {
     tokio::time::timeout(CONNECT_TIMEOUT, connecting)
         .await
-        .unwrap_or_else(|_| Err("connect: connection timed out".to_owned()))
+        .unwrap_or(Err(TransportError::ConnectTimeout))
 }
 
-async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, String> {
-    let connect_error = |error| format!("dial tcp {host}:{port}: connect: {}", os_error(&error));
+async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, TransportError> {
+    let connect_error = |cause| TransportError::ConnectTcp {
+        host: host.to_owned(),
+        port,
+        cause,
+    };
     let stream = TcpStream::connect((host, port)).await.map_err(connect_error)?;
     stream.set_nodelay(true).map_err(connect_error)?;
     Ok(stream)
@@ -115,20 +123,22 @@ async fn connect_tls(
     stream: TcpStream,
     tls: &Arc<ClientConfig>,
     name: &str,
-) -> Result<TlsStream<TcpStream>, String> {
-    let name = ServerName::try_from(name.to_owned())
-        .map_err(|error| format!("invalid TLS server name {name:?}: {error}"))?;
+) -> Result<TlsStream<TcpStream>, TransportError> {
+    let name = ServerName::try_from(name.to_owned()).map_err(|cause| TransportError::InvalidServerName {
+        name: name.to_owned(),
+        cause,
+    })?;
     let stream = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await;
-    stream.map_err(|error| format!("tls: {error}"))
+    stream.map_err(TransportError::Tls)
 }
 
-async fn handshake<S>(stream: S) -> Result<SendRequest<RequestBody>, String>
+async fn handshake<S>(stream: S) -> Result<SendRequest<RequestBody>, TransportError>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(|error| error.to_string())?;
+        .map_err(TransportError::Http)?;
     // Connection errors are reported by the request that encounters them.
     tokio::spawn(connection);
     Ok(sender)

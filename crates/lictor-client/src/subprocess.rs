@@ -1,24 +1,17 @@
-//! Starts and signals the child processes of `lock` and `watch`, formats their exit status, and handles
-//! shutdown signals.
+//! Builds the commands that watches and locks run, and formats their failures as Consul does.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
-use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::process::Command;
 
-use crate::client::os_error;
-
-/// Time that a child process has to exit after it is signalled, before it is killed.
-pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(5);
+use crate::os_error;
 
 /// Builds a command from `argv`. With `shell`, the arguments are joined and passed to the user's shell.
 /// Otherwise the first one is the program.
-pub(crate) fn command(argv: &[String], shell: bool, env: &dyn Fn(&str) -> Option<OsString>) -> Command {
+pub fn command(argv: &[String], shell: bool, env: &dyn Fn(&str) -> Option<OsString>) -> Command {
     if shell {
         let program = env("SHELL").filter(|shell| !shell.is_empty());
         let mut command = Command::new(program.unwrap_or_else(|| OsString::from("/bin/sh")));
@@ -32,7 +25,7 @@ pub(crate) fn command(argv: &[String], shell: bool, env: &dyn Fn(&str) -> Option
 }
 
 /// Formats a failure to start a program as Go's `os/exec` does.
-pub(crate) fn start_error(program: &str, error: &io::Error) -> String {
+pub fn start_error(program: &str, error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::NotFound && !program.contains('/') {
         format!("exec: {program:?}: executable file not found in $PATH")
     } else {
@@ -41,7 +34,7 @@ pub(crate) fn start_error(program: &str, error: &io::Error) -> String {
 }
 
 /// Formats an unsuccessful exit status as Go's `os/exec` does. Returns `None` for success.
-pub(crate) fn exit_error(status: ExitStatus) -> Option<String> {
+pub fn exit_error(status: ExitStatus) -> Option<String> {
     if let Some(number) = status.signal() {
         let name = match number {
             1 => "hangup",
@@ -59,51 +52,6 @@ pub(crate) fn exit_error(status: ExitStatus) -> Option<String> {
     match status.code() {
         Some(0) => None,
         code => Some(format!("exit status {}", code.unwrap_or(-1))),
-    }
-}
-
-/// Sends a signal to a child process that has not been reaped yet.
-pub(crate) fn send_signal(child: &Child, signal: Signal) {
-    let pid = child
-        .id()
-        .and_then(|id| i32::try_from(id).ok())
-        .and_then(Pid::from_raw);
-    if let Some(pid) = pid {
-        // Ignore errors: the child may have just exited.
-        let _ = kill_process(pid, signal);
-    }
-}
-
-/// Listens for SIGINT, SIGTERM and SIGHUP. Once this is created, those signals no longer terminate the
-/// process.
-#[derive(Debug)]
-pub(crate) struct ShutdownSignals {
-    interrupt: unix::Signal,
-    terminate: unix::Signal,
-    hangup: unix::Signal,
-}
-
-impl ShutdownSignals {
-    /// Installs the signal handlers.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the operating system fails to register a handler.
-    pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hangup: signal(SignalKind::hangup())?,
-        })
-    }
-
-    /// Waits for the next signal. This method is cancel safe.
-    pub(crate) async fn next(&mut self) -> Signal {
-        tokio::select! {
-            _ = self.interrupt.recv() => Signal::INT,
-            _ = self.terminate.recv() => Signal::TERM,
-            _ = self.hangup.recv() => Signal::HUP,
-        }
     }
 }
 

@@ -24,10 +24,10 @@ use rustls::ClientConfig;
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
-use super::body::RequestBody;
-use super::dial;
-use super::endpoint::{Address, TlsSettings, parse_address};
-use super::tls;
+use crate::body::RequestBody;
+use crate::dial;
+use crate::endpoint::{Address, TlsSettings, parse_address};
+use crate::tls;
 
 /// Part size of multipart uploads, which are used for larger files. A broken connection loses at most one
 /// part. The largest snapshot needs about 1,000 parts, and S3 allows 10,000.
@@ -45,7 +45,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 
 /// The error of an S3 operation. Each message is one line and suggests a remedy where possible.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum S3Error {
+pub enum S3Error {
     /// A setting is missing or invalid.
     #[error("{0}")]
     Setup(String),
@@ -67,25 +67,29 @@ pub(crate) enum S3Error {
 
 /// The location and credentials of a bucket.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct S3Settings {
-    pub(crate) bucket: String,
+pub struct S3Settings {
+    /// The name of the bucket.
+    pub bucket: String,
     /// Required unless `endpoint` is set.
-    pub(crate) region: Option<String>,
+    pub region: Option<String>,
     /// Scheme, host and port of the service. Defaults to the Amazon S3 endpoint of the region.
-    pub(crate) endpoint: Option<String>,
-    pub(crate) access_key_id: String,
-    pub(crate) secret_access_key: Secret,
-    pub(crate) session_token: Option<Secret>,
+    pub endpoint: Option<String>,
+    /// The ID of the access key.
+    pub access_key_id: String,
+    /// The secret of the access key.
+    pub secret_access_key: Secret,
+    /// The session token of temporary credentials.
+    pub session_token: Option<Secret>,
     /// Whether to put the bucket name in the URL path instead of the host name.
-    pub(crate) path_style: bool,
+    pub path_style: bool,
     /// Server-side encryption headers for new objects.
-    pub(crate) encryption: Vec<(&'static str, String)>,
+    pub encryption: Vec<(&'static str, String)>,
 }
 
 /// A string that is redacted in `Debug` output.
 #[derive(Clone, Default, serde::Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Secret(pub(crate) String);
+pub struct Secret(pub String);
 
 impl From<String> for Secret {
     fn from(text: String) -> Self {
@@ -101,7 +105,7 @@ impl std::fmt::Debug for Secret {
 
 /// A client for one bucket; see the [module documentation](self). Requests are sent sequentially.
 #[derive(Debug)]
-pub(crate) struct Bucket {
+pub struct Bucket {
     location: rusty_s3::Bucket,
     credentials: Credentials,
     encryption: Vec<(&'static str, String)>,
@@ -132,7 +136,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns [`S3Error::Setup`] if the region or endpoint is missing or invalid.
-    pub(crate) fn new(settings: S3Settings) -> Result<Self, S3Error> {
+    pub fn new(settings: S3Settings) -> Result<Self, S3Error> {
         let region = match (settings.region, &settings.endpoint) {
             (Some(region), _) => region,
             (None, Some(_)) => DEFAULT_REGION.to_owned(),
@@ -204,7 +208,8 @@ impl Bucket {
     }
 
     /// Returns a client for the same bucket that uses its own connection.
-    pub(crate) fn with_new_connection(&self) -> Self {
+    #[must_use]
+    pub fn with_new_connection(&self) -> Self {
         Self {
             location: self.location.clone(),
             credentials: self.credentials.clone(),
@@ -219,7 +224,7 @@ impl Bucket {
     }
 
     /// Returns the bucket's name.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         self.location.name()
     }
 
@@ -228,7 +233,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if the file cannot be read or the upload fails.
-    pub(crate) async fn put(&mut self, key: &str, file: File, bar: &ProgressBar) -> Result<(), S3Error> {
+    pub async fn put(&mut self, key: &str, file: File, bar: &ProgressBar) -> Result<(), S3Error> {
         let len_bytes = file.metadata()?.len();
         let file = Arc::new(file);
         if len_bytes <= self.part_bytes {
@@ -326,7 +331,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if the download fails or the file cannot be written.
-    pub(crate) async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
+    pub async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
         let action = self.location.get_object(Some(&self.credentials), key);
         let operation = operation("GetObject", &self.location, key);
         let mut response = self
@@ -348,7 +353,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if a request fails.
-    pub(crate) async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
+    pub async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
         let mut keys = Vec::new();
         let mut next: Option<String> = None;
         loop {
@@ -376,7 +381,7 @@ impl Bucket {
     /// # Errors
     ///
     /// Returns an [`S3Error`] if the request fails.
-    pub(crate) async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
+    pub async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
         let action = self.location.delete_object(Some(&self.credentials), key);
         let operation = operation("DeleteObject", &self.location, key);
         self.transport

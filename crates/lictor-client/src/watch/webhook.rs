@@ -4,22 +4,44 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::header::{self, HeaderMap};
-use hyper::{Method, Request, Uri};
+use hyper::{Method, Request, StatusCode, Uri};
 
-use super::endpoint::{Address, TlsSettings, parse_address};
-use super::{dial, tls};
+use crate::endpoint::{Address, TlsSettings, parse_address};
+use crate::{ClientError, TransportError, dial, tls};
+
+/// The reason a watch's HTTP handler was not notified.
+#[derive(Debug, thiserror::Error)]
+pub enum WebhookError {
+    /// The handler's address or TLS settings are invalid.
+    #[error(transparent)]
+    Setup(#[from] ClientError),
+    /// The request could not be built from the settings.
+    #[error(transparent)]
+    InvalidRequest(#[from] hyper::http::Error),
+    /// The handler was unreachable or the connection failed.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+    /// The handler did not respond within [`Webhook::timeout`].
+    #[error("HTTP watch handler timed out")]
+    Timeout,
+    /// The handler responded with a status other than 2xx.
+    #[error("HTTP watch handler responded with status {0}")]
+    Status(StatusCode),
+}
 
 /// The settings of a watch's HTTP handler.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Webhook {
+pub struct Webhook {
     /// Absolute URL of the handler.
-    pub(crate) url: Uri,
-    pub(crate) method: Method,
-    pub(crate) headers: HeaderMap,
+    pub url: Uri,
+    /// The HTTP method.
+    pub method: Method,
+    /// Additional headers. They replace default headers of the same name.
+    pub headers: HeaderMap,
     /// Timeout for connecting, sending the request and receiving the response headers.
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
     /// Whether to skip verification of the handler's TLS certificate.
-    pub(crate) skip_verify: bool,
+    pub skip_verify: bool,
 }
 
 impl Webhook {
@@ -27,15 +49,15 @@ impl Webhook {
     ///
     /// # Errors
     ///
-    /// Returns a description of the failure if the request fails, times out or gets a non-2xx response.
-    pub(crate) async fn notify(&self, state: String, index: u64) -> Result<(), String> {
-        let (address, _) = parse_address(&self.url.to_string(), false).map_err(|error| error.to_string())?;
+    /// Returns a [`WebhookError`] if the request fails, times out or gets a non-2xx response.
+    pub async fn notify(&self, state: String, index: u64) -> Result<(), WebhookError> {
+        let (address, _) = parse_address(&self.url.to_string(), false)?;
         let settings = TlsSettings {
             skip_verify: self.skip_verify,
             ..TlsSettings::default()
         };
         let tls = matches!(address, Address::Tcp { tls: true, .. }).then(|| tls::config(&settings));
-        let tls = tls.transpose().map_err(|error| error.to_string())?.map(Arc::new);
+        let tls = tls.transpose()?.map(Arc::new);
         let target = self.url.path_and_query().map_or("/", |target| target.as_str());
         let host = self.url.authority().map_or("", |authority| authority.as_str());
         let mut request = Request::builder()
@@ -44,22 +66,18 @@ impl Webhook {
             .header(header::HOST, host)
             .header(header::CONTENT_TYPE, "application/json")
             .header("X-Consul-Index", index)
-            .body(state.into())
-            .map_err(|error| error.to_string())?;
+            .body(state.into())?;
         for name in self.headers.keys() {
             request.headers_mut().remove(name);
         }
         request.headers_mut().extend(self.headers.clone());
         let result = dial::send(None, request, dial::dial(&address, tls.as_ref(), None));
         let result = tokio::time::timeout(self.timeout, result).await;
-        let (response, _) = result.map_err(|_| "HTTP watch handler timed out".to_owned())??;
+        let (response, _) = result.map_err(|_| WebhookError::Timeout)??;
         if response.status().is_success() {
             Ok(())
         } else {
-            Err(format!(
-                "HTTP watch handler responded with status {}",
-                response.status()
-            ))
+            Err(WebhookError::Status(response.status()))
         }
     }
 }

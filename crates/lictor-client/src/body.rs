@@ -17,14 +17,18 @@ const CHUNK_BYTES: usize = 128 * 1024;
 
 /// The body of an HTTP request.
 #[derive(Debug, Clone)]
-pub(crate) enum RequestBody {
+pub enum RequestBody {
     /// A body held in memory.
     Buffered(Bytes),
     /// A byte range of a file, read while it is sent.
     File {
+        /// The file to read.
         file: Arc<File>,
+        /// The position of the next byte to send.
         offset: u64,
+        /// The position after the last byte to send.
         end: u64,
+        /// Shows the position in the file.
         bar: ProgressBar,
     },
 }
@@ -43,7 +47,11 @@ impl<B: Into<Bytes>> From<B> for RequestBody {
 
 impl RequestBody {
     /// Returns a body that streams the whole file and reports its progress to `bar`.
-    pub(crate) fn file(file: File, bar: ProgressBar) -> io::Result<Self> {
+    ///
+    /// # Errors
+    ///
+    /// Returns the I/O error if the length of the file cannot be read.
+    pub fn file(file: File, bar: ProgressBar) -> io::Result<Self> {
         let len_bytes = file.metadata()?.len();
         Ok(Self::part(&Arc::new(file), 0..len_bytes, bar))
     }

@@ -9,8 +9,8 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
-use super::ClientError;
-use super::endpoint::TlsSettings;
+use crate::ClientError;
+use crate::endpoint::TlsSettings;
 
 /// Builds a rustls client configuration from the settings.
 ///
@@ -94,8 +94,8 @@ mod tests {
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
-    use crate::client::endpoint::{Address, Endpoint};
-    use crate::client::{ApiRequest, Client};
+    use crate::endpoint::{Address, Endpoint};
+    use crate::{ApiRequest, Client};
 
     /// Creates a self-signed certificate for `localhost`. Returns the server configuration and the path of
     /// the PEM file.

@@ -1,12 +1,4 @@
-//! The HTTP client of the CLI commands. It reuses one connection over TCP, TLS or a Unix socket.
-
-pub(crate) mod body;
-mod dial;
-pub(crate) mod endpoint;
-pub(crate) mod join;
-pub(crate) mod s3;
-mod tls;
-pub(crate) mod webhook;
+//! The API client and its requests and responses. A client reuses one connection over TCP, TLS or a Unix socket.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -21,8 +13,10 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::pki_types::CertificateDer;
 
-use body::RequestBody;
-use endpoint::{Address, Endpoint};
+use crate::body::RequestBody;
+use crate::endpoint::{Address, Endpoint};
+use crate::error::{ClientError, TransportError};
+use crate::{dial, tls};
 
 /// Maximum number of redirects to follow. A server normally redirects at most once, to the cleaned path of a
 /// key.
@@ -30,73 +24,28 @@ const REDIRECTS_MAX: usize = 3;
 
 /// The characters to percent-encode in path segments and query values: all except the unreserved characters
 /// of RFC 3986.
-const PERCENT_ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+pub(crate) const PERCENT_ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
-/// The error of an API request. Messages follow those of Consul's client, because scripts match on them.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ClientError {
-    /// A flag, environment variable or file is invalid.
-    #[error("{0}")]
-    Setup(String),
-    /// The server was unreachable or the connection failed.
-    #[error("{method} \"{url}\": {reason}")]
-    Transport {
-        /// The HTTP method, capitalized as in Go's client errors (`Get`, `Put`).
-        method: String,
-        /// The full request URL.
-        url: String,
-        /// The cause of the failure.
-        reason: String,
-    },
-    /// The server responded with an error status.
-    #[error("Unexpected response code: {} ({body})", status.as_u16())]
-    Status {
-        /// The response status.
-        status: StatusCode,
-        /// The response body.
-        body: String,
-    },
-    /// The response is malformed or incomplete.
-    #[error("Unexpected response: {0}")]
-    InvalidResponse(String),
-}
-
-impl ClientError {
-    fn from_status(status: StatusCode, body: &[u8]) -> Self {
-        Self::Status {
-            status,
-            body: String::from_utf8_lossy(body).trim().to_owned(),
-        }
-    }
-
-    /// Returns whether a retry may succeed: the server was unreachable or responded with a 5xx status.
-    pub(crate) fn is_retryable(&self) -> bool {
-        match self {
-            Self::Transport { .. } => true,
-            Self::Status { status, .. } => status.is_server_error(),
-            Self::Setup(_) | Self::InvalidResponse(_) => false,
-        }
-    }
-}
-
 /// A response with status 200, or status 404 for a GET of a missing resource.
 #[derive(Debug)]
-pub(crate) struct ApiResponse {
-    pub(crate) status: StatusCode,
+pub struct ApiResponse {
+    /// The response status.
+    pub status: StatusCode,
     /// Value of `X-Consul-Index`, for use as the `index` of the next blocking query.
-    pub(crate) index: Option<u64>,
+    pub index: Option<u64>,
     /// Whether ACLs filtered some results out of the response.
-    pub(crate) is_filtered: bool,
-    pub(crate) body: Bytes,
+    pub is_filtered: bool,
+    /// The complete response body.
+    pub body: Bytes,
 }
 
 impl ApiResponse {
     /// Returns whether the body is `true`, which means that a conditional write succeeded.
-    pub(crate) fn is_true(&self) -> bool {
+    pub fn is_true(&self) -> bool {
         self.body.trim_ascii() == b"true"
     }
 
@@ -105,7 +54,7 @@ impl ApiResponse {
     /// # Errors
     ///
     /// Returns [`ClientError::InvalidResponse`] if the body is not valid JSON of the expected shape.
-    pub(crate) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, ClientError> {
+    pub fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, ClientError> {
         serde_json::from_slice(&self.body).map_err(|error| ClientError::InvalidResponse(error.to_string()))
     }
 
@@ -114,7 +63,7 @@ impl ApiResponse {
     /// # Errors
     ///
     /// Returns [`ClientError::Status`] with the response body if the status is not 200.
-    pub(crate) fn require_found(self) -> Result<Self, ClientError> {
+    pub fn require_found(self) -> Result<Self, ClientError> {
         if self.status == StatusCode::OK {
             return Ok(self);
         }
@@ -124,14 +73,15 @@ impl ApiResponse {
 
 /// A builder for an API request.
 #[derive(Debug)]
-pub(crate) struct ApiRequest<'a> {
-    pub(crate) method: Method,
+pub struct ApiRequest<'a> {
+    /// The HTTP method.
+    pub method: Method,
     /// Path relative to `/v1/`, not percent-encoded.
-    pub(crate) path: &'a str,
+    path: &'a str,
     /// Query parameters, not percent-encoded. A parameter with an empty value is sent without `=`.
-    pub(crate) query: Vec<(&'a str, String)>,
-    pub(crate) body: RequestBody,
-    pub(crate) is_anonymous: bool,
+    query: Vec<(&'a str, String)>,
+    body: RequestBody,
+    is_anonymous: bool,
 }
 
 impl<'a> ApiRequest<'a> {
@@ -145,40 +95,50 @@ impl<'a> ApiRequest<'a> {
         }
     }
 
-    pub(crate) fn get(path: &'a str) -> Self {
+    /// Creates a GET request. `path` is relative to `/v1/` and not percent-encoded.
+    pub fn get(path: &'a str) -> Self {
         Self::new(Method::GET, path)
     }
 
-    pub(crate) fn put(path: &'a str, body: impl Into<RequestBody>) -> Self {
+    /// Creates a PUT request with a body.
+    pub fn put(path: &'a str, body: impl Into<RequestBody>) -> Self {
         Self::new(Method::PUT, path).with_body(body)
     }
 
-    pub(crate) fn post(path: &'a str) -> Self {
+    /// Creates a POST request with an empty body.
+    pub fn post(path: &'a str) -> Self {
         Self::new(Method::POST, path)
     }
 
-    pub(crate) fn delete(path: &'a str) -> Self {
+    /// Creates a DELETE request.
+    pub fn delete(path: &'a str) -> Self {
         Self::new(Method::DELETE, path)
     }
 
     /// Omits the ACL token from the request.
-    pub(crate) fn anonymous(mut self) -> Self {
+    #[must_use]
+    pub fn anonymous(mut self) -> Self {
         self.is_anonymous = true;
         self
     }
 
-    pub(crate) fn with_body(mut self, body: impl Into<RequestBody>) -> Self {
+    /// Sets the request body.
+    #[must_use]
+    pub fn with_body(mut self, body: impl Into<RequestBody>) -> Self {
         self.body = body.into();
         self
     }
 
-    pub(crate) fn with(mut self, name: &'a str, value: impl Into<String>) -> Self {
+    /// Adds a query parameter. A parameter with an empty value is sent without `=`.
+    #[must_use]
+    pub fn with(mut self, name: &'a str, value: impl Into<String>) -> Self {
         self.query.push((name, value.into()));
         self
     }
 
     /// Adds a query parameter if `value` is `Some`.
-    pub(crate) fn with_optional(self, name: &'a str, value: Option<impl Into<String>>) -> Self {
+    #[must_use]
+    pub fn with_optional(self, name: &'a str, value: Option<impl Into<String>>) -> Self {
         match value {
             Some(value) => self.with(name, value),
             None => self,
@@ -186,7 +146,8 @@ impl<'a> ApiRequest<'a> {
     }
 
     /// Adds the query parameter `name=1` if `enabled` is `Some(true)`.
-    pub(crate) fn with_flag(self, name: &'a str, enabled: Option<bool>) -> Self {
+    #[must_use]
+    pub fn with_flag(self, name: &'a str, enabled: Option<bool>) -> Self {
         if enabled == Some(true) {
             self.with(name, "1")
         } else {
@@ -199,9 +160,9 @@ type OpenResponse = (Response<Incoming>, SendRequest<RequestBody>, String);
 
 /// A response body that is read in chunks.
 #[derive(Debug)]
-pub(crate) struct ResponseStream {
+pub struct ResponseStream {
     /// Whether ACLs filtered some results out of the response.
-    pub(crate) is_filtered: bool,
+    pub is_filtered: bool,
     body: Incoming,
     /// Keeps the connection open until the stream is dropped.
     _connection: SendRequest<RequestBody>,
@@ -213,7 +174,7 @@ impl ResponseStream {
     /// # Errors
     ///
     /// Returns [`ClientError::InvalidResponse`] if the connection fails before the body ends.
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         while let Some(frame) = self.body.frame().await {
             let frame = frame.map_err(|error| ClientError::InvalidResponse(error.to_string()))?;
             if let Ok(data) = frame.into_data() {
@@ -226,7 +187,7 @@ impl ResponseStream {
 
 /// An API client for one agent. Requests are sent sequentially.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub struct Client {
     endpoint: Endpoint,
     tls: Option<Arc<rustls::ClientConfig>>,
     connection: Option<SendRequest<RequestBody>>,
@@ -238,7 +199,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns [`ClientError::Setup`] if a certificate or key cannot be loaded.
-    pub(crate) fn new(endpoint: Endpoint) -> Result<Self, ClientError> {
+    pub fn new(endpoint: Endpoint) -> Result<Self, ClientError> {
         let tls = match &endpoint.address {
             Address::Tcp { tls: true, .. } => Some(Arc::new(tls::config(&endpoint.tls)?)),
             // TLS is not used here, but load the files anyway so that a wrong path is reported immediately.
@@ -253,12 +214,13 @@ impl Client {
     }
 
     /// Returns the agent's address.
-    pub(crate) fn address(&self) -> &Address {
+    pub fn address(&self) -> &Address {
         &self.endpoint.address
     }
 
     /// Returns a client for the same agent that uses its own connection.
-    pub(crate) fn with_new_connection(&self) -> Self {
+    #[must_use]
+    pub fn with_new_connection(&self) -> Self {
         Self {
             endpoint: self.endpoint.clone(),
             tls: self.tls.clone(),
@@ -267,7 +229,7 @@ impl Client {
     }
 
     /// Returns the agent's TLS certificate in DER form, or `None` if TLS is not used or the handshake fails.
-    pub(crate) async fn certificate(&self) -> Option<CertificateDer<'static>> {
+    pub async fn certificate(&self) -> Option<CertificateDer<'static>> {
         let Address::Tcp { host, port, .. } = &self.endpoint.address else {
             return None;
         };
@@ -283,7 +245,7 @@ impl Client {
     /// # Errors
     ///
     /// Returns the errors of [`Self::send`], and also an error for status 404 or invalid JSON.
-    pub(crate) async fn fetch<T: serde::de::DeserializeOwned>(
+    pub async fn fetch<T: serde::de::DeserializeOwned>(
         &mut self,
         api_request: ApiRequest<'_>,
     ) -> Result<T, ClientError> {
@@ -296,7 +258,7 @@ impl Client {
     ///
     /// Returns [`ClientError::Status`] for any status other than 200 (or 404 for a GET), and
     /// [`ClientError::Transport`] if the connection fails.
-    pub(crate) async fn send(&mut self, api_request: ApiRequest<'_>) -> Result<ApiResponse, ClientError> {
+    pub async fn send(&mut self, api_request: ApiRequest<'_>) -> Result<ApiResponse, ClientError> {
         let (response, connection, target) = self.open(&api_request).await?;
         let status = response.status();
         let index = response.headers().get("X-Consul-Index");
@@ -328,10 +290,7 @@ impl Client {
     ///
     /// Returns [`ClientError::Status`] for any status other than 200, and [`ClientError::Transport`] if the
     /// connection fails.
-    pub(crate) async fn stream(
-        &mut self,
-        api_request: ApiRequest<'_>,
-    ) -> Result<ResponseStream, ClientError> {
+    pub async fn stream(&mut self, api_request: ApiRequest<'_>) -> Result<ResponseStream, ClientError> {
         let (response, connection, target) = self.open(&api_request).await?;
         if response.status() == StatusCode::OK {
             return Ok(ResponseStream {
@@ -353,20 +312,21 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns a description of the failure if no response is received.
-    pub(crate) async fn forward(
+    /// Returns a [`TransportError`] if no response is received.
+    pub async fn forward(
         &mut self,
         mut request: Request<RequestBody>,
-    ) -> Result<Response<Incoming>, String> {
+    ) -> Result<Response<Incoming>, TransportError> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         let target = format!("{}{path}", self.endpoint.base_path);
-        *request.uri_mut() = target
-            .parse()
-            .map_err(|error| format!("invalid request path {target}: {error}"))?;
-        let host = self
-            .host()
-            .parse()
-            .map_err(|error| format!("invalid Host header {}: {error}", self.host()))?;
+        *request.uri_mut() = target.parse().map_err(|error| TransportError::InvalidPath {
+            target: target.clone(),
+            cause: error,
+        })?;
+        let host = self.host().parse().map_err(|error| TransportError::InvalidHost {
+            host: self.host(),
+            cause: error,
+        })?;
         request.headers_mut().insert(header::HOST, host);
         let idle = self.connection.take();
         let (response, connection) = dial::send(idle, request, self.connect()).await?;
@@ -479,7 +439,7 @@ impl Client {
             .map_err(|error| ClientError::Setup(error.to_string()))
     }
 
-    async fn connect(&self) -> Result<SendRequest<RequestBody>, String> {
+    async fn connect(&self) -> Result<SendRequest<RequestBody>, TransportError> {
         let Endpoint { address, tls, .. } = &self.endpoint;
         dial::dial(address, self.tls.as_ref(), tls.server_name.as_deref()).await
     }
@@ -506,19 +466,6 @@ fn escape_path(path: &str) -> String {
     escaped
 }
 
-/// Formats an OS error as Go does: starting in lower case and without the error number.
-pub(crate) fn os_error(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    let mut chars = text.chars();
-    chars
-        .next()
-        .map(|first| first.to_ascii_lowercase())
-        .into_iter()
-        .chain(chars)
-        .collect()
-}
-
 fn is_filtered(response: &Response<Incoming>) -> bool {
     let filtered = response.headers().get("X-Consul-Results-Filtered-By-Acls");
     filtered.is_some_and(|filtered| filtered == "true")
@@ -536,21 +483,21 @@ mod tests {
     use std::io::{BufRead as _, BufReader, Write as _};
 
     use super::*;
-    use crate::args::client::ClientArgs;
+    use crate::EndpointOptions;
 
-    fn client(args: &ClientArgs) -> Client {
-        Client::new(Endpoint::resolve(args, &|_| None).expect("endpoint should resolve"))
+    fn client(options: &EndpointOptions) -> Client {
+        Client::new(Endpoint::resolve(options, &|_| None).expect("endpoint should resolve"))
             .expect("failed to create the client")
     }
 
     #[test]
     fn tls_files_must_exist_even_for_plain_http() {
-        let args = ClientArgs {
+        let options = EndpointOptions {
             ca_file: Some("/nowhere/ca.pem".into()),
-            ..ClientArgs::default()
+            ..EndpointOptions::default()
         };
 
-        let result = Client::new(Endpoint::resolve(&args, &|_| None).expect("endpoint should resolve"));
+        let result = Client::new(Endpoint::resolve(&options, &|_| None).expect("endpoint should resolve"));
 
         let text = result
             .map(|_| ())
@@ -566,7 +513,7 @@ mod tests {
             .with("keys", "");
 
         assert_eq!(
-            client(&ClientArgs::default()).target(&api_request),
+            client(&EndpointOptions::default()).target(&api_request),
             "/v1/kv/a%20b/%C3%BC%3F%23%25?separator=%26%2F&keys"
         );
     }
@@ -586,14 +533,14 @@ mod tests {
 
     #[test]
     fn datacenter_and_stale_are_added_to_every_request() {
-        let args = ClientArgs {
+        let options = EndpointOptions {
             datacenter: Some("dc2".to_owned()),
-            stale: Some(true),
-            ..ClientArgs::default()
+            stale: true,
+            ..EndpointOptions::default()
         };
 
         assert_eq!(
-            client(&args).target(&ApiRequest::get("kv/a")),
+            client(&options).target(&ApiRequest::get("kv/a")),
             "/v1/kv/a?dc=dc2&stale"
         );
     }
@@ -622,19 +569,19 @@ mod tests {
     #[test]
     fn request_with_unknown_outcome_is_not_resent_and_client_reconnects() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a port");
-        let args = ClientArgs {
+        let options = EndpointOptions {
             http_addr: Some(
                 listener
                     .local_addr()
                     .expect("failed to get the listener's address")
                     .to_string(),
             ),
-            ..ClientArgs::default()
+            ..EndpointOptions::default()
         };
         let server = std::thread::spawn(move || serve_one_each(&listener, 2));
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
         runtime.expect("failed to build the runtime").block_on(async {
-            let mut client = client(&args);
+            let mut client = client(&options);
             let mut put = async || {
                 client
                     .send(ApiRequest::put("kv/a", ""))
@@ -656,15 +603,15 @@ mod tests {
 
     #[test]
     fn token_is_sent_unless_request_is_anonymous() {
-        let args = ClientArgs {
+        let options = EndpointOptions {
             token: Some("secret".to_owned()),
-            ..ClientArgs::default()
+            ..EndpointOptions::default()
         };
 
-        let request = client(&args)
+        let request = client(&options)
             .request(&ApiRequest::get("kv/a"), "/v1/kv/a")
             .expect("failed to build the request");
-        let anonymous = client(&args).request(&ApiRequest::get("kv/a").anonymous(), "/v1/kv/a");
+        let anonymous = client(&options).request(&ApiRequest::get("kv/a").anonymous(), "/v1/kv/a");
 
         assert_eq!(request.headers()["X-Consul-Token"], "secret");
         assert!(

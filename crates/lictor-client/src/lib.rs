@@ -1,0 +1,31 @@
+//! A client for Consul's HTTP API, used by the CLI commands, the mirror and the agent's configured watches.
+//!
+//! ```text
+//! EndpointOptions + environment ─> Endpoint ─> Client ─┬─> ApiResponse, ResponseStream
+//!                                                      └─> watch::RunningWatch ─> command or webhook
+//! ```
+//!
+//! A request that may have reached the server is never resent. Error messages follow those of Consul's
+//! client, because scripts match on them. [`s3`] and [`request_join`] are the other outgoing HTTP requests of
+//! the binary: snapshot transfers and the join request of a Raft-KV-Demo node.
+//!
+//! Start reading at [`Endpoint::resolve`] and [`Client::send`].
+
+mod body;
+mod client;
+mod dial;
+mod endpoint;
+mod error;
+mod join;
+mod kv;
+pub mod s3;
+pub mod subprocess;
+mod tls;
+pub mod watch;
+
+pub use body::RequestBody;
+pub use client::{ApiRequest, ApiResponse, Client, ResponseStream};
+pub use endpoint::{Address, Endpoint, EndpointOptions, parse_bool};
+pub use error::{ClientError, TransportError, os_error};
+pub use join::{JoinError, request_join};
+pub use kv::{DecodeValueError, KvEntry, strip_leading_slash};
