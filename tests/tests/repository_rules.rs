@@ -107,15 +107,16 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("lictor-client", &["lictor-proto", "lictor-peer"]),
+    ("lictor-config", &["lictor-proto", "lictor-hcl", "lictor-client"]),
     (
         "lictor-cli",
         &[
             "lictor-fs",
             "lictor-proto",
             "lictor-archive",
-            "lictor-hcl",
             "lictor-peer",
             "lictor-client",
+            "lictor-config",
         ],
     ),
     ("lictor-bench", &[]),
@@ -132,6 +133,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-http",
             "lictor-cli",
             "lictor-client",
+            "lictor-config",
         ],
     ),
 ];

@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use lictor_config::{
+    ConfigError, ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, connectable_addr,
+};
 use serde_json::{Map, Value};
 use tempfile::TempDir;
 
 use crate::args::agent::AgentArgs;
 use crate::args::raft_kv_demo::RaftKvDemoArgs;
 use crate::commands::version::VERSION;
-use crate::config::{
-    ConfigError, ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, connectable_addr,
-};
 use crate::lifecycle::{self, Control, LogLevelHandle, Monitors, PidFile, Watches};
 use crate::stdout::program_name;
 

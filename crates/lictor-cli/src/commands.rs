@@ -36,9 +36,9 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Read, Write};
 
 use lictor_client::{Client, ClientError, Endpoint, os_error};
+use lictor_config::DefinitionValidators;
 
 use crate::args::client::ClientArgs;
-use crate::config::DefinitionValidators;
 
 /// A command failure. The message is printed to standard error, and the process exits with code 1.
 #[derive(Debug)]

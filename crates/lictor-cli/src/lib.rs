@@ -9,12 +9,11 @@
 //!               └─> config ─> RuntimeConfig ─> lifecycle (log, signals, PID file) ─> the binary's server
 //! ```
 //!
-//! Start reading at [`main`], [`ConfigSources::load`](config::ConfigSources::load) and [`StartContext`].
+//! Start reading at [`main`], [`ConfigSources::load`](lictor_config::ConfigSources::load) and [`StartContext`].
 
 mod agent;
 mod args;
 mod commands;
-pub mod config;
 mod lifecycle;
 mod stdout;
 #[cfg(test)]
@@ -35,9 +34,10 @@ pub use lifecycle::{
     Control, ControlHandle, Leave, LogFile, LogLevelHandle, Monitors, ReloadRequest, Watches,
 };
 
+use lictor_config::DefinitionValidators;
+
 use args::{Cli, Command};
 use commands::{CommandError, ExitCodeResult, Ui};
-use config::DefinitionValidators;
 use stdout::PipeWriter;
 
 /// Consul's exit code for an unknown command.

@@ -5,10 +5,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use lictor_config::schema::{self, Key, ValueKind};
+use lictor_config::{ConfigFormat, ConfigSources};
 use serde_json::{Map, Value, json};
-
-use crate::config::schema::{self, Key, ValueKind};
-use crate::config::{ConfigFormat, ConfigSources};
 
 /// Returns the configuration keys that have a flag, as (dotted name, key, flag name, value placeholder).
 fn flags() -> impl Iterator<Item = (String, &'static Key, &'static str, &'static str)> {

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use lictor_config::{ConfigFormat, parse_duration};
 
 use super::client::ClientArgs;
-use crate::config::{ConfigFormat, parse_duration};
 
 /// Arguments of commands that have only connection flags. Positional arguments are accepted, as in Consul.
 #[derive(Debug, Args)]

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use lictor_config::parse_duration;
 
 use super::OutputFormat;
 use super::client::ClientArgs;
 use super::node::ClientOnlyArgs;
-use crate::config::parse_duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperatorCommand {

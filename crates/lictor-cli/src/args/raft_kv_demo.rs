@@ -3,12 +3,11 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use lictor_proto::HostPort;
-use serde_json::{Map, json};
-
-use crate::config::{
+use lictor_config::{
     ConfigError, ConfigSources, RaftKvDemoConfig, parse_duration, parse_host_port, resolve_host_port,
 };
+use lictor_proto::HostPort;
+use serde_json::{Map, json};
 
 /// Maximum length of a node name in bytes: the first value applies without `-data-dir`, the second with it.
 const NAME_MAX_BYTES: (usize, usize) = (60, 512);
@@ -51,15 +50,11 @@ impl RaftKvDemoArgs {
     ///
     /// Returns [`ConfigError::Invalid`] for the first invalid flag.
     pub(crate) fn into_sources(self) -> Result<(ConfigSources, RaftKvDemoConfig), ConfigError> {
-        self.resolve().map_err(ConfigError::Invalid)
-    }
-
-    fn resolve(self) -> Result<(ConfigSources, RaftKvDemoConfig), String> {
         let raddr = parse_host_port("-raddr", &self.raddr)?;
         if raddr.is_wildcard() {
-            return Err(format!(
+            return Err(ConfigError::Invalid(format!(
                 "-raddr: {raddr} is a wildcard address; specify a host that other nodes can reach"
-            ));
+            )));
         }
         let haddr = parse_host_port("-haddr", &self.haddr)?;
         let (bind, serve) = (
@@ -68,18 +63,18 @@ impl RaftKvDemoArgs {
         );
         let join = self.join.filter(|join| !join.is_empty());
         let join = join.map(|join| match parse_host_port("-join", &join) {
-            Ok(member) if member.is_wildcard() => Err(format!(
+            Ok(member) if member.is_wildcard() => Err(ConfigError::Invalid(format!(
                 "-join: {member} is a wildcard address; specify the host of a cluster member"
-            )),
+            ))),
             parsed => parsed,
         });
-        let join_timeout =
-            parse_duration(&self.join_timeout).map_err(|error| format!("-join-timeout: {error}"))?;
+        let join_timeout = parse_duration(&self.join_timeout)
+            .map_err(|error| ConfigError::Invalid(format!("-join-timeout: {error}")))?;
         if self.id.is_empty() || self.id.len() > NAME_MAX_BYTES.1 {
-            return Err(format!(
+            return Err(ConfigError::Invalid(format!(
                 "-id: node name must be 1 to {} bytes long",
                 NAME_MAX_BYTES.1
-            ));
+            )));
         }
         let data_dir = match self.data_dir {
             Some(dir) => dir,
@@ -123,12 +118,12 @@ impl RaftKvDemoArgs {
 
 /// Returns the default data directory. Its name contains the escaped node name, so that nodes started in the
 /// same directory do not share data.
-fn default_data_dir(name: &str) -> Result<PathBuf, String> {
+fn default_data_dir(name: &str) -> Result<PathBuf, ConfigError> {
     if name.len() > NAME_MAX_BYTES.0 {
         let max = NAME_MAX_BYTES.0;
-        return Err(format!(
+        return Err(ConfigError::Invalid(format!(
             "-id: node name is longer than {max} bytes, so -data-dir must be specified"
-        ));
+        )));
     }
     let mut dir = "raft-kv-demo-".to_owned();
     for byte in name.bytes() {
@@ -148,9 +143,9 @@ mod tests {
     use std::time::Duration;
 
     use clap::Parser;
+    use lictor_config::{DataDir, RuntimeConfig};
 
     use super::*;
-    use crate::config::{DataDir, RuntimeConfig};
 
     #[derive(Parser)]
     struct TestCli {

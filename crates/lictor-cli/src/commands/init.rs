@@ -13,13 +13,13 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use lictor_client::os_error;
+use lictor_config::ConfigSources;
 use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage, CertificateError};
 use uuid::Uuid;
 
 use super::tls::create_new_file;
 use super::{CommandError, CommandResult, Ui, keygen};
 use crate::args::init::InitArgs;
-use crate::config::ConfigSources;
 
 const CONFIG_DIR: &str = "/etc/lictor";
 const DATA_DIR: &str = "/var/lib/lictor";

@@ -1,8 +1,9 @@
 //! Implements `validate`, which checks agent configuration files without starting an agent.
 
+use lictor_config::ConfigSources;
+
 use super::{CommandError, CommandResult, Ui};
 use crate::args::node::ValidateArgs;
-use crate::config::ConfigSources;
 
 pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> CommandResult {
     if args.paths.is_empty() {

@@ -7,10 +7,9 @@
 
 use std::sync::Arc;
 
+use lictor_config::{ConfigError, ConfigSources, RuntimeConfig};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
-
-use crate::config::{ConfigError, ConfigSources, RuntimeConfig};
 
 /// Capacity of the reload queue. A small queue suffices, because concurrent reloads read the same files.
 const RELOAD_QUEUE_CAPACITY: usize = 8;

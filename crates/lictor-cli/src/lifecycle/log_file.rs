@@ -8,9 +8,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use lictor_config::LogFileSettings;
 use rustix::fs::Access;
-
-use crate::config::LogFileSettings;
 
 /// A log file with rotation.
 #[derive(Debug)]

@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
+use lictor_config::{ConfigError, LogSettings};
 use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::fmt::format::JsonFields;
@@ -13,7 +14,6 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use super::log_format::LogFormatter;
 use super::{LogFile, Monitors};
-use crate::config::{ConfigError, LogSettings};
 
 /// A handle for changing the log level at runtime.
 #[derive(Debug, Clone)]

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::ConfigError;
+use lictor_config::ConfigError;
 
 /// A PID file, which is removed when this value is dropped.
 #[derive(Debug)]

@@ -3,12 +3,12 @@
 
 use lictor_client::watch::RunningWatch;
 use lictor_client::{Client, ClientError, Endpoint, subprocess};
+use lictor_config::{ListenAddr, RuntimeConfig, WatchConfig, WatchHandler, connectable_addr};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
 use super::Control;
-use crate::config::{ListenAddr, RuntimeConfig, WatchConfig, WatchHandler, connectable_addr};
 
 /// The running watches and their definitions.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! The storage backend of a server's Raft log and state: disk, or memory in development mode.
 
 use anyhow::bail;
-use lictor_cli::config::{self, RuntimeConfig};
+use lictor_config::{self as config, RuntimeConfig};
 use lictor_node::{BootstrapOutcome, ClusterMembership, InitialState, MemCheckpoint, Node, ReadWatermark};
 use lictor_raft::MemLog;
 use lictor_state::State;

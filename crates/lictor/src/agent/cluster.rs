@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lictor_cli::config::{RetryJoin, RuntimeConfig, read_pem};
+use lictor_config::{RetryJoin, RuntimeConfig, read_pem};
 use lictor_node::{AutopilotConfig, Bootstrapper, Identity, JoinRetry, Node, NodeOptions};
 use lictor_peer::{ClusterId, Peers, Security};
 use lictor_proto::go_compat;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use lictor_agent::umask;
-use lictor_cli::config::{ListenAddr, RuntimeConfig, TlsFiles, read_pem};
+use lictor_config::{ListenAddr, RuntimeConfig, TlsFiles, read_pem};
 use lictor_http::{AllowedHosts, Listener};
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;

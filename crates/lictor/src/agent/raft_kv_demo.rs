@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use lictor_cli::config::{RaftKvDemoConfig, RuntimeConfig};
 use lictor_client::request_join;
+use lictor_config::{RaftKvDemoConfig, RuntimeConfig};
 use lictor_node::{ClusterMembership, Node};
 use tokio::time::{Instant, sleep, timeout_at};
 

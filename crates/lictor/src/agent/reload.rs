@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use lictor_agent::Agent;
 use lictor_cli::StartContext;
-use lictor_cli::config::RuntimeConfig;
+use lictor_config::RuntimeConfig;
 use lictor_node::Node;
 use lictor_peer::Peers;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use lictor_agent::{Agent, CheckDefinition, Definitions, Secret, ServiceDefinition, TokenKind, TokenMap};
-use lictor_cli::config::{self, RuntimeConfig};
 use lictor_cli::{CONSUL_VERSION, Leave, LogFile, Monitors, StartContext};
+use lictor_config::{self as config, DefinitionValidators, InvalidDefinition, RuntimeConfig};
 use lictor_http::{AclSettings, Api, Audit, AuditSettings, Cors, DownPolicy, Limits, Listener, Monitor};
 use lictor_node::{Consistency, Node};
 use lictor_proto::RaftId;
@@ -251,17 +251,18 @@ pub(super) fn tokens(config: &RuntimeConfig) -> TokenMap {
 }
 
 /// The validators with which the CLI checks service and check definitions before the agent starts.
-pub(crate) const DEFINITION_VALIDATORS: lictor_cli::config::DefinitionValidators =
-    lictor_cli::config::DefinitionValidators {
-        service: |value| {
-            let read = ServiceDefinition::from_file(value.clone());
-            read.map(drop).map_err(|error| error.config_file_message())
-        },
-        check: |value| {
-            let read = CheckDefinition::from_file(value.clone());
-            read.map(drop).map_err(|error| error.config_file_message())
-        },
-    };
+pub(crate) const DEFINITION_VALIDATORS: DefinitionValidators = DefinitionValidators {
+    service: |value| {
+        let read = ServiceDefinition::from_file(value.clone());
+        read.map(drop)
+            .map_err(|error| InvalidDefinition(error.config_file_message()))
+    },
+    check: |value| {
+        let read = CheckDefinition::from_file(value.clone());
+        read.map(drop)
+            .map_err(|error| InvalidDefinition(error.config_file_message()))
+    },
+};
 
 pub(super) fn definitions(config: &RuntimeConfig) -> Result<Definitions, String> {
     Definitions::from_json(config.services.clone(), config.checks.clone())

@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use lictor_client::os_error;
+use lictor_config::{ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, read_pem};
 use lictor_peer::Security;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
@@ -16,7 +17,6 @@ use rustls::sign::CertifiedKey;
 
 use super::Findings;
 use super::Severity::{Critical, Note, Warning};
-use crate::config::{ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, read_pem};
 
 /// Free disk space is reported as low if it is below this size and also below 10% of the disk.
 const LOW_DISK_SPACE_BYTES: u64 = 2 << 30;

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use lictor_config::ConfigSources;
 use serde_json::{Map, Value};
 
 use super::CommandError;
-use crate::config::ConfigSources;
 
 /// Returns the services defined in the given files and directories, in order.
 pub(super) fn load_services(paths: &[PathBuf]) -> Result<Vec<Map<String, Value>>, CommandError> {

@@ -1,7 +1,7 @@
 //! Parses the origins that may make cross-origin (CORS) requests.
 
-use hyper::Uri;
-use hyper::header::HeaderValue;
+use http::Uri;
+use http::header::HeaderValue;
 
 /// Parses comma-separated lists of origins. Each origin is `*`, `null` or `SCHEME://HOST[:PORT]`.
 ///

@@ -10,11 +10,11 @@ use lictor_hcl::{Kind as HclKind, Position, Setting, Value};
 use lictor_proto::go_compat;
 use serde_json::{Map, Value as Json};
 
-use super::definitions::SERVICE;
-use super::error::{ConfigError, SourceLocation};
-use super::load::DefinitionValidators;
-use super::schema::{Key, ROOT, Support, ValueKind, closest};
-use super::{duration, hcl};
+use crate::definitions::SERVICE;
+use crate::error::{ConfigError, SourceLocation};
+use crate::load::DefinitionValidators;
+use crate::schema::{Key, ROOT, Support, ValueKind, closest};
+use crate::{duration, hcl};
 
 /// Number of characters of a mistyped value to show in an error: enough to locate the value, but too few to
 /// leak a token.
@@ -377,8 +377,8 @@ fn is_enabled(value: &Json) -> bool {
 mod tests {
     use serde_json::json;
 
-    use super::super::ConfigFormat;
     use super::*;
+    use crate::ConfigFormat;
 
     fn checked(text: &str) -> std::result::Result<Json, String> {
         let value = hcl::parse(text, ConfigFormat::Hcl).expect("test input should be valid HCL");

@@ -9,9 +9,9 @@ use std::{fs, io};
 use rustls::crypto::ring::ALL_CIPHER_SUITES;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-use super::merged::MergedConfig;
-use super::resolve::{Result, invalid};
-use super::runtime::{PeerTls, TlsFiles};
+use crate::merged::MergedConfig;
+use crate::resolve::{Result, invalid};
+use crate::runtime::{PeerTls, TlsFiles};
 
 /// The certificate and key paths of one `tls` section.
 struct TlsPaths {
@@ -79,7 +79,7 @@ fn first_flag(merged: &MergedConfig, names: &[&str]) -> bool {
 }
 
 /// Returns the TLS settings of the HTTPS listener, or `None` if no certificate is configured.
-pub(super) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
+pub(crate) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
     let files = TlsPaths::from_section("https", merged);
     let verify_incoming = first_flag(
         merged,
@@ -119,7 +119,7 @@ pub(super) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
 /// Verification is all or nothing: both sides present a certificate, and a server's certificate must have a
 /// server name. A client agent therefore needs its own certificate, whereas in Consul it can omit one or
 /// obtain one from a server.
-pub(super) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option<PeerTls>> {
+pub(crate) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option<PeerTls>> {
     let verify_keys = [
         // The general `verify_incoming` applies only to HTTPS clients, whose certificates need no server
         // name.
@@ -165,7 +165,7 @@ pub(super) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option
 
 /// Rejects a configuration that would protect the server RPC port in Consul but leaves it unauthenticated in
 /// Lictor.
-pub(super) fn check_rpc_port_protected(merged: &MergedConfig) -> Result<()> {
+pub(crate) fn check_rpc_port_protected(merged: &MergedConfig) -> Result<()> {
     let names = [
         "tls.internal_rpc.verify_incoming",
         "verify_incoming_rpc",

@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hyper::header::{HeaderMap, HeaderValue};
+use http::header::{HeaderMap, HeaderValue};
 use ipnet::IpNet;
 use lictor_proto::HostPort;
 use rustls::CipherSuite;
 use serde_json::Value;
 
-use super::addr::ListenAddr;
-use super::merged::MergedConfig;
-use super::schema::{self, Support};
-use super::watches::WatchConfig;
+use crate::addr::ListenAddr;
+use crate::merged::MergedConfig;
+use crate::schema::{self, Support};
+use crate::watches::WatchConfig;
 
 /// The complete, validated configuration of an agent.
 #[derive(Debug, Clone)]
@@ -118,7 +118,7 @@ pub struct RuntimeConfig {
     /// Check definitions in API format.
     pub checks: Vec<Value>,
     /// Watch definitions.
-    pub(crate) watches: Vec<WatchConfig>,
+    pub watches: Vec<WatchConfig>,
     /// Log settings.
     pub log: LogSettings,
     /// Path of the PID file.
@@ -128,7 +128,7 @@ pub struct RuntimeConfig {
     /// Other warnings about ignored settings, one log line each.
     pub warnings: Vec<String>,
     /// The merged keys from which this configuration was resolved.
-    pub(super) merged: MergedConfig,
+    pub(crate) merged: MergedConfig,
 }
 
 impl RuntimeConfig {

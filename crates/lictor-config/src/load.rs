@@ -4,16 +4,17 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use super::check::{self, Diagnostics};
-use super::error::{ConfigError, SourceLocation};
-use super::runtime::RuntimeConfig;
-use super::{hcl, resolve};
+use crate::check::{self, Diagnostics};
+use crate::error::{ConfigError, SourceLocation};
+use crate::runtime::RuntimeConfig;
+use crate::{hcl, resolve};
 
 /// Maximum size of a configuration file. A larger file is almost certainly the wrong file.
 const FILE_MAX_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The syntax of a configuration file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum ConfigFormat {
     /// JSON syntax.
     Json,
@@ -26,10 +27,15 @@ pub enum ConfigFormat {
 #[derive(Debug, Clone, Copy)]
 pub struct DefinitionValidators {
     /// Validates a service definition.
-    pub service: fn(&Value) -> Result<(), String>,
+    pub service: fn(&Value) -> Result<(), InvalidDefinition>,
     /// Validates a check definition.
-    pub check: fn(&Value) -> Result<(), String>,
+    pub check: fn(&Value) -> Result<(), InvalidDefinition>,
 }
+
+/// The reason a validator rejected a definition, as one line for the operator.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidDefinition(pub String);
 
 /// All sources of a configuration. They are kept for the life of the process so that a reload can read them
 /// again.
@@ -82,7 +88,7 @@ impl ConfigSources {
         match diagnostics.ipv4_only.filter(|_| is_on_ipv6) {
             Some(key) => Err(ConfigError::Invalid(format!(
                 "{key}: {}",
-                super::schema::ALLOWED_CIDRS_UNSUPPORTED
+                crate::schema::ALLOWED_CIDRS_UNSUPPORTED
             ))),
             None => Ok(config),
         }
@@ -94,7 +100,7 @@ impl ConfigSources {
     /// # Errors
     ///
     /// Returns a [`ConfigError`] if a file cannot be read or does not match the schema.
-    pub(crate) fn services(&self) -> Result<Vec<Value>, ConfigError> {
+    pub fn services(&self) -> Result<Vec<Value>, ConfigError> {
         let mut merged = self.merge_files(&mut Diagnostics::default())?;
         match merged.remove("services") {
             Some(Value::Array(services)) => Ok(services),
@@ -147,7 +153,7 @@ impl ConfigSources {
     /// # Errors
     ///
     /// Returns [`ConfigError::Read`] if a directory cannot be read.
-    pub(crate) fn files(&self) -> Result<Vec<PathBuf>, ConfigError> {
+    pub fn files(&self) -> Result<Vec<PathBuf>, ConfigError> {
         let mut files = Vec::new();
         for path in &self.paths {
             if path.is_dir() {
@@ -344,8 +350,8 @@ mod tests {
 
     #[test]
     fn invalid_definition_error_includes_name_and_position() {
-        fn reject(_: &Value) -> Result<(), String> {
-            Err("invalid definition".to_owned())
+        fn reject(_: &Value) -> Result<(), InvalidDefinition> {
+            Err(InvalidDefinition("invalid definition".to_owned()))
         }
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let validators = Some(DefinitionValidators {

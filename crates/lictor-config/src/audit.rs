@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use super::merged::MergedConfig;
-use super::resolve::{Result, invalid, mode};
-use super::runtime::{AuditConfig, LogFileSettings};
+use crate::merged::MergedConfig;
+use crate::resolve::{Result, invalid, mode};
+use crate::runtime::{AuditConfig, LogFileSettings};
 
 /// Returns the audit log settings, or `None` if audit logging is disabled.
-pub(super) fn resolve_audit(merged: &MergedConfig) -> Result<Option<AuditConfig>> {
+pub(crate) fn resolve_audit(merged: &MergedConfig) -> Result<Option<AuditConfig>> {
     if !merged.is_enabled("audit.enabled") {
         return Ok(None);
     }
@@ -54,7 +54,7 @@ pub(super) fn resolve_audit(merged: &MergedConfig) -> Result<Option<AuditConfig>
 }
 
 /// Returns the settings of a log file, with rotation configured by the `rotate_*` keys under `prefix`.
-pub(super) fn log_file_settings(
+pub(crate) fn log_file_settings(
     merged: &MergedConfig,
     prefix: &str,
     path: PathBuf,
@@ -82,9 +82,9 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::super::check::{Diagnostics, check};
-    use super::super::hcl::from_json;
     use super::*;
+    use crate::check::{Diagnostics, check};
+    use crate::hcl::from_json;
 
     fn read(audit: &Value) -> std::result::Result<Option<AuditConfig>, String> {
         let checked = check(

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use super::duration::parse_duration;
-use super::error::ConfigError;
-use super::schema::{self, ValueKind};
+use crate::duration::parse_duration;
+use crate::error::ConfigError;
+use crate::schema::{self, ValueKind};
 
 /// The merged configuration sources with defaults applied. The types of all values have already been checked.
 #[derive(Debug, Clone)]
-pub(super) struct MergedConfig(Map<String, Value>);
+pub(crate) struct MergedConfig(Map<String, Value>);
 
 impl MergedConfig {
-    pub(super) fn new(merged: Map<String, Value>) -> Self {
+    pub(crate) fn new(merged: Map<String, Value>) -> Self {
         let mut config = Self(merged);
         for (name, key) in schema::leaves() {
             let Some(default) = key.default else { continue };
@@ -35,7 +35,7 @@ impl MergedConfig {
         config
     }
 
-    pub(super) fn value(&self, name: &str) -> Option<&Value> {
+    pub(crate) fn value(&self, name: &str) -> Option<&Value> {
         debug_assert!(
             schema::leaves().any(|(known, _)| known == name),
             "configuration key {name} is not in the schema"
@@ -45,39 +45,39 @@ impl MergedConfig {
         parts.fold(first, |value, part| value?.get(part))
     }
 
-    pub(super) fn flag(&self, name: &str) -> Option<bool> {
+    pub(crate) fn flag(&self, name: &str) -> Option<bool> {
         self.value(name)?.as_bool()
     }
 
     /// Returns a boolean key, or `false` if it is unset and has no default.
-    pub(super) fn is_enabled(&self, name: &str) -> bool {
+    pub(crate) fn is_enabled(&self, name: &str) -> bool {
         self.flag(name).unwrap_or(false)
     }
 
-    pub(super) fn int(&self, name: &str) -> Option<i64> {
+    pub(crate) fn int(&self, name: &str) -> Option<i64> {
         self.value(name)?.as_i64()
     }
 
     /// Returns a rate per second, or `None` for a negative value, which means unlimited.
-    pub(super) fn rate(&self, name: &str) -> Option<f64> {
+    pub(crate) fn rate(&self, name: &str) -> Option<f64> {
         self.value(name)?.as_f64().filter(|rate| *rate >= 0.0)
     }
 
     /// Returns a string key, or `None` if it is unset or empty.
-    pub(super) fn text(&self, name: &str) -> Option<&str> {
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.value(name)?.as_str().filter(|text| !text.is_empty())
     }
 
-    pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
         self.text(name).map(PathBuf::from)
     }
 
-    pub(super) fn texts(&self, name: &str) -> Vec<String> {
+    pub(crate) fn texts(&self, name: &str) -> Vec<String> {
         let list = self.list(name);
         list.iter().filter_map(Value::as_str).map(str::to_owned).collect()
     }
 
-    pub(super) fn map(&self, name: &str) -> BTreeMap<String, String> {
+    pub(crate) fn map(&self, name: &str) -> BTreeMap<String, String> {
         let map = self.value(name).and_then(Value::as_object);
         let pairs = map.into_iter().flatten();
         pairs
@@ -85,7 +85,7 @@ impl MergedConfig {
             .collect()
     }
 
-    pub(super) fn list(&self, name: &str) -> Vec<Value> {
+    pub(crate) fn list(&self, name: &str) -> Vec<Value> {
         self.value(name)
             .and_then(Value::as_array)
             .cloned()
@@ -93,14 +93,14 @@ impl MergedConfig {
     }
 
     /// Returns a duration key, or zero if it is unset and has no default.
-    pub(super) fn duration(&self, name: &str) -> Result<Duration, ConfigError> {
+    pub(crate) fn duration(&self, name: &str) -> Result<Duration, ConfigError> {
         let text = self.text(name).unwrap_or("0s");
         parse_duration(text).map_err(|error| ConfigError::Invalid(format!("{name}: {error}")))
     }
 
     /// Returns an integer key after checking that it is in the inclusive range. Returns zero if it is unset
     /// and has no default.
-    pub(super) fn number<N>(&self, name: &str, (min, max): (N, N)) -> Result<N, ConfigError>
+    pub(crate) fn number<N>(&self, name: &str, (min, max): (N, N)) -> Result<N, ConfigError>
     where
         N: TryFrom<i64> + PartialOrd + Display + Default,
     {

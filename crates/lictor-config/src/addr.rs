@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 use lictor_proto::{HostPort, ParseHostPortError};
 
+use crate::error::ConfigError;
+
 /// An address on which HTTP is served.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddr {
@@ -28,28 +30,36 @@ impl fmt::Display for ListenAddr {
 ///
 /// # Errors
 ///
-/// Returns a message that names the configuration key and the invalid value.
-pub(crate) fn parse_host_port(key: &str, text: &str) -> Result<HostPort, String> {
+/// Returns [`ConfigError::Invalid`] with `key` and the invalid value.
+pub fn parse_host_port(key: &str, text: &str) -> Result<HostPort, ConfigError> {
     text.parse()
-        .map_err(|error: ParseHostPortError| format!("{key}: {text:?} is {error}"))
+        .map_err(|error: ParseHostPortError| ConfigError::Invalid(format!("{key}: {text:?} is {error}")))
 }
 
 /// Resolves a host name to a listen address, preferring IPv4. An empty host means all IPv4 interfaces.
 ///
 /// # Errors
 ///
-/// Returns a message that names the configuration key if the host cannot be resolved.
-pub(crate) fn resolve_host_port(key: &str, host_port: &HostPort) -> Result<SocketAddr, String> {
+/// Returns [`ConfigError::Invalid`] with `key` if the host cannot be resolved.
+pub fn resolve_host_port(key: &str, host_port: &HostPort) -> Result<SocketAddr, ConfigError> {
     if host_port.host.is_empty() {
         return Ok(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), host_port.port));
     }
     let mut found: Vec<SocketAddr> = match (host_port.host.as_str(), host_port.port).to_socket_addrs() {
         Ok(found) => found.collect(),
-        Err(error) => return Err(format!("{key}: failed to resolve {host_port}: {error}")),
+        Err(error) => {
+            return Err(ConfigError::Invalid(format!(
+                "{key}: failed to resolve {host_port}: {error}"
+            )));
+        }
     };
     found.sort_by_key(SocketAddr::is_ipv6);
     let first = found.into_iter().next();
-    first.ok_or_else(|| format!("{key}: failed to resolve {host_port}: no addresses found"))
+    first.ok_or_else(|| {
+        ConfigError::Invalid(format!(
+            "{key}: failed to resolve {host_port}: no addresses found"
+        ))
+    })
 }
 
 /// Parses a space-separated list of IP addresses and `unix://PATH` entries.
@@ -71,7 +81,7 @@ pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Liste
 ///
 /// # Errors
 ///
-/// Returns a message that names the configuration key and the invalid value.
+/// Returns [`ConfigError::Invalid`] with `key` and the invalid value.
 pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
     if text.contains("{{") {
         return Err(format!(
@@ -99,7 +109,7 @@ pub(crate) fn default_route_ip() -> Option<IpAddr> {
 
 /// Returns an address at which a local client can reach a listener: replaces a wildcard IP address with
 /// loopback.
-pub(crate) fn connectable_addr(address: SocketAddr) -> SocketAddr {
+pub fn connectable_addr(address: SocketAddr) -> SocketAddr {
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => (Ipv4Addr::LOCALHOST, address.port()).into(),
         IpAddr::V6(ip) if ip.is_unspecified() => (Ipv6Addr::LOCALHOST, address.port()).into(),
@@ -138,7 +148,9 @@ mod tests {
             );
         }
         let unknown_host = parse_host_port("addr", "no-such-host.invalid:1").expect("HOST:PORT should parse");
-        let error = resolve_host_port("addr", &unknown_host).expect_err("an unknown host should not resolve");
+        let error = resolve_host_port("addr", &unknown_host)
+            .expect_err("an unknown host should not resolve")
+            .to_string();
         assert!(
             error.starts_with("addr: failed to resolve no-such-host.invalid:1"),
             "{error}"

@@ -5,6 +5,8 @@
 //! flags ──────────┼─> check (known keys, value types) ─> merge ─> resolve (defaults, validation) ─> RuntimeConfig
 //! -hcl fragments ─┘
 //! ```
+//!
+//! [`schema`] defines every key once. Start reading at [`ConfigSources::load`].
 
 mod acl;
 mod addr;
@@ -20,18 +22,17 @@ mod load;
 mod merged;
 mod resolve;
 mod runtime;
-pub(crate) mod schema;
+pub mod schema;
 mod tls;
 mod watches;
 
-pub use addr::ListenAddr;
-pub(crate) use addr::{connectable_addr, parse_host_port, resolve_host_port};
-pub use duration::parse_duration;
+pub use addr::{ListenAddr, connectable_addr, parse_host_port, resolve_host_port};
+pub use duration::{ParseDurationError, parse_duration};
 pub use error::{ConfigError, SourceLocation};
-pub use load::{ConfigFormat, ConfigSources, DefinitionValidators};
+pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};
 pub use runtime::{
-    AuditConfig, AutopilotSettings, DataDir, DownPolicy, Limits, LogFileSettings, LogSettings, PeerTls,
-    Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig, TlsFiles,
+    AclConfig, AuditConfig, AutopilotSettings, DataDir, DownPolicy, Limits, LogFileSettings, LogSettings,
+    PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig, TlsFiles,
 };
 pub use tls::read_pem;
-pub(crate) use watches::{WatchConfig, WatchHandler};
+pub use watches::{WatchConfig, WatchHandler};

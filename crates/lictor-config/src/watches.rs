@@ -2,32 +2,32 @@
 
 use std::time::Duration;
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use hyper::{Method, Uri};
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::{Method, Uri};
 use lictor_client::EndpointOptions;
 use lictor_client::watch::{HandlerCommand, WatchParams, WatchQuery, Webhook, build_query};
 use serde_json::Value;
 
-use super::parse_duration;
+use crate::parse_duration;
 
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A watch defined in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct WatchConfig {
+pub struct WatchConfig {
     /// The watch type, for log messages.
-    pub(crate) kind: String,
+    pub kind: String,
     /// The request that the watch repeats.
-    pub(crate) query: WatchQuery,
+    pub query: WatchQuery,
     /// The token, datacenter and consistency mode of the requests. The agent adds its own address.
-    pub(crate) endpoint: EndpointOptions,
+    pub endpoint: EndpointOptions,
     /// The receiver of each new result.
-    pub(crate) handler: WatchHandler,
+    pub handler: WatchHandler,
 }
 
 /// The receiver of a watch's results.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum WatchHandler {
+pub enum WatchHandler {
     /// A command that receives the result on standard input.
     Command(HandlerCommand),
     /// A URL that receives the result in a request body.
@@ -40,7 +40,7 @@ impl WatchConfig {
     /// # Errors
     ///
     /// Returns a message that describes the invalid setting.
-    pub(super) fn parse(value: &Value) -> Result<Self, String> {
+    pub(crate) fn parse(value: &Value) -> Result<Self, String> {
         let text = |name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let non_empty = |name: &str| Some(text(name)).filter(|text| !text.is_empty());
         let texts = |name: &str| {
@@ -131,7 +131,9 @@ fn parse_webhook(value: &Value) -> Result<Webhook, String> {
         method: Method::try_from(method)
             .map_err(|_| format!("http_handler_config.method: {method:?} is not a valid HTTP method"))?,
         headers,
-        timeout: text("timeout").map_or(Ok(WEBHOOK_TIMEOUT), parse_duration)?,
+        timeout: text("timeout")
+            .map_or(Ok(WEBHOOK_TIMEOUT), parse_duration)
+            .map_err(|error| error.to_string())?,
         skip_verify: value["tls_skip_verify"].as_bool().unwrap_or(false),
     })
 }

@@ -6,23 +6,23 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use ipnet::IpNet;
 use serde_json::{Map, Value};
 use tracing::level_filters::LevelFilter;
 
 use lictor_proto::limits;
 
-use super::addr::{ListenAddr, default_route_ip, parse_host_port, parse_ip, parse_listen, resolve_host_port};
-use super::error::ConfigError;
-use super::merged::MergedConfig;
-use super::runtime::{
+use crate::addr::{ListenAddr, default_route_ip, parse_host_port, parse_ip, parse_listen, resolve_host_port};
+use crate::error::ConfigError;
+use crate::merged::MergedConfig;
+use crate::runtime::{
     AutopilotSettings, DataDir, Limits, LogSettings, Ports, RateLimitMode, RequestLimits, RetryJoin,
     RuntimeConfig,
 };
-use super::tls;
-use super::watches::WatchConfig;
-use super::{acl, audit, cors, files};
+use crate::tls;
+use crate::watches::WatchConfig;
+use crate::{acl, audit, cors, files};
 
 /// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. A
 /// value must also fit in a log entry, which has its own limit.
@@ -31,9 +31,9 @@ const VALUE_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
 const TXN_OPS_MAX: usize = 8192;
 const NODE_META_MAX: usize = 64;
 
-pub(super) type Result<T> = std::result::Result<T, ConfigError>;
+pub(crate) type Result<T> = std::result::Result<T, ConfigError>;
 
-pub(super) fn invalid<T>(text: impl Into<String>) -> Result<T> {
+pub(crate) fn invalid<T>(text: impl Into<String>) -> Result<T> {
     Err(ConfigError::Invalid(text.into()))
 }
 
@@ -278,7 +278,7 @@ fn extra_listeners(texts: &[String]) -> Result<Vec<ListenAddr>> {
         let host_port = parse_host_port("addr", text)?;
         Ok(ListenAddr::Tcp(resolve_host_port("addr", &host_port)?))
     });
-    or_invalid(listen.collect())
+    listen.collect()
 }
 
 fn retry_join(merged: &MergedConfig) -> Result<RetryJoin> {
@@ -511,7 +511,7 @@ fn checked_meta(meta: BTreeMap<String, String>) -> Result<BTreeMap<String, Strin
 }
 
 /// Parses the octal file mode in `key`, if the key is set.
-pub(super) fn mode(merged: &MergedConfig, key: &str) -> Result<Option<u32>> {
+pub(crate) fn mode(merged: &MergedConfig, key: &str) -> Result<Option<u32>> {
     let Some(text) = merged.text(key) else {
         return Ok(None);
     };

@@ -1,8 +1,8 @@
 //! The schema of service, check and watch definitions. It uses the same `Key` type as the main
-//! [schema](super::schema), but these keys have no flags and no documentation.
+//! [schema](crate::schema), but these keys have no flags and no documentation.
 
-use super::schema::ValueKind::{self, Any, Bool, Duration, Int, Map, Object, Objects, Service, Text, Texts};
-use super::schema::{Key, key};
+use crate::schema::ValueKind::{self, Any, Bool, Duration, Int, Map, Object, Objects, Service, Text, Texts};
+use crate::schema::{Key, key};
 
 const fn field(name: &'static str, kind: ValueKind) -> Key {
     key(name, kind, "")
@@ -11,7 +11,7 @@ const fn field(name: &'static str, kind: ValueKind) -> Key {
 /// Keys of a service definition. If two aliases are both set, the one listed later wins, and its items come
 /// last in a list.
 #[rustfmt::skip]
-pub(super) const SERVICE: &[Key] = &[
+pub(crate) const SERVICE: &[Key] = &[
     field("name", Text),
     field("id", Text),
     field("kind", Text),
@@ -34,7 +34,7 @@ pub(super) const SERVICE: &[Key] = &[
 ];
 
 #[rustfmt::skip]
-pub(super) const CHECK: &[Key] = &[
+pub(crate) const CHECK: &[Key] = &[
     field("id", Text),
     field("check_id", Text),
     field("name", Text),
@@ -149,7 +149,7 @@ const EXTENSION: &[Key] = &[
 ];
 
 #[rustfmt::skip]
-pub(super) const WATCH: &[Key] = &[
+pub(crate) const WATCH: &[Key] = &[
     field("type", Text),
     field("key", Text),
     field("prefix", Text),

@@ -4,21 +4,26 @@ use std::time::Duration;
 
 use lictor_proto::go_compat;
 
+/// A string is not a valid duration. The message includes the string and examples of valid ones.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", invalid_duration_message(.0))]
+pub struct ParseDurationError(String);
+
 /// Parses a duration. Negative durations are rejected, because no setting allows them.
 ///
 /// # Errors
 ///
-/// Returns a message with the invalid value and examples of valid ones.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+/// Returns an error if `text` is malformed, negative or too large.
+pub fn parse_duration(text: &str) -> Result<Duration, ParseDurationError> {
     go_compat::parse_duration(text)
         .ok()
         .and_then(|nanos| u64::try_from(nanos).ok())
         .map(Duration::from_nanos)
-        .ok_or_else(|| invalid_duration_message(text))
+        .ok_or_else(|| ParseDurationError(text.to_owned()))
 }
 
 /// Returns the error message for an invalid duration.
-pub(super) fn invalid_duration_message(text: &str) -> String {
+pub(crate) fn invalid_duration_message(text: &str) -> String {
     format!("{text:?} is not a valid duration (examples: 10s, 1m30s, 1.5h)")
 }
 
@@ -51,7 +56,7 @@ mod tests {
             "1e400h",
             "99999999999999999999h",
         ] {
-            let error = parse_duration(text).expect_err(text);
+            let error = parse_duration(text).expect_err(text).to_string();
             assert!(error.contains("is not a valid duration"), "{error}");
         }
     }

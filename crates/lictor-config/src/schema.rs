@@ -9,11 +9,11 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
-use super::definitions::{CHECK, SERVICE, WATCH};
+use crate::definitions::{CHECK, SERVICE, WATCH};
 
 /// The type of a key's value, which also determines how values from several sources are merged.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum ValueKind {
+pub enum ValueKind {
     /// `true` or `false`. As for all scalars, the last value wins.
     Bool,
     /// An integer.
@@ -58,14 +58,15 @@ pub(crate) enum Support {
 
 /// The definition of one configuration key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Key {
+pub struct Key {
     pub(crate) name: &'static str,
-    pub(crate) kind: ValueKind,
+    /// The type of the key's value.
+    pub kind: ValueKind,
     pub(crate) support: Support,
     /// Description in Markdown, used in the documentation and as the flag's help.
-    pub(crate) description: &'static str,
+    pub description: &'static str,
     /// The name and value placeholder of the corresponding flag.
-    pub(crate) flag: Option<(&'static str, &'static str)>,
+    pub flag: Option<(&'static str, &'static str)>,
     /// The default value.
     pub(crate) default: Option<&'static str>,
     /// A description of the default, for keys whose default is not a constant in the schema.
@@ -77,7 +78,7 @@ pub(crate) struct Key {
 impl Key {
     /// Returns whether `name` refers to this key. Case and underscores are ignored, so `NodeName` matches
     /// `node_name`.
-    pub(super) fn matches(&self, name: &str) -> bool {
+    pub(crate) fn matches(&self, name: &str) -> bool {
         fn letters(name: &str) -> impl Iterator<Item = u8> {
             let letters = name.bytes().filter(|byte| *byte != b'_');
             letters.map(|byte| byte.to_ascii_lowercase())
@@ -90,7 +91,7 @@ impl Key {
         self
     }
 
-    pub(super) const fn default(mut self, value: &'static str) -> Self {
+    pub(crate) const fn default(mut self, value: &'static str) -> Self {
         self.default = Some(value);
         self
     }
@@ -106,7 +107,7 @@ impl Key {
     }
 }
 
-pub(super) const fn key(name: &'static str, kind: ValueKind, description: &'static str) -> Key {
+pub(crate) const fn key(name: &'static str, kind: ValueKind, description: &'static str) -> Key {
     Key {
         name,
         kind,
@@ -153,7 +154,7 @@ use ValueKind::{
     Bool, Definitions, Duration, Int, Map as MapOf, Named, Number, Object, Objects, Text, Texts,
 };
 
-pub(super) const ALLOWED_CIDRS_UNSUPPORTED: &str = "not supported, so agents from any network could still join; protect the cluster with an encryption \
+pub(crate) const ALLOWED_CIDRS_UNSUPPORTED: &str = "not supported, so agents from any network could still join; protect the cluster with an encryption \
  key (encrypt) or TLS certificates, restrict its ports with a firewall, and remove this key";
 
 /// The top-level keys.
@@ -650,7 +651,7 @@ const UNIX_SOCKETS: &[Key] = &[
 ];
 
 /// Returns all leaf keys with their dotted names.
-pub(crate) fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
+pub fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
     fn collect_leaves(keys: &'static [Key], path: &str, found: &mut Vec<(String, &'static Key)>) {
         for key in keys {
             let name = format!("{path}{}", key.name);
@@ -669,7 +670,7 @@ pub(crate) fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
 }
 
 /// Sets the value at a dotted name, creating intermediate objects as needed.
-pub(crate) fn set(map: &mut Map<String, Value>, name: &str, value: Value) {
+pub fn set(map: &mut Map<String, Value>, name: &str, value: Value) {
     match name.split_once('.') {
         None => {
             map.insert(name.to_owned(), value);
@@ -717,10 +718,10 @@ mod tests {
         table.replace("|  |", "| |").replace("|  |", "| |")
     }
 
-    /// Run `LICTOR_WRITE_DOCS=1 cargo test -p lictor-cli` to regenerate the table.
+    /// Run `LICTOR_WRITE_DOCS=1 cargo test -p lictor-config` to regenerate the table.
     #[test]
     fn configuration_docs_table_is_up_to_date() {
-        const BEGIN: &str = "<!-- From lictor-cli/src/config/schema.rs -->\n\n";
+        const BEGIN: &str = "/schema.rs -->\n\n";
         let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR");
         let path = std::path::PathBuf::from(root).join("../../docs/reference/configuration.md");
         let description =

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::merged::MergedConfig;
-use super::resolve::{Result, invalid};
-use super::runtime::{AclConfig, DownPolicy};
+use crate::merged::MergedConfig;
+use crate::resolve::{Result, invalid};
+use crate::runtime::{AclConfig, DownPolicy};
 
 /// Returns the ACL settings, or `None` if ACLs are disabled.
-pub(super) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
+pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
     // As in Consul, setting `acl_datacenter` enables ACLs by default.
     let has_acl_datacenter = merged.text("acl_datacenter").is_some();
     if !merged.flag("acl.enabled").unwrap_or(has_acl_datacenter) {

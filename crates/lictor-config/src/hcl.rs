@@ -4,7 +4,7 @@
 use lictor_hcl::{Kind, Position, Setting, Value};
 use serde_json::{Map, Value as Json};
 
-use super::ConfigFormat;
+use crate::ConfigFormat;
 
 /// Parses configuration text in the given format.
 ///

@@ -1,14 +1,14 @@
 //! Resolves the settings of files that the agent creates: the log file's path and the ownership of Unix
 //! sockets.
 
-use super::audit;
-use super::merged::MergedConfig;
-use super::resolve::{Result, invalid};
-use super::runtime::LogFileSettings;
+use crate::audit;
+use crate::merged::MergedConfig;
+use crate::resolve::{Result, invalid};
+use crate::runtime::LogFileSettings;
 
 /// Returns the log file settings, if `log_file` is set. If the path is a directory, the file is named
 /// `consul.log`, which is the name that existing tooling expects.
-pub(super) fn log_file(merged: &MergedConfig) -> Result<Option<LogFileSettings>> {
+pub(crate) fn log_file(merged: &MergedConfig) -> Result<Option<LogFileSettings>> {
     let Some(mut path) = merged.path("log_file") else {
         return Ok(None);
     };
@@ -19,7 +19,7 @@ pub(super) fn log_file(merged: &MergedConfig) -> Result<Option<LogFileSettings>>
 }
 
 /// Returns the UID and GID for Unix sockets. `None` keeps the process's own.
-pub(super) fn socket_owner(merged: &MergedConfig) -> Result<[Option<u32>; 2]> {
+pub(crate) fn socket_owner(merged: &MergedConfig) -> Result<[Option<u32>; 2]> {
     Ok([
         resolve_account_id(merged, "unix_sockets.user", "/etc/passwd")?,
         resolve_account_id(merged, "unix_sockets.group", "/etc/group")?,
