@@ -1,20 +1,17 @@
-//! Lictor's command line: flags, configuration, the HTTP client, the client commands and the agent's process
-//! lifecycle.
+//! Lictor's command line: the flags of all commands, and the commands that are clients of an agent.
 //!
-//! The server itself is passed to [`main`] as a function, so this crate builds and tests without a storage
-//! engine.
+//! `agent`, `raft-kv-demo` and `recover` are only parsed here. The binary runs them, so this crate builds and
+//! tests without the server crates.
 //!
 //! ```text
-//! argv ─> args ─┬─> commands (kv, lock, members, ...) ─> client ─> HTTP
-//!               └─> config ─> RuntimeConfig ─> lifecycle (log, signals, PID file) ─> the binary's server
+//! argv ─> args ─> Invocation ─┬─> commands (kv, lock, members, ...) ─> lictor-client ─> HTTP
+//!                             └─> the binary (agent, raft-kv-demo, recover)
 //! ```
 //!
-//! Start reading at [`main`], [`ConfigSources::load`](lictor_config::ConfigSources::load) and [`StartContext`].
+//! Start reading at [`Invocation::parse`] and [`ClientCommand::run`].
 
-mod agent;
 mod args;
 mod commands;
-mod lifecycle;
 mod stdout;
 #[cfg(test)]
 mod testing;
@@ -27,14 +24,12 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _};
 
-pub use agent::{Server, StartContext};
+pub use args::raft_kv_demo::RaftKvDemoArgs;
 pub use args::recover::RecoverArgs;
 pub use commands::version::{CONSUL_VERSION, VERSION};
-pub use lifecycle::{
-    Control, ControlHandle, Leave, LogFile, LogLevelHandle, Monitors, ReloadRequest, Watches,
-};
+pub use stdout::program_name;
 
-use lictor_config::DefinitionValidators;
+use lictor_config::{ConfigSources, DefinitionValidators};
 
 use args::{Cli, Command};
 use commands::{CommandError, ExitCodeResult, Ui};
@@ -66,36 +61,66 @@ Run it in production:
 Run `lictor -h` to list all commands, or `lictor COMMAND -h` for the flags of a command.
 ";
 
-/// The function that implements `recover`. It writes its report to the given writer.
-pub type RecoverFn = fn(&RecoverArgs, &mut dyn Write) -> anyhow::Result<()>;
+/// A parsed command line.
+#[derive(Debug)]
+pub enum Invocation {
+    /// `lictor agent`, with the configuration sources that its flags specify.
+    Agent(Box<ConfigSources>),
+    /// `lictor raft-kv-demo`.
+    RaftKvDemo(Box<RaftKvDemoArgs>),
+    /// `lictor recover`.
+    Recover(RecoverArgs),
+    /// Any other command.
+    Client(ClientCommand),
+}
 
-/// Runs the CLI. `agent` runs `server`, `recover` operates on data directories, and the other commands are
-/// clients of an agent. `validators` checks the service and check definitions in configuration files.
-pub fn main<S: Server>(
-    arguments: impl IntoIterator<Item = OsString>,
-    validators: DefinitionValidators,
-    server: S,
-    recover: RecoverFn,
-) -> ExitCode {
-    match parse(arguments) {
-        Ok(Cli {
-            command: Command::Agent(args),
-        }) => agent::run(*args, validators, server),
-        Ok(Cli {
-            command: Command::RaftKvDemo(args),
-        }) => agent::run_demo(*args, server),
-        Ok(Cli {
-            command: Command::Recover(args),
-        }) => match recover(&args, &mut io::stdout().lock()) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
+impl Invocation {
+    /// Parses a command line, including the program name.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`UsageError`] if the command line is invalid or requests help.
+    pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, UsageError> {
+        Ok(match parse(arguments)?.command {
+            Command::Agent(args) => Self::Agent(Box::new(args.into_sources())),
+            Command::RaftKvDemo(args) => Self::RaftKvDemo(args),
+            Command::Recover(args) => Self::Recover(args),
+            command => Self::Client(ClientCommand(Box::new(command))),
+        })
+    }
+}
+
+/// A command that does not need the server crates.
+#[derive(Debug)]
+pub struct ClientCommand(Box<Command>);
+
+impl ClientCommand {
+    /// Runs the command on the standard streams. `validate` and `doctor` check the service and check
+    /// definitions in configuration files with `validators`.
+    pub fn run(self, validators: DefinitionValidators) -> ExitCode {
+        let broken_pipe = Cell::new(false);
+        let mut stdout = PipeWriter::new(io::stdout().lock(), &broken_pipe);
+        let (mut stderr, mut stdin) = (io::stderr().lock(), io::stdin().lock());
+        let mut ui = Ui {
+            out: BufWriter::new(&mut stdout),
+            err: &mut stderr,
+            input: &mut stdin,
+            env: &|name| std::env::var_os(name),
+            interactive: io::stderr().is_terminal(),
+            definitions: Some(validators),
+        };
+        let exit = run_client_command(*self.0, &mut ui);
+        // Flush even after a failure, because the partial output is still valid.
+        let exit = ui.out.flush().map_err(CommandError::from).and(exit);
+        match exit {
+            _ if broken_pipe.get() => ExitCode::from(stdout::EXIT_BROKEN_PIPE),
+            Ok(code) => ExitCode::from(code),
+            Err(failure) => {
                 // The error cannot be reported if stderr is closed.
-                let _ = writeln!(io::stderr(), "Error! {error:#}");
+                let _ = writeln!(ui.err, "{}", failure.0);
                 ExitCode::FAILURE
             }
-        },
-        Ok(cli) => client_command(cli.command, validators),
-        Err(usage) => usage.print(),
+        }
     }
 }
 
@@ -128,7 +153,7 @@ fn insert_multicall_command(arguments: impl IntoIterator<Item = OsString>) -> im
 
 /// A command line that does not run a command, because it is invalid or requests help.
 #[derive(Debug)]
-struct UsageError {
+pub struct UsageError {
     error: clap::Error,
     /// Whether the command line names an existing command.
     known_command: bool,
@@ -137,7 +162,7 @@ struct UsageError {
 impl UsageError {
     /// Prints the help or usage error and returns the exit code. Requested help goes to stdout and is a
     /// success.
-    fn print(&self) -> ExitCode {
+    pub fn print(&self) -> ExitCode {
         // Ignore the error: the output may be closed.
         let _ = if self.has_no_command() {
             io::stderr().write_all(GETTING_STARTED.as_bytes())
@@ -158,32 +183,6 @@ impl UsageError {
             clap::error::ErrorKind::DisplayHelp => 0,
             _ if self.known_command => 1,
             _ => EXIT_UNKNOWN_COMMAND,
-        }
-    }
-}
-
-fn client_command(command: Command, validators: DefinitionValidators) -> ExitCode {
-    let broken_pipe = Cell::new(false);
-    let mut stdout = PipeWriter::new(io::stdout().lock(), &broken_pipe);
-    let (mut stderr, mut stdin) = (io::stderr().lock(), io::stdin().lock());
-    let mut ui = Ui {
-        out: BufWriter::new(&mut stdout),
-        err: &mut stderr,
-        input: &mut stdin,
-        env: &|name| std::env::var_os(name),
-        interactive: io::stderr().is_terminal(),
-        definitions: Some(validators),
-    };
-    let exit = run_client_command(command, &mut ui);
-    // Flush even after a failure, because the partial output is still valid.
-    let exit = ui.out.flush().map_err(CommandError::from).and(exit);
-    match exit {
-        _ if broken_pipe.get() => ExitCode::from(stdout::EXIT_BROKEN_PIPE),
-        Ok(code) => ExitCode::from(code),
-        Err(failure) => {
-            // The error cannot be reported if stderr is closed.
-            let _ = writeln!(ui.err, "{}", failure.0);
-            ExitCode::FAILURE
         }
     }
 }
@@ -238,7 +237,7 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
         Command::Version(args) => commands::version::run(&args, ui),
         Command::Watch(args) => return commands::watch::run(&args, ui).await,
         Command::Agent(_) | Command::RaftKvDemo(_) | Command::Recover(_) => {
-            unreachable!("main handles the agent, raft-kv-demo and recover commands")
+            unreachable!("agent, raft-kv-demo and recover are not client commands")
         }
     }
     .map(|()| 0)

@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind, Write};
 pub(crate) const EXIT_BROKEN_PIPE: u8 = 141;
 
 /// Returns the name by which the binary was invoked, for use in example commands.
-pub(crate) fn program_name() -> String {
+pub fn program_name() -> String {
     let program = std::env::args_os().next();
     program.map_or_else(
         || "lictor".to_owned(),

@@ -6,7 +6,9 @@ mod listeners;
 mod raft_kv_demo;
 mod reload;
 mod run;
+mod startup;
 
 #[cfg(not(feature = "durable"))]
 pub(crate) use backend::reject_non_durable_build;
-pub(crate) use run::{DEFINITION_VALIDATORS, run};
+pub(crate) use run::DEFINITION_VALIDATORS;
+pub(crate) use startup::{run, run_demo};

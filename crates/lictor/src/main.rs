@@ -1,11 +1,13 @@
-//! The `lictor` binary: the command line of `lictor-cli` wired to the server crates. It contains no logic of
-//! its own.
+//! The `lictor` binary. It assembles the agent from the server crates and manages the agent's process.
 //!
 //! ```text
-//! lictor-cli ─> agent::run ─> lictor-store, lictor-node, lictor-agent, lictor-http
+//! argv ─> lictor-cli ─┬─> client commands
+//!                     ├─> recover ─> lictor-store
+//!                     └─> agent::startup (lictor-config, lifecycle) ─> agent::run ─> the server crates
 //! ```
 
 mod agent;
+mod lifecycle;
 #[cfg(feature = "durable")]
 mod recover;
 /// Stub for builds without the `durable` feature, which have no data to recover.
@@ -16,7 +18,10 @@ mod recover {
     }
 }
 
+use std::io::{self, Write as _};
 use std::process::ExitCode;
+
+use lictor_cli::Invocation;
 
 /// A server with thousands of blocking queries holds many long-lived small buffers of different sizes.
 /// jemalloc keeps their fragmentation low.
@@ -25,10 +30,18 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
-    lictor_cli::main(
-        std::env::args_os(),
-        agent::DEFINITION_VALIDATORS,
-        agent::run,
-        recover::run,
-    )
+    match Invocation::parse(std::env::args_os()) {
+        Ok(Invocation::Agent(sources)) => agent::run(*sources),
+        Ok(Invocation::RaftKvDemo(args)) => agent::run_demo(*args),
+        Ok(Invocation::Recover(args)) => match recover::run(&args, &mut io::stdout().lock()) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                // The error cannot be reported if stderr is closed.
+                let _ = writeln!(io::stderr(), "Error! {error:#}");
+                ExitCode::FAILURE
+            }
+        },
+        Ok(Invocation::Client(command)) => command.run(agent::DEFINITION_VALIDATORS),
+        Err(usage) => usage.print(),
+    }
 }

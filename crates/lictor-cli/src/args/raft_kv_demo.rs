@@ -12,8 +12,9 @@ use serde_json::{Map, json};
 /// Maximum length of a node name in bytes: the first value applies without `-data-dir`, the second with it.
 const NAME_MAX_BYTES: (usize, usize) = (60, 512);
 
+/// Arguments of `lictor raft-kv-demo`.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct RaftKvDemoArgs {
+pub struct RaftKvDemoArgs {
     /// Name of this node.
     #[arg(long, value_name = "NAME", default_value = "node1")]
     id: String,
@@ -49,7 +50,7 @@ impl RaftKvDemoArgs {
     /// # Errors
     ///
     /// Returns [`ConfigError::Invalid`] for the first invalid flag.
-    pub(crate) fn into_sources(self) -> Result<(ConfigSources, RaftKvDemoConfig), ConfigError> {
+    pub fn into_sources(self) -> Result<(ConfigSources, RaftKvDemoConfig), ConfigError> {
         let raddr = parse_host_port("-raddr", &self.raddr)?;
         if raddr.is_wildcard() {
             return Err(ConfigError::Invalid(format!(

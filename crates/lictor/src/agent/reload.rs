@@ -2,12 +2,12 @@
 
 use anyhow::Context as _;
 use lictor_agent::Agent;
-use lictor_cli::StartContext;
 use lictor_config::RuntimeConfig;
 use lictor_node::Node;
 use lictor_peer::Peers;
 
 use super::listeners::{self, TlsConfigSender};
+use super::startup::StartContext;
 use super::{cluster, run};
 
 /// The components that a reload updates, and the configuration with which they were started.

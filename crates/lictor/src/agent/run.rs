@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use lictor_agent::{Agent, CheckDefinition, Definitions, Secret, ServiceDefinition, TokenKind, TokenMap};
-use lictor_cli::{CONSUL_VERSION, Leave, LogFile, Monitors, StartContext};
+use lictor_cli::CONSUL_VERSION;
 use lictor_config::{self as config, DefinitionValidators, InvalidDefinition, RuntimeConfig};
 use lictor_http::{AclSettings, Api, Audit, AuditSettings, Cors, DownPolicy, Limits, Listener, Monitor};
 use lictor_node::{Consistency, Node};
@@ -17,7 +17,9 @@ use tokio::task::JoinHandle;
 use super::cluster::{self, PendingServer};
 use super::listeners::TlsConfigSender;
 use super::reload::Reloader;
+use super::startup::StartContext;
 use super::{backend, listeners, raft_kv_demo};
+use crate::lifecycle::{Leave, LogFile, Monitors};
 
 /// Free space that is required before writes to the audit log resume after a failure.
 const AUDIT_RESUME_FREE_BYTES: usize = 64 << 10;
@@ -25,7 +27,7 @@ const AUDIT_RESUME_FREE_BYTES: usize = 64 << 10;
 const REGISTER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a server or a client agent until a shutdown is requested.
-pub(crate) async fn run(context: StartContext) -> anyhow::Result<()> {
+pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     let config = &context.config;
     backend::check(config)?;
     let audit = audit(config)?;
@@ -250,7 +252,7 @@ pub(super) fn tokens(config: &RuntimeConfig) -> TokenMap {
     tokens.collect()
 }
 
-/// The validators with which the CLI checks service and check definitions before the agent starts.
+/// The validators for the service and check definitions in configuration files.
 pub(crate) const DEFINITION_VALIDATORS: DefinitionValidators = DefinitionValidators {
     service: |value| {
         let read = ServiceDefinition::from_file(value.clone());

@@ -48,7 +48,7 @@ where
 fn module_name(target: &str) -> String {
     let name = target.split("::").next().unwrap_or_default();
     match name.strip_prefix("lictor_").unwrap_or(name) {
-        "lictor" | "agent" | "cli" => "agent".to_owned(),
+        "lictor" | "agent" => "agent".to_owned(),
         "raft" => "agent.server.raft".to_owned(),
         module @ ("http" | "auth" | "store" | "peer") => format!("agent.{module}"),
         "node" => "agent.server".to_owned(),

@@ -1,4 +1,5 @@
-//! The `agent` command: loads the configuration, runs the server and returns the exit code.
+//! Prepares the process for the agent: loads the configuration, starts logging and the runtime, and converts
+//! the result of the run into an exit code.
 
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -6,17 +7,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lictor_config::{
-    ConfigError, ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, connectable_addr,
-};
+use lictor_cli::{RaftKvDemoArgs, VERSION, program_name};
+use lictor_config::{ConfigError, ConfigSources, DataDir, ListenAddr, RuntimeConfig, connectable_addr};
 use serde_json::{Map, Value};
 use tempfile::TempDir;
 
-use crate::args::agent::AgentArgs;
-use crate::args::raft_kv_demo::RaftKvDemoArgs;
-use crate::commands::version::VERSION;
+use super::run::{self, DEFINITION_VALIDATORS};
 use crate::lifecycle::{self, Control, LogLevelHandle, Monitors, PidFile, Watches};
-use crate::stdout::program_name;
 
 /// Time that remaining runtime tasks get to finish after the server has stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,25 +23,25 @@ const DEFAULT_HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST)
 
 /// The configuration and process-level handles that a server is started with.
 #[derive(Debug)]
-pub struct StartContext {
+pub(crate) struct StartContext {
     /// The resolved agent configuration.
-    pub config: RuntimeConfig,
+    pub(crate) config: RuntimeConfig,
     /// The data directory. It exists, and is empty on the first start.
-    pub data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
     /// Delivers shutdown and reload requests.
-    pub control: Control,
+    pub(crate) control: Control,
     /// Changes the log level at runtime.
-    pub log_level: LogLevelHandle,
+    pub(crate) log_level: LogLevelHandle,
     /// Streams log lines to clients of `/v1/agent/monitor`.
-    pub monitors: Monitors,
+    pub(crate) monitors: Monitors,
     /// Runs the watches defined in the configuration.
-    pub watches: Watches,
+    pub(crate) watches: Watches,
 }
 
 impl StartContext {
     /// Starts the configured watches and announces readiness in the log, to systemd and, in development mode,
     /// on stdout. Call it once the HTTP listeners are serving.
-    pub fn announce_ready(&self) {
+    pub(crate) fn announce_ready(&self) {
         self.watches.apply(&self.config, &self.control);
         for listen in &self.config.http {
             tracing::info!(address = %listen, "serving HTTP");
@@ -94,44 +91,23 @@ fn banner(config: &RuntimeConfig, program: &str) -> String {
     )
 }
 
-/// The server that the `agent` command runs on its tokio runtime.
-pub trait Server {
-    /// Runs until [`Control::stop_requested`] completes, then shuts down gracefully.
-    ///
-    /// # Errors
-    ///
-    /// Returns a one-line error for the operator that names the failure and its remedy.
-    fn run(self, context: StartContext) -> impl Future<Output = anyhow::Result<()>>;
-}
-
-impl<F, R> Server for F
-where
-    F: FnOnce(StartContext) -> R,
-    R: Future<Output = anyhow::Result<()>>,
-{
-    fn run(self, context: StartContext) -> impl Future<Output = anyhow::Result<()>> {
-        self(context)
-    }
-}
-
 /// Runs the agent. Returns exit code 0 after a graceful shutdown and 1 on error.
-pub(crate) fn run<S: Server>(args: AgentArgs, definitions: DefinitionValidators, server: S) -> ExitCode {
-    let mut sources = args.into_sources();
+pub(crate) fn run(mut sources: ConfigSources) -> ExitCode {
     sources.environment = environment();
-    sources.validators = Some(definitions);
+    sources.validators = Some(DEFINITION_VALIDATORS);
     let config = sources.load().map_err(Into::into);
-    exit_code(config.and_then(|config| try_run(sources, config, server)))
+    exit_code(config.and_then(|config| try_run(sources, config)))
 }
 
 /// Runs the agent as a Raft-KV-Demo node. Returns the same exit codes as [`run`].
-pub(crate) fn run_demo<S: Server>(args: RaftKvDemoArgs, server: S) -> ExitCode {
+pub(crate) fn run_demo(args: RaftKvDemoArgs) -> ExitCode {
     exit_code(
         args.into_sources()
             .map_err(Into::into)
             .and_then(|(sources, demo)| {
                 let mut config = sources.load()?;
                 config.raft_kv_demo = Some(demo);
-                try_run(sources, config, server)
+                try_run(sources, config)
             }),
     )
 }
@@ -146,7 +122,7 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-fn try_run<S: Server>(sources: ConfigSources, config: RuntimeConfig, server: S) -> anyhow::Result<()> {
+fn try_run(sources: ConfigSources, config: RuntimeConfig) -> anyhow::Result<()> {
     let monitors = Monitors::default();
     let log_level = lifecycle::start_logging(&config.log, &monitors)?;
     lifecycle::abort_on_panic();
@@ -164,16 +140,15 @@ fn try_run<S: Server>(sources: ConfigSources, config: RuntimeConfig, server: S) 
     let result = runtime.block_on(async {
         let control = Control::new(sources);
         lifecycle::watch_signals(control.handle(), &config)?;
-        server
-            .run(StartContext {
-                config,
-                data_dir,
-                control,
-                log_level,
-                monitors,
-                watches: Watches::default(),
-            })
-            .await
+        run::run(StartContext {
+            config,
+            data_dir,
+            control,
+            log_level,
+            monitors,
+            watches: Watches::default(),
+        })
+        .await
     });
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     drop((pid_file, temporary));

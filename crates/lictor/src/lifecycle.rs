@@ -10,13 +10,11 @@ mod panic;
 mod pid_file;
 mod watches;
 
-pub use control::{Control, ControlHandle, Leave, ReloadRequest};
-pub use log_file::LogFile;
-pub use logging::LogLevelHandle;
-pub use monitor::Monitors;
-pub use watches::Watches;
-
-pub(crate) use control::watch_signals;
+pub(crate) use control::{Control, Leave, watch_signals};
+pub(crate) use log_file::LogFile;
+pub(crate) use logging::LogLevelHandle;
 pub(crate) use logging::start as start_logging;
+pub(crate) use monitor::Monitors;
 pub(crate) use panic::abort_on_panic;
 pub(crate) use pid_file::PidFile;
+pub(crate) use watches::Watches;

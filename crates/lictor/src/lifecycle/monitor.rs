@@ -28,7 +28,7 @@ const TARGETS: [&str; 2] = ["lictor", "raft"];
 
 /// The set of clients that stream the log. Clones share the same set.
 #[derive(Clone, Default)]
-pub struct Monitors(Arc<Shared>);
+pub(crate) struct Monitors(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -61,7 +61,7 @@ impl Monitors {
 
     /// Streams all future lines at `level` or above until the receiver is dropped. Returns `None` if the
     /// client limit has been reached. Must be called within a tokio runtime.
-    pub fn watch(&self, level: LevelFilter, is_json: bool) -> Option<mpsc::Receiver<Bytes>> {
+    pub(crate) fn watch(&self, level: LevelFilter, is_json: bool) -> Option<mpsc::Receiver<Bytes>> {
         let (sender, receiver) = mpsc::channel(QUEUE_LINES);
         {
             let mut clients = self.0.clients.lock();
@@ -123,7 +123,7 @@ impl MonitorClient {
         if self.dropped > 0 {
             let warning = LogRecord {
                 level: Level::WARN,
-                target: "lictor_cli::lifecycle::monitor",
+                target: module_path!(),
                 message: "dropped log lines because the monitor client is reading too slowly".to_owned(),
                 fields: vec![("dropped".into(), self.dropped.into())],
             };

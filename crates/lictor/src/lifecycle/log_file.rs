@@ -13,7 +13,7 @@ use rustix::fs::Access;
 
 /// A log file with rotation.
 #[derive(Debug)]
-pub struct LogFile {
+pub(crate) struct LogFile {
     settings: LogFileSettings,
     /// Used as the file's creation time if the file system does not record one.
     started: SystemTime,
@@ -25,7 +25,7 @@ impl LogFile {
     /// # Errors
     ///
     /// Returns an I/O error if the path is not a regular file or cannot be opened for appending.
-    pub fn open(settings: LogFileSettings) -> io::Result<Self> {
+    pub(crate) fn open(settings: LogFileSettings) -> io::Result<Self> {
         if fs::metadata(&settings.path).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(io::Error::other("not a regular file"));
         }
@@ -42,7 +42,7 @@ impl LogFile {
     /// # Errors
     ///
     /// Returns an I/O error if the file's directory is not writable.
-    pub fn check_rotatable(&self) -> io::Result<()> {
+    pub(crate) fn check_rotatable(&self) -> io::Result<()> {
         rustix::fs::access(
             parent_dir(&self.settings.path),
             Access::WRITE_OK | Access::EXEC_OK,
@@ -56,7 +56,7 @@ impl LogFile {
     /// # Errors
     ///
     /// Returns an I/O error if the file cannot be opened or written.
-    pub fn write(&self, text: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&self, text: &[u8]) -> io::Result<()> {
         if text.is_empty() {
             return Ok(());
         }
@@ -77,7 +77,7 @@ impl LogFile {
     /// # Errors
     ///
     /// Returns the I/O error of the trial write, for example if the disk is full.
-    pub fn check_free_space(&self, bytes: usize) -> io::Result<()> {
+    pub(crate) fn check_free_space(&self, bytes: usize) -> io::Result<()> {
         let (mut file, metadata) = self.open_append()?;
         let written = file.write_all(&vec![b'\n'; bytes]);
         file.set_len(metadata.len())?;

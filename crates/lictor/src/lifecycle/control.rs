@@ -16,7 +16,7 @@ const RELOAD_QUEUE_CAPACITY: usize = 8;
 
 /// Whether the agent leaves the cluster before it shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leave {
+pub(crate) enum Leave {
     /// Shut down but remain a member, to rejoin after a restart.
     No,
     /// Leave the cluster, then shut down.
@@ -25,16 +25,16 @@ pub enum Leave {
 
 /// A request to apply a new configuration.
 #[derive(Debug)]
-pub struct ReloadRequest {
+pub(crate) struct ReloadRequest {
     /// The new configuration, already loaded and validated.
-    pub config: RuntimeConfig,
+    pub(crate) config: RuntimeConfig,
     /// Receives the result of applying the configuration, which is reported to the requester.
-    pub done: oneshot::Sender<Result<(), String>>,
+    pub(crate) done: oneshot::Sender<Result<(), String>>,
 }
 
 /// The agent's receiver for shutdown and reload requests. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Control {
+pub(crate) struct Control {
     stop: watch::Receiver<Option<Leave>>,
     reloads: Arc<Mutex<mpsc::Receiver<ReloadRequest>>>,
     handle: ControlHandle,
@@ -42,7 +42,7 @@ pub struct Control {
 
 /// Sends shutdown and reload requests to the agent. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct ControlHandle {
+pub(crate) struct ControlHandle {
     stop: Arc<watch::Sender<Option<Leave>>>,
     reload: mpsc::Sender<ReloadRequest>,
     sources: Arc<ConfigSources>,
@@ -50,7 +50,7 @@ pub struct ControlHandle {
 
 impl Control {
     /// Creates a receiver with no pending requests. Reloads read the configuration from `sources`.
-    pub fn new(sources: ConfigSources) -> Self {
+    pub(crate) fn new(sources: ConfigSources) -> Self {
         let (stop, stopped) = watch::channel(None);
         let (reload, reloads) = mpsc::channel(RELOAD_QUEUE_CAPACITY);
         let handle = ControlHandle {
@@ -66,12 +66,12 @@ impl Control {
     }
 
     /// Returns a handle for sending requests.
-    pub fn handle(&self) -> ControlHandle {
+    pub(crate) fn handle(&self) -> ControlHandle {
         self.handle.clone()
     }
 
     /// Waits until a shutdown is requested. Cancel safe.
-    pub async fn stop_requested(&self) -> Leave {
+    pub(crate) async fn stop_requested(&self) -> Leave {
         let mut stop = self.stop.clone();
         match stop.wait_for(Option::is_some).await.map(|leave| *leave) {
             Ok(leave) => leave.unwrap_or(Leave::No),
@@ -81,7 +81,7 @@ impl Control {
     }
 
     /// Waits for the next reload request. Cancel safe. Concurrent callers are served one at a time.
-    pub async fn reload_requested(&self) -> ReloadRequest {
+    pub(crate) async fn reload_requested(&self) -> ReloadRequest {
         match self.reloads.lock().await.recv().await {
             Some(reload) => reload,
             // Unreachable: `self` holds a sender, so the channel cannot close.
@@ -92,7 +92,7 @@ impl Control {
 
 impl ControlHandle {
     /// Requests a shutdown. Only the first request takes effect.
-    pub fn stop(&self, leave: Leave) {
+    pub(crate) fn stop(&self, leave: Leave) {
         self.stop.send_if_modified(|stop| {
             let first = stop.is_none();
             if first {
@@ -108,7 +108,7 @@ impl ControlHandle {
     ///
     /// Returns a [`ConfigError`] if the configuration is invalid, the agent fails to apply it, or the agent
     /// is shutting down.
-    pub async fn reload(&self) -> Result<(), ConfigError> {
+    pub(crate) async fn reload(&self) -> Result<(), ConfigError> {
         let sources = Arc::clone(&self.sources);
         let config = tokio::task::spawn_blocking(move || sources.load())
             .await

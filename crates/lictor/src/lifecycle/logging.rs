@@ -17,11 +17,11 @@ use super::{LogFile, Monitors};
 
 /// A handle for changing the log level at runtime.
 #[derive(Debug, Clone)]
-pub struct LogLevelHandle(reload::Handle<LevelFilter, Registry>);
+pub(crate) struct LogLevelHandle(reload::Handle<LevelFilter, Registry>);
 
 impl LogLevelHandle {
     /// Sets the minimum level of the messages that are logged.
-    pub fn set(&self, level: LevelFilter) {
+    pub(crate) fn set(&self, level: LevelFilter) {
         // This fails only if the subscriber has been dropped, at process exit.
         let _ = self.0.modify(|current| *current = level);
     }

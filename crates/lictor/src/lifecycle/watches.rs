@@ -12,12 +12,12 @@ use super::Control;
 
 /// The running watches and their definitions.
 #[derive(Debug, Default)]
-pub struct Watches(Mutex<(Vec<WatchConfig>, JoinSet<()>)>);
+pub(crate) struct Watches(Mutex<(Vec<WatchConfig>, JoinSet<()>)>);
 
 impl Watches {
     /// Replaces the running watches with those in `config`, unless they are unchanged. Watches and their
     /// child processes stop when a shutdown is requested. Must be called within a tokio runtime.
-    pub fn apply(&self, config: &RuntimeConfig, control: &Control) {
+    pub(crate) fn apply(&self, config: &RuntimeConfig, control: &Control) {
         let mut running = self.0.lock();
         if running.0 == config.watches {
             return;
