@@ -108,6 +108,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("lictor-client", &["lictor-proto", "lictor-peer"]),
     ("lictor-config", &["lictor-proto", "lictor-hcl", "lictor-client"]),
+    ("lictor-mirror", &["lictor-proto", "lictor-client"]),
     (
         "lictor-cli",
         &[
@@ -117,6 +118,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-peer",
             "lictor-client",
             "lictor-config",
+            "lictor-mirror",
         ],
     ),
     ("lictor-bench", &[]),

@@ -2,25 +2,10 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
-use serde::{Deserialize, Serialize};
+use clap::Args;
+use lictor_mirror::MirrorDataKind;
 
 use super::client::ClientArgs;
-
-/// A kind of data that `mirror` can copy in addition to keys.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
-pub(crate) enum MirrorDataKind {
-    /// Nodes, services and checks in the catalog.
-    Services,
-    /// Sessions and their locks, copied at cutover. Implies services, because sessions depend on the catalog.
-    Sessions,
-    /// Prepared queries.
-    Queries,
-    /// ACL tokens, policies, roles, auth methods and binding rules.
-    Tokens,
-    /// Services, sessions, queries and tokens.
-    All,
-}
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct MirrorArgs {

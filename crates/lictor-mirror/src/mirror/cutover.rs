@@ -14,13 +14,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::key_sync::FULL_SYNC_MAX_KEYS;
-use super::proxy::Proxy;
-use super::remote_store::MirrorError;
-use super::txn_writer::MirrorState;
-use super::write_tracker::WriteTracker;
-use super::{CommandError, CommandResult, ExitCodeResult, Mirror, VERIFY_LABELS};
-use crate::commands::Ui;
-use crate::commands::signals::ShutdownSignals;
+use super::{Mirror, VERIFY_LABELS};
+use crate::proxy::Proxy;
+use crate::txn_writer::MirrorState;
+use crate::write_tracker::WriteTracker;
+use crate::{Console, MirrorError, Outcome, StepError};
 
 /// Maximum time for which clients are paused. A slower cutover is aborted, and the clients continue on the
 /// source.
@@ -48,30 +46,33 @@ struct CutoverRequest {
 impl Mirror {
     /// Performs a cutover without a proxy. Returns exit code 1 if the source changed during the cutover and
     /// now differs from the target.
-    pub(super) async fn cut_over_without_proxy(&mut self, ui: &mut Ui<'_>) -> ExitCodeResult {
-        let elapsed = self.cut_over(ui, None).await?;
-        self.report_key_count(ui)?;
-        self.report_progress(ui).await?;
+    pub(super) async fn cut_over_without_proxy(
+        &mut self,
+        console: &mut dyn Console,
+    ) -> Result<Outcome, MirrorError> {
+        let elapsed = self.cut_over(console, None).await?;
+        self.report_key_count(console)?;
+        self.report_progress(console).await?;
         let text = format!(
             "Cutover complete at index {}: the target is now independent of the source",
             self.synced_index
         );
-        self.print_status(ui, &text)?;
+        self.print_status(console, &text)?;
         self.print_status(
-            ui,
+            console,
             &format!("Copying the final changes took {} ms", elapsed.as_millis()),
         )?;
         if self.source.list_keys("", None).await?.index <= self.synced_index {
-            return Ok(0);
+            return Ok(Outcome::Success);
         }
-        let differ = self.print_differences(ui, VERIFY_LABELS).await?;
+        let differ = self.print_differences(console, VERIFY_LABELS).await?;
         if differ {
             self.print_status(
-                ui,
+                console,
                 "The source or the target was written to during the cutover; see the differences above",
             )?;
         }
-        Ok(u8::from(differ))
+        Ok(Outcome::failure_if(differ))
     }
 
     /// Runs the proxy until a shutdown signal arrives. Requests go to the source while it is being mirrored,
@@ -81,9 +82,9 @@ impl Mirror {
         address: &str,
         resume_state: Option<MirrorState>,
         is_cut_over: bool,
-        ui: &mut Ui<'_>,
-    ) -> ExitCodeResult {
-        let mut signals = ShutdownSignals::new()?;
+        console: &mut dyn Console,
+    ) -> Result<Outcome, MirrorError> {
+        let shutdown = console.listen_for_shutdown()?;
         let write_tracker = Arc::<WriteTracker>::default();
         let proxy = Proxy::new(
             &self.source.client,
@@ -96,18 +97,19 @@ impl Mirror {
         self.writer.state.proxy_addr = local_addr.to_string();
         let upstream = if is_cut_over { "target" } else { "source" };
         self.print_status(
-            ui,
+            console,
             &format!("Proxying client requests on http://{local_addr} to the {upstream}"),
         )?;
         let serve = async {
             if !is_cut_over {
-                self.replicate_until_cutover(&proxy, resume_state, ui).await?;
+                self.replicate_until_cutover(&proxy, resume_state, console)
+                    .await?;
             }
             std::future::pending().await
         };
         tokio::select! {
             result = serve => result,
-            _ = signals.next() => Ok(0),
+            () = shutdown => Ok(Outcome::Success),
         }
     }
 
@@ -116,33 +118,37 @@ impl Mirror {
         &mut self,
         proxy: &Proxy,
         resume_state: Option<MirrorState>,
-        ui: &mut Ui<'_>,
-    ) -> CommandResult {
-        self.claim_target(resume_state, ui).await?;
+        console: &mut dyn Console,
+    ) -> Result<(), MirrorError> {
+        self.claim_target(resume_state, console).await?;
         self.watch_for_cutover_request().await?;
         loop {
-            let followed = self.follow(ui).await;
+            let followed = self.follow(console).await;
             self.metrics.following.set(0);
-            if let Err(CommandError(reason)) = followed {
+            if let Err(reason) = followed {
                 let text = format!(
                     "{reason}. Replication has stopped; client requests are still proxied to the source"
                 );
-                return self.print_status(ui, &text);
+                return self.print_status(console, &text);
             }
-            if self.handle_cutover_request(proxy, ui).await? {
+            if self.handle_cutover_request(proxy, console).await? {
                 return Ok(());
             }
         }
     }
 
     /// Performs a requested cutover and publishes the result. Returns `true` if the cutover succeeded.
-    async fn handle_cutover_request(&mut self, proxy: &Proxy, ui: &mut Ui<'_>) -> Result<bool, CommandError> {
+    async fn handle_cutover_request(
+        &mut self,
+        proxy: &Proxy,
+        console: &mut dyn Console,
+    ) -> Result<bool, MirrorError> {
         let acknowledged = CutoverRequest {
             is_acknowledged: true,
             ..CutoverRequest::default()
         };
         self.publish_status(&acknowledged).await;
-        let result = self.cut_over(ui, Some(proxy)).await;
+        let result = self.cut_over(console, Some(proxy)).await;
         let is_done = result.is_ok();
         let message = match result {
             Ok(elapsed) => format!(
@@ -151,11 +157,11 @@ impl Mirror {
                 self.synced_index,
                 elapsed.as_millis()
             ),
-            Err(MirrorError::Transient(reason) | MirrorError::Permanent(reason)) => {
+            Err(reason) => {
                 format!("Cutover failed; client requests still go to the source: {reason}")
             }
         };
-        self.print_status(ui, &message)?;
+        self.print_status(console, &message)?;
         let status = CutoverRequest {
             is_acknowledged: true,
             message,
@@ -174,16 +180,20 @@ impl Mirror {
 
     /// Catches up with the source, pauses the clients, copies the final changes, and resumes the clients on
     /// the target. Returns the duration of the final phase. On error, the clients resume on the source.
-    async fn cut_over(&mut self, ui: &mut Ui<'_>, proxy: Option<&Proxy>) -> Result<Duration, MirrorError> {
+    async fn cut_over(
+        &mut self,
+        console: &mut dyn Console,
+        proxy: Option<&Proxy>,
+    ) -> Result<Duration, StepError> {
         self.sync_keys().await?;
-        self.copy_resources(ui).await?;
+        self.copy_resources(console).await?;
         // Sync again, because the first pass may have been slow.
         self.sync_keys().await?;
         if self.source_is_empty
             && (self.resources.is_empty() || !self.target.list_keys("", None).await?.names.is_empty())
         {
             let text = "The source has no keys, so the cutover was not performed";
-            return Err(MirrorError::Permanent(text.to_owned()));
+            return Err(StepError::Permanent(text.to_owned()));
         }
         let started = Instant::now();
         let paused = match proxy {
@@ -196,12 +206,12 @@ impl Mirror {
             Duration::MAX
         };
         let timed_out = || {
-            MirrorError::Transient(format!(
+            StepError::Transient(format!(
                 "copying the final changes timed out after {} s",
                 PAUSE_MAX.as_secs()
             ))
         };
-        let result = timeout(limit, self.copy_final_changes(ui)).await;
+        let result = timeout(limit, self.copy_final_changes(console)).await;
         if let Err(error) = result.unwrap_or_else(|_| Err(timed_out())) {
             drop(paused);
             self.writer.state.is_switched = false;
@@ -215,7 +225,7 @@ impl Mirror {
         Ok(started.elapsed())
     }
 
-    async fn copy_final_changes(&mut self, ui: &mut Ui<'_>) -> Result<(), MirrorError> {
+    async fn copy_final_changes(&mut self, console: &mut dyn Console) -> Result<(), StepError> {
         if self.write_tracker.is_some() && self.key_count >= FULL_SYNC_MAX_KEYS {
             // Clients are paused, and the proxy has tracked all of their earlier writes.
             let index = self.source.index().await?;
@@ -224,11 +234,11 @@ impl Mirror {
         } else {
             self.sync_keys().await?;
         }
-        self.copy_resources(ui).await?;
+        self.copy_resources(console).await?;
         self.import_sessions().await?;
         if self.resources.with_sessions {
             // Prepared queries that are bound to a session can be copied only after the session.
-            self.copy_resources(ui).await?;
+            self.copy_resources(console).await?;
         }
         self.writer.state.is_switched = true;
         self.writer.state.index = self.synced_index;
@@ -242,10 +252,10 @@ impl Mirror {
 
     /// Deletes any stale request and spawns a task that notifies `cutover_requested` when a new request
     /// arrives.
-    async fn watch_for_cutover_request(&mut self) -> CommandResult {
+    async fn watch_for_cutover_request(&mut self) -> Result<(), MirrorError> {
         let key = format!("kv/{}", self.cutover_request_key());
         let old = self.target.client.send(ApiRequest::delete(&key)).await;
-        old.map_err(MirrorError::from)?;
+        old.map_err(StepError::from)?;
         tokio::spawn(watch_request_key(
             self.target.client.with_new_connection(),
             key,
@@ -255,14 +265,18 @@ impl Mirror {
     }
 
     /// Requests a cutover from the proxying mirror, waits for the result, and prints it.
-    pub(super) async fn request_cutover(&mut self, proxy_addr: &str, ui: &mut Ui<'_>) -> ExitCodeResult {
+    pub(super) async fn request_cutover(
+        &mut self,
+        proxy_addr: &str,
+        console: &mut dyn Console,
+    ) -> Result<Outcome, MirrorError> {
         let key = format!("kv/{}", self.cutover_request_key());
-        let body = serde_json::to_vec(&CutoverRequest::default()).map_err(CommandError::error)?;
+        let body = serde_json::to_vec(&CutoverRequest::default()).map_err(MirrorError::Encode)?;
         let client = &mut self.target.client;
         client
             .send(ApiRequest::put(&key, body))
             .await
-            .map_err(MirrorError::from)?;
+            .map_err(StepError::from)?;
         let (started, mut index) = (Instant::now(), None);
         let reply = loop {
             let (request, next) = read_request_key(client, &key, index).await?;
@@ -278,21 +292,19 @@ impl Mirror {
         client
             .send(ApiRequest::delete(&key))
             .await
-            .map_err(MirrorError::from)?;
+            .map_err(StepError::from)?;
         let Some(CutoverRequest {
             message: answer,
             is_done,
             ..
         }) = reply
         else {
-            return Err(CommandError(format!(
-                "Error! Timed out waiting for the mirror at {proxy_addr} to start the cutover. Check \
-                 that it is running and has finished the initial copy. If not, restart it with \
-                 -listen, adding -force if it has stopped replicating"
-            )));
+            return Err(MirrorError::CutoverTimeout {
+                address: proxy_addr.to_owned(),
+            });
         };
-        self.print_status(ui, &answer)?;
-        Ok(u8::from(!is_done))
+        self.print_status(console, &answer)?;
+        Ok(Outcome::failure_if(!is_done))
     }
 }
 
@@ -316,7 +328,7 @@ async fn read_request_key(
     client: &mut Client,
     path: &str,
     index: Option<u64>,
-) -> Result<(Option<CutoverRequest>, Option<u64>), MirrorError> {
+) -> Result<(Option<CutoverRequest>, Option<u64>), StepError> {
     let query = ApiRequest::get(path)
         .with("raw", "")
         .with("wait", format!("{}s", BLOCKING_WAIT.as_secs()));

@@ -10,64 +10,36 @@ use lictor_proto::{JsonArraySplitter, go_compat};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::StepError;
+
 /// Prefix of the keys in which mirrors store their state. These keys are never copied.
-pub(super) const STATE_PREFIX: &str = "lictor-mirror/";
+pub(crate) const STATE_PREFIX: &str = "lictor-mirror/";
 /// Timeout for the start of a response, and for each subsequent chunk of a streamed response.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum size of one entry in a listing, in bytes. Generous, because Consul's value size limit is
 /// configurable.
 const ENTRY_MAX_BYTES: usize = 64 << 20;
 
-/// The reason a mirror step failed.
-#[derive(Debug)]
-pub(super) enum MirrorError {
-    /// A retry may succeed.
-    Transient(String),
-    /// The error persists until an operator intervenes.
-    Permanent(String),
-}
-
-impl From<ClientError> for MirrorError {
-    fn from(error: ClientError) -> Self {
-        let is_permanent = match &error {
-            ClientError::Setup(_) => true,
-            ClientError::Status { status, .. } => {
-                let is_retryable =
-                    [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(status);
-                status.is_client_error() && !is_retryable
-            }
-            // An undecodable response may be a proxy's error page, so treat it as transient.
-            ClientError::Transport { .. } | ClientError::InvalidResponse(_) => false,
-        };
-        let text = error.to_string();
-        if is_permanent {
-            Self::Permanent(text)
-        } else {
-            Self::Transient(text)
-        }
-    }
-}
-
 /// The direct children of a key prefix. Each child prefix appears once, with a trailing slash.
 #[derive(Debug)]
-pub(super) struct KeyListing {
+pub(crate) struct KeyListing {
     /// Child names, relative to the mirrored prefix.
-    pub(super) names: Vec<String>,
+    pub(crate) names: Vec<String>,
     /// An index at or after the last change under the listed prefix.
-    pub(super) index: u64,
+    pub(crate) index: u64,
 }
 
 /// The mirrored key range of the source or the target. Key names are relative to `prefix`.
 #[derive(Debug)]
-pub(super) struct RemoteStore {
-    pub(super) client: Client,
+pub(crate) struct RemoteStore {
+    pub(crate) client: Client,
     prefix: String,
     /// Prefixes that are not mirrored, relative to `prefix`.
     excluded: Vec<String>,
 }
 
 impl RemoteStore {
-    pub(super) fn new(client: Client, prefix: &str, excluded: &[String]) -> Self {
+    pub(crate) fn new(client: Client, prefix: &str, excluded: &[String]) -> Self {
         Self {
             client,
             prefix: prefix.to_owned(),
@@ -76,24 +48,24 @@ impl RemoteStore {
     }
 
     /// Converts a relative name to the full key in this cluster.
-    pub(super) fn full_key(&self, name: &str) -> String {
+    pub(crate) fn full_key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
     /// Returns a copy that uses its own connection.
-    pub(super) fn with_new_connection(&self) -> Self {
+    pub(crate) fn with_new_connection(&self) -> Self {
         Self::new(self.client.with_new_connection(), &self.prefix, &self.excluded)
     }
 
     /// Converts a full key to a relative name. Returns `None` if the key is not mirrored.
-    pub(super) fn relative_name<'a>(&self, full: &'a str) -> Option<&'a str> {
+    pub(crate) fn relative_name<'a>(&self, full: &'a str) -> Option<&'a str> {
         full.strip_prefix(&self.prefix)
             .filter(|name| !self.is_excluded(name))
     }
 
     /// Returns the part of the mirrored range that the full key prefix covers, as a relative prefix. Returns
     /// `None` if the two do not overlap.
-    pub(super) fn relative_prefix<'a>(&self, full: &'a str) -> Option<&'a str> {
+    pub(crate) fn relative_prefix<'a>(&self, full: &'a str) -> Option<&'a str> {
         if self.prefix.starts_with(full) {
             return Some("");
         }
@@ -109,7 +81,7 @@ impl RemoteStore {
         &mut self,
         request: ApiRequest<'_>,
         limit: Duration,
-    ) -> Result<(ApiResponse, u64), MirrorError> {
+    ) -> Result<(ApiResponse, u64), StepError> {
         let response = self.send(request, limit).await??;
         self.ensure_unfiltered(response.is_filtered)?;
         self.with_index(response)
@@ -121,21 +93,20 @@ impl RemoteStore {
         &mut self,
         request: ApiRequest<'_>,
         limit: Duration,
-    ) -> Result<Result<ApiResponse, ClientError>, MirrorError> {
+    ) -> Result<Result<ApiResponse, ClientError>, StepError> {
         let response = timeout(limit, self.client.send(request.with("consistent", ""))).await;
-        response
-            .map_err(|_| MirrorError::Transient(format!("Request to {} timed out", self.client.address())))
+        response.map_err(|_| StepError::Transient(format!("Request to {} timed out", self.client.address())))
     }
 
     /// Fetches a non-KV API path and returns the JSON body with its index. `resource` names the kind of
     /// object in error messages. Returns `None` if ACLs are disabled, in which case ACL objects do not exist.
-    pub(super) async fn list(
+    pub(crate) async fn list(
         &mut self,
         path: &str,
         resource: &str,
-    ) -> Result<Option<(Value, u64)>, MirrorError> {
+    ) -> Result<Option<(Value, u64)>, StepError> {
         let permission_error = |store: &Self| {
-            MirrorError::Permanent(format!(
+            StepError::Permanent(format!(
                 "The token for {} cannot read every {resource}; use a token that can, or remove this \
                  resource from -include",
                 store.client.address()
@@ -154,16 +125,16 @@ impl RemoteStore {
             }) if !body.contains("not found") => {
                 return Err(permission_error(self));
             }
-            Err(error) => return Err(MirrorError::Transient(format!("{path}: {error}"))),
+            Err(error) => return Err(StepError::Transient(format!("{path}: {error}"))),
         };
         let (response, index) = self.with_index(response)?;
         Ok(Some((response.require_found()?.json()?, index)))
     }
 
-    fn with_index(&self, response: ApiResponse) -> Result<(ApiResponse, u64), MirrorError> {
+    fn with_index(&self, response: ApiResponse) -> Result<(ApiResponse, u64), StepError> {
         match response.index {
             Some(index) => Ok((response, index)),
-            None => Err(MirrorError::Transient(format!(
+            None => Err(StepError::Transient(format!(
                 "The response from {} has no X-Consul-Index header; check that the address is a \
                  Consul HTTP API",
                 self.client.address()
@@ -173,7 +144,7 @@ impl RemoteStore {
 
     /// Fails if ACLs are enabled and no valid token is configured, because Consul silently filters keys for
     /// anonymous readers.
-    pub(super) async fn check_token(&mut self) -> Result<(), MirrorError> {
+    pub(crate) async fn check_token(&mut self) -> Result<(), StepError> {
         let is_unauthenticated = match self
             .send(ApiRequest::get("acl/token/self"), RESPONSE_TIMEOUT)
             .await?
@@ -187,7 +158,7 @@ impl RemoteStore {
             Err(error) => return Err(error.into()),
         };
         if is_unauthenticated {
-            return Err(MirrorError::Permanent(format!(
+            return Err(StepError::Permanent(format!(
                 "{} has ACLs enabled; use -from-token to provide a valid token that can read all keys",
                 self.client.address()
             )));
@@ -195,11 +166,11 @@ impl RemoteStore {
         Ok(())
     }
 
-    fn ensure_unfiltered(&self, is_filtered: bool) -> Result<(), MirrorError> {
+    fn ensure_unfiltered(&self, is_filtered: bool) -> Result<(), StepError> {
         if !is_filtered {
             return Ok(());
         }
-        Err(MirrorError::Permanent(format!(
+        Err(StepError::Permanent(format!(
             "The token for {} cannot read all keys under {:?}; use a token that can, or narrow \
              -from-prefix",
             self.client.address(),
@@ -209,11 +180,11 @@ impl RemoteStore {
 
     /// Lists the direct children of `subtree`, where `""` is the whole mirrored range. If `blocking` has an
     /// index and a wait time, this is a blocking query.
-    pub(super) async fn list_keys(
+    pub(crate) async fn list_keys(
         &mut self,
         subtree: &str,
         blocking: Option<(u64, Duration)>,
-    ) -> Result<KeyListing, MirrorError> {
+    ) -> Result<KeyListing, StepError> {
         let path = format!("kv/{}", self.full_key(subtree));
         let mut request = ApiRequest::get(&path).with("keys", "").with("separator", "/");
         let mut limit = RESPONSE_TIMEOUT;
@@ -239,7 +210,7 @@ impl RemoteStore {
     }
 
     /// Reads one key by its relative name.
-    pub(super) async fn entry(&mut self, name: &str) -> Result<Option<KvEntry>, MirrorError> {
+    pub(crate) async fn entry(&mut self, name: &str) -> Result<Option<KvEntry>, StepError> {
         let key = self.full_key(name);
         let found = if is_url_safe(&key) {
             let (response, _) = self
@@ -259,7 +230,7 @@ impl RemoteStore {
     }
 
     /// Reads a key through the transaction endpoint, for keys that a URL path cannot address.
-    async fn entry_by_txn(&mut self, key: &str) -> Result<Option<KvEntry>, MirrorError> {
+    async fn entry_by_txn(&mut self, key: &str) -> Result<Option<KvEntry>, StepError> {
         let get = json!([{"KV": {"Verb": "get", "Key": key}}]);
         let result: Value = match self
             .send(ApiRequest::put("txn", get.to_string()), RESPONSE_TIMEOUT)
@@ -270,7 +241,7 @@ impl RemoteStore {
         };
         let entry = serde_json::from_value(result["Results"][0]["KV"].clone());
         entry.map(Some).map_err(|_| {
-            MirrorError::Transient(format!(
+            StepError::Transient(format!(
                 "{} returned no valid entry for key {key:?}",
                 self.client.address()
             ))
@@ -279,14 +250,14 @@ impl RemoteStore {
 
     /// Returns the index of the whole KV store. This index decreases only if the cluster is restored or
     /// replaced, whereas the index of a prefix can also decrease when its tombstones are garbage-collected.
-    pub(super) async fn index(&mut self) -> Result<u64, MirrorError> {
+    pub(crate) async fn index(&mut self) -> Result<u64, StepError> {
         // A read of a nonexistent key returns the index of the whole KV store.
         let path = format!("kv/{}{STATE_PREFIX}none", self.prefix);
         Ok(self.read_kv(ApiRequest::get(&path), RESPONSE_TIMEOUT).await?.1)
     }
 
     /// Streams all entries under `subtree` in key order.
-    pub(super) async fn stream_entries(&mut self, subtree: &str) -> Result<EntryStream, MirrorError> {
+    pub(crate) async fn stream_entries(&mut self, subtree: &str) -> Result<EntryStream, StepError> {
         let path = format!("kv/{}", self.full_key(subtree));
         let request = ApiRequest::get(&path).with("recurse", "").with("consistent", "");
         let mut client = self.client.with_new_connection();
@@ -298,7 +269,7 @@ impl RemoteStore {
             })) => None,
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => {
-                return Err(MirrorError::Transient(format!(
+                return Err(StepError::Transient(format!(
                     "Request to {} timed out",
                     client.address()
                 )));
@@ -316,7 +287,7 @@ impl RemoteStore {
 
 /// A streamed recursive KV listing.
 #[derive(Debug)]
-pub(super) struct EntryStream {
+pub(crate) struct EntryStream {
     store: RemoteStore,
     /// The response body, or `None` once it is exhausted.
     stream: Option<ResponseStream>,
@@ -326,9 +297,9 @@ pub(super) struct EntryStream {
 
 impl EntryStream {
     /// Returns the next mirrored entry, or `None` at the end of the listing.
-    pub(super) async fn next(&mut self) -> Result<Option<KvEntry>, MirrorError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<KvEntry>, StepError> {
         let stream_error = |store: &RemoteStore, reason: &dyn std::fmt::Display| {
-            MirrorError::Transient(format!(
+            StepError::Transient(format!(
                 "Failed to read the key listing from {}: {reason}",
                 store.client.address()
             ))
@@ -375,7 +346,7 @@ impl EntryStream {
 
 /// Returns `true` if a URL path can address `key`. Servers normalize paths such as `a//b`, `a/./b` and
 /// `a/../b`, and reject non-printable characters.
-pub(super) fn is_url_safe(key: &str) -> bool {
+pub(crate) fn is_url_safe(key: &str) -> bool {
     let mut parts = key.split('/').rev();
     let last = parts.next().unwrap_or_default();
     // Quoting expands non-printable characters, which the length reveals. A replacement character may stand

@@ -14,22 +14,22 @@ use tokio::sync::Notify;
 const SCOPES_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum WriteScope {
+pub(crate) enum WriteScope {
     Key(String),
     /// All keys with this prefix.
     Prefix(String),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct WriteTracker {
+pub(crate) struct WriteTracker {
     scopes: Mutex<BTreeSet<WriteScope>>,
-    pub(super) changed: Notify,
+    pub(crate) changed: Notify,
 }
 
 impl WriteTracker {
     /// Records the keys that a write request may have modified. Called even if the request failed, because
     /// its outcome may be unknown.
-    pub(super) fn record_request(&self, head: &Parts, body: &[u8]) {
+    pub(crate) fn record_request(&self, head: &Parts, body: &[u8]) {
         self.add(request_scopes(
             head.uri.path(),
             head.uri.query().unwrap_or_default(),
@@ -37,7 +37,7 @@ impl WriteTracker {
         ));
     }
 
-    pub(super) fn add(&self, new_scopes: impl IntoIterator<Item = WriteScope>) {
+    pub(crate) fn add(&self, new_scopes: impl IntoIterator<Item = WriteScope>) {
         let mut scopes = self.scopes.lock();
         scopes.extend(new_scopes);
         if scopes.len() > SCOPES_MAX {
@@ -49,7 +49,7 @@ impl WriteTracker {
     }
 
     /// Returns and clears the scopes recorded since the last call.
-    pub(super) fn take(&self) -> BTreeSet<WriteScope> {
+    pub(crate) fn take(&self) -> BTreeSet<WriteScope> {
         std::mem::take(&mut *self.scopes.lock())
     }
 }

@@ -11,8 +11,8 @@ use lictor_client::{ApiRequest, Client, ClientError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::remote_store::{MirrorError, RemoteStore};
-use crate::args::mirror::MirrorDataKind;
+use crate::remote_store::RemoteStore;
+use crate::{MirrorDataKind, StepError};
 
 /// Resource kinds in dependency order: each kind comes after the kinds that it can refer to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -113,9 +113,9 @@ impl ResourceKind {
 type IdsByKind = BTreeMap<ResourceKind, BTreeSet<String>>;
 
 #[derive(Debug)]
-pub(super) struct ResourceMirror {
+pub(crate) struct ResourceMirror {
     kinds: BTreeSet<ResourceKind>,
-    pub(super) with_sessions: bool,
+    pub(crate) with_sessions: bool,
     target: Client,
     /// Prefix of the manifest keys on the target. `manifests` caches the contents of each key.
     manifest_prefix: String,
@@ -132,7 +132,7 @@ pub(super) struct ResourceMirror {
 }
 
 impl ResourceMirror {
-    pub(super) fn new(include: &[MirrorDataKind], target: &Client, manifest_prefix: String) -> Self {
+    pub(crate) fn new(include: &[MirrorDataKind], target: &Client, manifest_prefix: String) -> Self {
         Self {
             kinds: include
                 .iter()
@@ -153,12 +153,12 @@ impl ResourceMirror {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.kinds.is_empty()
     }
 
     /// Copies the changes since the last call. Returns a message for each newly skipped object.
-    pub(super) async fn copy(&mut self, source: &mut RemoteStore) -> Result<Vec<String>, MirrorError> {
+    pub(crate) async fn copy(&mut self, source: &mut RemoteStore) -> Result<Vec<String>, StepError> {
         if self.is_empty() {
             return Ok(Vec::new());
         }
@@ -188,7 +188,7 @@ impl ResourceMirror {
         self.copied.get_or_insert_default().entry(kind).or_default()
     }
 
-    async fn load_manifests(&mut self) -> Result<(), MirrorError> {
+    async fn load_manifests(&mut self) -> Result<(), StepError> {
         if self.copied.is_some() {
             return Ok(());
         }
@@ -230,7 +230,7 @@ impl ResourceMirror {
         Ok(())
     }
 
-    async fn save_manifests(&mut self) -> Result<(), MirrorError> {
+    async fn save_manifests(&mut self) -> Result<(), StepError> {
         let mut manifests: BTreeMap<String, IdsByKind> = self
             .manifests
             .keys()
@@ -264,7 +264,7 @@ impl ResourceMirror {
         &mut self,
         kind: ResourceKind,
         source: &mut RemoteStore,
-    ) -> Result<Vec<String>, MirrorError> {
+    ) -> Result<Vec<String>, StepError> {
         let Some((list, index)) = source.list(kind.list_path(), kind.noun()).await? else {
             // ACLs are disabled on the source, and enabling them requires a restart.
             self.kinds.remove(&kind);
@@ -284,7 +284,7 @@ impl ResourceMirror {
             )
         {
             // Every Consul cluster has at least one of these, so an empty listing must not trigger deletions.
-            return Err(MirrorError::Transient(format!(
+            return Err(StepError::Transient(format!(
                 "The source returned an empty {} list, which a healthy Consul cluster never does",
                 kind.noun()
             )));
@@ -343,7 +343,7 @@ impl ResourceMirror {
     }
 
     /// Fetches the services of all copied nodes, except the built-in `consul` service.
-    async fn services(&mut self, source: &mut RemoteStore) -> Result<Vec<Value>, MirrorError> {
+    async fn services(&mut self, source: &mut RemoteStore) -> Result<Vec<Value>, StepError> {
         let mut rows = Vec::new();
         for node in self.copied(ResourceKind::Node).clone() {
             let path = format!("catalog/node/{node}");
@@ -367,7 +367,7 @@ impl ResourceMirror {
         id: &str,
         row: &Value,
         source: &mut RemoteStore,
-    ) -> Result<Option<String>, MirrorError> {
+    ) -> Result<Option<String>, StepError> {
         let mut row = row.clone();
         if matches!(
             kind,
@@ -413,7 +413,7 @@ impl ResourceMirror {
             | ResourceKind::Query => (kind.path(id), row),
             ResourceKind::Token => {
                 if row["SecretID"] == "<hidden>" {
-                    return Err(MirrorError::Permanent(
+                    return Err(StepError::Permanent(
                         "The source token cannot read token secrets; use a token with acl = \"write\""
                             .to_owned(),
                     ));
@@ -433,7 +433,7 @@ impl ResourceMirror {
             .await
     }
 
-    async fn delete(&mut self, kind: ResourceKind, id: &str) -> Result<Option<String>, MirrorError> {
+    async fn delete(&mut self, kind: ResourceKind, id: &str) -> Result<Option<String>, StepError> {
         let (node, local_id) = id.split_once('/').unwrap_or((id, ""));
         let body = match kind {
             ResourceKind::Node => json!({"Node": id}),
@@ -450,14 +450,14 @@ impl ResourceMirror {
         &mut self,
         request: ApiRequest<'_>,
         kind: ResourceKind,
-    ) -> Result<Option<String>, MirrorError> {
+    ) -> Result<Option<String>, StepError> {
         let is_delete = request.method == hyper::Method::DELETE;
         match self.target.send(request).await {
             Ok(_) => Ok(None),
             Err(ClientError::Status {
                 status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
                 body,
-            }) => Err(MirrorError::Permanent(format!(
+            }) => Err(StepError::Permanent(format!(
                 "Failed to write {} to the target, which denied access: {body}",
                 kind.noun()
             ))),

@@ -8,9 +8,10 @@ use lictor_client::KvEntry;
 use tokio::task::JoinSet;
 
 use super::Mirror;
-use super::diff::{Difference, KeyDiff, record_lock};
-use super::remote_store::{KeyListing, MirrorError, RemoteStore, is_url_safe};
-use super::write_tracker::WriteScope;
+use crate::StepError;
+use crate::diff::{Difference, KeyDiff, record_lock};
+use crate::remote_store::{KeyListing, RemoteStore, is_url_safe};
+use crate::write_tracker::WriteScope;
 
 /// Below this number of keys, every sync is a full comparison, because its two requests are cheaper than
 /// searching for the changes.
@@ -25,7 +26,7 @@ const CONCURRENT_READS_MAX: usize = 16;
 
 impl Mirror {
     /// Starts a sync step. If the previous step was interrupted, first fences off its in-flight transactions.
-    async fn begin_step(&mut self) -> Result<(), MirrorError> {
+    async fn begin_step(&mut self) -> Result<(), StepError> {
         if std::mem::replace(&mut self.step_in_progress, true) {
             self.writer.fence().await?;
         }
@@ -33,7 +34,7 @@ impl Mirror {
     }
 
     /// Copies only the keys that clients wrote through the proxy.
-    pub(super) async fn sync_proxied_writes(&mut self) -> Result<(), MirrorError> {
+    pub(super) async fn sync_proxied_writes(&mut self) -> Result<(), StepError> {
         self.begin_step().await?;
         self.copy_tracked_writes().await?;
         self.writer.drain().await?;
@@ -42,7 +43,7 @@ impl Mirror {
     }
 
     /// Brings the target up to date with the source's current keys.
-    pub(super) async fn sync_keys(&mut self) -> Result<(), MirrorError> {
+    pub(super) async fn sync_keys(&mut self) -> Result<(), StepError> {
         self.begin_step().await?;
         // All subsequent reads include every write up to this index.
         let index = self.source.index().await?;
@@ -53,7 +54,7 @@ impl Mirror {
             self.writer.save_state().await?;
         }
         if let Some(index) = self.writer.state.regressed_to_index {
-            return Err(MirrorError::Permanent(format!(
+            return Err(StepError::Permanent(format!(
                 "The source's index went backwards from {last_index} to {index}, so the source was \
                  restored from a snapshot or replaced. The target was not changed. Use -force to \
                  overwrite the target with the source's current data",
@@ -74,7 +75,7 @@ impl Mirror {
 
     /// Compares a prefix on both sides and writes the differences to the target. Returns the number of source
     /// keys under the prefix.
-    async fn copy_prefix(&mut self, prefix: &str) -> Result<u64, MirrorError> {
+    async fn copy_prefix(&mut self, prefix: &str) -> Result<u64, StepError> {
         let (source, target) = (
             self.source.stream_entries(prefix).await?,
             self.target.stream_entries(prefix).await?,
@@ -86,7 +87,7 @@ impl Mirror {
             }
             if !self.source.list_keys(prefix, None).await?.names.is_empty() {
                 let address = self.source.client.address();
-                return Err(MirrorError::Transient(format!(
+                return Err(StepError::Transient(format!(
                     "{address} returned no entries for a prefix that has keys"
                 )));
             }
@@ -115,13 +116,13 @@ impl Mirror {
 
     /// Checks whether the source has no keys at all. An empty source may have lost its data, so the mirror
     /// then deletes nothing from the target.
-    pub(super) async fn is_source_empty(&mut self) -> Result<bool, MirrorError> {
+    pub(super) async fn is_source_empty(&mut self) -> Result<bool, StepError> {
         self.source_is_empty = self.source.list_keys("", None).await?.names.is_empty();
         Ok(self.source_is_empty)
     }
 
     /// Copies the changes after `since` by descending only into prefixes whose index is greater.
-    async fn copy_changed(&mut self, since: u64) -> Result<(), MirrorError> {
+    async fn copy_changed(&mut self, since: u64) -> Result<(), StepError> {
         let root = self.source.list_keys("", None).await?;
         self.source_is_empty = root.names.is_empty();
         if self.source_is_empty {
@@ -154,7 +155,7 @@ impl Mirror {
         source_listing: KeyListing,
         since: u64,
         pending: &mut Vec<String>,
-    ) -> Result<(), MirrorError> {
+    ) -> Result<(), StepError> {
         let is_child_prefix = |name: &str| name.ends_with('/') && name != prefix;
         let has_child_prefixes = source_listing.names.iter().any(|name| is_child_prefix(name));
         let all_url_safe = source_listing
@@ -185,7 +186,7 @@ impl Mirror {
 
     /// Copies the keys that clients wrote through the proxy since the last call. Does nothing if the proxy is
     /// not running.
-    pub(super) async fn copy_tracked_writes(&mut self) -> Result<(), MirrorError> {
+    pub(super) async fn copy_tracked_writes(&mut self) -> Result<(), StepError> {
         let Some(tracker) = self.write_tracker.clone() else {
             return Ok(());
         };
@@ -199,7 +200,7 @@ impl Mirror {
 
     /// Copies the given keys and prefixes. Flushes the writer before each step, so that an in-flight older
     /// value cannot overwrite a newer one.
-    async fn copy_scopes(&mut self, scopes: &BTreeSet<WriteScope>) -> Result<(), MirrorError> {
+    async fn copy_scopes(&mut self, scopes: &BTreeSet<WriteScope>) -> Result<(), StepError> {
         let mut names = Vec::new();
         for scope in scopes {
             match scope {
@@ -219,7 +220,7 @@ impl Mirror {
 
     /// Copies each of the given keys that was modified after `since`, and deletes those that the source no
     /// longer has.
-    pub(super) async fn copy_keys(&mut self, names: Vec<String>, since: u64) -> Result<(), MirrorError> {
+    pub(super) async fn copy_keys(&mut self, names: Vec<String>, since: u64) -> Result<(), StepError> {
         for names in names.chunks(CONCURRENT_READS_MAX) {
             for (name, entry) in self.read_all(names.to_vec(), read_entry).await? {
                 self.apply_entry(&name, entry, since).await?;
@@ -233,7 +234,7 @@ impl Mirror {
         &mut self,
         names: Vec<String>,
         read: fn(RemoteStore, String) -> ReadFuture<T>,
-    ) -> Result<Vec<(String, T)>, MirrorError> {
+    ) -> Result<Vec<(String, T)>, StepError> {
         let mut reads = JoinSet::new();
         for name in names {
             let store = self
@@ -244,19 +245,14 @@ impl Mirror {
         }
         let mut results = Vec::new();
         while let Some(read) = reads.join_next().await {
-            let (store, name, found) = read.map_err(|error| MirrorError::Transient(error.to_string()))?;
+            let (store, name, found) = read.map_err(|error| StepError::Transient(error.to_string()))?;
             self.readers.push(store);
             results.push((name, found?));
         }
         Ok(results)
     }
 
-    async fn apply_entry(
-        &mut self,
-        name: &str,
-        entry: Option<KvEntry>,
-        since: u64,
-    ) -> Result<(), MirrorError> {
+    async fn apply_entry(&mut self, name: &str, entry: Option<KvEntry>, since: u64) -> Result<(), StepError> {
         match entry {
             Some(entry) if entry.modify_index <= since => {}
             Some(entry) => {
@@ -280,7 +276,7 @@ impl Mirror {
     }
 }
 
-type ReadFuture<T> = Pin<Box<dyn Future<Output = (RemoteStore, String, Result<T, MirrorError>)> + Send>>;
+type ReadFuture<T> = Pin<Box<dyn Future<Output = (RemoteStore, String, Result<T, StepError>)> + Send>>;
 
 fn read_names(mut store: RemoteStore, prefix: String) -> ReadFuture<KeyListing> {
     Box::pin(async move {

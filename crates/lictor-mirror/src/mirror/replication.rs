@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::Mirror;
 use super::key_sync::FULL_SYNC_MAX_KEYS;
-use super::remote_store::MirrorError;
-use super::{CommandError, CommandResult, Mirror};
-use crate::commands::Ui;
+use crate::{Console, MirrorError, StepError};
 
 /// Maximum wait time of a blocking query.
 const WAIT_MAX: Duration = Duration::from_secs(300);
@@ -26,7 +25,7 @@ const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 impl Mirror {
     /// Copies all keys and then replicates changes. Returns when a cutover is requested.
-    pub(super) async fn follow(&mut self, ui: &mut Ui<'_>) -> CommandResult {
+    pub(super) async fn follow(&mut self, console: &mut dyn Console) -> Result<(), MirrorError> {
         // The source's KV index up to which the target is in sync, or `None` if a sync is needed.
         let mut synced_index = None;
         let mut wait_max = WAIT_MAX;
@@ -50,40 +49,40 @@ impl Mirror {
                         .is_none_or(|last_sync: Instant| last_sync.elapsed() >= REPORT_INTERVAL)
                     {
                         resources_synced_at = Some(Instant::now());
-                        match self.copy_resources(ui).await {
-                            Err(MirrorError::Transient(reason)) => {
-                                self.print_status(ui, &format!("{reason}; retrying"))?
+                        match self.copy_resources(console).await {
+                            Err(StepError::Transient(reason)) => {
+                                self.print_status(console, &format!("{reason}; retrying"))?
                             }
                             result => result?,
                         }
                     }
                     wait_max = (wait_max * 5 / 4).min(WAIT_MAX);
                     if std::mem::take(&mut is_down) {
-                        self.print_status(ui, "Replication resumed")?;
+                        self.print_status(console, "Replication resumed")?;
                     }
                     self.metrics.following.set(1);
                     if was_empty.replace(self.source_is_empty) != Some(self.source_is_empty) {
-                        self.report_key_count(ui)?;
+                        self.report_key_count(console)?;
                     }
                     let is_due = last_report
                         .is_none_or(|last_report: Instant| last_report.elapsed() >= REPORT_INTERVAL);
                     if is_due && (last_report.is_none() || self.unreported_counts() != (0, 0)) {
-                        self.report_progress(ui).await?;
+                        self.report_progress(console).await?;
                         last_report = Some(Instant::now());
                     }
                 }
-                Err(MirrorError::Permanent(reason)) => return Err(CommandError(reason)),
+                Err(error @ StepError::Permanent(_)) => return Err(error.into()),
                 // A proxy or load balancer probably timed out the blocking query, so use a shorter wait.
-                Err(MirrorError::Transient(_))
+                Err(StepError::Transient(_))
                     if synced_index.is_some() && started.elapsed() >= PROXY_TIMEOUT_MIN =>
                 {
                     wait_max = started.elapsed() * 3 / 4;
                 }
-                Err(MirrorError::Transient(reason)) => {
+                Err(StepError::Transient(reason)) => {
                     self.metrics.following.set(0);
                     self.metrics.errors.increment();
                     if !std::mem::replace(&mut is_down, true) {
-                        self.print_status(ui, &format!("{reason}; retrying"))?;
+                        self.print_status(console, &format!("{reason}; retrying"))?;
                     }
                     // Force a full comparison. The source garbage-collects tombstones, so after an outage its
                     // indexes may no longer reveal deletions.
@@ -97,7 +96,7 @@ impl Mirror {
     }
 
     /// If the target is in sync, waits up to `wait` for a change on the source. Then copies any changes.
-    async fn step(&mut self, synced_index: &mut Option<u64>, wait: Duration) -> Result<(), MirrorError> {
+    async fn step(&mut self, synced_index: &mut Option<u64>, wait: Duration) -> Result<(), StepError> {
         let blocking = synced_index.map(|index| (index, wait));
         let tracker = self
             .write_tracker
@@ -131,15 +130,18 @@ impl Mirror {
     }
 
     /// Prints the number of mirrored keys, and a notice if the source is empty or locks are not being copied.
-    pub(super) fn report_key_count(&mut self, ui: &mut Ui<'_>) -> CommandResult {
+    pub(super) fn report_key_count(&mut self, console: &mut dyn Console) -> Result<(), MirrorError> {
         let address = self.source.client.address().to_string();
         if self.source_is_empty {
             let text = format!(
                 "{address} has no keys under the source prefix; not deleting any keys from the target"
             );
-            return self.print_status(ui, &text);
+            return self.print_status(console, &text);
         }
-        self.print_status(ui, &format!("Mirrored {} keys from {address}", self.key_count))?;
+        self.print_status(
+            console,
+            &format!("Mirrored {} keys from {address}", self.key_count),
+        )?;
         let locked = self
             .locks
             .values()
@@ -150,21 +152,21 @@ impl Mirror {
                 "{locked} keys are locked; their values are copied, but locks and sessions are \
                  copied only with -include=sessions"
             );
-            self.print_status(ui, &text)?;
+            self.print_status(console, &text)?;
         }
         Ok(())
     }
 
     /// Copies the non-KV resources selected with `-include`, and prints each newly skipped object.
-    pub(super) async fn copy_resources(&mut self, ui: &mut Ui<'_>) -> Result<(), MirrorError> {
+    pub(super) async fn copy_resources(&mut self, console: &mut dyn Console) -> Result<(), StepError> {
         for text in self.resources.copy(&mut self.source).await? {
-            self.print_status(ui, &text)
-                .map_err(|CommandError(reason)| MirrorError::Permanent(reason))?;
+            self.print_status(console, &text)
+                .map_err(|error| StepError::Permanent(error.to_string()))?;
         }
         Ok(())
     }
 
-    pub(super) fn print_status(&self, ui: &mut Ui<'_>, text: &str) -> CommandResult {
-        Ok(self.bar.suspend(|| ui.flush_line(text))?)
+    pub(super) fn print_status(&self, console: &mut dyn Console, text: &str) -> Result<(), MirrorError> {
+        Ok(self.bar.suspend(|| console.flush_line(text))?)
     }
 }

@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 
 use lictor_client::KvEntry;
 
-use super::remote_store::{EntryStream, MirrorError};
+use crate::StepError;
+use crate::remote_store::EntryStream;
 
 /// Maps each key that has ever been locked to its holder's session ID (empty if unlocked) and its
 /// `LockIndex`, which clients use as a fencing token.
-pub(super) type LockStates = BTreeMap<String, (String, u64)>;
+pub(crate) type LockStates = BTreeMap<String, (String, u64)>;
 
-pub(super) fn record_lock(locks: &mut LockStates, entry: &KvEntry) {
+pub(crate) fn record_lock(locks: &mut LockStates, entry: &KvEntry) {
     if entry.session.is_empty() && entry.lock_index == 0 {
         locks.remove(&entry.key);
     } else {
@@ -22,7 +23,7 @@ pub(super) fn record_lock(locks: &mut LockStates, entry: &KvEntry) {
 
 /// One difference between the source and the target.
 #[derive(Debug)]
-pub(super) enum Difference {
+pub(crate) enum Difference {
     /// The key exists only in the source.
     Missing(KvEntry),
     /// The value or flags differ. Holds the source's entry.
@@ -32,13 +33,13 @@ pub(super) enum Difference {
 }
 
 #[derive(Debug)]
-pub(super) struct KeyDiff {
+pub(crate) struct KeyDiff {
     source: PeekableEntries,
     target: PeekableEntries,
     /// Number of source keys compared so far.
-    pub(super) keys: u64,
+    pub(crate) keys: u64,
     /// Lock state of the compared source keys that have ever been locked.
-    pub(super) locks: LockStates,
+    pub(crate) locks: LockStates,
 }
 
 /// A stream of KV entries with one entry of lookahead.
@@ -49,13 +50,13 @@ struct PeekableEntries {
 }
 
 impl PeekableEntries {
-    async fn new(mut entries: EntryStream) -> Result<Self, MirrorError> {
+    async fn new(mut entries: EntryStream) -> Result<Self, StepError> {
         let next = entries.next().await?;
         Ok(Self { entries, next })
     }
 
     /// Returns the buffered entry and reads the next one. Fails if the keys are not strictly ascending.
-    async fn advance(&mut self) -> Result<Option<KvEntry>, MirrorError> {
+    async fn advance(&mut self) -> Result<Option<KvEntry>, StepError> {
         let next = self.entries.next().await?;
         if let (Some(last), Some(next)) = (&self.next, &next)
             && last.key >= next.key
@@ -64,14 +65,14 @@ impl PeekableEntries {
                 "Key listing is not sorted: {:?} was returned after {:?}",
                 next.key, last.key
             );
-            return Err(MirrorError::Transient(text));
+            return Err(StepError::Transient(text));
         }
         Ok(std::mem::replace(&mut self.next, next))
     }
 }
 
 impl KeyDiff {
-    pub(super) async fn new(source: EntryStream, target: EntryStream) -> Result<Self, MirrorError> {
+    pub(crate) async fn new(source: EntryStream, target: EntryStream) -> Result<Self, StepError> {
         Ok(Self {
             source: PeekableEntries::new(source).await?,
             target: PeekableEntries::new(target).await?,
@@ -81,13 +82,13 @@ impl KeyDiff {
     }
 
     /// Returns `true` if the source listing has no more entries.
-    pub(super) fn is_source_exhausted(&self) -> bool {
+    pub(crate) fn is_source_exhausted(&self) -> bool {
         self.source.next.is_none()
     }
 
     /// Returns the next difference. A key is reported as absent from the source only after the source listing
     /// has passed it or has ended cleanly, so a truncated listing never causes a deletion.
-    pub(super) async fn next(&mut self) -> Result<Option<Difference>, MirrorError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Difference>, StepError> {
         loop {
             let order = match (&self.source.next, &self.target.next) {
                 (None, None) => return Ok(None),

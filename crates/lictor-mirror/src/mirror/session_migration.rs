@@ -4,9 +4,8 @@
 use lictor_client::ApiRequest;
 use serde_json::{Value, json};
 
-use super::remote_store::MirrorError;
-use super::{CommandResult, Mirror};
-use crate::commands::Ui;
+use super::Mirror;
+use crate::{Console, MirrorError, StepError};
 
 /// Margin by which the target's indexes start above the source's. The source keeps accepting writes until the
 /// cutover, and would need years to close this gap.
@@ -20,7 +19,10 @@ impl Mirror {
     ///
     /// After the cutover, a client's blocking query still carries an index from the source. With a higher
     /// index on the target, that query returns immediately and the client cannot miss a change.
-    pub(super) async fn rebase_target_indexes(&mut self, ui: &mut Ui<'_>) -> CommandResult {
+    pub(super) async fn rebase_target_indexes(
+        &mut self,
+        console: &mut dyn Console,
+    ) -> Result<(), MirrorError> {
         let index = self.source.index().await?;
         if self.writer.state.index_above > index {
             return Ok(());
@@ -30,8 +32,8 @@ impl Mirror {
             .await
         {
             Ok(()) => self.writer.state.index_above = index + INDEX_MARGIN,
-            Err(MirrorError::Transient(reason)) => return Err(super::CommandError(reason)),
-            Err(MirrorError::Permanent(reason)) => ui.warn(format_args!(
+            Err(error @ StepError::Transient(_)) => return Err(error.into()),
+            Err(StepError::Permanent(reason)) => console.warn(&format!(
                 "Warning: failed to raise the target's indexes above the source's, so a blocking \
                  query may miss a change at cutover until it is reissued: {reason}"
             ))?,
@@ -41,7 +43,7 @@ impl Mirror {
 
     /// Imports the source's sessions, with their IDs and locks, so that lock holders keep their locks on the
     /// target.
-    pub(super) async fn import_sessions(&mut self) -> Result<(), MirrorError> {
+    pub(super) async fn import_sessions(&mut self) -> Result<(), StepError> {
         if !self.resources.with_sessions {
             return Ok(());
         }
@@ -58,14 +60,12 @@ impl Mirror {
         self.writer.drain().await?;
         for sessions in sessions.chunks(BATCH_MAX_ROWS) {
             let imported = self.send_adopt_request(json!({"Sessions": sessions})).await;
-            imported.map_err(
-                |(MirrorError::Transient(reason) | MirrorError::Permanent(reason))| {
-                    MirrorError::Transient(format!(
-                        "Failed to import sessions into the target (their nodes and checks must exist \
+            imported.map_err(|(StepError::Transient(reason) | StepError::Permanent(reason))| {
+                StepError::Transient(format!(
+                    "Failed to import sessions into the target (their nodes and checks must exist \
                      there): {reason}"
-                    ))
-                },
-            )?;
+                ))
+            })?;
         }
         let locks: Vec<Value> = self
             .locks
@@ -93,7 +93,7 @@ impl Mirror {
         self.synced_index = 0;
     }
 
-    async fn send_adopt_request(&mut self, body: Value) -> Result<(), MirrorError> {
+    async fn send_adopt_request(&mut self, body: Value) -> Result<(), StepError> {
         let request = ApiRequest::put("operator/adopt", body.to_string());
         Ok(self.target.client.send(request).await.map(drop)?)
     }

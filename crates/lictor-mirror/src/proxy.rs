@@ -24,14 +24,13 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use lictor_client::{Client, RequestBody, os_error};
+use lictor_client::{Client, RequestBody};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, watch};
 use tokio::time::timeout;
 
-use super::CommandError;
-use super::remote_store::MirrorError;
-use super::write_tracker::WriteTracker;
+use crate::write_tracker::WriteTracker;
+use crate::{MirrorError, StepError};
 
 /// Maximum time that the cutover waits for in-flight writes.
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,7 +55,7 @@ const HOP_BY_HOP_HEADERS: [HeaderName; 6] = [
 type ProxyResponse = Response<Either<BoxBody<Bytes, hyper::Error>, Full<Bytes>>>;
 
 #[derive(Debug)]
-pub(super) struct Proxy {
+pub(crate) struct Proxy {
     source: Arc<ConnPool>,
     target: Arc<ConnPool>,
     /// Whether the cutover has completed. Each write holds the read lock until the upstream responds, and the
@@ -69,7 +68,7 @@ pub(super) struct Proxy {
 
 /// Blocks new client requests for as long as it is held.
 #[derive(Debug)]
-pub(super) struct PauseGuard(OwnedRwLockWriteGuard<bool>);
+pub(crate) struct PauseGuard(OwnedRwLockWriteGuard<bool>);
 
 /// A pool of connections to the source or the target. Clients share the pool, because servers limit the
 /// number of connections per client address.
@@ -119,7 +118,7 @@ impl Drop for PooledConn {
 }
 
 impl Proxy {
-    pub(super) fn new(
+    pub(crate) fn new(
         source: &Client,
         target: &Client,
         write_tracker: &Arc<WriteTracker>,
@@ -135,7 +134,7 @@ impl Proxy {
     }
 
     /// Starts serving on `address` and returns the bound address.
-    pub(super) async fn start(self: &Arc<Self>, address: &str) -> Result<SocketAddr, CommandError> {
+    pub(crate) async fn start(self: &Arc<Self>, address: &str) -> Result<SocketAddr, MirrorError> {
         let proxy = Arc::clone(self);
         listen(address, move |stream| Arc::clone(&proxy).serve(stream)).await
     }
@@ -195,31 +194,28 @@ impl Proxy {
     }
 
     /// Waits for in-flight writes to complete, then blocks new requests until the returned guard is dropped.
-    pub(super) async fn pause(&self) -> Result<PauseGuard, MirrorError> {
+    pub(crate) async fn pause(&self) -> Result<PauseGuard, StepError> {
         let guard = timeout(WRITE_DRAIN_TIMEOUT, Arc::clone(&self.is_cut_over).write_owned()).await;
-        let timed_out = || {
-            MirrorError::Transient("Timed out waiting for in-flight client writes to the source".to_owned())
-        };
+        let timed_out =
+            || StepError::Transient("Timed out waiting for in-flight client writes to the source".to_owned());
         guard.map(PauseGuard).map_err(|_| timed_out())
     }
 
     /// Routes all further requests to the target and unblocks the clients.
-    pub(super) fn cut_over(&self, mut guard: PauseGuard) {
+    pub(crate) fn cut_over(&self, mut guard: PauseGuard) {
         *guard.0 = true;
         self.cutover.send_replace(());
     }
 }
 
 /// Listens on `address` and spawns `serve` for each connection. Returns the bound address.
-pub(super) async fn listen<F: Future<Output = ()> + Send + 'static>(
+pub(crate) async fn listen<F: Future<Output = ()> + Send + 'static>(
     address: &str,
     serve: impl Fn(TcpStream) -> F + Send + 'static,
-) -> Result<SocketAddr, CommandError> {
-    let failed = |error: std::io::Error| {
-        CommandError(format!(
-            "Error! Failed to listen on {address}: {}",
-            os_error(&error)
-        ))
+) -> Result<SocketAddr, MirrorError> {
+    let failed = |cause| MirrorError::Listen {
+        address: address.to_owned(),
+        cause,
     };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
     let local_addr = listener.local_addr().map_err(failed)?;

@@ -13,35 +13,35 @@ use tokio::net::TcpStream;
 
 /// An atomic counter or gauge.
 #[derive(Debug, Default)]
-pub(super) struct Metric(AtomicU64);
+pub(crate) struct Metric(AtomicU64);
 
 impl Metric {
-    pub(super) fn increment(&self) {
+    pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn set(&self, value: u64) {
+    pub(crate) fn set(&self, value: u64) {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    pub(super) fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 /// The mirror's metrics. [`Self::encode`] has the description of each.
 #[derive(Debug, Default)]
-pub(super) struct MirrorMetrics {
-    pub(super) written: Metric,
-    pub(super) deleted: Metric,
-    pub(super) errors: Metric,
-    pub(super) index: Metric,
-    pub(super) following: Metric,
+pub(crate) struct MirrorMetrics {
+    pub(crate) written: Metric,
+    pub(crate) deleted: Metric,
+    pub(crate) errors: Metric,
+    pub(crate) index: Metric,
+    pub(crate) following: Metric,
 }
 
 impl MirrorMetrics {
     /// Serves one connection, responding to every request with the metrics in Prometheus text format.
-    pub(super) async fn serve(self: Arc<Self>, stream: TcpStream) {
+    pub(crate) async fn serve(self: Arc<Self>, stream: TcpStream) {
         let service = service_fn(|_| {
             let response = Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
             std::future::ready(response.body(Full::<Bytes>::from(self.encode())))

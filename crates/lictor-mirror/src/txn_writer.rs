@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::remote_store::{MirrorError, RESPONSE_TIMEOUT, RemoteStore, is_url_safe};
-use crate::args::mirror::MirrorDataKind;
+use crate::remote_store::{RESPONSE_TIMEOUT, RemoteStore, is_url_safe};
+use crate::{MirrorDataKind, StepError};
 
 /// Maximum number of operations per transaction, including the fencing check. Every Consul version accepts
 /// this many.
@@ -29,33 +29,33 @@ const INFLIGHT_TXNS_MAX: usize = 32;
 /// The mirror's persistent state, stored as JSON in its state key on the target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct MirrorState {
+pub(crate) struct MirrorState {
     /// Address of the source. `from_prefix` is the mirrored prefix on the source.
-    pub(super) from: String,
-    pub(super) from_prefix: String,
+    pub(crate) from: String,
+    pub(crate) from_prefix: String,
     /// The `-exclude` and `-include` settings, which later runs into the same prefix inherit.
     #[serde(default)]
-    pub(super) exclude: BTreeSet<String>,
+    pub(crate) exclude: BTreeSet<String>,
     #[serde(default)]
-    pub(super) include: BTreeSet<MirrorDataKind>,
+    pub(crate) include: BTreeSet<MirrorDataKind>,
     /// Set if the source's index was ever seen to go backwards. The source then counts as a different
     /// cluster, even after its index catches up.
     #[serde(default, rename = "FellTo")]
-    pub(super) regressed_to_index: Option<u64>,
+    pub(crate) regressed_to_index: Option<u64>,
     /// Source index up to which all keys have been copied.
-    pub(super) index: u64,
+    pub(crate) index: u64,
     /// Index above which the target's indexes were rebased, or 0 if they were not rebased.
     #[serde(default)]
-    pub(super) index_above: u64,
+    pub(crate) index_above: u64,
     /// Address on which the mirror proxies clients. Empty if it runs without a proxy.
     #[serde(default, rename = "Serves")]
-    pub(super) proxy_addr: String,
+    pub(crate) proxy_addr: String,
     /// Whether the cutover has completed, making the target independent of the source.
-    pub(super) is_switched: bool,
+    pub(crate) is_switched: bool,
     /// Random ID of the mirror process that owns the target. `turn` counts how often that process has started
     /// a new fencing epoch.
-    pub(super) run: String,
-    pub(super) turn: u64,
+    pub(crate) run: String,
+    pub(crate) turn: u64,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -76,21 +76,21 @@ struct TxnError {
 }
 
 #[derive(Debug)]
-pub(super) struct TxnWriter {
+pub(crate) struct TxnWriter {
     client: Client,
     /// Name of the mirror's state key. `modify_index` is its last known `ModifyIndex`.
-    pub(super) state_key: String,
+    pub(crate) state_key: String,
     modify_index: u64,
-    pub(super) state: MirrorState,
+    pub(crate) state: MirrorState,
     /// JSON-encoded operations of the pending batch, each preceded by a comma.
     batch: Vec<u8>,
     count: usize,
-    in_flight: JoinSet<Result<Client, MirrorError>>,
+    in_flight: JoinSet<Result<Client, StepError>>,
     idle: Vec<Client>,
 }
 
 impl TxnWriter {
-    pub(super) fn new(client: Client, state_key: String, state: MirrorState) -> Self {
+    pub(crate) fn new(client: Client, state_key: String, state: MirrorState) -> Self {
         Self {
             client,
             state_key,
@@ -104,7 +104,7 @@ impl TxnWriter {
     }
 
     /// Reads the state key and remembers its `ModifyIndex`. Returns `None` if the key does not exist.
-    pub(super) async fn load_state(&mut self) -> Result<Option<MirrorState>, MirrorError> {
+    pub(crate) async fn load_state(&mut self) -> Result<Option<MirrorState>, StepError> {
         let entry = RemoteStore::new(self.client.with_new_connection(), "", &[])
             .entry(&self.state_key)
             .await?;
@@ -119,13 +119,13 @@ impl TxnWriter {
                 "Key {} on the target does not contain valid mirror state; delete it and restart the mirror",
                 self.state_key
             );
-            MirrorError::Permanent(text)
+            StepError::Permanent(text)
         })
     }
 
     /// Discards pending writes and rewrites the state key, which makes the target reject all earlier
     /// in-flight transactions. Call it after [`Self::load_state`] or after a failure.
-    pub(super) async fn fence(&mut self) -> Result<(), MirrorError> {
+    pub(crate) async fn fence(&mut self) -> Result<(), StepError> {
         self.in_flight = JoinSet::new();
         self.batch.clear();
         self.count = 0;
@@ -142,9 +142,9 @@ impl TxnWriter {
     }
 
     /// Saves the mirror's state to the state key with check-and-set.
-    pub(super) async fn save_state(&mut self) -> Result<(), MirrorError> {
+    pub(crate) async fn save_state(&mut self) -> Result<(), StepError> {
         let value =
-            serde_json::to_vec(&self.state).map_err(|error| MirrorError::Permanent(error.to_string()))?;
+            serde_json::to_vec(&self.state).map_err(|error| StepError::Permanent(error.to_string()))?;
         let op = KvTxnOp {
             verb: "cas",
             key: &self.state_key,
@@ -158,7 +158,7 @@ impl TxnWriter {
         let result: serde_json::Value = send_txn(&mut self.client, body).await?.json()?;
         let index = result["Results"][0]["KV"]["ModifyIndex"].as_u64();
         self.modify_index = index.ok_or_else(|| {
-            MirrorError::Transient(format!(
+            StepError::Transient(format!(
                 "Unexpected transaction response from the target: {result}"
             ))
         })?;
@@ -166,14 +166,14 @@ impl TxnWriter {
     }
 
     /// Deletes the mirror's state key.
-    pub(super) async fn delete_state(&mut self) -> Result<(), MirrorError> {
+    pub(crate) async fn delete_state(&mut self) -> Result<(), StepError> {
         self.client
             .send(ApiRequest::delete(&format!("kv/{}", self.state_key)))
             .await?;
         Ok(())
     }
 
-    pub(super) async fn set(&mut self, target: &RemoteStore, entry: &KvEntry) -> Result<(), MirrorError> {
+    pub(crate) async fn set(&mut self, target: &RemoteStore, entry: &KvEntry) -> Result<(), StepError> {
         let key = target.full_key(&entry.key);
         let value = entry.value.as_deref().unwrap_or_default();
         if value.len() > BATCH_BYTES && is_url_safe(&key) {
@@ -189,7 +189,7 @@ impl TxnWriter {
         self.add(&op).await
     }
 
-    pub(super) async fn delete(&mut self, target: &RemoteStore, name: &str) -> Result<(), MirrorError> {
+    pub(crate) async fn delete(&mut self, target: &RemoteStore, name: &str) -> Result<(), StepError> {
         let op = KvTxnOp {
             verb: "delete",
             key: &target.full_key(name),
@@ -200,10 +200,10 @@ impl TxnWriter {
 
     /// Writes a value that is too large for a transaction with a plain `PUT`. The fencing check is sent first
     /// as a separate request, so the two are not atomic.
-    async fn set_large_value(&mut self, key: &str, entry: &KvEntry) -> Result<(), MirrorError> {
+    async fn set_large_value(&mut self, key: &str, entry: &KvEntry) -> Result<(), StepError> {
         let value = entry
             .bytes()
-            .map_err(|error| MirrorError::Permanent(error.to_string()))?;
+            .map_err(|error| StepError::Permanent(error.to_string()))?;
         let check = self.fenced_txn_body(b"")?;
         send_txn(&mut self.client, check).await?;
         let path = format!("kv/{key}");
@@ -212,7 +212,7 @@ impl TxnWriter {
         Ok(())
     }
 
-    async fn add(&mut self, op: &KvTxnOp<'_>) -> Result<(), MirrorError> {
+    async fn add(&mut self, op: &KvTxnOp<'_>) -> Result<(), StepError> {
         if self.batch.len() + op.key.len() + op.value.len() > BATCH_BYTES {
             self.flush().await?;
         }
@@ -227,7 +227,7 @@ impl TxnWriter {
 
     /// Builds a transaction body from the fencing check and `ops`, in which each operation is preceded by a
     /// comma.
-    fn fenced_txn_body(&self, ops: &[u8]) -> Result<Vec<u8>, MirrorError> {
+    fn fenced_txn_body(&self, ops: &[u8]) -> Result<Vec<u8>, StepError> {
         let check = KvTxnOp {
             verb: "check-index",
             key: &self.state_key,
@@ -241,7 +241,7 @@ impl TxnWriter {
         Ok(body)
     }
 
-    async fn flush(&mut self) -> Result<(), MirrorError> {
+    async fn flush(&mut self) -> Result<(), StepError> {
         if self.count == 0 {
             return Ok(());
         }
@@ -260,16 +260,16 @@ impl TxnWriter {
         Ok(())
     }
 
-    async fn wait_for_one(&mut self) -> Result<(), MirrorError> {
+    async fn wait_for_one(&mut self) -> Result<(), StepError> {
         if let Some(result) = self.in_flight.join_next().await {
-            let client = result.map_err(|error| MirrorError::Transient(error.to_string()))??;
+            let client = result.map_err(|error| StepError::Transient(error.to_string()))??;
             self.idle.push(client);
         }
         Ok(())
     }
 
     /// Sends the pending batch and waits for all in-flight transactions.
-    pub(super) async fn drain(&mut self) -> Result<(), MirrorError> {
+    pub(crate) async fn drain(&mut self) -> Result<(), StepError> {
         self.flush().await?;
         while !self.in_flight.is_empty() {
             self.wait_for_one().await?;
@@ -278,25 +278,25 @@ impl TxnWriter {
     }
 }
 
-fn takeover_error() -> MirrorError {
-    MirrorError::Permanent(
+fn takeover_error() -> StepError {
+    StepError::Permanent(
         "Another mirror has taken over the target prefix or cut it over, so this mirror is stopping"
             .to_owned(),
     )
 }
 
-fn encode_op(body: &mut Vec<u8>, op: &KvTxnOp<'_>) -> Result<(), MirrorError> {
+fn encode_op(body: &mut Vec<u8>, op: &KvTxnOp<'_>) -> Result<(), StepError> {
     body.extend_from_slice(b"{\"KV\":");
-    serde_json::to_writer(&mut *body, op).map_err(|error| MirrorError::Permanent(error.to_string()))?;
+    serde_json::to_writer(&mut *body, op).map_err(|error| StepError::Permanent(error.to_string()))?;
     body.push(b'}');
     Ok(())
 }
 
 /// Sends a transaction. Its first operation must be on the state key, because a failure of that operation is
 /// reported as a takeover.
-async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, MirrorError> {
+async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, StepError> {
     let sent = timeout(RESPONSE_TIMEOUT, client.send(ApiRequest::put("txn", body))).await;
-    match sent.map_err(|_| MirrorError::Transient("Transaction on the target timed out".to_owned()))? {
+    match sent.map_err(|_| StepError::Transient("Transaction on the target timed out".to_owned()))? {
         // A proxy's own 200 response would lack `Results`. Check only the start of the body, because parsing
         // all results would cost more than the copy itself.
         Ok(response)
@@ -305,7 +305,7 @@ async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, Mir
         {
             Ok(response)
         }
-        Ok(_) => Err(MirrorError::Transient(
+        Ok(_) => Err(StepError::Transient(
             "The target's transaction response has no results".to_owned(),
         )),
         Err(ClientError::Status {
@@ -320,11 +320,11 @@ async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, Mir
                     });
             match errors.unwrap_or_default().first() {
                 Some(txn_error) if txn_error.op_index == 0 => Err(takeover_error()),
-                Some(txn_error) => Err(MirrorError::Permanent(format!(
+                Some(txn_error) => Err(StepError::Permanent(format!(
                     "The target rejected a key: {}",
                     txn_error.what
                 ))),
-                None => Err(MirrorError::Permanent(format!(
+                None => Err(StepError::Permanent(format!(
                     "The target rejected a transaction: {body}"
                 ))),
             }

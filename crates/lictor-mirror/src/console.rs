@@ -1,0 +1,39 @@
+//! The interface through which the mirror reports to the operator and learns of a shutdown request.
+
+use std::io;
+use std::pin::Pin;
+
+/// A future that completes when the operator requests a shutdown.
+pub type Shutdown = Pin<Box<dyn Future<Output = ()>>>;
+
+/// The output and the signals of the process that runs the mirror.
+pub trait Console {
+    /// Writes one line of output, which may be buffered.
+    ///
+    /// # Errors
+    ///
+    /// Returns the I/O error if the write fails.
+    fn line(&mut self, text: &str) -> io::Result<()>;
+
+    /// Writes one line of output and flushes it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the I/O error if the write fails.
+    fn flush_line(&mut self, text: &str) -> io::Result<()>;
+
+    /// Writes a warning of one line.
+    ///
+    /// # Errors
+    ///
+    /// Returns the I/O error if the write fails.
+    fn warn(&mut self, text: &str) -> io::Result<()>;
+
+    /// Starts to intercept shutdown requests. The mirror calls this only before it begins long-running work,
+    /// so an earlier request ends the process immediately.
+    ///
+    /// # Errors
+    ///
+    /// Returns the I/O error if a signal handler cannot be installed.
+    fn listen_for_shutdown(&mut self) -> io::Result<Shutdown>;
+}
