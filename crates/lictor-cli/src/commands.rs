@@ -27,6 +27,7 @@ pub(crate) mod services;
 pub(crate) mod session;
 pub(crate) mod signals;
 pub(crate) mod snapshot;
+mod table;
 pub(crate) mod tls;
 pub(crate) mod validate;
 pub(crate) mod version;
@@ -160,25 +161,4 @@ pub(crate) fn reject_arguments(rest: &[String]) -> CommandResult {
         "Too many arguments (expected 0, got {})",
         rest.len()
     )))
-}
-
-/// Prints rows as a table in which each column is as wide as its widest cell.
-pub(crate) fn print_table<const N: usize>(ui: &mut Ui<'_>, rows: &[[String; N]]) -> io::Result<()> {
-    let width = |column: usize| {
-        rows.iter()
-            .map(|row| row[column].chars().count())
-            .max()
-            .unwrap_or(0)
-    };
-    let widths: [usize; N] = std::array::from_fn(width);
-    for row in rows {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(widths) {
-            let pad = width.saturating_sub(cell.chars().count()) + 2;
-            line.push_str(cell);
-            line.extend(std::iter::repeat_n(' ', pad));
-        }
-        ui.line(line.trim_end())?;
-    }
-    Ok(())
 }

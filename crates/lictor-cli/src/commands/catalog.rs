@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use lictor_client::ApiRequest;
 use serde::Deserialize;
 
-use super::{CommandError, CommandResult, Ui, print_table, reject_arguments};
+use super::table::{WIDE_GAP, align_columns, print_table};
+use super::{CommandError, CommandResult, Ui, reject_arguments};
 use crate::args::catalog::{CatalogCommand, DatacentersArgs, NodesArgs, ServicesArgs};
 
 /// Number of characters of a node ID that are printed without `-detailed`.
 const SHORT_ID_CHARS: usize = 8;
-/// Minimum number of spaces between a service name and its tags.
-const TAGS_GAP: usize = 6;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -133,15 +132,19 @@ async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> CommandResult {
         ui.warn("No services match the given query - try expanding your search.")?;
         return Ok(());
     }
-    let width = found.keys().map(|name| name.chars().count()).max().unwrap_or(0) + TAGS_GAP;
+    let mut rows = Vec::new();
     for (name, mut tags) in found {
+        let mut row = vec![name];
         if args.tags == Some(true) {
             tags.sort();
             tags.dedup();
-            ui.line(format_args!("{name:width$}{}", tags.join(",")))?;
-        } else {
-            ui.line(name)?;
+            row.push(tags.join(","));
         }
+        rows.push(row);
+    }
+    // The lines are not trimmed: the name of a service without tags keeps its padding.
+    for line in align_columns(&rows, WIDE_GAP) {
+        ui.line(line)?;
     }
     Ok(())
 }

@@ -6,7 +6,8 @@ use lictor_client::ApiRequest;
 use regex::Regex;
 use serde::Deserialize;
 
-use super::{CommandError, ExitCodeResult, Ui, print_table};
+use super::table::print_table;
+use super::{CommandError, ExitCodeResult, Ui};
 use crate::args::cluster::MembersArgs;
 
 /// Exit code when no member matches the filters.

@@ -5,7 +5,8 @@ use hyper::StatusCode;
 use lictor_client::{ApiRequest, ApiResponse, ClientError};
 use serde_json::{Map, Value, json};
 
-use super::{CommandError, CommandResult, Ui, print_table, query_failed};
+use super::table::print_table;
+use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::OutputFormat;
 use crate::args::client::ClientArgs;
 use crate::args::session::{CreateArgs, SessionCommand};

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use super::{CommandError, CommandResult, Ui};
 use crate::args::node::ClientOnlyArgs;
 use crate::args::operator::{RaftCommand, RemovePeerArgs, TransferLeaderArgs};
-use crate::commands::print_table;
+use crate::commands::table::print_table;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

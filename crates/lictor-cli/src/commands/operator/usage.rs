@@ -1,16 +1,13 @@
 //! Implements `operator usage`, which reports service and node counts.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::operator::{InstancesArgs, UsageCommand};
-
-/// Number of spaces between columns.
-const COLUMN_GAP: usize = 6;
+use crate::commands::table::{WIDE_GAP, print_table_with_gap};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -86,7 +83,7 @@ fn show_billable(
             row.drain(..1.min(row.len()));
         }
     }
-    print_columns(&rows, ui)?;
+    print_table_with_gap(ui, &rows, WIDE_GAP)?;
     ui.line("\n\nNodes")?;
     let mut rows = vec![cells(["Datacenter", "Count"])];
     for (name, datacenter) in usage {
@@ -94,7 +91,7 @@ fn show_billable(
     }
     rows.push(Vec::new());
     rows.push(cells(["Total", &sum(|datacenter| datacenter.nodes).to_string()]));
-    print_columns(&rows, ui)?;
+    print_table_with_gap(ui, &rows, WIDE_GAP)?;
     ui.line("")?;
     Ok(())
 }
@@ -122,27 +119,11 @@ fn show_connect(
             row.drain(..1.min(row.len()));
         }
     }
-    print_columns(&rows, ui)
+    Ok(print_table_with_gap(ui, &rows, WIDE_GAP)?)
 }
 
 fn cells<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
-}
-
-fn print_columns(rows: &[Vec<String>], ui: &mut Ui<'_>) -> CommandResult {
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or(0) + COLUMN_GAP
-    };
-    for row in rows {
-        let mut line = String::new();
-        for (index, cell) in row.iter().enumerate() {
-            // Writing to a `String` cannot fail.
-            let _ = write!(line, "{cell:width$}", width = width(index));
-        }
-        ui.line(line.trim_end())?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

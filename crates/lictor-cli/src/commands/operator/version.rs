@@ -5,7 +5,8 @@ use serde::Deserialize;
 
 use super::{CommandResult, Ui};
 use crate::args::node::ClientOnlyArgs;
-use crate::commands::{print_table, query_failed};
+use crate::commands::query_failed;
+use crate::commands::table::print_table;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

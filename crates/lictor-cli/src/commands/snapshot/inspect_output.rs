@@ -1,12 +1,9 @@
 //! Formats the output of `snapshot inspect` in Consul's layout.
 
-use std::fmt::Write as _;
-
 use lictor_archive::{RecordStats, SnapshotStats};
 use serde_json::{Value, json};
 
-/// Number of spaces between columns.
-const COLUMN_GAP: usize = 6;
+use crate::commands::table::{self, WIDE_GAP};
 
 /// Formats the statistics as the lines of a table.
 pub(super) fn pretty(snapshot: &SnapshotStats, with_keys: bool) -> Vec<String> {
@@ -18,7 +15,7 @@ pub(super) fn pretty(snapshot: &SnapshotStats, with_keys: bool) -> Vec<String> {
         ["Term".to_owned(), meta.term.to_string()],
         ["Version".to_owned(), meta.version.to_string()],
     ];
-    let mut lines = align_columns(&header);
+    let mut lines = indented_table(&header);
     lines.push(String::new());
     lines.extend(stats_table("Type", &snapshot.kinds));
     if with_keys {
@@ -85,23 +82,15 @@ fn stats_table(heading: &str, stats: &[RecordStats]) -> Vec<String> {
     rows.extend(stats.iter().map(row));
     rows.push(line());
     rows.push(["Total".to_owned(), String::new(), format_size(total(stats))]);
-    align_columns(&rows)
+    indented_table(&rows)
 }
 
-/// Aligns rows in columns, each as wide as its widest cell. The last column is not padded.
-fn align_columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: [usize; N] = std::array::from_fn(|column| width(column).unwrap_or(0) + COLUMN_GAP);
-    let line = |row: &[String; N]| {
-        let mut line = String::from(" ");
-        for (column, cell) in row.iter().enumerate() {
-            let width = if column + 1 < N { widths[column] } else { 0 };
-            // Writing to a `String` cannot fail.
-            let _ = write!(line, "{cell:width$}");
-        }
-        line
-    };
-    rows.iter().map(line).collect()
+/// Formats rows as a table that is indented by one space.
+fn indented_table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
+    table::align_columns(rows, WIDE_GAP)
+        .iter()
+        .map(|line| format!(" {line}"))
+        .collect()
 }
 
 /// Formats a size in the largest binary unit that fits, with at most one decimal place.
