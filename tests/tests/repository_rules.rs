@@ -68,7 +68,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-proto",
             "lictor-state",
             "lictor-raft",
-            "lictor-node",
+            "lictor-core",
         ],
     ),
     (

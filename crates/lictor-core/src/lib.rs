@@ -16,6 +16,9 @@
 //!
 //! Only the [`Timers`] are shared with other threads. A session renewal or a lock-delay check is a single
 //! lookup there, which is much cheaper than waking the Raft thread.
+//!
+//! The crate also defines the storage interfaces ([`Checkpoint`], [`BootstrapStore`] and [`WatermarkStore`]),
+//! so that `lictor-node` and `lictor-store` do not depend on each other.
 
 mod autopilot;
 mod event;
@@ -23,8 +26,10 @@ mod health;
 mod membership;
 mod proposal_batcher;
 mod read_index;
+mod read_watermark;
 mod server;
 mod snapshot_pins;
+mod storage;
 mod timers;
 
 pub use autopilot::{
@@ -37,5 +42,7 @@ pub use health::{
 };
 pub use membership::{ClusterMembership, address};
 pub use read_index::ReadPolicy;
+pub use read_watermark::{ReadWatermark, WatermarkStore};
 pub use server::Server;
+pub use storage::{BootstrapStore, Checkpoint, CheckpointError, WriteSet};
 pub use timers::Timers;

@@ -41,9 +41,7 @@ use parking_lot::Mutex;
 use tokio::runtime;
 
 pub use add_member::{AddMemberError, NewMember};
-pub use bootstrap::{
-    BootstrapError, BootstrapOutcome, BootstrapStore, Bootstrapper, DiscoveryTransport, JoinRetry,
-};
+pub use bootstrap::{BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry};
 pub(crate) use client_agents::ClientAgents;
 pub use client_agents::{AgentAuthorizer, Tunnel};
 pub use consistency_check::ConsistencyReport;

@@ -28,7 +28,6 @@ mod node;
 mod pending_proposals;
 mod pipeline;
 mod raft_status;
-mod read_watermark;
 mod reads;
 mod restore;
 mod session_ttl;
@@ -37,19 +36,21 @@ mod types;
 
 pub use busy_poll::BusyPoll;
 pub use cluster::{
-    AddMemberError, AgentAuthorizer, BootstrapError, BootstrapOutcome, BootstrapStore, Bootstrapper,
-    ConsistencyReport, DiscoveryTransport, JoinRetry, KeyringChange, KeyringResponse, KeyringStatus,
-    NewMember, PeerHandler, PeerTransport, TTL_QUERY_MAX, Tunnel, WanMember,
+    AddMemberError, AgentAuthorizer, BootstrapError, BootstrapOutcome, Bootstrapper, ConsistencyReport,
+    DiscoveryTransport, JoinRetry, KeyringChange, KeyringResponse, KeyringStatus, NewMember, PeerHandler,
+    PeerTransport, TTL_QUERY_MAX, Tunnel, WanMember,
 };
 pub use entry_timings::EntryTimings;
 pub use in_memory::MemCheckpoint;
-pub use lictor_core::{AutopilotConfig, ClusterHealth, ClusterMembership, ProposeError};
+pub use lictor_core::{
+    AutopilotConfig, BootstrapStore, Checkpoint, CheckpointError, ClusterHealth, ClusterMembership,
+    ProposeError, ReadWatermark, WriteSet,
+};
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_attempt::{LockAttempt, LockRequest};
 pub use log_tail::{LogTail, LogUnavailable};
 pub use metrics::QueueStats;
 pub use node::{InitialState, Node, NodeOptions, StartError};
-pub use read_watermark::ReadWatermark;
 pub use restore::{RestoreError, SnapshotUpload};
 pub use sim_node::SimNode;
-pub use types::{Checkpoint, CheckpointError, Consistency, Identity, ReadError, ReadMeta, Status, WriteSet};
+pub use types::{Consistency, Identity, ReadError, ReadMeta, Status};

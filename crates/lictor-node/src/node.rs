@@ -26,6 +26,7 @@ use prost::Message as _;
 use tokio::runtime;
 use tokio::sync::{broadcast, oneshot};
 
+use crate::ReadWatermark;
 use crate::cluster::raft_snapshot::PinnedSnapshots;
 use crate::cluster::{
     Bootstrapper, ClientAgents, Network, PeerHandler, PeerTransport, ReadIndexWaiters, StateHasher, Upstream,
@@ -41,7 +42,6 @@ use crate::pipeline::{
     Standby, now,
 };
 use crate::raft_status::RaftStatus;
-use crate::read_watermark::ReadWatermark;
 use crate::restore::StagingDir;
 use crate::session_ttl;
 use crate::{Checkpoint, Consistency, Identity, ProposeError, Registry, Status, Topic};

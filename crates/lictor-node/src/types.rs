@@ -1,8 +1,7 @@
-//! Public types of the node API, and the [`Checkpoint`] trait for state storage.
+//! Public types of the node API.
 
-use lictor_proto::v1::{MetaRow, ServerRow};
+use lictor_proto::v1::ServerRow;
 use lictor_proto::{CLUSTER_VERSION_MAX, LogIndex, RaftId, Term};
-use lictor_state::{RowWrite, State};
 
 /// The consistency mode of a read, as in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -107,62 +106,4 @@ pub struct Status {
     pub applied: LogIndex,
     /// Last index of the log.
     pub last: LogIndex,
-}
-
-/// The changes of one applied batch, to be written to the checkpoint.
-#[derive(Debug)]
-pub struct WriteSet {
-    /// State metadata after the batch. Fields that the state machine does not track are empty.
-    pub meta: MetaRow,
-    /// The encoded [`crate::ClusterMembership`], if it changed.
-    pub members: Option<Vec<u8>>,
-    /// Row changes, in the order in which they were applied.
-    pub writes: Vec<RowWrite>,
-}
-
-/// The reason why a checkpoint operation failed.
-#[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
-pub enum CheckpointError {
-    /// The disk is full. No data is lost, because the Raft log still has the entries, and the call can be
-    /// retried.
-    #[error("{0}")]
-    Full(String),
-    /// The checkpoint may be corrupt. The process must exit and recover from the Raft log.
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// Durable storage for the state machine. The rows of a [`WriteSet`] and its applied index become durable
-/// atomically.
-pub trait Checkpoint: Send + 'static {
-    /// Writes a batch. It need not be durable until the next [`Self::flush`].
-    ///
-    /// # Errors
-    ///
-    /// Returns [`CheckpointError::Full`] if the disk is full, and [`CheckpointError::Failed`] on any other
-    /// failure.
-    fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError>;
-
-    /// Replaces the whole checkpoint with `state`, durably and atomically. Keeps the current membership if
-    /// `members` is `None`. Returns the durable applied index.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::write`].
-    fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError>;
-
-    /// Makes all written batches durable. Returns the applied index that is guaranteed to survive a restart.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::write`].
-    fn flush(&mut self) -> Result<LogIndex, CheckpointError>;
-
-    /// Returns the free and total bytes of the file system that holds the data directory.
-    ///
-    /// # Errors
-    ///
-    /// Returns the operating system's error message.
-    fn disk_space(&self) -> Result<(u64, u64), String>;
 }

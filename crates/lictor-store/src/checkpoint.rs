@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use lictor_node::{Checkpoint, CheckpointError, WriteSet};
+use lictor_core::{Checkpoint, CheckpointError, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_state::{RowWrite, State, Table, TableRow, prefix_end};

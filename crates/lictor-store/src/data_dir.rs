@@ -19,8 +19,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use lictor_core::BootstrapStore;
 use lictor_fs::write_atomic;
-use lictor_node::BootstrapStore;
 use lictor_proto::RaftId;
 use lictor_proto::v1::BootstrapRecord;
 use prost::Message as _;

@@ -20,6 +20,7 @@ pub mod log;
 mod recover;
 #[cfg(feature = "rocksdb")]
 mod version_check;
+mod watermark_file;
 
 #[cfg(feature = "rocksdb")]
 pub use checkpoint::{OpenedState, StateStore};
@@ -27,6 +28,7 @@ pub use data_dir::{BootstrapFile, DataDir, DirIdentity, FORMAT, KeyringFile};
 pub use error::StoreError;
 #[cfg(feature = "rocksdb")]
 pub use recover::{RecoverError, SurvivingServer};
+pub use watermark_file::WatermarkFile;
 
 /// The increment in which RocksDB preallocates its manifest file.
 #[cfg(feature = "rocksdb")]

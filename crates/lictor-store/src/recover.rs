@@ -16,7 +16,7 @@
 use std::io;
 
 use bytes::Bytes;
-use lictor_node::{BootstrapStore as _, CheckpointError, ClusterMembership, ReadWatermark};
+use lictor_core::{BootstrapStore as _, CheckpointError, ClusterMembership};
 use lictor_proto::v1::{BootstrapRecord, Deregister, ServerRow};
 use lictor_proto::{Command, LogIndex, RaftId, ReadyNo};
 use lictor_raft::{
@@ -24,7 +24,7 @@ use lictor_raft::{
 };
 
 use crate::log::{LogOptions, RocksLog};
-use crate::{DataDir, StoreError};
+use crate::{DataDir, StoreError, WatermarkFile};
 
 /// The error returned when recovery from quorum loss fails.
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +107,7 @@ impl<'a> SurvivingServer<'a> {
             // A checkpoint that was installed from a snapshot may be ahead of the log.
             last: if last.index < applied.index { applied } else { last },
             applied: applied.index,
-            acknowledged: ReadWatermark::load_acknowledged(&dir.read_watermark_path()),
+            acknowledged: WatermarkFile::load_acknowledged(&dir.read_watermark_path()),
         })
     }
 
@@ -127,7 +127,7 @@ impl<'a> SurvivingServer<'a> {
             servers: vec![self.server.clone()],
             is_complete: true,
         }))?;
-        ReadWatermark::clear_acknowledged(&self.dir.read_watermark_path())?;
+        WatermarkFile::clear_acknowledged(&self.dir.read_watermark_path())?;
         log.discard_membership_changes(self.applied)?;
         let (found, _, mut writer) = log.split();
         if found.last.index < self.last.index {
@@ -202,7 +202,7 @@ impl<'a> SurvivingServer<'a> {
 
 #[cfg(test)]
 mod tests {
-    use lictor_node::Checkpoint as _;
+    use lictor_core::Checkpoint as _;
     use lictor_proto::Term;
     use lictor_proto::v1::KvSet;
     use lictor_raft::{LogReader as _, Membership};

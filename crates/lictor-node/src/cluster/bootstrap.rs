@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use lictor_core::BootstrapStore;
 use lictor_peer::{NotSentReason, Peers, RpcError};
 use lictor_proto::v1::{
     BootstrapRecord, BootstrapReply, BootstrapRequest, DiscoveryReply, DiscoveryRequest, Join, JoinReply,
@@ -43,23 +44,6 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of peers that discovery remembers.
 const DISCOVERED_MAX: usize = 256;
-
-/// Durable storage for the bootstrap record.
-pub trait BootstrapStore: Send + Sync + 'static {
-    /// Returns the record that was saved last, if any.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the record cannot be read.
-    fn load(&self) -> io::Result<Option<BootstrapRecord>>;
-
-    /// Saves the record, or clears it if `None`. The change is durable when this returns.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the record cannot be persisted.
-    fn save(&self, record: Option<&BootstrapRecord>) -> io::Result<()>;
-}
 
 /// Sends RPCs to servers of which only the address is known. The simulator provides its own implementation.
 pub trait DiscoveryTransport: Sync {

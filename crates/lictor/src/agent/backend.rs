@@ -101,7 +101,7 @@ mod disk {
     use lictor_proto::LogIndex;
     use lictor_raft::LogPosition;
     use lictor_store::log::{LogOptions, RocksLog};
-    use lictor_store::{OpenedState, StateStore};
+    use lictor_store::{OpenedState, StateStore, WatermarkFile};
 
     use super::{
         BootstrapOutcome, ClusterMembership, DataDir, InitialState, Node, ReadWatermark, initial_state,
@@ -138,7 +138,7 @@ mod disk {
             let (index, term) = self.opened.state.applied();
             let position = LogPosition { index, term };
             let is_first = position <= LogPosition::BOOTSTRAP;
-            let watermark = ReadWatermark::open(&self.watermark, (!is_first).then_some(position))
+            let watermark = WatermarkFile::open(&self.watermark, (!is_first).then_some(position))
                 .with_context(|| {
                     format!("failed to open read watermark file {}", self.watermark.display())
                 })?;
