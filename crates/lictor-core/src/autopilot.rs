@@ -319,20 +319,33 @@ fn track_since<K: Ord>(
     current.map(with_time).collect()
 }
 
-/// Plans the addition of a server as a learner, or updates the address of an existing member. Returns the
-/// reason for a rejection as the error.
+/// The reason why the leader refuses to add a server.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JoinRefusal {
+    #[error("{REMOVED_BY_OPERATOR}")]
+    RemovedByOperator,
+    #[error(transparent)]
+    Version(#[from] crate::UnsupportedClusterVersion),
+    #[error(
+        "a live member ({member}) already has this {attribute}; choose a different one for this server, or \
+         stop that member"
+    )]
+    Conflict { member: String, attribute: &'static str },
+}
+
+/// Plans the addition of a server as a learner, or updates the address of an existing member.
 pub(crate) fn plan_add_member(
     request: AddMemberRequest,
     membership: &ClusterMembership,
     health: &ClusterHealth,
-) -> Result<AutopilotPlan, String> {
+) -> Result<AutopilotPlan, JoinRefusal> {
     let AddMemberRequest {
         server,
         last_contacts,
         ..
     } = request;
     if !request.is_operator_request && membership.was_removed_by_operator(RaftId(server.raft_id)) {
-        return Err(REMOVED_BY_OPERATOR.to_owned());
+        return Err(JoinRefusal::RemovedByOperator);
     }
     membership.check_cluster_version(&server.name, server.max_cluster_version)?;
     let (id, mut plan) = (RaftId(server.raft_id), AutopilotPlan::default());
@@ -371,7 +384,7 @@ fn predecessor<'a>(
     membership: &'a ClusterMembership,
     health: &ClusterHealth,
     last_contacts: &LastContacts,
-) -> Result<Option<&'a ServerRow>, String> {
+) -> Result<Option<&'a ServerRow>, JoinRefusal> {
     let same = |old: &&ServerRow| old.name == new.name || old.node_id == new.node_id;
     let Some(old) = membership.servers().find(same) else {
         return Ok(None);
@@ -387,11 +400,10 @@ fn predecessor<'a>(
         || since_contact.is_some_and(|since_contact| since_contact < dead_after)
     {
         let attribute = if old.name == new.name { "name" } else { "node ID" };
-        return Err(format!(
-            "a live member ({}) already has this {attribute}; choose a different one for this \
-             server, or stop that member",
-            old.name
-        ));
+        return Err(JoinRefusal::Conflict {
+            member: old.name.clone(),
+            attribute,
+        });
     }
     Ok(Some(old))
 }

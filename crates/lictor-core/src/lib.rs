@@ -40,7 +40,7 @@ pub use health::{
     ALIVE_WITHIN, AutopilotInput, ClusterHealth, DEAD_AFTER, HEALTH_CHECK, LastContacts, MonitoredNodes,
     client_agents, former_servers,
 };
-pub use membership::{ClusterMembership, address};
+pub use membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore};
 pub use server::Server;

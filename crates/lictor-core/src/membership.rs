@@ -23,6 +23,18 @@ pub struct ClusterMembership {
     version: u32,
 }
 
+/// A server's build is too old for the cluster version.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "server {name} supports cluster versions up to {supported}, but the cluster is at version {required}; \
+     upgrade that server"
+)]
+pub struct UnsupportedClusterVersion {
+    name: String,
+    supported: u32,
+    required: u32,
+}
+
 impl ClusterMembership {
     /// Returns the initial membership of a new cluster, in which all servers are voters.
     pub fn initial(servers: impl IntoIterator<Item = ServerRow>) -> Self {
@@ -129,16 +141,16 @@ impl ClusterMembership {
     ///
     /// # Errors
     ///
-    /// Returns a one-line message with the remedy if `version` is below the cluster version.
-    pub fn check_cluster_version(&self, name: &str, version: u32) -> Result<(), String> {
+    /// Returns an error if `version` is below the cluster version.
+    pub fn check_cluster_version(&self, name: &str, version: u32) -> Result<(), UnsupportedClusterVersion> {
         if version >= self.version {
             return Ok(());
         }
-        Err(format!(
-            "server {name} supports cluster versions up to {version}, but the cluster is at version \
-             {}; upgrade that server",
-            self.version
-        ))
+        Err(UnsupportedClusterVersion {
+            name: name.to_owned(),
+            supported: version,
+            required: self.version,
+        })
     }
 
     /// Returns whether any server has this node name, ignoring ASCII case.

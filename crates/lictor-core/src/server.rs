@@ -475,7 +475,7 @@ impl<R: LogReader> Server<R> {
             return self.reject(id, ProposeError::NoLeader);
         }
         match autopilot::plan_add_member(request, &self.membership, &self.cluster_health()) {
-            Err(reason) => self.reject(id, ProposeError::Refused(reason)),
+            Err(reason) => self.reject(id, ProposeError::Refused(reason.to_string())),
             Ok(plan) if plan.changes.is_empty() => self.actions.push(Action::CompleteProposal(id, Ok(()))),
             Ok(plan) => self.propose_plan(plan, id),
         }

@@ -60,8 +60,8 @@ pub trait Checkpoint: Send + 'static {
     ///
     /// # Errors
     ///
-    /// Returns the operating system's error message.
-    fn disk_space(&self) -> Result<(u64, u64), String>;
+    /// Returns an error if the file system cannot be queried.
+    fn disk_space(&self) -> io::Result<(u64, u64)>;
 }
 
 /// Durable storage for the bootstrap record.

@@ -33,7 +33,7 @@ mod wan;
 
 use std::collections::BTreeMap;
 
-use lictor_core::{ClusterMembership, address};
+use lictor_core::{ClusterMembership, UnsupportedClusterVersion, address};
 use lictor_peer::{Peers, RemotePeer};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
@@ -43,10 +43,10 @@ use tokio::runtime;
 pub use add_member::{AddMemberError, NewMember};
 pub use bootstrap::{BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry};
 pub(crate) use client_agents::ClientAgents;
-pub use client_agents::{AgentAuthorizer, Tunnel};
+pub use client_agents::{AgentAuthorizer, AgentDenied, Tunnel};
 pub use consistency_check::ConsistencyReport;
 pub(crate) use consistency_check::{StateHasher, run_consistency_checks};
-pub use keyring::{KeyringChange, KeyringResponse, KeyringStatus};
+pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub(crate) use lock_waiter_report::run_waiter_reporter;
 pub(crate) use members::collect_health;
 pub(crate) use peer_handler::INBOX_MAX;
@@ -55,7 +55,8 @@ pub(crate) use read_index::ReadIndexWaiters;
 pub use remaining_ttl::TTL_QUERY_MAX;
 pub use transport::PeerTransport;
 pub(crate) use upstream::Upstream;
-pub use wan::WanMember;
+pub use upstream::UpstreamError;
+pub use wan::{WanJoinError, WanMember};
 pub(crate) use wan::{WanMembers, run_wan_probes};
 
 use crate::node::Shared;
@@ -174,7 +175,11 @@ impl Network {
 
     /// Records the version from a member's handshake. Returns the reason for rejecting the member if it does
     /// not support the cluster version.
-    fn record_version(&self, membership: &ClusterMembership, remote: &RemotePeer) -> Result<(), String> {
+    fn record_version(
+        &self,
+        membership: &ClusterMembership,
+        remote: &RemotePeer,
+    ) -> Result<(), UnsupportedClusterVersion> {
         let identity = &remote.identity;
         if membership.get(identity.raft_id).is_none() {
             return Ok(());

@@ -27,7 +27,7 @@ impl Checkpoint for MemCheckpoint {
         Ok(self.applied)
     }
 
-    fn disk_space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
         Ok((u64::MAX, u64::MAX))
     }
 }

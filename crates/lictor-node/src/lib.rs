@@ -36,9 +36,10 @@ mod types;
 
 pub use busy_poll::BusyPoll;
 pub use cluster::{
-    AddMemberError, AgentAuthorizer, BootstrapError, BootstrapOutcome, Bootstrapper, ConsistencyReport,
-    DiscoveryTransport, JoinRetry, KeyringChange, KeyringResponse, KeyringStatus, NewMember, PeerHandler,
-    PeerTransport, TTL_QUERY_MAX, Tunnel, WanMember,
+    AddMemberError, AgentAuthorizer, AgentDenied, BootstrapError, BootstrapOutcome, Bootstrapper,
+    ConsistencyReport, DiscoveryTransport, JoinRetry, KeyringChange, KeyringRefusal, KeyringResponse,
+    KeyringStatus, NewMember, PeerHandler, PeerTransport, TTL_QUERY_MAX, Tunnel, UpstreamError, WanJoinError,
+    WanMember,
 };
 pub use entry_timings::EntryTimings;
 pub use in_memory::MemCheckpoint;

@@ -53,7 +53,7 @@ impl Checkpoint for FullDisk {
         Err(CheckpointError::Full("No space left on device".to_owned()))
     }
 
-    fn disk_space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
         Ok((0, 1 << 30))
     }
 }

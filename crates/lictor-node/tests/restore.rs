@@ -263,7 +263,7 @@ impl Checkpoint for BlockingCheckpoint {
         self.inner.flush()
     }
 
-    fn disk_space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
         self.inner.disk_space()
     }
 }

@@ -267,8 +267,8 @@ impl Checkpoint for StateStore {
         Ok(LogIndex(self.meta.applied_index))
     }
 
-    fn disk_space(&self) -> Result<(u64, u64), String> {
-        let found = rustix::fs::statvfs(&self.path).map_err(|error| error.to_string())?;
+    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
+        let found = rustix::fs::statvfs(&self.path)?;
         Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
     }
 }

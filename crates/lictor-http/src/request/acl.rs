@@ -12,7 +12,7 @@ use lictor_acl::{Access as Level, Resource as Kind, ScanCursor};
 use lictor_auth::{
     ANONYMOUS, AclSettings, ResolvedToken, Secret, TokenError, TokenPermissions, TokenResolver,
 };
-use lictor_node::Node;
+use lictor_node::{AgentDenied, Node};
 use lictor_proto::v1::AclTokenRow;
 use lictor_proto::{Command, SessionId, go_compat};
 use lictor_state::State;
@@ -125,13 +125,17 @@ impl Acl {
             // Use a weak reference to avoid a cycle: the resolver holds the node.
             let resolver = Arc::downgrade(resolver);
             node.set_agent_authorizer(Box::new(move |secret, command| {
-                let resolver = resolver.upgrade().ok_or("server is shutting down")?;
+                let resolver = resolver
+                    .upgrade()
+                    .ok_or_else(|| AgentDenied("server is shutting down".to_owned()))?;
                 let authz = RequestAuthorizer(Some(AuthzState::new(
                     &resolver,
                     secret.to_owned().into(),
                     Access::Write,
                 )));
-                authz.authorize_registration(command).map_err(ApiError::into_text)
+                authz
+                    .authorize_registration(command)
+                    .map_err(|error| AgentDenied(error.into_text()))
             }));
         }
         Self(resolver)

@@ -41,9 +41,13 @@ const EVENTS_MAX: usize = 256;
 /// Maximum number of tunnels waiting to be accepted by the HTTP server.
 const TUNNEL_BACKLOG: usize = 64;
 
-/// Checks that the ACL token with the given secret permits a client agent's command. Returns the reason for a
-/// denial as the error.
-pub type AgentAuthorizer = Box<dyn Fn(&str, &Command) -> Result<(), String> + Send + Sync>;
+/// Checks that the ACL token with the given secret permits a client agent's command.
+pub type AgentAuthorizer = Box<dyn Fn(&str, &Command) -> Result<(), AgentDenied> + Send + Sync>;
+
+/// An [`AgentAuthorizer`] denied a command. The message is sent to the client agent.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct AgentDenied(pub String);
 
 /// A server's in-memory state about client agents, in addition to the catalog.
 pub(crate) struct ClientAgents {
@@ -97,7 +101,7 @@ impl Default for ClientAgents {
 }
 
 impl ClientAgents {
-    pub(super) fn authorize(&self, token: &str, command: &Command) -> Result<(), String> {
+    pub(super) fn authorize(&self, token: &str, command: &Command) -> Result<(), AgentDenied> {
         self.authorizer
             .get()
             .map_or(Ok(()), |authorizer| authorizer(token, command))

@@ -14,6 +14,7 @@
 //! servers. If there is no majority, the leader only logs an error.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -395,10 +396,10 @@ pub(super) async fn fetch_from_any(shared: &Arc<Shared>, min_index: LogIndex) ->
     for server in sources(shared) {
         match fetch(shared, server, min_index).await {
             Ok(state) => return Some(state),
-            Err(reason) => tracing::warn!(
+            Err(error) => tracing::warn!(
             peer = shared.membership.load().get(server).map(|row| row.name.as_str()),
             peer_id = %server,
-            error = reason,
+            %error,
             "failed to fetch state from peer for resync"
             ),
         }
@@ -420,20 +421,23 @@ fn sources(shared: &Arc<Shared>) -> Vec<RaftId> {
     others
 }
 
-async fn fetch(shared: &Shared, server: RaftId, min_index: LogIndex) -> Result<State, String> {
+async fn fetch(shared: &Shared, server: RaftId, min_index: LogIndex) -> io::Result<State> {
     let request = StateHashRequest {
         min_index: min_index.0,
         ..StateHashRequest::default()
     };
-    let transport = shared.transport.get().ok_or("peer transport is not configured")?;
+    let transport = shared
+        .transport
+        .get()
+        .ok_or_else(|| io::Error::other("peer transport is not configured"))?;
     let received = transport
         .fetch(server, rpc_kind::FETCH_STATE, request.encode_to_vec().into())
         .await?;
     let index = received.state.applied().0;
     if index < min_index {
-        return Err(format!(
+        return Err(io::Error::other(format!(
             "fetched state ends at index {index}, before the required index {min_index}"
-        ));
+        )));
     }
     Ok(received.state)
 }

@@ -84,7 +84,7 @@ impl Node {
         };
         match self.shared().agents.authorize(&proposal.token, &command) {
             Ok(()) => self.encode_write_reply(self.propose(command).await, 0),
-            Err(reason) => rejection_reply(RefusalKind::Refused, &reason),
+            Err(reason) => rejection_reply(RefusalKind::Refused, &reason.0),
         }
     }
 

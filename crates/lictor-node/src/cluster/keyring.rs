@@ -61,7 +61,18 @@ pub struct KeyringResponse {
     /// Node name of the server.
     pub server: String,
     /// The server's keyring or error message, or `None` if the RPC failed or timed out.
-    pub result: Option<Result<KeyringStatus, String>>,
+    pub result: Option<Result<KeyringStatus, KeyringRefusal>>,
+}
+
+/// A server's reason for rejecting a keyring operation. Servers report it to each other as text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct KeyringRefusal(pub String);
+
+impl From<KeyringError> for KeyringRefusal {
+    fn from(error: KeyringError) -> Self {
+        Self(error.to_string())
+    }
 }
 
 /// A server's keyring and the keyring status of its client agents.
@@ -140,7 +151,7 @@ impl Node {
                 result: Some(
                     self.execute_keyring_op(operation.clone())
                         .await
-                        .map_err(|error| error.to_string()),
+                        .map_err(KeyringRefusal::from),
                 ),
             }
         };
@@ -154,7 +165,7 @@ impl Node {
             // If this server has no keys, encryption is off in the whole cluster, and the new key would be
             // sent in plaintext.
             if peers.keys().is_none() {
-                return Some(Err(no_keyring_error(operation).to_string()));
+                return Some(Err(no_keyring_error(operation).into()));
             }
             let body = KeyringRequest {
                 operation: Some(operation.clone()),
@@ -170,7 +181,7 @@ impl Node {
                     agents_behind: reply.agents_behind,
                 })
             } else {
-                Err(reply.refused)
+                Err(KeyringRefusal(reply.refused))
             })
         };
         KeyringResponse {

@@ -102,6 +102,7 @@ pub(super) fn handle_report(shared: &Shared, from: RaftId, report: &WaiterReport
 #[cfg(test)]
 mod tests {
     use std::future::ready;
+    use std::io;
     use std::time::Instant;
 
     use bytes::Bytes;
@@ -147,8 +148,8 @@ mod tests {
             None
         }
 
-        fn fetch(&self, _: RaftId, _: u16, _: Bytes) -> BoxFuture<'static, Result<LoadedSnapshot, String>> {
-            Box::pin(ready(Err(String::new())))
+        fn fetch(&self, _: RaftId, _: u16, _: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
+            Box::pin(ready(Err(io::ErrorKind::Unsupported.into())))
         }
 
         fn spawn(&self, _: BoxFuture<'static, ()>) {}

@@ -86,7 +86,8 @@ impl Handler for PeerHandler {
         }
         if let Some(net) = shared.net.get() {
             let membership = shared.membership.load();
-            net.record_version(&membership, remote)?;
+            net.record_version(&membership, remote)
+                .map_err(|error| error.to_string())?;
             net.record_address(&membership, identity.raft_id, &identity.address);
         }
         Ok(())

@@ -188,15 +188,17 @@ pub(crate) async fn install(
                 .fetch(from, rpc_kind::RAFT_SNAPSHOT, descriptor.into())
                 .await
         }
-        None => Err("peer transport is not configured".to_owned()),
+        None => Err(io::Error::other("peer transport is not configured")),
     };
     let fetched = fetched.and_then(|received| {
         let members = ClusterMembership::decode(&received.meta.conf_state);
         let (index, term) = received.state.applied();
         match members {
             Some(members) if (LogPosition { index, term }) == position => Ok((received.state, members)),
-            Some(_) => Err("snapshot ends at a different log position than the leader announced".to_owned()),
-            None => Err("snapshot contains a corrupt membership record".to_owned()),
+            Some(_) => Err(io::Error::other(
+                "snapshot ends at a different log position than the leader announced",
+            )),
+            None => Err(io::Error::other("snapshot contains a corrupt membership record")),
         }
     });
     shared.metrics.snapshots_received.record(fetched.is_ok());
@@ -216,12 +218,12 @@ pub(crate) async fn install(
             };
             deliver(work)
         }
-        Err(reason) => {
+        Err(error) => {
             tracing::warn!(
             peer = shared.membership.load().get(from).map(|row| row.name.as_str()),
             peer_id = %from,
             %position,
-            error = reason,
+            %error,
             "failed to fetch Raft snapshot"
             );
             shared
@@ -236,17 +238,12 @@ pub(crate) async fn install(
 }
 
 /// Opens a stream of the given `kind` to `from` and receives a complete state on it.
-pub(super) async fn fetch(
-    peers: &Peers,
-    from: RaftId,
-    kind: u16,
-    head: &[u8],
-) -> Result<LoadedSnapshot, String> {
+pub(super) async fn fetch(peers: &Peers, from: RaftId, kind: u16, head: &[u8]) -> io::Result<LoadedSnapshot> {
     let stream = peers.open_bulk_stream(from, kind, head).await;
-    receive(stream.map_err(|error| error.to_string())?.reader).await
+    receive(stream.map_err(io::Error::other)?.reader).await
 }
 
-async fn receive(mut reader: BulkReader) -> Result<LoadedSnapshot, String> {
+async fn receive(mut reader: BulkReader) -> io::Result<LoadedSnapshot> {
     let (chunks, mut encoded) = mpsc::channel::<Bytes>(CHUNK_BUFFER);
     let decoder = tokio::task::spawn_blocking(move || {
         let mut receiver = SnapshotLoader::new(SNAPSHOT_MAX_BYTES);
@@ -255,18 +252,15 @@ async fn receive(mut reader: BulkReader) -> Result<LoadedSnapshot, String> {
         }
         receiver.finish()
     });
-    while let Some(chunk) = with_idle_timeout(reader.read())
-        .await
-        .map_err(|error| error.to_string())?
-    {
+    while let Some(chunk) = with_idle_timeout(reader.read()).await? {
         if chunks.send(chunk).await.is_err() {
             // The decoder stopped at corrupt data. The error is returned below.
             break;
         }
     }
     drop(chunks);
-    let decoded = decoder.await.map_err(|error| error.to_string())?;
-    decoded.map_err(|error| error.to_string())
+    let decoded = decoder.await.map_err(io::Error::other)?;
+    decoded.map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -369,7 +363,10 @@ mod tests {
 
         let received = run_to_timeout(tokio::spawn(receive(ours.reader))).await;
 
-        assert_eq!(received.err().as_deref(), Some("timed out"));
+        assert_eq!(
+            received.err().map(|error| error.kind()),
+            Some(io::ErrorKind::TimedOut)
+        );
     }
 
     #[tokio::test]

@@ -1,8 +1,8 @@
 //! The interface to the peer transport that the pipeline and request forwarding use. The simulator provides
 //! its own implementation.
 
-use std::fmt;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -44,12 +44,7 @@ pub trait PeerTransport: fmt::Debug + Send + Sync {
     }
 
     /// Opens a stream of the given `kind` to `from` and receives a complete state on it.
-    fn fetch(
-        &self,
-        from: RaftId,
-        kind: u16,
-        head: Bytes,
-    ) -> BoxFuture<'static, Result<LoadedSnapshot, String>>;
+    fn fetch(&self, from: RaftId, kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>>;
 
     /// Spawns a detached background task.
     fn spawn(&self, task: BoxFuture<'static, ()>);
@@ -87,12 +82,7 @@ impl PeerTransport for Network {
         (new != *member).then_some(new)
     }
 
-    fn fetch(
-        &self,
-        from: RaftId,
-        kind: u16,
-        head: Bytes,
-    ) -> BoxFuture<'static, Result<LoadedSnapshot, String>> {
+    fn fetch(&self, from: RaftId, kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
         let peers = self.peers.clone();
         Box::pin(async move { raft_snapshot::fetch(&peers, from, kind, &head).await })
     }

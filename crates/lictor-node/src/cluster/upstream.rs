@@ -55,6 +55,30 @@ const SEEN_EVENTS_MAX: usize = 512;
 /// Maximum number of join addresses, including the configured ones.
 const CONTACTS_MAX: usize = 256;
 
+/// The reason why a client agent failed to join or leave the cluster.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum UpstreamError {
+    /// This node is a server.
+    #[error("this agent is a server, not a client agent")]
+    NotClientAgent,
+    /// The server is unreachable or did not respond.
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    /// The server's response is malformed.
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    /// The server rejected the request with this message.
+    #[error("{0}")]
+    Refused(String),
+    /// The list of join addresses is full.
+    #[error("failed to add join address: too many addresses are already known")]
+    TooManyAddresses,
+    /// The agent found no upstream server before the timeout.
+    #[error("timed out waiting for a connection to a server")]
+    Timeout,
+}
+
 /// A client agent's state about the servers and its current upstream server.
 #[derive(Debug)]
 pub(crate) struct Upstream {
@@ -277,11 +301,11 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns a message if no server responds at that address, the address list is full, or the wait times
+    /// Returns an error if no server responds at that address, the address list is full, or the wait times
     /// out.
-    pub async fn join_at(&self, contact: &str) -> Result<(), String> {
+    pub async fn join_at(&self, contact: &str) -> Result<(), UpstreamError> {
         let Some(upstream) = self.shared().upstream.get() else {
-            return Err("this agent is a server, not a client agent".to_owned());
+            return Err(UpstreamError::NotClientAgent);
         };
         let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let request = upstream.peers.call_address(
@@ -290,12 +314,12 @@ impl Node {
             upstream.encode_heartbeat(),
             deadline,
         );
-        request.await.map_err(|error| error.to_string())?;
+        request.await?;
         {
             let mut contacts = upstream.contacts.lock();
             if !contacts.iter().any(|known| known == contact) {
                 if contacts.len() >= CONTACTS_MAX {
-                    return Err("failed to add join address: too many addresses are already known".to_owned());
+                    return Err(UpstreamError::TooManyAddresses);
                 }
                 contacts.push(contact.to_owned());
             }
@@ -307,7 +331,7 @@ impl Node {
         let found = tokio::time::timeout(JOIN_LEAVE_TIMEOUT, current.wait_for(Option::is_some)).await;
         match found {
             Ok(Ok(_)) => Ok(()),
-            _ => Err("timed out waiting for a connection to a server".to_owned()),
+            _ => Err(UpstreamError::Timeout),
         }
     }
 
@@ -338,9 +362,9 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns a message if the deregistration fails. The leader then marks the agent as failed once its
+    /// Returns an error if the deregistration fails. The leader then marks the agent as failed once its
     /// heartbeats time out.
-    pub async fn leave_as_client_agent(&self) -> Result<(), String> {
+    pub async fn leave_as_client_agent(&self) -> Result<(), UpstreamError> {
         let Some(upstream) = self.shared().upstream.get() else {
             return Ok(());
         };
@@ -354,13 +378,9 @@ impl Node {
         let response = upstream
             .peers
             .call(server, rpc_kind::AGENT_LEAVE, body, deadline)
-            .await;
-        let response = response.map_err(|error| error.to_string())?;
-        match AckReply::decode(response) {
-            Ok(reply) if reply.done => Ok(()),
-            Ok(reply) => Err(reply.text),
-            Err(error) => Err(error.to_string()),
-        }
+            .await?;
+        let reply = AckReply::decode(response)?;
+        reply.done.then_some(()).ok_or(UpstreamError::Refused(reply.text))
     }
 }
 

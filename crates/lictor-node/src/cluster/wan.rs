@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use lictor_peer::{Peers, RemotePeer};
+use lictor_peer::{Peers, RemotePeer, RpcError};
 use lictor_proto::v1::{ServerRow, WanHello, WanServer};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -52,6 +52,24 @@ pub struct WanMember {
     pub server: ServerRow,
     /// Whether there was contact with the server in the last 15 seconds.
     pub is_alive: bool,
+}
+
+/// The reason why a server of another datacenter could not be joined.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum WanJoinError {
+    /// This node has no server RPC port.
+    #[error("this agent has no server RPC transport")]
+    NoTransport,
+    /// The server is unreachable or did not respond.
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    /// The server's response is malformed.
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    /// The server with this node name is in another cluster that uses this datacenter's name.
+    #[error("server {0} belongs to a different cluster with the same datacenter name")]
+    DatacenterConflict(String),
 }
 
 impl WanMembers {
@@ -109,30 +127,27 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns a message if `contact` is unreachable, or belongs to a different cluster with the same
+    /// Returns an error if `contact` is unreachable, or belongs to a different cluster with the same
     /// datacenter name.
-    pub async fn join_wan(&self, contact: &str) -> Result<(), String> {
+    pub async fn join_wan(&self, contact: &str) -> Result<(), WanJoinError> {
         let Some(peers) = self.peers() else {
-            return Err("this agent has no server RPC transport".to_owned());
+            return Err(WanJoinError::NoTransport);
         };
         let remote = self.probe_wan_member(peers, contact).await?;
         if remote.identity.datacenter == self.identity().datacenter && remote.cluster != peers.cluster() {
-            return Err(format!(
-                "server {} belongs to a different cluster with the same datacenter name",
-                remote.identity.name
-            ));
+            return Err(WanJoinError::DatacenterConflict(remote.identity.name));
         }
         self.probe_wan_members(peers).await;
         Ok(())
     }
 
     /// Exchanges member lists with one server.
-    async fn probe_wan_member(&self, peers: &Peers, contact: &str) -> Result<RemotePeer, String> {
+    async fn probe_wan_member(&self, peers: &Peers, contact: &str) -> Result<RemotePeer, WanJoinError> {
         let deadline = Instant::now() + PROBE_TIMEOUT;
         let body = self.wan_hello();
         let result = peers.call_wan(contact, rpc_kind::WAN_HELLO, body, deadline).await;
-        let (remote, response) = result.map_err(|error| error.to_string())?;
-        let hello = WanHello::decode(response).map_err(|error| error.to_string())?;
+        let (remote, response) = result?;
+        let hello = WanHello::decode(response)?;
         self.shared()
             .wan
             .merge(&self.identity().datacenter, &remote, hello);
@@ -143,13 +158,13 @@ impl Node {
         let members = self.wan_members();
         let result = members.iter().map(async |member| {
             let contact = address(&member.server);
-            if let Err(reason) = self.probe_wan_member(peers, &contact).await
+            if let Err(error) = self.probe_wan_member(peers, &contact).await
                 && member.is_alive
             {
                 tracing::debug!(
                 peer = member.server.name,
                 address = %contact,
-                error = reason,
+                %error,
                 "failed to probe WAN member"
                 );
             }

@@ -62,7 +62,7 @@ impl Checkpoint for NullCheckpoint {
         Ok(LogIndex(0))
     }
 
-    fn disk_space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> io::Result<(u64, u64)> {
         Ok((u64::MAX, u64::MAX))
     }
 }

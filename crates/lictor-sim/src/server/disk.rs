@@ -126,7 +126,7 @@ impl Checkpoint for SimCheckpoint {
         Ok(LogIndex(self.written.meta.applied_index))
     }
 
-    fn disk_space(&self) -> Result<(u64, u64), String> {
+    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
         Ok((u64::MAX, u64::MAX))
     }
 }

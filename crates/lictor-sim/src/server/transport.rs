@@ -1,6 +1,7 @@
 //! The simulated peer transport of one server. It queues outgoing messages for the simulated network.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -139,24 +140,17 @@ impl PeerTransport for SimTransport {
         self.0.lock().max_version
     }
 
-    fn fetch(
-        &self,
-        from: RaftId,
-        _kind: u16,
-        head: Bytes,
-    ) -> BoxFuture<'static, Result<LoadedSnapshot, String>> {
+    fn fetch(&self, from: RaftId, _kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
         let response = self.start_rpc(from, |request_id| PeerMessage::Fetch { request_id, head });
         Box::pin(async move {
             let rows = tokio::time::timeout(FETCH_TIMEOUT, response).await;
             let Ok(Ok(Some(rows))) = rows else {
-                return Err(
-                    "failed to fetch the Raft snapshot: the peer timed out, was unreachable or had no \
-                 snapshot"
-                        .to_owned(),
-                );
+                return Err(io::Error::other(
+                    "the peer timed out, was unreachable or had no snapshot",
+                ));
             };
             let received = SnapshotLoader::new(STATE_MAX_BYTES).read(&mut rows.as_ref());
-            received.map_err(|error| error.to_string())
+            received.map_err(io::Error::other)
         })
     }
 

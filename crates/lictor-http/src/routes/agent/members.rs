@@ -319,7 +319,7 @@ async fn join_wan(ctx: &RequestContext, address: &str) -> Result<Reply, ApiError
         .map_err(|cause| join_error(address, &cause))
 }
 
-fn join_error(address: &str, cause: &str) -> ApiError {
+fn join_error(address: &str, cause: impl std::fmt::Display) -> ApiError {
     ApiError::internal(format!(
         "1 error occurred:\n\t* Failed to join {address}: {cause}\n\n"
     ))
@@ -367,7 +367,10 @@ pub(crate) async fn leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_write(&ctx)?;
     let node = &ctx.api.node;
     let departed = match node.check_removal(node.raft_id()).await {
-        Ok(()) => node.leave_as_client_agent().await,
+        Ok(()) => node
+            .leave_as_client_agent()
+            .await
+            .map_err(|error| error.to_string()),
         Err(refusal @ lictor_node::ProposeError::Refused(_)) => return Err(refusal.into()),
         Err(error) => Err(format!(
             "{error}: this server is shutting down, but may still be a cluster member"

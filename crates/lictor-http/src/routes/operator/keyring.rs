@@ -230,11 +230,11 @@ fn summarize<'a>(responses: &[KeyringResponse], datacenter: &'a str, wan: bool) 
 
 #[cfg(test)]
 mod tests {
-    use lictor_node::KeyringStatus;
+    use lictor_node::{KeyringRefusal, KeyringStatus};
 
     use super::*;
 
-    fn server(name: &str, response: Option<Result<KeyringStatus, String>>) -> KeyringResponse {
+    fn server(name: &str, response: Option<Result<KeyringStatus, KeyringRefusal>>) -> KeyringResponse {
         KeyringResponse {
             server: name.to_owned(),
             result: response,
@@ -270,7 +270,9 @@ mod tests {
 
     #[test]
     fn failures_and_missing_responses_are_reported() {
-        let failure = Some(Err("Requested key is not in the keyring".to_owned()));
+        let failure = Some(Err(KeyringRefusal(
+            "Requested key is not in the keyring".to_owned(),
+        )));
         let responses = [server("a", Some(Ok(keys(1, 2, 0, 0)))), server("b", failure)];
         assert_eq!(
             check(&responses, "dc1").unwrap_err().text(),
