@@ -243,8 +243,18 @@ impl Autopilot {
             autopilot: config,
             ..
         } = input;
-        let plan = |changes, reason: &str| {
-            tracing::info!(change = ?changes, reason = reason, "autopilot is changing the cluster membership");
+        let plan = |changes: Vec<MemberChange>, reason: &str| {
+            for change in &changes {
+                let (action, id) = describe(change);
+                let (server, server_id) = (membership.name(id), id.0);
+                tracing::info!(
+                    server,
+                    server_id,
+                    action,
+                    reason,
+                    "autopilot is changing the cluster membership"
+                );
+            }
             AutopilotPlan {
                 changes,
                 ..AutopilotPlan::default()
@@ -319,6 +329,15 @@ fn track_since<K: Ord>(
     current.map(with_time).collect()
 }
 
+/// Returns the action of a membership change, for logs, and the server that it affects.
+fn describe(change: &MemberChange) -> (&'static str, RaftId) {
+    match *change {
+        MemberChange::AddVoter(id) => ("set voter", id),
+        MemberChange::AddLearner(id) => ("set learner", id),
+        MemberChange::Remove(id) => ("remove", id),
+    }
+}
+
 /// The reason why the leader refuses to add a server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinRefusal {
@@ -372,7 +391,20 @@ pub(crate) fn plan_add_member(
         plan.changes.push(MemberChange::AddLearner(id));
         server
     };
-    tracing::info!(server = server.name, changes = ?plan.changes, "adding or updating a cluster member");
+    for change in &plan.changes {
+        let (action, changed) = describe(change);
+        let name = if changed == id {
+            Some(server.name.as_str())
+        } else {
+            membership.name(changed)
+        };
+        tracing::info!(
+            server = name,
+            server_id = changed.0,
+            action,
+            "changing the cluster membership for a join request"
+        );
+    }
     plan.context.servers.push(server);
     Ok(plan)
 }

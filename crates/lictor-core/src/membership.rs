@@ -153,6 +153,11 @@ impl ClusterMembership {
         })
     }
 
+    /// Returns the node name of a member.
+    pub fn name(&self, id: RaftId) -> Option<&str> {
+        self.get(id).map(|server| server.name.as_str())
+    }
+
     /// Returns whether any server has this node name, ignoring ASCII case.
     pub fn has_name(&self, name: &str) -> bool {
         self.servers()

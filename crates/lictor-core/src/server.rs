@@ -320,11 +320,11 @@ impl<R: LogReader> Server<R> {
     }
 
     fn handle_role_change(&mut self, role: RoleChange) {
-        let leader = role.leader.map(|leader| leader.0);
         tracing::info!(
             term = role.term.0,
             is_leader = role.is_leader,
-            leader,
+            leader = role.leader.and_then(|leader| self.membership.name(leader)),
+            leader_id = role.leader.map(|leader| leader.0),
             "Raft role changed"
         );
         self.actions.push(Action::Raft(Output::Role(role)));

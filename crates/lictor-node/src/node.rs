@@ -129,7 +129,7 @@ impl Shared {
         if let Some(Err(RaftSendError::TooLarge)) = sent {
             // Log an error, because Raft will retry this message forever.
             tracing::error!(
-                peer = self.membership.load().get(to).map(|row| row.name.as_str()),
+                peer = self.membership.load().name(to),
                 peer_id = to.0,
                 "failed to send Raft message: it exceeds the transport's size limit"
             );

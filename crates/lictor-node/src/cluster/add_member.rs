@@ -99,7 +99,7 @@ impl Node {
         if let (true, Err(AddMemberError::Unreachable(_))) = (is_new, &promoted) {
             let removed = self.change_members(vec![MemberChange::Remove(id)], Vec::new());
             if let Err(error) = removed.await {
-                tracing::warn!(server = server.name, %error, "failed to remove unreachable learner");
+                tracing::warn!(server = server.name, server_id = id.0, %error, "failed to remove unreachable learner");
             }
         }
         promoted
@@ -271,6 +271,8 @@ impl Node {
         let reply = self.call_leader::<JoinReply>(leader, rpc_kind::JOIN, body.into(), deadline);
         if let Some(reply) = reply.await.ok().filter(|reply| !reply.text.is_empty()) {
             tracing::debug!(
+                peer = self.membership().name(leader),
+                peer_id = leader.0,
                 reply = reply.text,
                 "failed to update this server's address on the leader"
             );

@@ -587,7 +587,7 @@ impl Bootstrapper {
         member: &DiscoveryReply,
         problems: &mut RateLimitedLog,
     ) -> io::Result<()> {
-        let Some(mut to) = member.server.as_ref().map(address) else {
+        let Some(mut peer) = member.server.clone() else {
             return Ok(());
         };
         let join = Join {
@@ -595,10 +595,13 @@ impl Bootstrapper {
         };
         // Try the discovered member first, then the leader to which it redirects.
         for _ in 0..2 {
+            let (name, to) = (&peer.name, address(&peer));
             let reply = match call_address::<JoinReply>(peers, &to, rpc_kind::JOIN, &join).await {
                 Ok(reply) => reply,
                 Err(error) => {
-                    problems.log(&format!("{to}: {error}"));
+                    problems.log(&format!(
+                        "failed to send the join request to server {name} at {to}: {error}"
+                    ));
                     return Ok(());
                 }
             };
@@ -619,13 +622,16 @@ impl Bootstrapper {
                     };
                 }
                 join_reply::Outcome::NotLeader => match reply.leader {
-                    Some(leader) => to = address(&leader),
+                    Some(leader) => peer = leader,
                     None => return Ok(()),
                 },
                 join_reply::Outcome::Refused
                 | join_reply::Outcome::RetryLater
                 | join_reply::Outcome::Unspecified => {
-                    problems.log(&format!("server {to} rejected the join request: {}", reply.text));
+                    problems.log(&format!(
+                        "server {name} at {to} rejected the join request: {}",
+                        reply.text
+                    ));
                     return Ok(());
                 }
             }

@@ -388,9 +388,10 @@ impl Node {
         let (me, membership) = (self.raft_id(), self.membership());
         for server in membership.servers().filter(|server| server.raft_id != me.0) {
             let (peers, body, to) = (net.peers.clone(), body.clone(), RaftId(server.raft_id));
+            let peer = server.name.clone();
             net.runtime.spawn(async move {
                 if let Err(error) = peers.call(to, kind, body, deadline).await {
-                    tracing::debug!(peer_id = %to, %error, "failed to send broadcast to server");
+                    tracing::debug!(peer, peer_id = %to, %error, "failed to send broadcast to server");
                 }
             });
         }

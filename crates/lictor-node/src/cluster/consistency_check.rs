@@ -20,7 +20,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::Event;
+use lictor_core::{ClusterMembership, Event};
 use lictor_peer::BulkStream;
 use lictor_proto::v1::{ComputeStateHash, StateHashReply, StateHashRequest};
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
@@ -225,7 +225,7 @@ impl Node {
         } else {
             tracing::error!(
             index = %computed.index,
-            hashes = ?to_hex(&hashes),
+            hashes = ?to_hex(&hashes, &membership),
             "state hash mismatch between servers, and no quorum agrees on one hash; compare the servers' data \
                              and wipe the data directory of the corrupt server"
             );
@@ -260,7 +260,7 @@ impl Node {
     async fn notify_mismatch(&self, index: LogIndex, hash: StateHash, differing: &[RaftId]) {
         for &server in differing {
             tracing::error!(
-            peer = self.membership().get(server).map(|row| row.name.as_str()),
+            peer = self.membership().name(server),
             peer_id = %server,
             %index,
             "state hash of server differs from the quorum; requesting a resync"
@@ -282,7 +282,7 @@ impl Node {
             if let Err(error) = result {
                 // The next consistency check detects the mismatch again.
                 tracing::warn!(
-                peer = self.membership().get(server).map(|row| row.name.as_str()),
+                peer = self.membership().name(server),
                 peer_id = %server,
                 %error,
                 "failed to notify peer of state hash mismatch; will retry at the next consistency check"
@@ -366,9 +366,14 @@ fn find_mismatches(
     }
 }
 
-fn to_hex(hashes: &BTreeMap<RaftId, Option<StateHash>>) -> BTreeMap<u64, String> {
+/// Returns the hashes in hex, keyed by node name and Raft ID, for logs.
+fn to_hex(
+    hashes: &BTreeMap<RaftId, Option<StateHash>>,
+    membership: &ClusterMembership,
+) -> BTreeMap<String, String> {
     let text = |hash: &Option<StateHash>| hash.map(hex::encode).unwrap_or_default();
-    hashes.iter().map(|(id, hash)| (id.0, text(hash))).collect()
+    let name = |id: RaftId| format!("{} ({})", membership.name(id).unwrap_or("unknown"), id.0);
+    hashes.iter().map(|(id, hash)| (name(*id), text(hash))).collect()
 }
 
 /// Fetches a replacement state from any other server and delivers it to the apply stage. `paused_at` yields
@@ -397,7 +402,7 @@ pub(super) async fn fetch_from_any(shared: &Arc<Shared>, min_index: LogIndex) ->
         match fetch(shared, server, min_index).await {
             Ok(state) => return Some(state),
             Err(error) => tracing::warn!(
-            peer = shared.membership.load().get(server).map(|row| row.name.as_str()),
+            peer = shared.membership.load().name(server),
             peer_id = %server,
             %error,
             "failed to fetch state from peer for resync"
@@ -463,13 +468,13 @@ pub(super) async fn send_state(shared: Arc<Shared>, to: RaftId, head: Bytes, str
     .await
     {
         Ok(bytes) => tracing::info!(
-        peer = shared.membership.load().get(to).map(|row| row.name.as_str()),
+        peer = shared.membership.load().name(to),
         peer_id = %to,
         bytes,
         "sent state to peer for resync"
         ),
         Err(error) => tracing::warn!(
-        peer = shared.membership.load().get(to).map(|row| row.name.as_str()),
+        peer = shared.membership.load().name(to),
         peer_id = %to,
         %error,
         "failed to send state to peer for resync"

@@ -230,6 +230,7 @@ impl Handler for PeerHandler {
             {
                 Box::pin(restore_transfer::handle_stream(
                     Node::from_shared(shared),
+                    Arc::clone(from),
                     kind,
                     head,
                     stream,

@@ -107,14 +107,14 @@ pub(super) async fn send(shared: Arc<Shared>, to: RaftId, head: Bytes, stream: B
     let sent = stream_state(SnapshotThrottle::for_node(&shared), state, members, stream.writer).await;
     match &sent {
         Ok(bytes) => tracing::info!(
-        peer = shared.membership.load().get(to).map(|row| row.name.as_str()),
+        peer = shared.membership.load().name(to),
         peer_id = %to,
         bytes,
         duration = ?started.elapsed(),
         "sent Raft snapshot"
         ),
         Err(error) => tracing::warn!(
-        peer = shared.membership.load().get(to).map(|row| row.name.as_str()),
+        peer = shared.membership.load().name(to),
         peer_id = %to,
         %error,
         "failed to send Raft snapshot"
@@ -205,7 +205,7 @@ pub(crate) async fn install(
     let delivered = match fetched {
         Ok((state, membership)) => {
             tracing::info!(
-            peer = membership.get(from).map(|row| row.name.as_str()),
+            peer = membership.name(from),
             peer_id = %from,
             %position,
             duration = ?started.elapsed(),
@@ -220,7 +220,7 @@ pub(crate) async fn install(
         }
         Err(error) => {
             tracing::warn!(
-            peer = shared.membership.load().get(from).map(|row| row.name.as_str()),
+            peer = shared.membership.load().name(from),
             peer_id = %from,
             %position,
             %error,

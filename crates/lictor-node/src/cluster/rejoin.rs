@@ -25,6 +25,15 @@ const REJOIN_AFTER: Duration = Duration::from_secs(2);
 /// Interval between join requests.
 const REJOIN_INTERVAL: Duration = Duration::from_secs(3);
 
+/// A result of a rejoin request that the operator should know about.
+#[derive(Debug, PartialEq, Eq)]
+enum RejoinWarning {
+    /// A peer refused the request with this message.
+    Refused(String),
+    /// This server had been replaced, and the leader added it again as a learner.
+    Replaced,
+}
+
 impl Node {
     /// Restores contact with the leader whenever it is lost. Runs until the node stops.
     ///
@@ -33,7 +42,7 @@ impl Node {
     pub async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &[String]) {
         let Some(peers) = self.peers() else { return };
         let (mut lost_at, mut last_request) = (Instant::now(), None::<Instant>);
-        let mut last_warning = String::new();
+        let mut last_warning = None;
         while !self.shared().raft_status.is_stopping() {
             let leader = self.leader();
             // A leader that joined while this server was offline is unusable until its address is known.
@@ -49,41 +58,67 @@ impl Node {
                 && last_request.is_none_or(|last_request| last_request.elapsed() > REJOIN_INTERVAL)
             {
                 last_request = Some(Instant::now());
-                let warning = self.request_rejoin(contacts).await;
-                if let Some(warning) = warning.filter(|warning| *warning != last_warning) {
-                    tracing::warn!("{warning}");
-                    last_warning = warning;
-                }
+                self.request_rejoin(contacts, &mut last_warning).await;
             }
             // Wake early when a leader is found. A timeout just starts the next iteration.
             let _ = tokio::time::timeout(ANNOUNCE_INTERVAL, self.leader_changed(leader)).await;
         }
     }
 
-    /// Asks the leader to add this server again if it is no longer a member. Returns the warning to log, if
-    /// any.
-    async fn request_rejoin(&self, contacts: &[String]) -> Option<String> {
-        let reply = self.request_join(contacts).await?;
-        if reply.outcome() == Outcome::Refused {
-            return Some(reply.text);
+    /// Asks the leader to add this server again if it is no longer a member. Logs the result unless it
+    /// repeats `last_warning`.
+    async fn request_rejoin(&self, contacts: &[String], last_warning: &mut Option<RejoinWarning>) {
+        let Some((address, reply)) = self.request_join(contacts).await else {
+            return;
+        };
+        let warning = if reply.outcome() == Outcome::Refused {
+            RejoinWarning::Refused(reply.text.clone())
+        } else {
+            let Some(net) = self.shared().net.get() else {
+                return;
+            };
+            // The leader may be a server that this one does not know yet.
+            for server in &reply.servers {
+                net.add_non_member(&self.membership(), server);
+            }
+            if !reply.is_new {
+                return;
+            }
+            RejoinWarning::Replaced
+        };
+        if last_warning.as_ref() == Some(&warning) {
+            return;
         }
-        // The leader may be a server that this one does not know yet.
-        for server in &reply.servers {
-            self.shared()
-                .net
-                .get()?
-                .add_non_member(&self.membership(), server);
+        let membership = self.membership();
+        let mut known = membership.servers().chain(&reply.servers);
+        let responder = known.find(|server| self::address(server) == address);
+        let (peer, peer_id) = responder
+            .map(|server| (server.name.as_str(), server.raft_id))
+            .unzip();
+        match &warning {
+            RejoinWarning::Refused(reply) => tracing::warn!(
+                peer,
+                peer_id,
+                address,
+                reply,
+                "failed to rejoin the cluster: the peer refused the request"
+            ),
+            RejoinWarning::Replaced => tracing::warn!(
+                peer,
+                peer_id,
+                address,
+                "this server was removed from the cluster and replaced while it was offline; rejoining as a \
+                 learner until it has caught up"
+            ),
         }
-        let warning = "this server was removed from the cluster and replaced while it was offline; rejoining as a \
-         learner until it has caught up";
-        reply.is_new.then(|| warning.to_owned())
+        *last_warning = Some(warning);
     }
 
     /// Returns whether the members or the configured servers report, within one second, that this cluster has
     /// another leader.
     pub async fn has_other_leader(&self, contacts: &[String]) -> bool {
         let reply = tokio::time::timeout(Duration::from_secs(1), self.request_join(contacts)).await;
-        let (Ok(Some(reply)), membership) = (reply, self.membership()) else {
+        let (Ok(Some((_, reply))), membership) = (reply, self.membership()) else {
             return false;
         };
         // If the responder still lists servers that this server knows to be removed, the responder's
@@ -96,8 +131,8 @@ impl Node {
     }
 
     /// Sends join requests to the members and `contacts`. Returns the first response that accepts or rejects
-    /// this server.
-    async fn request_join(&self, contacts: &[String]) -> Option<JoinReply> {
+    /// this server, with the responder's address.
+    async fn request_join(&self, contacts: &[String]) -> Option<(String, JoinReply)> {
         let (peers, membership) = (self.peers()?, self.membership());
         let others = membership
             .servers()
@@ -114,7 +149,7 @@ impl Node {
                 continue;
             };
             match reply.outcome() {
-                Outcome::Joined | Outcome::Refused => return Some(reply),
+                Outcome::Joined | Outcome::Refused => return Some((next, reply)),
                 Outcome::NotLeader => addresses.extend(reply.leader.as_ref().map(address)),
                 Outcome::RetryLater | Outcome::Unspecified => {}
             }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_peer::{BulkReader, BulkStream, BulkWriter, NotSentReason};
+use lictor_peer::{BulkReader, BulkStream, BulkWriter, NotSentReason, RemotePeer};
 use lictor_proto::v1::snapshot_file_reply::Result as Done;
 use lictor_proto::v1::{SnapshotFileHeader, SnapshotFileReply};
 use lictor_proto::{LogIndex, RaftId};
@@ -72,7 +72,8 @@ pub(crate) async fn send(
         return SendOutcome::NotDelivered;
     };
     if let Err(error) = write_file(path, &mut writer).await {
-        tracing::debug!(peer_id = %to, %error, "failed to send snapshot file");
+        let membership = shared.membership.load();
+        tracing::debug!(peer = membership.name(to), peer_id = %to, %error, "failed to send snapshot file");
         // The receiver discards an incomplete stream.
         return SendOutcome::NotDelivered;
     }
@@ -140,7 +141,13 @@ async fn receive(
 }
 
 /// Handles an incoming stream that stages, restores or fetches a snapshot file.
-pub(super) async fn handle_stream(node: Node, kind: u16, head: Bytes, mut stream: BulkStream) {
+pub(super) async fn handle_stream(
+    node: Node,
+    from: Arc<RemotePeer>,
+    kind: u16,
+    head: Bytes,
+    mut stream: BulkStream,
+) {
     let digest = SnapshotFileHeader::decode(head).ok();
     let Some(digest) = digest.and_then(|head| SnapshotChecksum::try_from(&*head.sha256).ok()) else {
         return;
@@ -149,12 +156,13 @@ pub(super) async fn handle_stream(node: Node, kind: u16, head: Bytes, mut stream
         let path = node.shared().staging.path(&digest);
         // Closing the stream signals to the peer that this server does not have the file.
         if let Err(error) = write_file(&path, &mut stream.writer).await {
-            tracing::debug!(%error, "failed to serve snapshot file to peer");
+            let (peer, peer_id) = (&from.identity.name, from.identity.raft_id);
+            tracing::debug!(peer, %peer_id, %error, "failed to serve snapshot file to peer");
         }
         return;
     }
     if kind == rpc_kind::SNAPSHOT_RESTORE && !node.shared().raft_status.is_serving() {
-        reply(&node, Done::NotLeader(true), &mut stream.writer).await;
+        reply(&node, &from, Done::NotLeader(true), &mut stream.writer).await;
         return;
     }
     let done = match receive(&node, &digest, &mut stream.reader).await {
@@ -167,7 +175,7 @@ pub(super) async fn handle_stream(node: Node, kind: u16, head: Bytes, mut stream
         },
         Err(error) => Done::Refused(error.to_string()),
     };
-    reply(&node, done, &mut stream.writer).await;
+    reply(&node, &from, done, &mut stream.writer).await;
 }
 
 fn to_restore_reply(result: Result<(), RestoreError>) -> Done {
@@ -181,7 +189,7 @@ fn to_restore_reply(result: Result<(), RestoreError>) -> Done {
     }
 }
 
-async fn reply(node: &Node, done: Done, writer: &mut BulkWriter) {
+async fn reply(node: &Node, to: &RemotePeer, done: Done, writer: &mut BulkWriter) {
     let reply = SnapshotFileReply {
         applied: node.shared().raft_status.applied_index().0,
         result: Some(done),
@@ -191,7 +199,8 @@ async fn reply(node: &Node, done: Done, writer: &mut BulkWriter) {
         writer.finish().await
     };
     if let Err(error) = with_idle_timeout(sent).await {
-        tracing::debug!(%error, "failed to respond to snapshot file transfer");
+        let (peer, peer_id) = (&to.identity.name, to.identity.raft_id);
+        tracing::debug!(peer, %peer_id, %error, "failed to respond to snapshot file transfer");
     }
 }
 
@@ -230,7 +239,7 @@ pub(crate) async fn distribute(node: &Node, staged: &StagedSnapshot) -> usize {
         }) = sent
         {
             tracing::warn!(
-            peer = node.membership().get(to).map(|row| row.name.as_str()),
+            peer = node.membership().name(to),
             peer_id = %to,
             reply = reason,
             "failed to stage snapshot for restore on peer"
@@ -267,10 +276,16 @@ pub(crate) async fn fetch(
         {
             match fetch_from(&node, RaftId(server.raft_id), &digest).await {
                 Ok(()) => {
-                    tracing::info!(peer = server.name, "fetched snapshot file for restore");
+                    tracing::info!(
+                        peer = server.name,
+                        peer_id = server.raft_id,
+                        "fetched snapshot file for restore"
+                    );
                     return Some(RestoreSource::SnapshotFile);
                 }
-                Err(error) => tracing::debug!(peer = server.name, %error, "failed to fetch snapshot file"),
+                Err(error) => {
+                    tracing::debug!(peer = server.name, peer_id = server.raft_id, %error, "failed to fetch snapshot file")
+                }
             }
         }
         if let Some(state) = consistency_check::fetch_from_any(node.shared(), index).await {

@@ -401,10 +401,11 @@ impl Upstream {
                     "connected to upstream server"
                     );
                     last_warning = None;
-                    self.send_heartbeats(node, server).await;
+                    let reason = self.send_heartbeats(node, server).await;
                     tracing::warn!(
                     server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
                     server_id = %server,
+                    reason,
                     "upstream server is unreachable or has no leader; looking for another server"
                     );
                     self.current.send_replace(None);
@@ -457,8 +458,8 @@ impl Upstream {
         Err(reason)
     }
 
-    /// Sends heartbeats to `server` until it fails or a failover is requested.
-    async fn send_heartbeats(&self, node: &Node, server: RaftId) {
+    /// Sends heartbeats to `server` until it fails or a failover is requested. Returns the reason.
+    async fn send_heartbeats(&self, node: &Node, server: RaftId) -> &'static str {
         let (mut misses, mut unrelayed) = (0, 0);
         while misses < MISSED_HEARTBEATS_MAX && unrelayed < UNRELAYED_HEARTBEATS_MAX {
             let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
@@ -482,10 +483,15 @@ impl Upstream {
                 () = tokio::time::sleep(pause) => {}
                 () = self.failover.notified() => {
                     if !is_only_server || misses > 0 {
-                        return;
+                        return "a request to the server failed";
                     }
                 }
             }
+        }
+        if misses >= MISSED_HEARTBEATS_MAX {
+            "the server did not respond to heartbeats"
+        } else {
+            "the server failed to relay heartbeats to the leader"
         }
     }
 
