@@ -151,6 +151,33 @@ const EXCLUSIVE_DEPENDENCIES: &[(&str, &str)] = &[
 /// The layers of `lictor-http`, lowest first. Each is a directory whose files must not use a higher layer.
 const HTTP_LAYERS: [&str; 5] = ["wire", "response", "request", "routes", "server"];
 
+/// The top-level modules of `lictor-node`, lowest first. A module may use only the modules before it.
+const NODE_MODULES: &[&str] = &[
+    "busy_poll",
+    "clock",
+    "identity",
+    "mailbox",
+    "metrics",
+    "replica",
+    "transport",
+    "read",
+    "write",
+    "session",
+    "lock_queue",
+    "consistency_check",
+    "snapshot",
+    "membership",
+    "keyring",
+    "broadcast",
+    "client_agent",
+    "subsystems",
+    "pipeline",
+    "peer_handler",
+    "metrics_export",
+    "node",
+    "sim_node",
+];
+
 /// The deterministic crates, which must not use an async runtime, sockets, clocks or randomness.
 const PURE: &[&str] = &[
     "lictor-proto",
@@ -347,6 +374,33 @@ fn http_layers_use_only_lower_layers() {
         seen.iter().all(|files| *files > 2),
         "each layer should have more than two files: {seen:?}"
     );
+}
+
+#[test]
+fn node_modules_use_only_lower_modules() {
+    let rank = |module: &str| NODE_MODULES.iter().position(|listed| *listed == module);
+    let found = violations(|name, text| {
+        let relative = name.strip_prefix("crates/lictor-node/src/")?;
+        let module = relative
+            .split(['/', '.'])
+            .next()
+            .filter(|module| *module != "lib")?;
+        let Some(own) = rank(module) else {
+            return Some("its module is not listed in NODE_MODULES".to_owned());
+        };
+        // Relative paths and the re-exports of `lib.rs` would hide the module that an item comes from.
+        if text.contains("\nuse super::") || text.contains("super::super") {
+            return Some("write the import as `crate::MODULE::...`".to_owned());
+        }
+        let mut used = text.split("crate::").skip(1).filter_map(|path| {
+            path.split(|letter: char| !letter.is_alphanumeric() && letter != '_')
+                .next()
+        });
+        let higher = used.find(|used| rank(used).is_none_or(|used| used > own))?;
+        Some(format!("`crate::{higher}` is not a lower module"))
+    });
+
+    assert_eq!(found, "");
 }
 
 #[test]

@@ -13,45 +13,70 @@
 //!                                                    └─> [mailbox] ─> checkpoint thread (no fsync per batch)
 //! ```
 //! Reads need no thread switch: they access the published [`lictor_state::State`] on the caller's thread.
+//!
+//! # Modules
+//!
+//! The top-level modules form layers, and a repository test checks that each uses only earlier ones:
+//!
+//! 1. Building blocks: `busy_poll`, `clock`, `identity`, `mailbox`, `metrics`.
+//! 2. `replica`, the published state and Raft status, and `transport`, the connections to other servers.
+//! 3. One module per subject, whose types own its state and logic: `read`, `write`, `session`, `lock_queue`,
+//!    `consistency_check`, `snapshot`, `membership`, `keyring`, `broadcast`, `client_agent`.
+//! 4. `subsystems` connects the subjects, and `pipeline`, `peer_handler` and `metrics_export` call them.
+//! 5. `node` is the public facade, and `sim_node` runs it without threads for the simulator.
 
+mod broadcast;
 mod busy_poll;
-mod cluster;
-mod entry_timings;
-mod in_memory;
-mod leader_forwarding;
-mod lock_attempt;
-mod lock_waiters;
-mod log_tail;
+mod client_agent;
+mod clock;
+mod consistency_check;
+mod identity;
+mod keyring;
+mod lock_queue;
 mod mailbox;
+mod membership;
 mod metrics;
+mod metrics_export;
 mod node;
-mod pending_proposals;
+mod peer_handler;
 mod pipeline;
-mod raft_status;
-mod reads;
-mod restore;
-mod session_ttl;
+mod read;
+mod replica;
+mod session;
 mod sim_node;
-mod types;
+mod snapshot;
+mod subsystems;
+mod transport;
+mod write;
 
 pub use busy_poll::BusyPoll;
-pub use cluster::{
-    AddMemberError, AgentAuthorizer, AgentDenied, BootstrapError, BootstrapOutcome, Bootstrapper,
-    ConsistencyReport, DiscoveryTransport, JoinRetry, KeyringChange, KeyringRefusal, KeyringResponse,
-    KeyringStatus, NewMember, PeerHandler, PeerTransport, TTL_QUERY_MAX, Tunnel, UpstreamError, WanJoinError,
-    WanMember,
-};
-pub use entry_timings::EntryTimings;
-pub use in_memory::MemCheckpoint;
+pub use client_agent::service::{AgentAuthorizer, AgentDenied, Tunnel};
+pub use client_agent::upstream::UpstreamError;
+pub use consistency_check::ConsistencyReport;
+pub use identity::Identity;
+pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
     AutopilotConfig, BootstrapStore, Checkpoint, CheckpointError, ClusterHealth, ClusterMembership,
     ProposeError, ReadWatermark, WriteSet,
 };
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
-pub use lock_attempt::{LockAttempt, LockRequest};
-pub use log_tail::{LogTail, LogUnavailable};
-pub use metrics::QueueStats;
-pub use node::{InitialState, Node, NodeOptions, StartError};
-pub use restore::{RestoreError, SnapshotUpload};
+pub use lock_queue::attempt::{LockAttempt, LockRequest};
+pub use membership::add_member::{AddMemberError, NewMember};
+pub use membership::bootstrap::{
+    BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry,
+};
+pub use membership::wan::{WanJoinError, WanMember};
+pub use metrics::entry_timings::EntryTimings;
+pub use metrics_export::QueueStats;
+pub use node::{Node, NodeOptions};
+pub use peer_handler::PeerHandler;
+pub use pipeline::mem_checkpoint::MemCheckpoint;
+pub use pipeline::{InitialState, StartError};
+pub use read::{Consistency, ReadError, ReadMeta};
+pub use replica::Status;
+pub use session::remaining_ttl::TTL_QUERY_MAX;
 pub use sim_node::SimNode;
-pub use types::{Consistency, Identity, ReadError, ReadMeta, Status};
+pub use snapshot::log_tail::{LogTail, LogUnavailable};
+pub use snapshot::restore_error::RestoreError;
+pub use snapshot::staging::SnapshotUpload;
+pub use transport::peer_transport::PeerTransport;

@@ -1,29 +1,22 @@
-//! Metrics of the Raft pipeline, and their export.
+//! The counters and histograms of the Raft pipeline.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+pub(crate) mod entry_timings;
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use lictor_peer::PeerTraffic;
-use lictor_proto::{Command, RaftId};
+use lictor_proto::Command;
 use lictor_raft::RoleChange;
 use lictor_state::Effect;
-use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricKind, MetricsEncoder, SizeHistogram};
+use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricsEncoder, SizeHistogram};
 
-use crate::cluster::INBOX_MAX;
-use crate::entry_timings::{EntryTimingRing, EntryTimings};
-use crate::mailbox::Mailbox;
-use crate::node::Shared;
-use crate::pipeline::{BACKLOG_BYTES, CheckpointWork};
-use crate::{ClusterMembership, Node};
+use crate::metrics::entry_timings::EntryTimingRing;
 
 /// Upper bound (exclusive) of the command kind tags.
 const COMMAND_KINDS: usize = 128;
 /// Maximum number of slow-operation warnings of each type per [`SLOW_LOG_PERIOD`].
 const SLOW_LOG_MAX: u32 = 10;
 const SLOW_LOG_PERIOD: Duration = Duration::from_secs(10);
-/// How long a metrics scrape waits for the Raft thread to report follower progress.
-const HEALTH_QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Counters and histograms updated by the pipeline threads and by request handlers.
 #[derive(Debug)]
@@ -62,14 +55,6 @@ pub(crate) struct Metrics {
     last_led_term: AtomicU64,
 }
 
-/// Handles for reading the backlog of each pipeline stage.
-#[derive(Debug)]
-pub(crate) struct StageBacklogs {
-    pub(crate) log: Arc<AtomicUsize>,
-    pub(crate) apply: Arc<AtomicUsize>,
-    pub(crate) checkpoint: Arc<Mailbox<CheckpointWork>>,
-}
-
 /// Counts the successes and failures of an operation.
 #[derive(Debug, Default)]
 pub(crate) struct OutcomeCounters {
@@ -100,7 +85,21 @@ pub(crate) struct SlowOps {
 }
 
 impl SlowOps {
-    fn is_slow(&self, duration: Duration) -> bool {
+    /// Sets the duration at which an operation is logged as slow. Zero disables slow logging.
+    pub(crate) fn set_threshold(&self, threshold: Duration) {
+        let ns = match threshold {
+            Duration::ZERO => u64::MAX,
+            threshold => u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX),
+        };
+        self.threshold_ns.store(ns, Ordering::Relaxed);
+    }
+
+    /// Returns the number of slow operations since startup, by type.
+    pub(crate) fn counts(&self) -> [(&'static str, u64); 2] {
+        [("log_sync", self.syncs.get()), ("apply", self.applies.get())]
+    }
+
+    pub(crate) fn is_slow(&self, duration: Duration) -> bool {
         duration.as_nanos() >= u128::from(self.threshold_ns.load(Ordering::Relaxed))
     }
 
@@ -222,6 +221,14 @@ impl Metrics {
                 _ => {}
             }
         }
+    }
+
+    /// Encodes the counters and histograms.
+    pub(crate) fn encode(&self, encoder: &mut MetricsEncoder) {
+        self.encode_raft(encoder);
+        self.encode_log(encoder);
+        self.encode_apply(encoder);
+        self.encode_checkpoint_and_snapshots(encoder);
     }
 
     fn encode_raft(&self, encoder: &mut MetricsEncoder) {
@@ -365,225 +372,6 @@ impl Metrics {
             encoder,
             "lictor.snapshots.received_total",
             "Total number of Raft snapshots that this server fetched from the leader, by outcome.",
-        );
-    }
-}
-
-/// Current usage of a queue or another bounded resource, for metrics.
-#[derive(Debug, Clone, Copy)]
-pub struct QueueStats {
-    /// Value of the `queue` metric label.
-    pub name: &'static str,
-    /// Current number of items, or bytes if the name ends in `_bytes`.
-    pub depth: usize,
-    /// Maximum depth, or `None` if the queue is bounded only indirectly, by another queue.
-    pub limit: Option<usize>,
-    /// Number of items rejected since startup, or `None` if the queue never rejects items.
-    pub rejected: Option<u64>,
-}
-
-impl Shared {
-    fn queues(&self) -> [QueueStats; 7] {
-        let watches = &self.watches;
-        let (in_flight, in_flight_max) = self.pending.usage();
-        let stages = self.stages.get();
-        let unbounded = |name, depth| QueueStats {
-            name,
-            depth,
-            limit: None,
-            rejected: None,
-        };
-        [
-            QueueStats {
-                name: "proposals",
-                depth: in_flight,
-                limit: Some(in_flight_max),
-                rejected: Some(self.pending.rejected()),
-            },
-            QueueStats {
-                name: "raft",
-                depth: self.raft.depth().0,
-                limit: Some(INBOX_MAX),
-                rejected: Some(self.metrics.inbox_dropped.get()),
-            },
-            unbounded(
-                "log",
-                stages.map_or(0, |stages| stages.log.load(Ordering::Relaxed)),
-            ),
-            unbounded(
-                "apply",
-                stages.map_or(0, |stages| stages.apply.load(Ordering::Relaxed)),
-            ),
-            unbounded("reads", self.read_index.queued()),
-            QueueStats {
-                name: "checkpoint_bytes",
-                depth: stages.map_or(0, |stages| stages.checkpoint.depth().1),
-                limit: Some(BACKLOG_BYTES),
-                rejected: None,
-            },
-            QueueStats {
-                name: "watches",
-                depth: watches.waiters(),
-                limit: Some(watches.limit()),
-                rejected: Some(watches.rejected_total()),
-            },
-        ]
-    }
-
-    fn encode_peers(&self, encoder: &mut MetricsEncoder, membership: &ClusterMembership) {
-        let traffic = self.net.get().map(|net| net.peers.traffic()).unwrap_or_default();
-        let names: Vec<_> = traffic
-            .iter()
-            .map(|(id, _)| peer_label(membership, *id))
-            .collect();
-        let traffic: Vec<_> = names
-            .iter()
-            .zip(traffic.iter().map(|(_, traffic)| *traffic))
-            .collect();
-        let per_peer = |value: fn(&PeerTraffic) -> u64| {
-            let traffic = traffic.iter();
-            traffic
-                .map(move |(name, traffic)| (name.as_str(), value(traffic)))
-                .collect::<Vec<_>>()
-        };
-        encoder.counters(
-            "lictor.raft.messages_sent_total",
-            "Total number of Raft messages queued for sending, by peer.",
-            "peer",
-            per_peer(|traffic| traffic.sent),
-        );
-        let dropped = encoder.family(
-            MetricKind::Counter,
-            "lictor.raft.messages_dropped_total",
-            "Total number of outgoing Raft messages dropped because the peer's send queue was full \
-             or the peer was unreachable.",
-        );
-        for (peer, traffic) in &traffic {
-            dropped.count(&[("peer", peer), ("reason", "full")], traffic.dropped_full);
-            dropped.count(
-                &[("peer", peer), ("reason", "unreachable")],
-                traffic.dropped_unreachable,
-            );
-        }
-        let queues = |traffic: &PeerTraffic| {
-            [
-                ("urgent", traffic.urgent),
-                ("append", traffic.append),
-                ("rpc", traffic.rpcs),
-            ]
-        };
-        let depth = encoder.family(
-            MetricKind::Gauge,
-            "lictor.peer.queue_depth",
-            "Number of messages waiting in a send queue, by peer and queue.",
-        );
-        for (peer, traffic) in &traffic {
-            for (queue, (len, _)) in queues(traffic) {
-                depth.count(&[("peer", peer), ("queue", queue)], len as u64);
-            }
-        }
-        let capacity = encoder.family(
-            MetricKind::Gauge,
-            "lictor.peer.queue_capacity",
-            "Maximum number of messages in a send queue, by peer and queue.",
-        );
-        for (peer, traffic) in &traffic {
-            for (queue, (_, limit)) in queues(traffic) {
-                capacity.count(&[("peer", peer), ("queue", queue)], limit as u64);
-            }
-        }
-    }
-}
-
-fn peer_label(membership: &ClusterMembership, id: RaftId) -> String {
-    match membership.get(id) {
-        Some(server) => server.name.clone(),
-        None => id.0.to_string(),
-    }
-}
-
-impl Node {
-    /// Sets the duration at which an operation is logged as slow. Zero disables slow logging.
-    pub fn set_slow_threshold(&self, threshold: Duration) {
-        let ns = match threshold {
-            Duration::ZERO => u64::MAX,
-            threshold => u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX),
-        };
-        self.shared()
-            .metrics
-            .slow
-            .threshold_ns
-            .store(ns, Ordering::Relaxed);
-    }
-
-    /// Returns whether `duration` reaches the slow threshold.
-    pub fn is_slow(&self, duration: Duration) -> bool {
-        self.shared().metrics.slow.is_slow(duration)
-    }
-
-    /// Returns the stage timings of the local write at log `index` that completed at `end`, or `None` if they
-    /// are no longer buffered.
-    pub fn entry_timings(&self, index: u64, end: Instant) -> Option<EntryTimings> {
-        self.shared().metrics.entry_timings.get(index, end)
-    }
-
-    /// Returns the current usage of all pipeline queues.
-    pub fn queues(&self) -> impl IntoIterator<Item = QueueStats> {
-        self.shared().queues()
-    }
-
-    /// Returns the number of slow operations since startup, by type.
-    pub fn slow_counts(&self) -> [(&'static str, u64); 2] {
-        let slow = &self.shared().metrics.slow;
-        [("log_sync", slow.syncs.get()), ("apply", slow.applies.get())]
-    }
-
-    /// Encodes all pipeline metrics except [`Self::queues`] and [`Self::slow_counts`]. Cancel safe.
-    pub async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
-        let shared = self.shared();
-        let (metrics, membership) = (&shared.metrics, self.membership());
-        metrics.encode_raft(encoder);
-        metrics.encode_log(encoder);
-        metrics.encode_apply(encoder);
-        metrics.encode_checkpoint_and_snapshots(encoder);
-        shared.encode_peers(encoder, &membership);
-        encoder.gauge(
-            "consul.session_ttl.active",
-            "Number of sessions with a TTL that this server tracks as leader.",
-            shared.timers.with(|timers| timers.timed_sessions()).unwrap_or(0) as u64,
-        );
-        encoder.counter(
-            "lictor.watches.registered_total",
-            "Total number of blocking queries that registered a watch.",
-            shared.watches.registered_total(),
-        );
-        let contact = encoder.family(
-            MetricKind::Gauge,
-            "lictor.raft.last_contact_seconds",
-            "Time since this server last had contact with a Raft leader.",
-        );
-        let since_contact = Duration::from_millis(shared.raft_status.last_contact_ms(shared.clock.now()));
-        contact.number(&[], since_contact.as_secs_f64());
-        encoder.gauge(
-            "consul.raft.peers",
-            "Number of Raft voters in the cluster.",
-            membership.members().voters().count() as u64,
-        );
-        let health = tokio::time::timeout(HEALTH_QUERY_TIMEOUT, self.cluster_health()).await;
-        let followers = health
-            .ok()
-            .flatten()
-            .map(|health| health.peers)
-            .unwrap_or_default();
-        let lags = followers
-            .iter()
-            .map(|peer| (peer_label(&membership, peer.id), peer.lag_entries));
-        let lags: Vec<_> = lags.collect();
-        encoder.gauges(
-            "lictor.raft.follower_lag_entries",
-            "Number of log entries that a follower has not acknowledged yet. Reported only by the leader.",
-            "peer",
-            lags.iter().map(|(peer, lag)| (peer.as_str(), *lag)),
         );
     }
 }

@@ -2,99 +2,208 @@
 //!
 //! They are dedicated OS threads, because their work blocks or is CPU-bound, and a stalled request task must
 //! never delay them. Each thread owns its data. They communicate only through mailboxes and the values that
-//! they publish in `Shared`.
+//! they publish in [`Replica`](crate::replica::Replica).
 
-mod apply;
-mod checkpoint;
-mod log;
-mod raft;
-mod stage;
-mod standby;
+pub(crate) mod apply;
+pub(crate) mod checkpoint;
+pub(crate) mod fatal;
+pub(crate) mod log;
+pub(crate) mod mem_checkpoint;
+pub(crate) mod raft;
+pub(crate) mod stage;
+pub(crate) mod standby;
 
-use std::fmt;
+use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::AtomicUsize;
+use std::thread::JoinHandle;
+use std::time::Duration;
 
-use lictor_proto::MonoTime;
-use rustix::time::{ClockId, clock_gettime};
+use lictor_core::{Checkpoint, ClusterMembership, ReadWatermark, Server};
+use lictor_proto::v1::ServerRow;
+use lictor_raft::{LogPosition, LogStore, StateMetadata};
+use lictor_state::State;
 
-pub(crate) use apply::{ApplyWork, ApplyWorker};
-pub(crate) use checkpoint::{BACKLOG_BYTES, CheckpointThread, CheckpointWork, SPACE_MIN_BYTES};
-pub(crate) use log::{LogWork, LogWorker};
-pub(crate) use raft::RaftThread;
-pub(crate) use stage::{Stage, Worker};
-pub(crate) use standby::{CoreSlot, Standby};
+use crate::clock::now;
+use crate::mailbox::Mailbox;
+use crate::pipeline::apply::{ApplyWork, ApplyWorker};
+use crate::pipeline::checkpoint::{BACKLOG_BYTES, CheckpointThread, CheckpointWork};
+use crate::pipeline::log::{LogWork, LogWorker};
+use crate::pipeline::raft::RaftThread;
+use crate::pipeline::stage::Stage;
+use crate::pipeline::standby::Standby;
+use crate::subsystems::Subsystems;
 
-/// State shared between the pipeline threads and the node handle.
-pub(crate) type Shared = Arc<crate::node::Shared>;
-
-/// A monotonic clock that starts with the node. It keeps running while the machine is suspended, so that a
-/// leader lease expires during a suspend.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Clock {
-    /// System clock: the time since boot at which the node started.
-    System(Duration),
-    /// Simulated clock: start time, and rate in percent (100 means no drift).
-    Simulated(Instant, u32),
+/// The state from which a node starts.
+#[derive(Debug)]
+pub struct InitialState {
+    /// Raft settings.
+    pub raft: lictor_raft::Config,
+    /// The state machine, as loaded from the checkpoint.
+    pub state: State,
+    /// Membership as of the last entry applied to `state`.
+    pub membership: ClusterMembership,
+    /// Whether `state` was installed as a whole, as from a snapshot, instead of being built from this
+    /// server's log.
+    pub installed: bool,
+    /// The highest log position served to readers before the restart.
+    pub read_watermark: ReadWatermark,
 }
 
-impl Clock {
-    pub(crate) fn start() -> Self {
-        Self::System(since_boot())
-    }
-
-    pub(crate) fn elapsed(self) -> Duration {
-        match self {
-            Self::System(start) => since_boot().saturating_sub(start),
-            Self::Simulated(start, percent) => now().saturating_duration_since(start) * percent / 100,
-        }
-    }
-
-    pub(crate) fn now(self) -> MonoTime {
-        MonoTime::from_elapsed(self.elapsed())
-    }
-
-    /// Returns the instant at which this clock reaches `time`, assuming that the machine is not suspended
-    /// before then.
-    pub(crate) fn instant(self, time: Duration) -> Option<Instant> {
-        match self {
-            Self::System(_) => Instant::now().checked_add(time.saturating_sub(self.elapsed())),
-            Self::Simulated(start, percent) => {
-                start.checked_add(time * 100 / percent + Duration::from_nanos(1))
-            }
+impl InitialState {
+    /// Returns the initial state of a new cluster with `servers` as its voters.
+    pub fn bootstrap(raft: lictor_raft::Config, servers: impl IntoIterator<Item = ServerRow>) -> Self {
+        let mut state = State::default();
+        state.apply_empty(LogPosition::BOOTSTRAP.index, LogPosition::BOOTSTRAP.term);
+        Self {
+            raft,
+            state,
+            membership: ClusterMembership::initial(servers),
+            installed: true,
+            read_watermark: ReadWatermark::default(),
         }
     }
 }
 
-/// Returns the current time for timeouts and deadlines. It reads tokio's clock, which the simulator pauses
-/// and advances.
-pub(crate) fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
+/// The reason why a node failed to start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The Raft log cannot be opened or is inconsistent with the state.
+    #[error(transparent)]
+    Log(#[from] lictor_raft::OpenError),
+    /// The operating system failed to spawn a thread.
+    #[error("failed to spawn thread: {0}")]
+    Thread(#[source] io::Error),
 }
 
-/// Returns the time since boot, including time spent suspended.
-fn since_boot() -> Duration {
-    let now = clock_gettime(ClockId::Boottime);
-    let now = Duration::new(
-        now.tv_sec.unsigned_abs(),
-        u32::try_from(now.tv_nsec).unwrap_or_default(),
-    );
-    #[cfg(test)]
-    let now = now + SUSPENDED.get();
-    now
+/// The stages of the write pipeline, before they are assigned to threads.
+pub(crate) struct Pipeline<S: LogStore, C> {
+    pub(crate) raft: RaftThread<S::Reader, S::Writer>,
+    pub(crate) log: Arc<Stage<LogWork, LogWorker<S::Writer>>>,
+    pub(crate) apply: Arc<Stage<ApplyWork, ApplyWorker>>,
+    pub(crate) checkpoint_thread: CheckpointThread<C>,
 }
 
-#[cfg(test)]
-thread_local! {
-    /// Simulated suspend time that tests add to this thread's clock.
-    pub(crate) static SUSPENDED: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
+/// Handles for reading the backlog of each pipeline stage.
+#[derive(Debug)]
+pub(crate) struct StageBacklogs {
+    pub(crate) log: Arc<AtomicUsize>,
+    pub(crate) apply: Arc<AtomicUsize>,
+    pub(crate) checkpoint: Arc<Mailbox<CheckpointWork>>,
 }
 
-/// Logs an unrecoverable failure and aborts the process. Memory and disk may no longer agree, so replaying
-/// the Raft log after a restart is the only safe recovery.
-pub(crate) fn fatal(message: &str, error: &dyn fmt::Display) -> ! {
-    tracing::error!(
-        "{message}: {error}; aborting, the server will recover from the Raft log at its next start"
-    );
-    std::process::abort();
+impl<S: LogStore, C: Checkpoint> Pipeline<S, C> {
+    /// Publishes the initial state and builds the stages, without spawning their threads.
+    pub(crate) fn new(
+        subsystems: &Arc<Subsystems>,
+        standby: &Arc<Standby>,
+        initial: InitialState,
+        log: S,
+        checkpoint: C,
+    ) -> Result<Self, StartError> {
+        let InitialState {
+            mut raft,
+            state,
+            membership,
+            installed,
+            read_watermark,
+        } = initial;
+        let (index, term) = state.applied();
+        let mark = StateMetadata {
+            applied: LogPosition { index, term },
+            installed,
+            members: membership.members().clone(),
+        };
+        let (tick, replica) = (Duration::from_millis(raft.tick_ms), &subsystems.replica);
+        raft.acked_positions = read_watermark.acknowledged();
+        if let Some(was_applied) = read_watermark.at_startup() {
+            replica.raft_status.allow_stale_reads_from(was_applied.index);
+            raft.known_applied = was_applied;
+        }
+        let (core, writer) = lictor_raft::open(log, raft, &mark)?;
+        subsystems.log_tails.source.set_reader(core.log_reader());
+        // The pipeline starts only once, so this cannot fail.
+        let _ = replica.read_watermark.set(read_watermark);
+        let membership = Arc::new(membership);
+        subsystems.transport.set_membership(Arc::clone(&membership));
+        replica.view.store(Arc::new(state.clone()));
+        replica.raft_status.set_applied(index);
+        let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));
+        let checkpoint_thread = CheckpointThread::new(subsystems, Arc::clone(&checkpoint_inbox), checkpoint);
+        let apply = ApplyWorker::new(
+            subsystems,
+            Arc::clone(&checkpoint_inbox),
+            state,
+            Arc::clone(&membership),
+        );
+        let apply = Arc::new(Stage::new(apply));
+        let log = Arc::new(Stage::new(LogWorker {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(&subsystems.transport),
+            writer,
+        }));
+        let raft = RaftThread {
+            subsystems: Arc::clone(subsystems),
+            standby: Arc::clone(standby),
+            server: Server::new(
+                core,
+                tick,
+                membership,
+                Arc::clone(&replica.timers),
+                replica.clock.elapsed(),
+            ),
+            log: Arc::clone(&log),
+            apply: Arc::clone(&apply),
+            checkpoint: Arc::clone(&checkpoint_inbox),
+            inline_sync_from: now(),
+            record_acks_at: now(),
+            actions: Vec::new(),
+        };
+        replica.raft_status.set_started();
+        Ok(Self {
+            raft,
+            log,
+            apply,
+            checkpoint_thread,
+        })
+    }
+
+    /// Returns the handles for reading the backlog of each stage.
+    pub(crate) fn backlogs(&self) -> StageBacklogs {
+        StageBacklogs {
+            log: self.log.backlog(),
+            apply: self.apply.backlog(),
+            checkpoint: self.checkpoint_thread.inbox(),
+        }
+    }
+
+    /// Spawns the threads of all stages.
+    pub(crate) fn spawn(self) -> Result<[JoinHandle<()>; 5], StartError> {
+        let Self {
+            raft,
+            log,
+            apply,
+            checkpoint_thread,
+        } = self;
+        let [raft, standby] = raft.into_threads();
+        let inbox = checkpoint_thread.inbox();
+        Ok([
+            spawn("checkpoint", move || checkpoint_thread.run())?,
+            spawn("apply", move || {
+                apply.run();
+                inbox.close();
+            })?,
+            spawn("log", move || log.run())?,
+            spawn("raft", raft)?,
+            spawn("raft", standby)?,
+        ])
+    }
+}
+
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>, StartError> {
+    std::thread::Builder::new()
+        .name(name.to_owned())
+        .spawn(run)
+        .map_err(StartError::Thread)
 }

@@ -9,20 +9,24 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_core::Event;
+use lictor_core::{BootstrapStore, Checkpoint, Event, ReadWatermark};
 use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as PeerRole};
 use lictor_proto::v1::{BootstrapRecord, ServerRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 use lictor_raft::{LogStore, LogWriter as _, Status};
 use uuid::Uuid;
 
-use crate::cluster::{raft_snapshot, run_waiter_reporter};
-use crate::node::Pipeline;
-use crate::pipeline::{ApplyWork, Clock, LogWork, Worker as _, now};
-use crate::{
-    BootstrapStore, Bootstrapper, Checkpoint, InitialState, Node, NodeOptions, PeerHandler, PeerTransport,
-    ReadWatermark, StartError,
-};
+use crate::clock::{Clock, now};
+use crate::lock_queue::report::run_waiter_reporter;
+use crate::membership::bootstrap::Bootstrapper;
+use crate::node::{Node, NodeOptions};
+use crate::peer_handler::PeerHandler;
+use crate::pipeline::apply::ApplyWork;
+use crate::pipeline::log::LogWork;
+use crate::pipeline::stage::Worker as _;
+use crate::pipeline::{InitialState, Pipeline, StartError};
+use crate::transport::peer_transport::PeerTransport;
+use crate::transport::state_stream::write_state;
 
 /// A server whose pipeline stages are stepped by the simulator.
 pub struct SimNode<S: LogStore, C> {
@@ -70,18 +74,17 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
         checkpoint: C,
     ) -> Result<Self, StartError> {
         let node = Node::with_clock(options, Clock::Simulated(now(), percent))?;
-        let shared = Arc::clone(node.shared());
+        let subsystems = node.subsystems();
         let bootstrapper = Bootstrapper::new(node.identity().to_member(node.raft_id()), 0, NullStore);
         // The node is new, so this cannot fail.
-        let _ = shared.transport.set(transport);
-        shared.spawn(run_waiter_reporter(Arc::downgrade(&shared)));
+        let _ = subsystems.transport.link.set(transport);
+        subsystems
+            .transport
+            .spawn(run_waiter_reporter(Arc::downgrade(&subsystems.lock_queues)));
         let mut stages = node.build_pipeline(initial, log, checkpoint)?;
         stages.raft.start();
         Ok(Self {
-            handler: PeerHandler {
-                shared: Arc::downgrade(&shared),
-                bootstrapper: Arc::new(bootstrapper.map_err(StartError::Thread)?),
-            },
+            handler: node.peer_handler(Arc::new(bootstrapper.map_err(StartError::Thread)?)),
             node,
             stages,
             events: Vec::new(),
@@ -102,14 +105,14 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
 
     /// Returns whether this server holds a valid leader lease.
     pub fn has_lease(&self) -> bool {
-        let shared = self.node.shared();
-        shared.raft_status.has_lease(|| shared.clock.now())
+        let replica = self.node.replica();
+        replica.raft_status.has_lease(|| replica.clock.now())
     }
 
     /// Returns the read watermark that this server would load after a restart.
     pub fn read_watermark(&self) -> ReadWatermark {
         self.node
-            .shared()
+            .replica()
             .read_watermark
             .get()
             .map(ReadWatermark::after_restart)
@@ -118,7 +121,7 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
 
     /// Returns when the Raft thread should step next, which is now if its mailbox is not empty.
     pub fn next_step_at(&self) -> Option<Instant> {
-        match self.node.shared().raft.depth().0 {
+        match self.node.replica().inbox.depth().0 {
             0 => self.stages.raft.next_deadline(),
             _ => Some(now()),
         }
@@ -127,7 +130,7 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
     /// Runs one step of the Raft thread. Entries are applied inline where possible, unless `is_apply_busy` is
     /// set. A follower writes its log inline if `is_disk_fast` is set.
     pub fn step(&mut self, is_apply_busy: bool, is_disk_fast: bool) {
-        let mailbox = &self.node.shared().raft;
+        let mailbox = &self.node.replica().inbox;
         if mailbox.depth().0 > 0 {
             mailbox.drain(&mut self.events, None);
         }
@@ -208,26 +211,26 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
 
     /// Delivers a join request from `server` to this server, which should be the leader.
     pub fn handle_join(&self, server: ServerRow) -> BoxFuture<'static, ()> {
-        let node = self.node.clone();
+        let members = Arc::clone(&self.node.subsystems().members);
         Box::pin(async move {
             // Errors are ignored, because the joining server retries.
-            let _ = node.add_learner_on_leader(server, false).await;
+            let _ = members.add_learner_on_leader(server, false).await;
         })
     }
 
     /// Returns the ID and the encoded contents of the Raft snapshot that `to` requests, or `None` if it is no
     /// longer pinned.
     pub fn encode_snapshot(&self, to: RaftId, head: &[u8]) -> Option<(u64, Vec<u8>)> {
-        let (snapshot_id, state, members) = raft_snapshot::start_transfer(self.node.shared(), to, head)?;
+        let (snapshot_id, state, members) = self.node.subsystems().raft_snapshots.start_transfer(to, head)?;
         let mut rows = Vec::new();
-        raft_snapshot::write(&state, members, &mut rows).ok()?;
+        write_state(&state, members, &mut rows).ok()?;
         Some((snapshot_id, rows))
     }
 
     /// Reports that the Raft snapshot with this ID was sent successfully.
     pub fn snapshot_sent(&self, snapshot_id: u64) {
         self.node
-            .shared()
+            .replica()
             .notify(Event::SnapshotFetchFinished(snapshot_id, true));
     }
 

@@ -7,33 +7,38 @@
 
 mod resync;
 
-use std::sync::Arc;
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::{Event, LeadershipEpoch};
+use lictor_core::{ClusterMembership, Event, LeadershipEpoch, WriteSet};
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_raft::{CommittedEntry, ConfChangeAck, Input, LogPosition, Membership, ProposalId};
 use lictor_session::{InitialTimers, SessionManager};
 use lictor_state::{Dirty, Effects, Outcome, State};
 use tokio::sync::oneshot;
 
-use super::checkpoint::{CheckpointWork, InstallRequest, InstallSource, weight};
-use super::stage::Worker;
-use super::{Shared, fatal};
-use crate::cluster::StateHasher;
-use crate::cluster::restore_transfer::{self, RestoreSource};
+use crate::consistency_check::ConsistencyChecker;
+use crate::lock_queue::LockQueues;
 use crate::mailbox::Mailbox;
-use crate::pending_proposals::{ProposalResult, ResultDetail};
-use crate::restore::SnapshotChecksum;
-use crate::{ClusterMembership, WriteSet};
-use resync::ResyncPhase;
+use crate::pipeline::apply::resync::ResyncPhase;
+use crate::pipeline::checkpoint::{CheckpointWork, InstallRequest, InstallSource, weight};
+use crate::pipeline::fatal::fatal;
+use crate::pipeline::stage::Worker;
+use crate::replica::Replica;
+use crate::snapshot::raft_snapshot::RaftSnapshots;
+use crate::snapshot::restore::Restorer;
+use crate::snapshot::restore_transfer::RestoreSource;
+use crate::snapshot::staging::SnapshotChecksum;
+use crate::subsystems::Subsystems;
+use crate::transport::Transport;
+use crate::write::Proposer;
+use crate::write::pending_proposals::{ProposalResult, ResultDetail};
 
 /// Maximum number of entries applied between publications, so that a huge batch does not delay the results of
 /// its first entries.
 const PUBLISH_AFTER: usize = 512;
-
 /// If the old state has this many more keys than the new one, the checkpoint thread frees it. After a
 /// recursive delete of a million keys, freeing takes longer than the rest of the batch and would delay all
 /// clients.
@@ -84,7 +89,14 @@ enum Replacement {
 /// The worker of the apply stage.
 #[derive(Debug)]
 pub(crate) struct ApplyWorker {
-    shared: Shared,
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+    proposer: Arc<Proposer>,
+    lock_queues: Arc<LockQueues>,
+    consistency: Arc<ConsistencyChecker>,
+    raft_snapshots: Arc<RaftSnapshots>,
+    restorer: Arc<Restorer>,
+
     checkpoint: Arc<Mailbox<CheckpointWork>>,
     state: State,
     /// Membership as of the last entry applied to `state`.
@@ -113,7 +125,7 @@ impl Worker<ApplyWork> for ApplyWorker {
 
 impl ApplyWorker {
     pub(crate) fn new(
-        shared: Shared,
+        subsystems: &Subsystems,
         checkpoint: Arc<Mailbox<CheckpointWork>>,
         state: State,
         membership: Arc<ClusterMembership>,
@@ -121,7 +133,14 @@ impl ApplyWorker {
         let (effects, results) = (Effects::default(), Vec::new());
         let consumed = state.applied().0;
         Self {
-            shared,
+            replica: Arc::clone(&subsystems.replica),
+            transport: Arc::clone(&subsystems.transport),
+            proposer: Arc::clone(&subsystems.proposer),
+            lock_queues: Arc::clone(&subsystems.lock_queues),
+            consistency: Arc::clone(&subsystems.consistency),
+            raft_snapshots: Arc::clone(&subsystems.raft_snapshots),
+            restorer: Arc::clone(&subsystems.restorer),
+
             checkpoint,
             state,
             membership,
@@ -202,7 +221,7 @@ impl ApplyWorker {
         }
         self.finish_resync();
         self.start_batch(index, proposal.is_some());
-        let detail = proposal.map_or(ResultDetail::Plain, |id| self.shared.pending.detail_of(id));
+        let detail = proposal.map_or(ResultDetail::Plain, |id| self.proposer.pending.detail_of(id));
         let outcome = self.apply_command(index, term, data, detail);
         // If the snapshot file of a restore was unavailable, a fetched state may now be ahead of this entry.
         if self.is_aborted || self.skip_if_included(index, proposal) {
@@ -220,7 +239,7 @@ impl ApplyWorker {
         if self.batch_start.is_some() {
             return;
         }
-        let (now, metrics) = (Instant::now(), &self.shared.metrics);
+        let (now, metrics) = (Instant::now(), &self.replica.metrics);
         self.batch_start = Some((now, index));
         if is_local && let Some(timings) = metrics.entry_timings.get(index.0, now) {
             metrics.commit.observe(timings.since_append);
@@ -232,7 +251,7 @@ impl ApplyWorker {
         let Some((from, first)) = self.batch_start.take() else {
             return;
         };
-        let (to, metrics) = (Instant::now(), &self.shared.metrics);
+        let (to, metrics) = (Instant::now(), &self.replica.metrics);
         let duration = to - from;
         metrics.apply.observe(duration);
         metrics.entry_timings.record_applied(first.0, applied.0, from, to);
@@ -249,13 +268,13 @@ impl ApplyWorker {
             Ok(Some(Command::Restore(restore))) => self.restore(index, term, &restore.sha256),
             Ok(Some(Command::ComputeStateHash(_))) => {
                 self.state.apply_empty(index, term);
-                if self.shared.has_peers() {
-                    StateHasher::start(&self.shared, self.state.clone());
+                if self.replica.has_peers() {
+                    self.consistency.start_hash(self.state.clone());
                 }
                 Outcome::Bool(true)
             }
             Ok(Some(command)) => {
-                self.shared.metrics.record_command(&command);
+                self.replica.metrics.record_command(&command);
                 let outcome = self.state.apply(index, term, &command, &mut self.effects);
                 match detail {
                     ResultDetail::Plain => outcome,
@@ -281,30 +300,28 @@ impl ApplyWorker {
     /// Publishes the state. `members` is the encoded membership if it has changed.
     fn publish_with(&mut self, members: Option<Vec<u8>>) {
         let applied = self.state.applied();
-        let shared = &self.shared;
-        shared.metrics.record_effects(&self.effects.events);
+        self.replica.metrics.record_effects(&self.effects.events);
         let through = self.state.consul_index(applied.0);
-        shared
+        self.replica
             .timers
-            .with(|timers| timers.apply_effects(&self.effects.events, through, shared.clock.now()));
-        shared.lock_waiters.record_grants(&self.effects.events);
+            .with(|timers| timers.apply_effects(&self.effects.events, through, self.replica.clock.now()));
+        self.lock_queues.waiters.record_grants(&self.effects.events);
         self.effects.events.clear();
-        shared.advance_read_watermark(applied);
-        let old = shared.view.swap(Arc::new(self.state.clone()));
+        self.replica.advance_read_watermark(applied);
+        let old = self.replica.view.swap(Arc::new(self.state.clone()));
         if old.kv_len() > self.state.kv_len() + GARBAGE_ROWS {
             self.send_to_checkpoint(CheckpointWork::Drop(old), 1);
         }
-        shared.raft_status.set_applied(applied.0);
+        self.replica.raft_status.set_applied(applied.0);
         self.finish_batch(applied.0);
-        let shared = &self.shared;
         // A few watchers are woken here, before the proposers, because they have waited longer. Large numbers
         // are left to the watch thread.
-        shared.watches.wake(&self.effects.dirty);
+        self.replica.watches.wake(&self.effects.dirty);
         self.effects.dirty.clear();
-        shared.pending.complete_all(self.results.drain(..));
+        self.proposer.pending.complete_all(self.results.drain(..));
         if self.consumed > self.reported {
             self.reported = self.consumed;
-            shared.notify(Input::Applied {
+            self.replica.notify(Input::Applied {
                 index: self.consumed,
                 conf: None,
             });
@@ -360,11 +377,11 @@ impl ApplyWorker {
     /// it, or a replacement state, from another server. Returns `None` if the server shuts down first.
     fn load_snapshot(&self, index: LogIndex, digest: SnapshotChecksum) -> Option<Replacement> {
         loop {
-            let error = match self.shared.staging.take(&digest) {
+            let error = match self.restorer.staging.take(&digest) {
                 Ok(snapshot) => return Some(Replacement::SnapshotFile(Box::new(snapshot))),
                 Err(error) => error,
             };
-            let net = self.shared.net.get().filter(|_| self.shared.has_peers());
+            let net = self.transport.net.get().filter(|_| self.replica.has_peers());
             let Some(net) = net else {
                 fatal(
                     "failed to read the staged snapshot file for a committed restore",
@@ -378,9 +395,9 @@ impl ApplyWorker {
                 "failed to read snapshot file for restore; fetching it from another server"
             );
             let (done, fetched) = mpsc::channel();
-            let shared = Arc::clone(&self.shared);
+            let restorer = Arc::clone(&self.restorer);
             net.runtime.spawn(async move {
-                if let Some(value) = restore_transfer::fetch(shared, digest, index).await {
+                if let Some(value) = restorer.fetch(digest, index).await {
                     // Sending fails only if the apply thread has stopped waiting.
                     let _ = done.send(value);
                 }
@@ -396,8 +413,8 @@ impl ApplyWorker {
         const POLL_INTERVAL: Duration = Duration::from_millis(50);
         loop {
             match fetched.recv_timeout(POLL_INTERVAL) {
-                Err(RecvTimeoutError::Timeout) if !self.shared.raft_status.is_stopping() => {}
-                Ok(value) if !self.shared.raft_status.is_stopping() => return Some(value),
+                Err(RecvTimeoutError::Timeout) if !self.replica.raft_status.is_stopping() => {}
+                Ok(value) if !self.replica.raft_status.is_stopping() => return Some(value),
                 // The sender is dropped only when the runtime shuts down at process exit.
                 _ => return None,
             }
@@ -420,7 +437,7 @@ impl ApplyWorker {
         };
         self.send_to_checkpoint(CheckpointWork::Install(Box::new(install)), 1);
         if is_snapshot {
-            self.shared.set_membership(Arc::clone(&self.membership));
+            self.transport.set_membership(Arc::clone(&self.membership));
         }
         self.publish();
     }
@@ -429,7 +446,7 @@ impl ApplyWorker {
         self.publish();
         let index = entry.index;
         self.pending_conf_change = Some(entry);
-        self.shared.notify(Input::Applied {
+        self.replica.notify(Input::Applied {
             index,
             conf: Some(ConfChangeAck::Accept),
         });
@@ -453,7 +470,7 @@ impl ApplyWorker {
             self.results
                 .push((id, entry.index, Ok(Outcome::Bool(is_applied))));
         }
-        self.shared.set_membership(Arc::clone(&self.membership));
+        self.transport.set_membership(Arc::clone(&self.membership));
         self.publish_with(Some(self.membership.encode()));
     }
 
@@ -461,10 +478,10 @@ impl ApplyWorker {
     fn pin_snapshot(&mut self, snapshot_id: u64, to: RaftId) {
         self.publish();
         let (index, term) = self.state.applied();
-        let pinned = (to, self.state.clone(), self.membership.encode());
-        self.shared.pinned.lock().insert(snapshot_id, pinned);
+        self.raft_snapshots
+            .pin(snapshot_id, to, self.state.clone(), self.membership.encode());
         let members = self.membership.members().clone();
-        self.shared.notify(Event::SnapshotPinned(
+        self.replica.notify(Event::SnapshotPinned(
             snapshot_id,
             LogPosition { index, term },
             members,
@@ -473,23 +490,23 @@ impl ApplyWorker {
 
     fn arm_timers(&mut self, epoch: LeadershipEpoch) {
         self.publish();
-        self.shared
+        self.replica
             .timers
-            .arm(epoch, &self.state, self.shared.clock.now());
-        self.shared.notify(Event::TimersArmed(epoch));
+            .arm(epoch, &self.state, self.replica.clock.now());
+        self.replica.notify(Event::TimersArmed(epoch));
     }
 
     /// Rebuilds the leader's timers from the current state, after the state was replaced.
     fn rearm_timers(&self) {
         let new_manager =
-            || SessionManager::new(self.shared.clock.now(), InitialTimers::from_state(&self.state));
-        self.shared.timers.with(|timers| *timers = new_manager());
+            || SessionManager::new(self.replica.clock.now(), InitialTimers::from_state(&self.state));
+        self.replica.timers.with(|timers| *timers = new_manager());
     }
 
     /// Ends the quarantine. The core is notified first, because a new mismatch can be reported as soon as the
     /// quarantine is lifted.
     fn end_quarantine(&self) {
-        self.shared.notify(Event::Resynced);
-        self.shared.raft_status.lift_quarantine();
+        self.replica.notify(Event::Resynced);
+        self.replica.raft_status.lift_quarantine();
     }
 }

@@ -7,13 +7,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lictor_core::{Checkpoint, CheckpointError, WriteSet};
 use lictor_raft::{Input, LogPosition};
 use lictor_state::{RowWrite, State, TableRow};
 
-use super::{Shared, fatal};
 use crate::mailbox::{DrainResult, Mailbox};
-use crate::restore::SnapshotChecksum;
-use crate::{Checkpoint, CheckpointError, WriteSet};
+use crate::pipeline::fatal::fatal;
+use crate::replica::Replica;
+use crate::replica::raft_status::SPACE_MIN_BYTES;
+use crate::snapshot::log_tail::LogTails;
+use crate::snapshot::restore::Restorer;
+use crate::snapshot::staging::SnapshotChecksum;
+use crate::subsystems::Subsystems;
 
 /// Maximum time that written rows stay unflushed, so that the log is compacted even under light load.
 const FLUSH_AFTER: Duration = Duration::from_secs(30);
@@ -31,8 +36,6 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// Interval between checks of the free disk space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Writes are rejected when free space is below this, or below one eighth of the file system if that is less.
-pub(crate) const SPACE_MIN_BYTES: u64 = 256 * 1024 * 1024;
 
 /// A work item for the checkpoint thread.
 #[expect(
@@ -73,7 +76,10 @@ pub(crate) enum InstallSource {
 }
 
 pub(crate) struct CheckpointThread<C> {
-    shared: Shared,
+    replica: Arc<Replica>,
+    restorer: Arc<Restorer>,
+    log_tails: Arc<LogTails>,
+
     inbox: Arc<Mailbox<CheckpointWork>>,
     checkpoint: C,
     /// Rows not yet written to the checkpoint, and their size in bytes.
@@ -104,9 +110,12 @@ pub(super) fn weight(write: &RowWrite) -> usize {
 }
 
 impl<C: Checkpoint> CheckpointThread<C> {
-    pub(crate) fn new(shared: Shared, inbox: Arc<Mailbox<CheckpointWork>>, checkpoint: C) -> Self {
+    pub(crate) fn new(subsystems: &Subsystems, inbox: Arc<Mailbox<CheckpointWork>>, checkpoint: C) -> Self {
         Self {
-            shared,
+            replica: Arc::clone(&subsystems.replica),
+            restorer: Arc::clone(&subsystems.restorer),
+            log_tails: Arc::clone(&subsystems.log_tails),
+
             inbox,
             checkpoint,
             buffered: None,
@@ -136,7 +145,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
             // With nothing to flush and enough free space, sleep until the next write.
             let until = (is_full || self.unflushed.since.is_some()).then_some(next_space_check);
             let drained = self.inbox.drain(&mut work, until);
-            if let Some(read_watermark) = self.shared.read_watermark.get() {
+            if let Some(read_watermark) = self.replica.read_watermark.get() {
                 read_watermark.persist_acknowledged();
             }
             self.process_all(&mut work);
@@ -181,7 +190,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
     /// flush.
     fn buffer(&mut self, set: WriteSet) {
         let bytes = set.writes.iter().map(weight).sum::<usize>();
-        self.shared.metrics.checkpoint_rows.add(set.writes.len() as u64);
+        self.replica.metrics.checkpoint_rows.add(set.writes.len() as u64);
         self.unflushed.rows += set.writes.len();
         self.unflushed.bytes += bytes;
         self.unflushed.since.get_or_insert_with(Instant::now);
@@ -204,20 +213,20 @@ impl<C: Checkpoint> CheckpointThread<C> {
         let from = Instant::now();
         let installed = self.retry_while_disk_full(|checkpoint| checkpoint.install(&install.state, members));
         let Some(applied) = installed else { return };
-        self.shared.metrics.checkpoint_install.observe(from.elapsed());
+        self.replica.metrics.checkpoint_install.observe(from.elapsed());
         self.unflushed = Unflushed::default();
         match install.source {
             // Keep the file, because other servers may need to fetch it.
-            InstallSource::Restore(Some(digest)) if self.shared.has_peers() => {
+            InstallSource::Restore(Some(digest)) if self.replica.has_peers() => {
                 tracing::debug!(
                     sha256 = hex::encode(digest),
                     "keeping restored snapshot file for other servers"
                 );
             }
-            InstallSource::Restore(Some(digest)) => self.shared.staging.remove(&digest),
+            InstallSource::Restore(Some(digest)) => self.restorer.staging.remove(&digest),
             InstallSource::Restore(None) | InstallSource::Resync => {}
             InstallSource::RaftSnapshot(position) => {
-                self.shared.notify(Input::Installed { position, ok: true });
+                self.replica.notify(Input::Installed { position, ok: true });
             }
         }
         let durable = match install.source {
@@ -225,7 +234,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
             InstallSource::Resync | InstallSource::RaftSnapshot(_) => Input::Flushed(applied),
         };
         // As after a flush, this allows Raft to compact the log.
-        self.shared.notify(durable);
+        self.replica.notify(durable);
     }
 
     /// Runs `work` on the checkpoint and retries while the disk is full. Returns `None` if the server shuts
@@ -237,7 +246,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
         while !self.is_aborted {
             match work(&mut self.checkpoint) {
                 Ok(done) => return Some(done),
-                Err(CheckpointError::Full(error)) if self.shared.raft_status.is_stopping() => {
+                Err(CheckpointError::Full(error)) if self.replica.raft_status.is_stopping() => {
                     tracing::warn!(
                         "failed to write the checkpoint during shutdown because the disk is full; \
                          the next start will replay the Raft log: {error}"
@@ -271,10 +280,10 @@ impl<C: Checkpoint> CheckpointThread<C> {
         let from = Instant::now();
         match self.checkpoint.flush() {
             Ok(applied) => {
-                self.shared.metrics.checkpoint_flush.observe(from.elapsed());
+                self.replica.metrics.checkpoint_flush.observe(from.elapsed());
                 self.unflushed = Unflushed::default();
-                let compactable = self.shared.log_tail.compactable_index(applied);
-                self.shared.notify(Input::Flushed(compactable));
+                let compactable = self.log_tails.source.compactable_index(applied);
+                self.replica.notify(Input::Flushed(compactable));
             }
             Err(CheckpointError::Full(error)) => {
                 tracing::warn!(
@@ -298,7 +307,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
             }
         };
         let full = free < SPACE_MIN_BYTES.min(total / 8);
-        if self.shared.raft_status.set_disk_full(full) {
+        if self.replica.raft_status.set_disk_full(full) {
             if full {
                 tracing::error!(
                     free_bytes = free,

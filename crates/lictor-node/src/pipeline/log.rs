@@ -1,12 +1,15 @@
 //! The log stage: appends all queued entries to the Raft log as one batch with one fsync. It owns the log
 //! writer, and no other code syncs the log.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use lictor_raft::{Input, LogPosition, LogTask, LogWriter};
 
-use super::stage::Worker;
-use super::{Shared, fatal};
+use crate::pipeline::fatal::fatal;
+use crate::pipeline::stage::Worker;
+use crate::replica::Replica;
+use crate::transport::Transport;
 
 /// Size at which a batch is synced even if more entries are queued, so that Raft sees steady progress from a
 /// busy disk.
@@ -26,7 +29,8 @@ pub(crate) enum LogWork {
 /// The worker of the log stage.
 #[derive(Debug)]
 pub(crate) struct LogWorker<W> {
-    pub(crate) shared: Shared,
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) transport: Arc<Transport>,
     pub(crate) writer: W,
 }
 
@@ -76,16 +80,16 @@ impl<W: LogWriter> LogWorker<W> {
             fatal("failed to write the Raft log", &error);
         }
         self.record_metrics(tasks, from);
-        self.shared.notify(Input::Persisted(last));
+        self.replica.notify(Input::Persisted(last));
         for message in tasks.drain(..).flat_map(|task| task.messages) {
-            self.shared.send(message);
+            self.transport.send(message);
         }
     }
 
     /// Records the metrics of an appended batch.
     fn record_metrics(&self, tasks: &[LogTask], from: Instant) {
         let entries = || tasks.iter().flat_map(|task| &task.entries);
-        let (metrics, to) = (&self.shared.metrics, Instant::now());
+        let (metrics, to) = (&self.replica.metrics, Instant::now());
         let duration = to - from;
         if tasks.iter().any(|task| task.must_sync) {
             metrics.log_sync.observe(duration);

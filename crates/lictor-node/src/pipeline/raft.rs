@@ -4,29 +4,32 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lictor_core::{Action, Event, Role, Server, StepContext};
+use lictor_core::{Action, Event, ProposeError, Role, Server, StepContext};
 use lictor_proto::{Command, MonoTime};
 use lictor_raft::{CommittedEntry, Input, LogReader, LogWriter, Output, Proposal};
 use lictor_state::Outcome;
 use tokio::sync::oneshot;
 
-use super::stage::Worker as _;
-use super::{ApplyWork, ApplyWorker, CheckpointWork, CoreSlot, LogWork, LogWorker, Shared, Stage, fatal};
-use crate::cluster::{collect_health, consistency_check, raft_snapshot};
+use crate::busy_poll::BusyPoll;
+use crate::clock::now;
 use crate::mailbox::Mailbox;
-use crate::{BusyPoll, ProposeError};
+use crate::pipeline::apply::{ApplyWork, ApplyWorker};
+use crate::pipeline::checkpoint::CheckpointWork;
+use crate::pipeline::fatal::fatal;
+use crate::pipeline::log::{LogWork, LogWorker};
+use crate::pipeline::stage::{Stage, Worker as _};
+use crate::pipeline::standby::{CoreSlot, Standby};
+use crate::subsystems::Subsystems;
 
 /// After a batch of at most this many events, the thread busy-polls for the next one before it sleeps. Larger
 /// batches indicate enough load to make polling unnecessary.
 const POLL_BATCH_MAX: usize = 2;
-
 /// A follower appends to its log directly on the Raft thread as long as each write takes at most this long.
 const INLINE_SYNC_MAX: Duration = Duration::from_millis(5);
 /// After a slow write, a follower uses the log thread for this long.
 const SLOW_DISK_BACKOFF: Duration = Duration::from_secs(10);
 /// Interval for recording the members' acknowledged log positions.
 const ACK_RECORD_INTERVAL: Duration = Duration::from_millis(20);
-
 /// Maximum number of entries that a server without peers applies on the Raft thread. Larger batches go to the
 /// apply thread, so that the Raft thread can prepare the next batch in parallel.
 const INLINE_APPLY_MAX: usize = 16;
@@ -35,7 +38,9 @@ const INLINE_APPLY_MAX: usize = 16;
 const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
 
 pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
-    pub(crate) shared: Shared,
+    pub(crate) subsystems: Arc<Subsystems>,
+    /// Wakes the standby thread when this one stalls on a disk write.
+    pub(crate) standby: Arc<Standby>,
     pub(crate) server: Server<R>,
     pub(crate) log: Arc<Stage<LogWork, LogWorker<W>>>,
     pub(crate) apply: Arc<Stage<ApplyWork, ApplyWorker>>,
@@ -52,10 +57,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     /// Runs the first step. Returns the main functions of the active and the standby Raft thread.
     pub(crate) fn into_threads(mut self) -> [impl FnOnce() + Send + 'static; 2] {
         self.start();
-        let (shared, slot) = (Arc::clone(&self.shared), Arc::new(CoreSlot::default()));
+        let (standby, slot) = (Arc::clone(&self.standby), Arc::new(CoreSlot::default()));
         [Some(Box::new(self)), None].map(|first| {
-            let (shared, slot) = (Arc::clone(&shared), Arc::clone(&slot));
-            move || Self::serve(&shared, &slot, first)
+            let (standby, slot) = (Arc::clone(&standby), Arc::clone(&slot));
+            move || Self::serve(&standby, &slot, first)
         })
     }
 
@@ -64,8 +69,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         self.send_to_log(inline_work);
     }
 
-    fn serve(shared: &Shared, slot: &CoreSlot<Box<Self>>, first: Option<Box<Self>>) {
-        slot.serve(&shared.standby, first, |mut raft, is_takeover| {
+    fn serve(standby: &Standby, slot: &CoreSlot<Box<Self>>, first: Option<Box<Self>>) {
+        slot.serve(standby, first, |mut raft, is_takeover| {
             if is_takeover {
                 tracing::debug!("Raft thread stalled on a log write; standby thread is taking over");
                 raft.inline_sync_from = Instant::now() + SLOW_DISK_BACKOFF;
@@ -85,7 +90,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             if self.server.raft().is_only_member() && was_small_batch {
                 self.poll(&mut busy_poll);
             }
-            self.shared.raft.drain(&mut events, until);
+            self.subsystems.replica.inbox.drain(&mut events, until);
             was_small_batch = (1..=POLL_BATCH_MAX).contains(&events.len());
             let inline_work = self.step(&mut events);
             if !inline_work.is_empty() {
@@ -98,47 +103,51 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 break;
             }
         }
-        self.shared.raft.close();
+        self.subsystems.replica.inbox.close();
         self.reject_remaining(&mut events);
         self.log.close();
         self.apply.close();
-        self.shared.read_index.close();
+        self.subsystems.reads.waiters.close();
         true
     }
 
     /// Returns the time of the next step if no event arrives first.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.shared.clock.instant(self.server.next_deadline()?)
+        self.subsystems
+            .replica
+            .clock
+            .instant(self.server.next_deadline()?)
     }
 
     /// Steps the server core and executes its actions. Returns the log work that this thread should write
     /// itself.
     pub(crate) fn step(&mut self, events: &mut Vec<Event>) -> Vec<LogWork> {
-        let (shared, started) = (&self.shared, super::now());
+        let (subsystems, started) = (&self.subsystems, now());
         let context = StepContext {
-            now: shared.clock.elapsed(),
-            is_disk_full: shared.raft_status.is_disk_full(),
-            has_local_waiter: &|index| shared.lock_waiters.has_waiter(index),
+            now: subsystems.replica.clock.elapsed(),
+            is_disk_full: subsystems.replica.raft_status.is_disk_full(),
+            has_local_waiter: &|index| subsystems.lock_queues.waiters.has_waiter(index),
         };
         let mut actions = std::mem::take(&mut self.actions);
         self.server.step(events.drain(..), context, &mut actions);
         let raft = self.server.raft();
         let status = raft.status();
-        shared.metrics.record_candidacy(status.is_candidate);
+        subsystems.replica.metrics.record_candidacy(status.is_candidate);
         // Publish the commit index before sending messages. Otherwise a follower could serve a value that a
         // later lease read on the leader does not see.
-        shared.raft_status.set_raft(
+        subsystems.replica.raft_status.set_raft(
             &status,
             raft.is_only_member(),
             MonoTime::from_elapsed(context.now),
         );
-        if let Some(read_watermark) = shared
+        if let Some(read_watermark) = subsystems
+            .replica
             .read_watermark
             .get()
             .filter(|_| started >= self.record_acks_at)
         {
             self.record_acks_at = started + ACK_RECORD_INTERVAL;
-            if read_watermark.update_acknowledged(raft.acked_positions(), shared.me) {
+            if read_watermark.update_acknowledged(raft.acked_positions(), subsystems.replica.me) {
                 // The push fails only if the checkpoint thread has work queued and will wake anyway.
                 let _ = self.checkpoint.push_if_below(1, CheckpointWork::Wake);
             }
@@ -154,14 +163,17 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     /// Rejects the proposals that arrived after shutdown. They were never proposed, so clients can retry them
     /// on another server.
     fn reject_remaining(&self, events: &mut Vec<Event>) {
-        self.shared.raft.drain(events, Some(Instant::now()));
+        self.subsystems.replica.inbox.drain(events, Some(Instant::now()));
         for event in events.drain(..) {
             if let Event::Propose(Proposal { id, .. })
             | Event::ProposeInTerm(_, Proposal { id, .. })
             | Event::AddMember(id, ..)
             | Event::Raft(Input::ChangeMembers { id, .. }) = event
             {
-                self.shared.pending.complete(id, Err(ProposeError::Stopping));
+                self.subsystems
+                    .proposer
+                    .pending
+                    .complete(id, Err(ProposeError::Stopping));
             }
         }
     }
@@ -170,7 +182,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         let Some(until) = busy_poll.deadline(Instant::now()) else {
             return;
         };
-        if self.shared.raft.poll_until(until) {
+        if self.subsystems.replica.inbox.poll_until(until) {
             busy_poll.record_hit();
         } else {
             busy_poll.record_miss();
@@ -178,33 +190,39 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
     }
 
     fn execute(&self, action: Action, started: Instant, inline_work: &mut Vec<LogWork>) {
-        let shared = &self.shared;
+        let subsystems = &self.subsystems;
         match action {
             Action::Raft(output) => self.execute_raft_output(output, started, inline_work),
             Action::SetRole(role) => {
-                shared.raft_status.set_role(role);
+                subsystems.replica.raft_status.set_role(role);
                 if role != Role::Leader {
-                    shared.agents.clear();
+                    subsystems.agents.registry.clear();
                 }
             }
-            Action::CompleteProposal(id, result) => {
-                shared.pending.complete(id, result.map(|()| Outcome::Bool(true)))
-            }
+            Action::CompleteProposal(id, result) => subsystems
+                .proposer
+                .pending
+                .complete(id, result.map(|()| Outcome::Bool(true))),
             Action::ReadIndexStarted(id, policy) => {
-                shared.metrics.read_index_requests.inc();
-                shared.read_index.start(id, policy);
+                subsystems.replica.metrics.read_index_requests.inc();
+                subsystems.reads.waiters.start(id, policy);
             }
-            Action::ReadIndexFinished(id, index) => shared.read_index.finish(id, index),
+            Action::ReadIndexFinished(id, index) => subsystems.reads.waiters.finish(id, index),
             Action::ArmTimers(epoch) => expect_sent(self.apply.send(ApplyWork::ArmTimers(epoch))),
-            Action::CollectHealth(epoch) => collect_health(shared, epoch),
+            Action::CollectHealth(epoch) => {
+                let agents = Arc::clone(&subsystems.agents);
+                subsystems
+                    .members
+                    .collect_health(epoch, move |name| agents.registry.since_heartbeat(name));
+            }
             Action::PinSnapshot(snapshot_id, to) => {
                 expect_sent(self.apply.send(ApplyWork::PinSnapshot(snapshot_id, to)))
             }
             Action::UnpinSnapshot(snapshot_id) => {
-                self.drop_in_background(Arc::new(shared.pinned.lock().remove(&snapshot_id)))
+                self.drop_in_background(Arc::new(subsystems.raft_snapshots.unpin(snapshot_id)))
             }
             Action::DropTimers(timers) => self.drop_in_background(timers),
-            Action::LogHealthChanges(nodes) => shared.spawn(async move {
+            Action::LogHealthChanges(nodes) => subsystems.transport.spawn(async move {
                 for (node, status) in nodes {
                     tracing::warn!(node, status, "serfHealth status of node is changing");
                 }
@@ -212,32 +230,36 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::Resync => {
                 let (sender, paused_at) = oneshot::channel();
                 expect_sent(self.apply.send(ApplyWork::Pause(sender)));
-                shared.spawn(consistency_check::resync(
-                    Arc::clone(shared),
-                    paused_at,
-                    self.apply_sender(),
-                ));
+                let send = self.apply_sender();
+                let deliver = move |state| send(ApplyWork::ResyncedState(state));
+                subsystems
+                    .transport
+                    .spawn(Arc::clone(&subsystems.consistency).resync(paused_at, deliver));
             }
             Action::ReportHealth(callback, health) => callback.0(*health),
             Action::Proposed(count) => {
-                shared.metrics.proposals.add(count as u64);
-                shared.metrics.proposal_batch.observe(count);
+                subsystems.replica.metrics.proposals.add(count as u64);
+                subsystems.replica.metrics.proposal_batch.observe(count);
             }
-            Action::SessionsExpired(count) => shared.metrics.sessions_expired.add(count as u64),
+            Action::SessionsExpired(count) => subsystems.replica.metrics.sessions_expired.add(count as u64),
         }
     }
 
     fn execute_raft_output(&self, output: Output, started: Instant, inline_work: &mut Vec<LogWork>) {
-        let (shared, raft) = (&self.shared, self.server.raft());
+        let (subsystems, raft) = (&self.subsystems, self.server.raft());
         match output {
-            Output::Send(message) => shared.send(message),
-            Output::Role(role) => shared.metrics.record_role_change(&role),
-            Output::Lease { until } => shared.raft_status.set_lease(until),
+            Output::Send(message) => subsystems.transport.send(message),
+            Output::Role(role) => subsystems.replica.metrics.record_role_change(&role),
+            Output::Lease { until } => subsystems.replica.raft_status.set_lease(until),
             Output::Append(task) => {
                 if let (Some(first), Some(last)) = (task.entries.first(), task.entries.last()) {
                     let (first, last) = (first.index.0, last.index.0);
                     tracing::trace!(first, last, "appending entries to the Raft log");
-                    shared.metrics.entry_timings.record_appended(first, last, started);
+                    subsystems
+                        .replica
+                        .metrics
+                        .entry_timings
+                        .record_appended(first, last, started);
                 }
                 let work = LogWork::Append(task);
                 if raft.is_only_member() {
@@ -267,14 +289,17 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 descriptor,
                 ..
             } => {
-                let install = raft_snapshot::install(
-                    Arc::clone(shared),
-                    from,
-                    position,
-                    descriptor,
-                    self.apply_sender(),
-                );
-                shared.spawn(install);
+                let send = self.apply_sender();
+                let deliver = move |state, membership| {
+                    send(ApplyWork::InstallSnapshot {
+                        state: Box::new(state),
+                        membership: Box::new(membership),
+                        position,
+                    })
+                };
+                let install =
+                    Arc::clone(&subsystems.raft_snapshots).install(from, position, descriptor, deliver);
+                subsystems.transport.spawn(install);
             }
             other => fatal(
                 "unsupported Raft output; this is a bug",
@@ -302,16 +327,16 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         mut work: Vec<LogWork>,
         slot: &CoreSlot<Box<Self>>,
     ) -> Option<Box<Self>> {
-        let (log, shared) = (Arc::clone(&self.log), Arc::clone(&self.shared));
+        let (log, standby) = (Arc::clone(&self.log), Arc::clone(&self.standby));
         let Some(mut writer) = log.idle_worker() else {
             self.send_to_log(work);
             return Some(self);
         };
         let started = Instant::now();
-        let parked_at = shared.clock.now();
+        let parked_at = self.subsystems.replica.clock.now();
         // Lock the writer before parking the core, so that the standby's log work is ordered after this
         // write.
-        let mut reclaimed = slot.park_during(self, &shared.standby, parked_at, || {
+        let mut reclaimed = slot.park_during(self, &standby, parked_at, || {
             writer.work(&mut work);
             drop(writer);
         })?;

@@ -14,13 +14,14 @@
 
 use std::sync::Arc;
 
+use lictor_core::{Event, ProposeError};
 use lictor_proto::LogIndex;
 use lictor_raft::ProposalId;
 use lictor_state::{Dirty, State};
 use tokio::sync::oneshot;
 
-use super::{ApplyWork, ApplyWorker, CheckpointWork, Event, InstallRequest, InstallSource};
-use crate::ProposeError;
+use crate::pipeline::apply::{ApplyWork, ApplyWorker};
+use crate::pipeline::checkpoint::{CheckpointWork, InstallRequest, InstallSource};
 
 /// The phase of a resync.
 #[derive(Debug, Default)]
@@ -47,7 +48,7 @@ impl ApplyWorker {
     pub(super) fn defer_if_paused(&mut self, work: ApplyWork) -> Option<ApplyWork> {
         match (&mut self.resync, work) {
             (ResyncPhase::Paused(_) | ResyncPhase::Skipping(_), ApplyWork::PinSnapshot(snapshot_id, _)) => {
-                self.shared
+                self.replica
                     .notify(Event::SnapshotFetchFinished(snapshot_id, false));
                 None
             }
@@ -121,7 +122,7 @@ impl ApplyWorker {
         };
         self.send_to_checkpoint(CheckpointWork::Install(Box::new(install)), 1);
         // Publish the new state before lifting the quarantine, so that no read sees the corrupt one.
-        self.shared.view.store(Arc::new(self.state.clone()));
+        self.replica.view.store(Arc::new(self.state.clone()));
         self.end_quarantine();
         self.publish();
         tracing::info!(

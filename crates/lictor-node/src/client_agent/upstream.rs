@@ -1,0 +1,640 @@
+//! A client agent's connection to the servers. The agent sends heartbeats and catalog updates to one upstream
+//! server, and fails over to another if that server becomes unreachable. See `service` for the server
+//! side.
+//!
+//! A client agent has no Raft log and no replicated state. Its published state contains only its own node, as
+//! of the last heartbeat response, so that anti-entropy can determine which registrations are missing.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use lictor_core::{ProposeError, address};
+use lictor_peer::{
+    BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError, SecurityError,
+};
+use lictor_proto::v1::{
+    AckReply, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, ProposeReply, Register,
+    ResolveTokenReply, ServerRow,
+};
+use lictor_proto::{Command, LogIndex, RaftId, Term};
+use lictor_state::{Dirty, Effects, Outcome, State};
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::{Notify, watch};
+use uuid::Uuid;
+
+use crate::broadcast::Broadcasts;
+use crate::replica::{RPC_HOLD_TIMEOUT, Replica};
+use crate::transport::rpc_kind;
+use crate::write::forward::decode_write_reply;
+
+/// Interval between heartbeats to the upstream server.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a heartbeat RPC.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Number of consecutive failed heartbeats after which the agent switches to another server.
+const MISSED_HEARTBEATS_MAX: u32 = 2;
+/// Number of consecutive heartbeats that the upstream server fails to relay to the leader, after which the
+/// agent switches to another server.
+const UNRELAYED_HEARTBEATS_MAX: u32 = 3;
+/// Delay after all known servers have been tried without success.
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Minimum interval between warnings that no server was found.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// Delay before retrying a failed RPC.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Timeout for a join or a graceful leave.
+const JOIN_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Overlap between the event windows of consecutive heartbeats. It exceeds the latency of a response, so that
+/// no event is missed.
+const EVENTS_OVERLAP: Duration = Duration::from_secs(3);
+/// Number of user events remembered for deduplication. It exceeds the number that one response can contain.
+const SEEN_EVENTS_MAX: usize = 512;
+/// Maximum number of join addresses, including the configured ones.
+const CONTACTS_MAX: usize = 256;
+
+/// The reason why a client agent failed to join or leave the cluster.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum UpstreamError {
+    /// This node is a server.
+    #[error("this agent is a server, not a client agent")]
+    NotClientAgent,
+    /// The server is unreachable or did not respond.
+    #[error(transparent)]
+    Rpc(#[from] RpcError),
+    /// The server's response is malformed.
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    /// The server rejected the request with this message.
+    #[error("{0}")]
+    Refused(String),
+    /// The list of join addresses is full.
+    #[error("failed to add join address: too many addresses are already known")]
+    TooManyAddresses,
+    /// The agent found no upstream server before the timeout.
+    #[error("timed out waiting for a connection to a server")]
+    Timeout,
+}
+
+/// A client agent's state about the servers and its current upstream server.
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    replica: Arc<Replica>,
+    broadcasts: Arc<Broadcasts>,
+    peers: Peers,
+    /// The catalog record of this agent's node.
+    me: Mutex<NodeRow>,
+    /// Server addresses from the configuration and from join requests.
+    contacts: Mutex<Vec<String>>,
+    /// The server list from the latest heartbeat response.
+    servers: Mutex<BTreeMap<u64, ServerRow>>,
+    /// The current upstream server.
+    current: watch::Sender<Option<RaftId>>,
+    /// Notified to make the agent look for another upstream server.
+    failover: Notify,
+    local_node: Mutex<LocalNode>,
+    events: Mutex<EventDeduplicator>,
+    has_left: watch::Sender<bool>,
+}
+
+/// Cached copy of this agent's node in the catalog.
+#[derive(Debug, Default)]
+struct LocalNode {
+    state: State,
+    node_index: u64,
+    replaced_at: Option<u64>,
+}
+
+/// Deduplicates the user events that servers deliver in heartbeat responses.
+#[derive(Debug, Default)]
+struct EventDeduplicator {
+    /// Time of the first heartbeat.
+    started: Option<Instant>,
+    /// Time of the latest heartbeat response, or `None` before the first.
+    last_response: Option<Instant>,
+    /// The most recent events, kept so that each is delivered only once.
+    seen: VecDeque<Bytes>,
+}
+
+impl EventDeduplicator {
+    /// Returns the maximum age, in milliseconds, of the events to request next. Events from before this agent
+    /// started are excluded.
+    fn window_ms(&mut self, now: Instant) -> u32 {
+        let started = *self.started.get_or_insert(now);
+        self.last_response.map_or(0, |last_response| {
+            let window = now.duration_since(last_response) + EVENTS_OVERLAP;
+            let window = window.min(now.duration_since(started));
+            u32::try_from(window.as_millis()).unwrap_or(u32::MAX)
+        })
+    }
+
+    /// Records the `received` events and returns those that were not seen before.
+    fn filter_unseen(&mut self, received: Vec<Bytes>, now: Instant) -> Vec<Bytes> {
+        self.last_response = Some(now);
+        let mut unseen = Vec::new();
+        for event in received {
+            if self.seen.contains(&event) {
+                continue;
+            }
+            if self.seen.len() == SEEN_EVENTS_MAX {
+                self.seen.pop_front();
+            }
+            self.seen.push_back(event.clone());
+            unseen.push(event);
+        }
+        unseen
+    }
+}
+
+/// Rejects all incoming connections, because a client agent serves no RPCs.
+pub(crate) struct RejectAllHandler;
+
+impl Handler for RejectAllHandler {
+    fn admit(&self, _: &RemotePeer) -> Result<(), String> {
+        Err("this is a client agent, not a server".to_owned())
+    }
+
+    fn on_raft_message(&self, _: RaftId, _: Bytes) {}
+
+    fn on_rpc(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes) -> BoxFuture<'static, Bytes> {
+        Box::pin(std::future::ready(Bytes::new()))
+    }
+
+    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn on_connected(&self, _: RaftId) {}
+
+    fn on_unreachable(&self, _: RaftId) {}
+}
+
+impl Upstream {
+    /// Creates the connection of an agent that registers `me` through the servers at `contacts`.
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        broadcasts: &Arc<Broadcasts>,
+        peers: Peers,
+        me: NodeRow,
+        contacts: Vec<String>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            broadcasts: Arc::clone(broadcasts),
+            peers,
+            me: Mutex::new(me),
+            contacts: Mutex::new(contacts),
+            servers: Mutex::default(),
+            current: watch::Sender::new(None),
+            failover: Notify::new(),
+            local_node: Mutex::default(),
+            events: Mutex::default(),
+            has_left: watch::Sender::new(false),
+        })
+    }
+
+    /// Stays connected to a server until the agent leaves or the node stops.
+    pub(crate) async fn run_until_left(self: Arc<Self>) {
+        let mut has_left = self.has_left.subscribe();
+        tokio::select! {
+            () = self.run() => {}
+            // Fails only if the node has been dropped.
+            _ = has_left.wait_for(|has_left| *has_left) => {}
+        }
+    }
+
+    /// Returns this client agent's upstream server, or `None` while it has none.
+    pub(crate) fn current_server(&self) -> Option<RaftId> {
+        *self.current.borrow()
+    }
+
+    /// Returns the servers that this client agent knows.
+    pub(crate) fn known_servers(&self) -> Vec<ServerRow> {
+        self.servers.lock().values().cloned().collect()
+    }
+
+    /// Returns a counter that increases whenever this client agent's primary key changes. A tunnel opened at
+    /// an earlier value was authenticated with an old key.
+    pub(crate) fn key_generation(&self) -> u64 {
+        self.peers.key_epoch()
+    }
+
+    /// Waits until this client agent's upstream server is no longer `known`.
+    pub(crate) async fn server_changed(&self, known: RaftId) {
+        let mut current = self.current.subscribe();
+        // Fails only if the node has been dropped.
+        let _ = current.wait_for(|current| *current != Some(known)).await;
+    }
+
+    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID. If
+    /// there is no upstream server, waits for one, unless no server was ever known.
+    pub(crate) async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
+        let wait = if self.servers.lock().is_empty() {
+            Duration::ZERO
+        } else {
+            RPC_HOLD_TIMEOUT
+        };
+        let mut current = self.current.subscribe();
+        let found = tokio::time::timeout(wait, current.wait_for(Option::is_some)).await;
+        let found = found.ok().and_then(Result::ok).and_then(|server| *server);
+        let unknown = || NotSentReason::Unreachable("No known Consul servers".to_owned());
+        let server = found.ok_or_else(unknown)?;
+        match self
+            .peers
+            .open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[])
+            .await
+        {
+            Ok(stream) => {
+                let mut stream = stream.into_raw();
+                // A server closes the stream if this agent is over its stream limit, so wait for its first
+                // bytes before sending a request.
+                match tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.wait_for_data()).await {
+                    Ok(Ok(())) => Ok((server, stream)),
+                    Ok(Err(error)) => Err(NotSentReason::Unreachable(error.to_string())),
+                    Err(_) => Err(NotSentReason::Timeout),
+                }
+            }
+            Err(error) => {
+                self.report_server_failure(server);
+                Err(error)
+            }
+        }
+    }
+
+    /// Reports a failure of `server`. If it is still the upstream server, the agent looks for another one.
+    pub(crate) fn report_server_failure(&self, server: RaftId) {
+        if *self.current.borrow() == Some(server) {
+            self.failover.notify_one();
+        }
+    }
+
+    /// Verifies that a server responds at `contact` (`host:port`), adds it to the join addresses, and waits
+    /// until this client agent has an upstream server.
+    pub(crate) async fn join_at(&self, contact: &str) -> Result<(), UpstreamError> {
+        let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+        let request = self.peers.call_address(
+            contact,
+            rpc_kind::AGENT_HEARTBEAT,
+            self.encode_heartbeat(),
+            deadline,
+        );
+        request.await?;
+        {
+            let mut contacts = self.contacts.lock();
+            if !contacts.iter().any(|known| known == contact) {
+                if contacts.len() >= CONTACTS_MAX {
+                    return Err(UpstreamError::TooManyAddresses);
+                }
+                contacts.push(contact.to_owned());
+            }
+        }
+        if self.current.borrow().is_none() {
+            self.failover.notify_one();
+        }
+        let mut current = self.current.subscribe();
+        let found = tokio::time::timeout(JOIN_LEAVE_TIMEOUT, current.wait_for(Option::is_some)).await;
+        match found {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(UpstreamError::Timeout),
+        }
+    }
+
+    /// Asks the upstream server for the ACL token with this secret and its policies. Returns `None` if no
+    /// server responds.
+    pub(crate) async fn resolve_token(&self, secret: &str) -> Option<ResolveTokenReply> {
+        let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+        let body = Bytes::copy_from_slice(secret.as_bytes());
+        loop {
+            let mut current = self.current.subscribe();
+            let server = tokio::time::timeout_at(deadline.into(), current.wait_for(Option::is_some));
+            let server = (*server.await.ok()?.ok()?)?;
+            let response = self
+                .peers
+                .call(server, rpc_kind::RESOLVE_TOKEN, body.clone(), deadline);
+            match response.await {
+                Ok(response) => return ResolveTokenReply::decode(response).ok(),
+                // The lookup is idempotent, so retry it, possibly on another server.
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_PAUSE).await,
+                Err(_) => return None,
+            }
+        }
+    }
+
+    /// Leaves the cluster gracefully: deregisters this client agent's node with its services and checks, and
+    /// stops all further registration. Skips the deregistration if there is no upstream server.
+    pub(crate) async fn leave(&self) -> Result<(), UpstreamError> {
+        let server = *self.current.borrow();
+        if self.has_left.send_replace(true) {
+            return Ok(());
+        }
+        let Some(server) = server else { return Ok(()) };
+        let body = self.me.lock().encode_to_vec().into();
+        let deadline = Instant::now() + JOIN_LEAVE_TIMEOUT;
+        let response = self
+            .peers
+            .call(server, rpc_kind::AGENT_LEAVE, body, deadline)
+            .await?;
+        let reply = AckReply::decode(response)?;
+        reply.done.then_some(()).ok_or(UpstreamError::Refused(reply.text))
+    }
+
+    /// Sends heartbeats to an upstream server and fails over when necessary. Runs until the node stops.
+    async fn run(&self) {
+        let mut last_warning = None;
+        // Start at an offset derived from this agent's ID, to spread agents across servers.
+        let mut offset = usize::try_from(self.peers.identity().raft_id.0 % 64).unwrap_or_default();
+        while !self.replica.raft_status.is_stopping() {
+            let found = self.connect(offset).await;
+            offset = offset.wrapping_add(1);
+            match found {
+                Ok(server) => {
+                    tracing::info!(
+                        server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
+                        server_id = %server,
+                        "connected to upstream server"
+                    );
+                    last_warning = None;
+                    let reason = self.send_heartbeats(server).await;
+                    tracing::warn!(
+                        server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
+                        server_id = %server,
+                        reason,
+                        "upstream server is unreachable or has no leader; looking for another server"
+                    );
+                    self.current.send_replace(None);
+                    self.peers.remove(server);
+                }
+                Err(reason) => {
+                    if last_warning.is_none_or(|at: Instant| at.elapsed() > LOG_REPEAT_INTERVAL) {
+                        tracing::warn!(error = reason, "failed to connect to any server; will retry");
+                        last_warning = Some(Instant::now());
+                    }
+                    // After either a notification or the timeout, all addresses are tried again.
+                    let _ = tokio::time::timeout(RECONNECT_DELAY, self.failover.notified()).await;
+                }
+            }
+        }
+    }
+
+    /// Tries each known address in turn and returns the first server that belongs to a cluster.
+    async fn connect(&self, offset: usize) -> Result<RaftId, String> {
+        let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
+        for contact in self.contacts.lock().iter() {
+            if !addresses.contains(contact) {
+                addresses.push(contact.clone());
+            }
+        }
+        let mut reason = "no server address is known; specify one with -retry-join".to_owned();
+        let count = addresses.len().max(1);
+        addresses.rotate_left(offset % count);
+        for at in addresses {
+            let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+            let request =
+                self.peers
+                    .call_address(&at, rpc_kind::AGENT_HEARTBEAT, self.encode_heartbeat(), deadline);
+            match request.await {
+                Ok((remote, body)) => {
+                    let reply = AgentHeartbeatReply::decode(body).unwrap_or_default();
+                    if let Ok(cluster) = Uuid::parse_str(&reply.cluster_id) {
+                        self.peers.set_cluster(ClusterId(cluster));
+                        let server = remote.identity.raft_id;
+                        self.peers.set_rpc_only_address(server, &at);
+                        self.handle_heartbeat_reply(reply).await;
+                        self.current.send_replace(Some(server));
+                        return Ok(server);
+                    }
+                    reason = format!("{at}: server is not a member of a cluster yet");
+                }
+                Err(error) => reason = format!("{at}: {error}"),
+            }
+        }
+        Err(reason)
+    }
+
+    /// Sends heartbeats to `server` until it fails or a failover is requested. Returns the reason.
+    async fn send_heartbeats(&self, server: RaftId) -> &'static str {
+        let (mut misses, mut unrelayed) = (0, 0);
+        while misses < MISSED_HEARTBEATS_MAX && unrelayed < UNRELAYED_HEARTBEATS_MAX {
+            let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+            let request = self.peers.call(
+                server,
+                rpc_kind::AGENT_HEARTBEAT,
+                self.encode_heartbeat(),
+                deadline,
+            );
+            let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
+                misses = 0;
+                unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
+                self.handle_heartbeat_reply(reply).await;
+                HEARTBEAT_INTERVAL
+            } else {
+                misses += 1;
+                RETRY_PAUSE
+            };
+            let is_only_server = self.servers.lock().len() <= 1;
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                () = self.failover.notified() => {
+                    if !is_only_server || misses > 0 {
+                        return "a request to the server failed";
+                    }
+                }
+            }
+        }
+        if misses >= MISSED_HEARTBEATS_MAX {
+            "the server did not respond to heartbeats"
+        } else {
+            "the server failed to relay heartbeats to the leader"
+        }
+    }
+
+    fn encode_heartbeat(&self) -> Bytes {
+        let heartbeat = AgentHeartbeat {
+            node: Some(self.me.lock().clone()),
+            node_index: self.local_node.lock().node_index,
+            keys_digest: self.peers.keyring_hash().into(),
+            events_within_ms: self.events.lock().window_ms(Instant::now()),
+        };
+        heartbeat.encode_to_vec().into()
+    }
+
+    /// Replaces the local keyring with the server's keys, which this agent needs to stay connected.
+    async fn update_keys(&self, keys: Vec<Bytes>) {
+        if keys.is_empty() {
+            return;
+        }
+        let peers = self.peers.clone();
+        let changed = tokio::task::spawn_blocking(move || {
+            peers.update_keys::<SecurityError>(|known| {
+                *known = keys.into_iter().map(Vec::from).collect();
+                Ok(())
+            })
+        });
+        match changed.await {
+            Ok(Ok(())) => tracing::info!("updated keyring from upstream server"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to update keyring from upstream server"),
+            // The runtime is shutting down.
+            Err(_) => {}
+        }
+    }
+
+    /// Processes a heartbeat response.
+    async fn handle_heartbeat_reply(&self, mut reply: AgentHeartbeatReply) {
+        self.update_keys(std::mem::take(&mut reply.keys)).await;
+        let received = std::mem::take(&mut reply.events);
+        for event in self.events.lock().filter_unseen(received, Instant::now()) {
+            self.broadcasts.deliver(event);
+        }
+        if !reply.servers.is_empty() {
+            let servers = reply.servers.into_iter();
+            *self.servers.lock() = servers.map(|server| (server.raft_id, server)).collect();
+        }
+        let mut local_node = self.local_node.lock();
+        let applied = LogIndex(reply.applied);
+        let was_replaced = local_node
+            .replaced_at
+            .replace(reply.replaced_at)
+            .is_some_and(|before| before < reply.replaced_at);
+        // Ignore older rows from a lagging server, which would hide recent registrations.
+        if let Some(rows) = reply.rows
+            && (applied >= local_node.state.applied().0 || was_replaced)
+        {
+            local_node.state = state_from_rows(rows, applied);
+            local_node.node_index = reply.node_index;
+            self.replica.view.store(Arc::new(local_node.state.clone()));
+        }
+        drop(local_node);
+        if was_replaced {
+            // The servers' state was replaced, so this agent's registrations may be missing. Wake
+            // anti-entropy.
+            self.replica.watches.wake(&[Dirty::All]);
+        }
+    }
+
+    /// Proposes a command through the upstream server, authorized by `token`, and waits until that server has
+    /// applied it.
+    pub(crate) async fn propose(&self, command: &Command, token: &str) -> Result<Outcome, ProposeError> {
+        let entry = Bytes::from(command.clone().to_entry_bytes());
+        if !Command::fits_in_entry(entry.len()) {
+            return Err(ProposeError::TooLarge(entry.len()));
+        }
+        // Older builds do not support the RPC with a token.
+        let (kind, body) = if token.is_empty() {
+            (rpc_kind::AGENT_PROPOSE, entry)
+        } else {
+            let token = token.to_owned();
+            let proposal = AgentProposal { token, entry };
+            (
+                rpc_kind::AGENT_PROPOSE_WITH_TOKEN,
+                proposal.encode_to_vec().into(),
+            )
+        };
+        let deadline = Instant::now() + RPC_HOLD_TIMEOUT;
+        let mut current = self.current.subscribe();
+        loop {
+            if *self.has_left.borrow() {
+                return Err(ProposeError::Stopping);
+            }
+            let server = *current.borrow_and_update();
+            if let Some(server) = server {
+                let call = self.peers.call(server, kind, body.clone(), deadline);
+                match call.await {
+                    Ok(body) => match decode_write_reply(ProposeReply::decode(body).unwrap_or_default()) {
+                        Err(ProposeError::NoLeader) => {}
+                        Ok((applied, _, outcome)) => {
+                            self.apply_locally(applied.index, command);
+                            return Ok(outcome);
+                        }
+                        Err(error) => return Err(error),
+                    },
+                    Err(RpcError::NotSent(_)) => {}
+                    Err(RpcError::OutcomeUnknown(_)) => return Err(ProposeError::OutcomeUnknown),
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(ProposeError::NoLeader);
+            }
+            let pause = if server.is_some() {
+                RETRY_PAUSE
+            } else {
+                RPC_HOLD_TIMEOUT
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            // After either a server change or the timeout, the loop checks again.
+            let _ = tokio::time::timeout(pause.min(left), current.changed()).await;
+        }
+    }
+
+    /// Applies a committed command to the local state, so that it is visible before the next heartbeat.
+    fn apply_locally(&self, applied: LogIndex, command: &Command) {
+        let mut local_node = self.local_node.lock();
+        let at = applied.max(local_node.state.applied().0);
+        local_node
+            .state
+            .apply(at, Term(0), command, &mut Effects::default());
+        self.replica.view.store(Arc::new(local_node.state.clone()));
+    }
+}
+
+/// Builds a state that contains one node with its services and checks.
+fn state_from_rows(rows: NodeRows, applied: LogIndex) -> State {
+    let mut state = State::default();
+    state.apply_empty(applied, Term(0));
+    let Some(node) = rows.node else { return state };
+    let mut register = |service, checks| {
+        let register = Register {
+            node: Some(node.clone()),
+            service,
+            checks,
+            skip_node_update: false,
+        };
+        state.apply(
+            applied,
+            Term(0),
+            &Command::Register(register),
+            &mut Effects::default(),
+        );
+    };
+    for service in rows.services {
+        register(Some(service), Vec::new());
+    }
+    // Register checks last, because a check is rejected if its service does not exist.
+    register(None, rows.checks);
+    state
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_deduplicated_in_bounded_memory() {
+        let event = |number: usize| Bytes::from(number.to_string());
+        let mut events = EventDeduplicator::default();
+        let started = Instant::now();
+        let later = |secs| started + Duration::from_secs(secs);
+        assert_eq!(events.window_ms(started), 0);
+
+        let unseen = events.filter_unseen(vec![event(1), event(2)], started);
+        assert_eq!(unseen, [event(1), event(2)]);
+        assert_eq!(
+            events.filter_unseen(vec![event(2), event(3)], later(1)),
+            [event(3)]
+        );
+        assert_eq!(
+            events.window_ms(later(2)),
+            2000,
+            "the window must not reach back before the agent started"
+        );
+        for number in 0..2 * SEEN_EVENTS_MAX {
+            events.filter_unseen(vec![event(number)], later(20));
+        }
+        assert_eq!(events.window_ms(later(21)), 4000);
+
+        assert_eq!(events.seen.len(), SEEN_EVENTS_MAX);
+    }
+}

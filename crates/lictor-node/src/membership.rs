@@ -1,0 +1,355 @@
+//! Cluster membership: adds and removes servers, and collects the health data for autopilot. The submodules
+//! cover bootstrap, rejoin, operator requests and the servers of other datacenters.
+
+pub(crate) mod add_member;
+pub(crate) mod bootstrap;
+pub(crate) mod operator;
+pub(crate) mod rejoin;
+pub(crate) mod wan;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::TryFutureExt as _;
+use lictor_core::{
+    AddMemberRequest, AutopilotConfig, AutopilotInput, ClusterHealth, Event, HealthCallback, LastContacts,
+    LeadershipEpoch, MonitoredNodes, ProposeError, REMOVED_BY_OPERATOR, deregister_command, former_servers,
+    updated_member,
+};
+use lictor_proto::RaftId;
+use lictor_proto::v1::join_reply::Outcome as Joining;
+use lictor_proto::v1::{Join, JoinReply, Leave, LeaveReply, MembersContext, ServerRow};
+use lictor_raft::{Input, MemberChange};
+use lictor_state::Outcome;
+use prost::Message as _;
+use tokio::sync::oneshot;
+
+use crate::membership::bootstrap::Bootstrapper;
+use crate::replica::Replica;
+use crate::transport::leader_forwarding::RetryPolicy;
+use crate::transport::{Transport, rpc_kind};
+use crate::write::Proposer;
+use crate::write::pending_proposals::{ProposalClass, ResultDetail};
+
+/// Changes and monitors the set of servers in the cluster.
+#[derive(Debug)]
+pub(crate) struct Members {
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+    proposer: Arc<Proposer>,
+    /// Locally configured autopilot settings. Replicated settings take precedence.
+    autopilot: ArcSwap<AutopilotConfig>,
+}
+
+impl Members {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        transport: &Arc<Transport>,
+        proposer: &Arc<Proposer>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(transport),
+            proposer: Arc::clone(proposer),
+            autopilot: ArcSwap::default(),
+        })
+    }
+
+    /// Adds a server as a learner, or updates the address of an existing member. Must be called on the
+    /// leader. Returns [`ProposeError::Refused`] if a live member has the same name or node ID, or if the
+    /// server's build is too old.
+    pub(crate) async fn add_learner_on_leader(
+        &self,
+        server: ServerRow,
+        is_operator_request: bool,
+    ) -> Result<(), ProposeError> {
+        if !self.replica.raft_status.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let (bytes, last_contacts) = (server.encoded_len(), self.last_contacts());
+        let event = |id| {
+            Event::AddMember(
+                id,
+                Box::new(AddMemberRequest {
+                    server,
+                    is_operator_request,
+                    last_contacts,
+                }),
+            )
+        };
+        self.proposer
+            .submit(ProposalClass::Internal, bytes, ResultDetail::Plain, event)
+            .await
+            .map(drop)
+    }
+
+    pub(crate) fn last_contacts(&self) -> LastContacts {
+        let since_contact = |id| Some((id, self.transport.link.get()?.since_contact(id)?));
+        self.replica
+            .membership()
+            .servers()
+            .filter_map(|server| since_contact(RaftId(server.raft_id)))
+            .collect()
+    }
+
+    /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
+    /// necessary. Does nothing if `id` is not a member.
+    pub(crate) async fn remove_member(&self, id: RaftId) -> Result<(), ProposeError> {
+        if id == self.replica.me && self.replica.was_removed() {
+            return Ok(());
+        }
+        self.check_removal(id).await?;
+        let request = Leave { raft_id: id.0 };
+        let left = |()| LeaveReply {
+            is_removed: true,
+            ..LeaveReply::default()
+        };
+        let local = || self.remove_on_leader(id).map_ok(left);
+        let reply = self
+            .transport
+            .forward_to_leader(rpc_kind::LEAVE, &request, RetryPolicy::Idempotent, local)
+            .await?;
+        reply
+            .is_removed
+            .then_some(())
+            .ok_or(ProposeError::Storage(reply.text))
+    }
+
+    /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the
+    /// quorum.
+    pub(crate) async fn check_removal(&self, id: RaftId) -> Result<(), ProposeError> {
+        let membership = self.replica.membership();
+        let (target, others): (Vec<_>, Vec<_>) =
+            membership.members().voters().partition(|voter| *voter == id);
+        if target.is_empty() || others.is_empty() {
+            return Ok(());
+        }
+        let mut dead = Vec::new();
+        for other in &others {
+            if !self.is_alive(*other).await? {
+                dead.extend(membership.get(*other).map(|server| &*server.name));
+            }
+        }
+        if dead.len() * 2 < others.len() {
+            return Ok(());
+        }
+        Err(ProposeError::Refused(format!(
+            "removing this server would leave the cluster without a quorum; first restart {0}, or \
+             force-leave {0}",
+            dead.join(", ")
+        )))
+    }
+
+    /// Returns the names of the servers in the catalog that are not members, because they were replaced or
+    /// were restored from a snapshot.
+    pub(crate) fn former_servers(&self) -> Vec<String> {
+        former_servers(&self.replica.view(), &self.replica.membership())
+            .map(|node| node.node.clone())
+            .collect()
+    }
+
+    /// Removes a member. Must be called on the leader.
+    async fn remove_on_leader(&self, id: RaftId) -> Result<(), ProposeError> {
+        let membership = self.replica.membership();
+        if !self.replica.raft_status.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let Some(server) = membership.get(id) else {
+            return Ok(());
+        };
+        if id == self.replica.me {
+            if self.replica.raft_status.is_sole_voter() {
+                let text = "the last server of a cluster cannot leave it".to_owned();
+                return Err(ProposeError::Storage(text));
+            }
+            // The next leader removes this server. If the transfer fails, the caller retries.
+            let _ = self.transfer_and_wait(RaftId(0)).await;
+            return Err(ProposeError::NoLeader);
+        }
+        let context = MembersContext {
+            removed_by_operator: vec![id.0],
+            ..MembersContext::default()
+        };
+        match self
+            .change_members_with(vec![MemberChange::Remove(id)], &context)
+            .await
+        {
+            Ok(_) => self
+                .proposer
+                .propose(deregister_command(&server.name))
+                .await
+                .map(drop),
+            // `NoLeader` makes the caller retry.
+            Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
+    /// configuration.
+    pub(crate) fn autopilot_config(&self) -> Arc<AutopilotConfig> {
+        match self.replica.membership().autopilot() {
+            Some(row) => Arc::new(row.into()),
+            None => self.autopilot.load_full(),
+        }
+    }
+
+    /// Sets this server's local autopilot settings. They apply until [`Self::set_autopilot`] stores
+    /// cluster-wide settings.
+    pub(crate) fn configure_autopilot(&self, config: AutopilotConfig) {
+        self.autopilot.store(Arc::new(config));
+    }
+
+    /// Handles a join request from another server.
+    pub(crate) async fn handle_join(&self, bootstrapper: &Bootstrapper, join: Join) -> JoinReply {
+        let server = join.server.unwrap_or_default();
+        let Some(outcome) = bootstrapper.outcome() else {
+            return refused("the contacted server is not a member of a cluster yet".to_owned());
+        };
+        if server.raft_id == 0 || server.name.is_empty() {
+            return refused("join request lacks a Raft ID or node name".to_owned());
+        }
+        let (membership, id) = (self.replica.membership(), RaftId(server.raft_id));
+        if membership.was_removed_by_operator(id) {
+            return refused(REMOVED_BY_OPERATOR.to_owned());
+        }
+        match self.add_learner_on_leader(server, false).await {
+            Ok(()) => JoinReply {
+                is_new: !membership.members().contains(id),
+                outcome: Joining::Joined.into(),
+                cluster_id: outcome.cluster_id().to_owned(),
+                servers: self.replica.membership().servers().cloned().collect(),
+                ..JoinReply::default()
+            },
+            Err(ProposeError::Refused(text)) => refused(text),
+            Err(ProposeError::NoLeader) => JoinReply {
+                outcome: Joining::NotLeader.into(),
+                leader: self
+                    .replica
+                    .leader()
+                    .and_then(|leader| self.replica.membership().get(leader).cloned()),
+                ..JoinReply::default()
+            },
+            Err(error) => JoinReply {
+                outcome: Joining::RetryLater.into(),
+                text: error.to_string(),
+                ..JoinReply::default()
+            },
+        }
+    }
+
+    /// Handles a request to remove a member.
+    pub(crate) async fn handle_leave(&self, leave: Leave) -> LeaveReply {
+        let error = self.remove_on_leader(RaftId(leave.raft_id)).await.err();
+        LeaveReply {
+            is_removed: error.is_none(),
+            not_leader: matches!(error, Some(ProposeError::NoLeader)),
+            text: error.map(|error| error.to_string()).unwrap_or_default(),
+        }
+    }
+
+    /// Spawns a task that collects the input for an autopilot run. Does nothing if the server has no peer
+    /// transport. `since_heartbeat` returns the time since the last heartbeat of the named client agent.
+    pub(crate) fn collect_health(
+        self: &Arc<Self>,
+        epoch: LeadershipEpoch,
+        since_heartbeat: impl Fn(&str) -> Option<Duration> + Send + 'static,
+    ) {
+        let Some(transport) = self.transport.link.get().cloned() else {
+            return;
+        };
+        let members = Arc::clone(self);
+        self.transport.spawn(async move {
+            // Wait for all committed entries. Otherwise a health update could re-register a node whose removal is
+            // already committed. This fails only during shutdown.
+            let raft_status = &members.replica.raft_status;
+            let _ = raft_status.wait_applied(raft_status.commit_index()).await;
+            let membership = members.replica.membership();
+            let me = ServerRow {
+                max_cluster_version: transport.max_cluster_version(),
+                ..members.replica.identity.to_member(members.replica.me)
+            };
+            let reported = |member: &ServerRow| {
+                if member.raft_id == me.raft_id {
+                    updated_member(member, &me)
+                } else {
+                    transport.updated_member(member)
+                }
+            };
+            let input = AutopilotInput {
+                nodes: MonitoredNodes::collect(&members.replica.view(), &membership, since_heartbeat),
+                last_contacts: members.last_contacts(),
+                updated_members: membership.servers().filter_map(reported).collect(),
+                autopilot: members.autopilot_config(),
+                membership,
+            };
+            members
+                .replica
+                .notify(Event::HealthCollected(epoch, Box::new(input)));
+        });
+    }
+
+    /// Proposes a membership change and waits until it is applied on this server, which must be the leader.
+    /// `servers` holds the records of new members.
+    pub(crate) async fn change_members(
+        &self,
+        changes: Vec<MemberChange>,
+        servers: Vec<ServerRow>,
+    ) -> Result<(), ProposeError> {
+        let context = MembersContext {
+            servers,
+            ..MembersContext::default()
+        };
+        self.change_members_with(changes, &context).await.map(|_| ())
+    }
+
+    /// Proposes a membership change with an explicit context. The outcome is `false` if the check-and-set of
+    /// the autopilot settings failed.
+    pub(crate) async fn change_members_with(
+        &self,
+        changes: Vec<MemberChange>,
+        context: &MembersContext,
+    ) -> Result<Outcome, ProposeError> {
+        if !self.replica.raft_status.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let context = context.encode_to_vec();
+        self.proposer
+            .submit(
+                ProposalClass::Internal,
+                context.len(),
+                ResultDetail::Plain,
+                |id| Input::ChangeMembers { id, changes, context }.into(),
+            )
+            .await
+    }
+
+    /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`, without waiting for
+    /// it. Does nothing if this server is not the leader.
+    pub(crate) fn transfer_leadership(&self, to: Option<RaftId>) {
+        self.replica.notify(Event::TransferLeadership(to));
+    }
+
+    /// Returns this server's current view of the other members, or `None` if the pipeline is not running.
+    pub(crate) async fn cluster_health(&self) -> Option<ClusterHealth> {
+        if !self.replica.raft_status.is_started() {
+            return None;
+        }
+        let (sender, receiver) = oneshot::channel();
+        // Sending fails only if the caller was cancelled.
+        self.replica
+            .notify(Event::QueryHealth(HealthCallback(Box::new(|health| {
+                drop(sender.send(health))
+            }))));
+        receiver.await.ok()
+    }
+}
+
+fn refused(text: String) -> JoinReply {
+    JoinReply {
+        outcome: Joining::Refused.into(),
+        text,
+        ..JoinReply::default()
+    }
+}

@@ -1,0 +1,280 @@
+//! Adds a server to the cluster at an operator's request, and advertises this server's HTTP address to all
+//! members.
+//!
+//! ```text
+//! add_member(name, address) on the leader ──HELLO──> verifies the name of the server at that address
+//!     the server is added as a learner, or its address is updated
+//!     ──HELLO──> server without a cluster: learns the leader's address and joins (see `bootstrap`)
+//!                former member: learns where to send its responses
+//!     the server responds and catches up: autopilot promotes it to voter
+//!     the server does not respond: it is removed again
+//! ```
+//! A learner does not count toward the quorum, so a new server that fails before promotion does not affect
+//! availability.
+
+use std::time::{Duration, Instant};
+
+use lictor_core::{ProposeError, address};
+use lictor_peer::{NotSentReason, RpcError};
+use lictor_proto::v1::{DiscoveryReply, DiscoveryRequest, Join, JoinReply, ServerRow};
+use lictor_proto::{HostPort, RaftId};
+use lictor_raft::MemberChange;
+use prost::Message as _;
+
+use crate::membership::Members;
+use crate::membership::bootstrap::call_address;
+use crate::transport::rpc_kind;
+
+/// How long to retry while a member with the same name still counts as alive, or another membership change is
+/// in progress.
+const ADD_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time without contact after which a new learner is considered unreachable.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a learner to be promoted. After this timeout it remains a learner and is promoted
+/// later.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between hellos to a new learner that has not responded yet.
+const HELLO_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval for polling the membership.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between attempts to report this server's HTTP address to the leader.
+const ADVERTISE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A server to add to the cluster.
+#[derive(Debug, Clone)]
+pub struct NewMember {
+    /// Node name of the server.
+    pub name: String,
+    /// Server RPC address.
+    pub address: HostPort,
+    /// HTTP address for clients. If set, it overrides the address that the server advertises.
+    pub http_address: Option<HostPort>,
+}
+
+/// The reason why adding a server to the cluster failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AddMemberError {
+    /// This server is not the leader, or lost leadership during the operation.
+    #[error("this server is not the leader")]
+    NotLeader,
+    /// The new server is unreachable. The membership is unchanged.
+    #[error("failed to reach a server at the given address: {0}")]
+    Unreachable(String),
+    /// The request was rejected for the given reason. The membership is unchanged.
+    #[error("{0}")]
+    Refused(String),
+    /// The server was added as a learner and will be promoted once it has caught up.
+    #[error("the new server did not catch up within {} s; it will be promoted to voter once it does", CATCH_UP_TIMEOUT.as_secs())]
+    CatchUpTimeout,
+    /// The membership change failed.
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+impl Members {
+    /// Adds a server to the cluster and waits until it is a voter. Must be called on the leader.
+    pub(crate) async fn add_member(&self, new_member: &NewMember) -> Result<(), AddMemberError> {
+        if !self.replica.raft_status.is_serving() {
+            return Err(AddMemberError::NotLeader);
+        }
+        let mut server = match self.identify(new_member).await {
+            Ok(server) => server,
+            Err(_) if self.is_voter_at(new_member) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        if let Some(http) = &new_member.http_address {
+            server.http_address = http.to_string();
+            server.http_address_pinned = true;
+        }
+        let id = RaftId(server.raft_id);
+        let is_new = !self.replica.membership().members().contains(id);
+        self.add_learner(&server).await?;
+        let promoted = self.wait_for_promotion(id, new_member).await;
+        if let (true, Err(AddMemberError::Unreachable(_))) = (is_new, &promoted) {
+            let removed = self.change_members(vec![MemberChange::Remove(id)], Vec::new());
+            if let Err(error) = removed.await {
+                tracing::warn!(server = server.name, server_id = id.0, %error, "failed to remove unreachable learner");
+            }
+        }
+        promoted
+    }
+
+    /// Returns whether `new_member` is already a voter with the same address.
+    fn is_voter_at(&self, new_member: &NewMember) -> bool {
+        let membership = self.replica.membership();
+        let member = membership.by_name(&new_member.name);
+        member.is_some_and(|server| {
+            let id = RaftId(server.raft_id);
+            address(server) == new_member.address.to_string()
+                && membership.members().voters().any(|voter| voter == id)
+        })
+    }
+
+    /// Queries the server at the address of `new_member` and verifies its name and address.
+    async fn identify(&self, new_member: &NewMember) -> Result<ServerRow, AddMemberError> {
+        let refused = |text: String| Err(AddMemberError::Refused(text));
+        let Some(peers) = self.transport.peers() else {
+            return refused("this server has no server RPC port".to_owned());
+        };
+        // Omit this server's identity, so that the peer does not join before it has been verified.
+        let request = DiscoveryRequest {
+            server: None,
+            expect: 0,
+        };
+        let target = new_member.address.to_string();
+        let response: Result<DiscoveryReply, _> =
+            call_address(peers, &target, rpc_kind::HELLO, &request).await;
+        let reply = match response {
+            Ok(reply) => reply,
+            Err(RpcError::NotSent(NotSentReason::SelfConnection))
+                if new_member.name == self.replica.identity.node =>
+            {
+                return Ok(self.replica.identity.to_member(self.replica.me));
+            }
+            Err(RpcError::NotSent(NotSentReason::SelfConnection)) => {
+                return refused(format!(
+                    "address {target} belongs to the leader, {}",
+                    self.replica.identity.node
+                ));
+            }
+            Err(error) => return Err(AddMemberError::Unreachable(error.to_string())),
+        };
+        let server = reply.server.unwrap_or_default();
+        if server.name != new_member.name {
+            return refused(format!(
+                "the server at {target} has a different node name, {:?}",
+                server.name
+            ));
+        }
+        if reply.bootstrap_record.is_some_and(|vow| !vow.is_complete) {
+            return refused(format!(
+                "server {} is bootstrapping a separate cluster",
+                server.name
+            ));
+        }
+        let membership = self.replica.membership();
+        let mut others = membership.servers().filter(|other| other.name != server.name);
+        match others.find(|other| address(other) == address(&server)) {
+            Some(other) => refused(format!(
+                "address {} already belongs to member {}",
+                address(&server),
+                other.name
+            )),
+            None => Ok(server),
+        }
+    }
+
+    /// Adds the server as a learner. Retries briefly, because a previous member with the same name counts as
+    /// alive for a moment after its last contact.
+    async fn add_learner(&self, server: &ServerRow) -> Result<(), AddMemberError> {
+        let started = Instant::now();
+        loop {
+            match self.add_learner_on_leader(server.clone(), true).await {
+                Ok(()) => return Ok(()),
+                Err(ProposeError::Refused(_) | ProposeError::ChangePending)
+                    if started.elapsed() < ADD_RETRY_TIMEOUT => {}
+                Err(ProposeError::Refused(text)) => return Err(AddMemberError::Refused(text)),
+                Err(ProposeError::NoLeader) => return Err(AddMemberError::NotLeader),
+                Err(error) => return Err(error.into()),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until a learner is promoted to voter. Sends it hellos until it responds.
+    async fn wait_for_promotion(&self, id: RaftId, new_member: &NewMember) -> Result<(), AddMemberError> {
+        let started = Instant::now();
+        let mut last_hello: Option<Instant> = None;
+        loop {
+            let membership = self.replica.membership();
+            if !self.replica.raft_status.is_serving() {
+                return Err(AddMemberError::NotLeader);
+            }
+            if membership.members().voters().any(|voter| voter == id) {
+                return Ok(());
+            }
+            if !membership.members().contains(id) {
+                return Err(AddMemberError::Refused(
+                    "the new server was removed before it became a voter".to_owned(),
+                ));
+            }
+            if started.elapsed() > CATCH_UP_TIMEOUT {
+                return Err(AddMemberError::CatchUpTimeout);
+            }
+            if !self.is_in_contact(id).await {
+                if started.elapsed() > CONTACT_TIMEOUT {
+                    return Err(AddMemberError::Unreachable(
+                        "timed out waiting for the new server to respond".to_owned(),
+                    ));
+                }
+                if last_hello.is_none_or(|at| at.elapsed() >= HELLO_INTERVAL) {
+                    last_hello = Some(Instant::now());
+                    self.send_hello(&new_member.address.to_string()).await;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn is_in_contact(&self, id: RaftId) -> bool {
+        let Some(health) = self.cluster_health().await else {
+            return false;
+        };
+        let since_contact = health.peer(id).and_then(|peer| health.since_raft_contact(peer));
+        since_contact.is_some_and(|since_contact| since_contact < CONTACT_TIMEOUT)
+    }
+
+    /// Sends a hello, so that the server at `to` learns this server's address.
+    async fn send_hello(&self, to: &str) {
+        let Some(peers) = self.transport.peers() else {
+            return;
+        };
+        let hello = DiscoveryRequest {
+            server: Some(self.replica.identity.to_member(self.replica.me)),
+            expect: 0,
+        };
+        let response: Result<DiscoveryReply, _> = call_address(peers, to, rpc_kind::HELLO, &hello).await;
+        if let Err(error) = response {
+            tracing::debug!(address = to, %error, "failed to send hello to new server");
+        }
+    }
+
+    /// Reports this server's HTTP address to the leader. Returns once the membership contains it, or the node
+    /// stops.
+    pub(crate) async fn advertise_http_address(&self) {
+        let me = self.replica.identity.to_member(self.replica.me);
+        while !self.replica.raft_status.is_stopping() {
+            let (membership, leader) = (self.replica.membership(), self.replica.leader());
+            match membership.get(self.replica.me) {
+                Some(member) if lictor_core::updated_member(member, &me).is_none() => return,
+                // On the leader, autopilot updates the record.
+                Some(_) if leader != Some(self.replica.me) => self.report_to_leader(leader, me.clone()).await,
+                // A non-member must not send a join request, which would add it to the cluster.
+                _ => {}
+            }
+            // Wake early on a leader change. A timeout just starts the next iteration.
+            let _ = tokio::time::timeout(ADVERTISE_INTERVAL, self.replica.leader_changed(leader)).await;
+        }
+    }
+
+    /// Sends this member's current record to the leader as a join request.
+    async fn report_to_leader(&self, leader: Option<RaftId>, me: ServerRow) {
+        let Some(leader) = leader else {
+            return;
+        };
+        let body = Join { server: Some(me) }.encode_to_vec();
+        let deadline = Instant::now() + ADVERTISE_INTERVAL;
+        let reply = self
+            .transport
+            .call_leader::<JoinReply>(leader, rpc_kind::JOIN, body.into(), deadline);
+        if let Some(reply) = reply.await.ok().filter(|reply| !reply.text.is_empty()) {
+            tracing::debug!(
+                peer = self.replica.membership().name(leader),
+                peer_id = leader.0,
+                reply = reply.text,
+                "failed to update this server's address on the leader"
+            );
+        }
+    }
+}

@@ -1,0 +1,764 @@
+//! Bootstraps a new cluster or joins an existing one.
+//!
+//! ```text
+//! new server ──hello to all known addresses──┬─ enough new servers, and this one has the lowest Raft ID: coordinator
+//!                                            │     persists a bootstrap record of n servers ──prepare──> they persist it
+//!                                            │     all n have accepted ──> committed ──> start as one of n voters
+//!                                            ├─ holds a record whose cluster exists ──> committed ──> start
+//!                                            └─ a cluster already exists ──join──> its leader adds a learner ──> start
+//! ```
+//!
+//! # Why bootstrap cannot create two clusters
+//!
+//! A cluster starts only when all of its initial members have accepted the same bootstrap record, and each
+//! server durably holds at most one record at a time. Only the coordinator commits a record, so it can safely
+//! abort before that. Each attempt has a unique cluster ID, and an aborted attempt is never resumed. A member
+//! discards its record only if the coordinator, queried directly after the member accepted it, no longer
+//! holds that record. If two coordinators conflict, the one with the higher Raft ID aborts.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use lictor_core::{BootstrapStore, address};
+use lictor_peer::{NotSentReason, Peers, RpcError};
+use lictor_proto::v1::{
+    BootstrapRecord, BootstrapReply, BootstrapRequest, DiscoveryReply, DiscoveryRequest, Join, JoinReply,
+    ServerRow, join_reply,
+};
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::Notify;
+
+use crate::clock::now;
+use crate::transport::rpc_kind;
+
+/// Timeout for one discovery RPC.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Default interval between discovery rounds.
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum interval between log lines about the same problem.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of peers that discovery remembers.
+const DISCOVERED_MAX: usize = 256;
+
+/// Sends RPCs to servers of which only the address is known. The simulator provides its own implementation.
+pub trait DiscoveryTransport: Sync {
+    /// Sends an RPC of the given `kind` to the server at `address` (`host:port`) and returns the response
+    /// body.
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, RpcError>>;
+}
+
+impl DiscoveryTransport for Peers {
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Bytes, RpcError>> {
+        Box::pin(async move { Ok(self.call_address(address, kind, body, deadline).await?.1) })
+    }
+}
+
+/// Runs the bootstrap protocol. Holds this server's bootstrap record and the peers discovered so far.
+pub struct Bootstrapper {
+    me: ServerRow,
+    expect: u32,
+    store: Box<dyn BootstrapStore>,
+    state: Mutex<BootstrapState>,
+    /// Notified when a hello arrives, so that the next discovery round starts without waiting for the retry
+    /// interval.
+    hello_received: Notify,
+}
+
+/// Retry settings for joining while no other server responds.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct JoinRetry {
+    /// Interval after an attempt in which no server responded. Default: 200 ms.
+    pub interval: Option<Duration>,
+    /// Number of consecutive attempts without any response after which joining fails. `None` means unlimited.
+    pub attempts_max: Option<u32>,
+}
+
+/// The reason why a server could neither bootstrap nor join a cluster.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BootstrapError {
+    /// The bootstrap record could not be persisted.
+    #[error("failed to write bootstrap record (file CLUSTER in the data directory): {0}")]
+    Io(#[from] io::Error),
+    /// No server responded in [`JoinRetry::attempts_max`] consecutive attempts.
+    #[error("failed to join a cluster: no other server responded in {0} attempts (retry_max)")]
+    NoResponse(u32),
+}
+
+#[derive(Debug, Default)]
+struct BootstrapState {
+    record: Option<BootstrapRecord>,
+    /// Discovered peers, by Raft ID.
+    known: BTreeMap<u64, DiscoveredPeer>,
+}
+
+/// The last known record of a peer.
+#[derive(Debug)]
+struct DiscoveredPeer {
+    server: ServerRow,
+    /// When the peer last reported this record itself; `None` if unknown, which counts as oldest.
+    last_seen: Option<Instant>,
+}
+
+impl fmt::Debug for Bootstrapper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Bootstrapper")
+            .field("me", &self.me)
+            .field("expect", &self.expect)
+            .field("state", &self.state)
+            .finish_non_exhaustive()
+    }
+}
+
+/// How a server became a member of its cluster.
+#[derive(Debug, Clone)]
+pub enum BootstrapOutcome {
+    /// The server is one of the initial members, which all start as voters.
+    InitialMember {
+        /// Cluster ID, a UUID in text form.
+        cluster_id: String,
+        /// All initial members.
+        servers: Vec<ServerRow>,
+    },
+    /// The server joined an existing cluster and receives the state from the leader.
+    Joined {
+        /// Cluster ID, a UUID in text form.
+        cluster_id: String,
+        /// The members at the time of the join.
+        servers: Vec<ServerRow>,
+    },
+}
+
+impl BootstrapOutcome {
+    fn from_record(record: &BootstrapRecord) -> Option<Self> {
+        let (cluster_id, servers) = (record.cluster_id.clone(), record.servers.clone());
+        Some(match record.coordinator {
+            _ if !record.is_complete => return None,
+            0 => Self::Joined { cluster_id, servers },
+            _ => Self::InitialMember { cluster_id, servers },
+        })
+    }
+
+    /// Returns the cluster ID, a UUID in text form.
+    pub fn cluster_id(&self) -> &str {
+        match self {
+            Self::InitialMember { cluster_id, .. } | Self::Joined { cluster_id, .. } => cluster_id,
+        }
+    }
+}
+
+impl Bootstrapper {
+    /// Creates a bootstrapper and loads the saved record. `expect` is the number of initial members
+    /// (`bootstrap_expect`); with 0, this server only joins an existing cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the saved record cannot be read.
+    pub fn new(me: ServerRow, expect: u32, store: impl BootstrapStore) -> io::Result<Self> {
+        let record = store.load()?;
+        let state = Mutex::new(BootstrapState {
+            record,
+            known: BTreeMap::new(),
+        });
+        Ok(Self {
+            me,
+            expect,
+            store: Box::new(store),
+            state,
+            hello_received: Notify::new(),
+        })
+    }
+
+    /// Returns how this server became a member, or `None` if it is not one yet.
+    pub fn outcome(&self) -> Option<BootstrapOutcome> {
+        self.state
+            .lock()
+            .record
+            .as_ref()
+            .and_then(BootstrapOutcome::from_record)
+    }
+
+    /// Persists a committed bootstrap record with this server as the only member. Used when the cluster ID is
+    /// already known from the server's state.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the record cannot be persisted.
+    pub fn record_sole_member(&self, cluster_id: &str) -> io::Result<()> {
+        let record = BootstrapRecord {
+            cluster_id: cluster_id.to_owned(),
+            coordinator: self.me.raft_id,
+            servers: vec![self.me.clone()],
+            is_complete: true,
+        };
+        self.persist(&mut self.state.lock(), Some(record))
+    }
+
+    fn persist(&self, state: &mut BootstrapState, record: Option<BootstrapRecord>) -> io::Result<()> {
+        self.store.save(record.as_ref())?;
+        state.record = record;
+        Ok(())
+    }
+
+    /// Handles an RPC from another server's [`run`](Self::run), during or after bootstrap. Returns an empty
+    /// body if the request is malformed or of another kind.
+    pub fn handle_rpc(&self, kind: u16, body: Bytes) -> Bytes {
+        let response = match kind {
+            rpc_kind::HELLO => {
+                DiscoveryRequest::decode(body).map(|hello| self.handle_hello(hello).encode_to_vec())
+            }
+            rpc_kind::BOOTSTRAP_PREPARE => {
+                BootstrapRequest::decode(body).map(|request| self.handle_prepare(request).encode_to_vec())
+            }
+            _ => return Bytes::new(),
+        };
+        response.map(Bytes::from).unwrap_or_default()
+    }
+
+    /// Handles a hello from another server.
+    fn handle_hello(&self, hello: DiscoveryRequest) -> DiscoveryReply {
+        let mut state = self.state.lock();
+        if let Some(server) = hello.server {
+            self.record_peer(&mut state, server);
+            self.hello_received.notify_one();
+        }
+        let age_ms = |peer: &DiscoveredPeer| {
+            let age = peer
+                .last_seen
+                .map(|last_seen| now().duration_since(last_seen).as_millis());
+            age.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(u64::MAX)
+        };
+        DiscoveryReply {
+            server: Some(self.me.clone()),
+            expect: self.expect,
+            bootstrap_record: state.record.clone(),
+            discovered: state.known.values().map(|peer| peer.server.clone()).collect(),
+            discovered_age_ms: state.known.values().map(age_ms).collect(),
+        }
+    }
+
+    /// Records a peer's own report of its address.
+    fn record_peer(&self, state: &mut BootstrapState, server: ServerRow) {
+        let last_seen = Some(now());
+        self.insert_peer(state, DiscoveredPeer { server, last_seen });
+    }
+
+    fn insert_peer(&self, state: &mut BootstrapState, peer: DiscoveredPeer) {
+        let id = peer.server.raft_id;
+        let has_capacity = state.known.len() < DISCOVERED_MAX || state.known.contains_key(&id);
+        if id != self.me.raft_id && has_capacity {
+            state.known.insert(id, peer);
+        }
+    }
+
+    /// Merges the response to a hello sent at `sent_at`. A report about a third server is used only if it is
+    /// newer than the local one, because the responder may not know that the server has moved.
+    fn merge_reply(&self, state: &mut BootstrapState, reply: &DiscoveryReply, sent_at: Instant) {
+        if let Some(server) = &reply.server {
+            self.record_peer(state, server.clone());
+        }
+        let mut ages = reply.discovered_age_ms.iter().copied();
+        for server in &reply.discovered {
+            let age = ages.next().map(Duration::from_millis);
+            let last_seen = age.and_then(|age| sent_at.checked_sub(age));
+            let known = state.known.get(&server.raft_id);
+            if known.is_none_or(|known| known.server != *server && known.last_seen < last_seen) {
+                let server = server.clone();
+                self.insert_peer(state, DiscoveredPeer { server, last_seen });
+            }
+        }
+    }
+
+    /// Handles a coordinator's request to accept its bootstrap record.
+    fn handle_prepare(&self, request: BootstrapRequest) -> BootstrapReply {
+        let mut state = self.state.lock();
+        let proposed = request.record.unwrap_or_default();
+        let includes_me = proposed
+            .servers
+            .iter()
+            .any(|server| server.raft_id == self.me.raft_id);
+        let is_acceptable =
+            proposed.servers.len() == self.expect as usize && includes_me && !proposed.is_complete;
+        if state.record.is_none()
+            && is_acceptable
+            && let Err(error) = self.persist(&mut state, Some(proposed.clone()))
+        {
+            tracing::error!(%error, "failed to persist bootstrap record");
+        }
+        BootstrapReply {
+            accepted: state
+                .record
+                .as_ref()
+                .is_some_and(|record| record.cluster_id == proposed.cluster_id),
+            record: state.record.clone(),
+        }
+    }
+
+    /// Runs discovery until this server is a member of a cluster. `contacts` are the seed addresses, as
+    /// `host:port`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BootstrapError::Io`] if the bootstrap record cannot be persisted, and
+    /// [`BootstrapError::NoResponse`] if the retry limit is reached.
+    pub async fn run(
+        &self,
+        peers: &dyn DiscoveryTransport,
+        contacts: &[String],
+        retry: JoinRetry,
+    ) -> Result<BootstrapOutcome, BootstrapError> {
+        let mut problems = RateLimitedLog::default();
+        let mut failed_attempts = 0;
+        loop {
+            if let Some(outcome) = self.outcome() {
+                return Ok(outcome);
+            }
+            // Read the record before sending hellos: a response that predates the record says nothing about
+            // it.
+            let record = self.state.lock().record.clone();
+            let replies = self.discover(peers, contacts, &mut problems).await;
+            self.advance(peers, record, &replies, &mut problems).await?;
+            if self.outcome().is_some() {
+                continue;
+            }
+            failed_attempts = if replies.is_empty() && !contacts.is_empty() {
+                failed_attempts + 1
+            } else {
+                0
+            };
+            if retry.attempts_max.is_some_and(|max| failed_attempts >= max) {
+                return Err(BootstrapError::NoResponse(failed_attempts));
+            }
+            let interval = retry
+                .interval
+                .filter(|_| replies.is_empty())
+                .unwrap_or(DISCOVERY_INTERVAL);
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                () = self.hello_received.notified(), if interval > DISCOVERY_INTERVAL => {}
+            }
+        }
+    }
+
+    /// Exchanges addresses with the servers at `contacts` and all other known peers.
+    pub async fn announce(&self, peers: &dyn DiscoveryTransport, contacts: &[String]) {
+        let mut debug_log = RateLimitedLog {
+            is_debug_only: true,
+            ..RateLimitedLog::default()
+        };
+        self.discover(peers, contacts, &mut debug_log).await;
+    }
+
+    /// Sends a hello to every known address and returns one response per server.
+    async fn discover(
+        &self,
+        peers: &dyn DiscoveryTransport,
+        contacts: &[String],
+        problems: &mut RateLimitedLog,
+    ) -> Vec<DiscoveryReply> {
+        let mut addresses = contacts.to_vec();
+        {
+            let state = self.state.lock();
+            let initial_members = state.record.iter().flat_map(|record| &record.servers);
+            let others = state
+                .known
+                .values()
+                .map(|peer| &peer.server)
+                .chain(initial_members);
+            addresses.extend(
+                others
+                    .filter(|server| server.raft_id != self.me.raft_id)
+                    .map(address),
+            );
+        }
+        addresses.sort_unstable();
+        addresses.dedup();
+        let hello = DiscoveryRequest {
+            server: Some(self.me.clone()),
+            expect: self.expect,
+        };
+        let from = now();
+        let requests = addresses
+            .iter()
+            .map(|to| call_address::<DiscoveryReply>(peers, to, rpc_kind::HELLO, &hello));
+        let mut replies: BTreeMap<u64, DiscoveryReply> = BTreeMap::new();
+        for (address, response) in addresses
+            .iter()
+            .zip(futures_util::future::join_all(requests).await)
+        {
+            match response {
+                Ok(reply) => {
+                    self.merge_reply(&mut self.state.lock(), &reply, from);
+                    if let Some(id) = reply.server.as_ref().map(|server| server.raft_id) {
+                        replies.insert(id, reply);
+                    }
+                }
+                Err(RpcError::NotSent(NotSentReason::SelfConnection)) => {}
+                Err(error) => problems.log(&format!("{address}: {error}")),
+            }
+        }
+        replies.into_values().collect()
+    }
+
+    /// Acts on the responses of one discovery round. `record` is the bootstrap record held at the start of
+    /// the round.
+    async fn advance(
+        &self,
+        peers: &dyn DiscoveryTransport,
+        record: Option<BootstrapRecord>,
+        replies: &[DiscoveryReply],
+        problems: &mut RateLimitedLog,
+    ) -> io::Result<()> {
+        match record {
+            Some(record) if Self::cluster_exists(&record, replies) => self.persist(
+                &mut self.state.lock(),
+                Some(BootstrapRecord {
+                    is_complete: true,
+                    ..record
+                }),
+            ),
+            Some(record) if record.coordinator == self.me.raft_id => {
+                self.coordinate(peers, record, replies).await
+            }
+            Some(record) => self.check_coordinator(&record, replies, problems),
+            None => {
+                if let Some(member) = replies.iter().find(|reply| {
+                    reply
+                        .bootstrap_record
+                        .as_ref()
+                        .is_some_and(|record| record.is_complete)
+                }) {
+                    return self.join(peers, member, problems).await;
+                }
+                self.try_coordinate(replies)
+            }
+        }
+    }
+
+    fn cluster_exists(record: &BootstrapRecord, replies: &[DiscoveryReply]) -> bool {
+        let is_same_cluster =
+            |other: &BootstrapRecord| other.is_complete && other.cluster_id == record.cluster_id;
+        replies
+            .iter()
+            .any(|reply| reply.bootstrap_record.as_ref().is_some_and(is_same_cluster))
+    }
+
+    /// Becomes the coordinator if enough new servers are available and this one has the lowest Raft ID.
+    fn try_coordinate(&self, replies: &[DiscoveryReply]) -> io::Result<()> {
+        let candidates = replies
+            .iter()
+            .filter(|reply| reply.expect == self.expect && reply.bootstrap_record.is_none())
+            .filter_map(|reply| reply.server.clone());
+        let mut servers: Vec<ServerRow> = candidates.chain([self.me.clone()]).collect();
+        servers.sort_unstable_by_key(|server| server.raft_id);
+        let enough = self.expect > 0 && servers.len() >= self.expect as usize;
+        if !enough || servers[0].raft_id != self.me.raft_id {
+            return Ok(());
+        }
+        servers.truncate(self.expect as usize);
+        let record = BootstrapRecord {
+            cluster_id: uuid::Uuid::new_v4().to_string(),
+            coordinator: self.me.raft_id,
+            servers,
+            // A single server needs no agreement from others.
+            is_complete: self.expect == 1,
+        };
+        tracing::info!(servers = ?names(&record.servers), "starting cluster bootstrap as coordinator");
+        let mut state = self.state.lock();
+        // This server may have accepted another coordinator's record in the meantime.
+        if state.record.is_none() {
+            self.persist(&mut state, Some(record))?;
+        }
+        Ok(())
+    }
+
+    /// Asks the other initial members to accept the coordinator's record, and commits it once all have.
+    async fn coordinate(
+        &self,
+        peers: &dyn DiscoveryTransport,
+        record: BootstrapRecord,
+        replies: &[DiscoveryReply],
+    ) -> io::Result<()> {
+        if replies.iter().any(|reply| {
+            reply
+                .bootstrap_record
+                .as_ref()
+                .is_some_and(|other| other.is_complete)
+        }) {
+            tracing::info!("aborting bootstrap: a cluster already exists");
+            return self.persist(&mut self.state.lock(), None);
+        }
+        let request = BootstrapRequest {
+            record: Some(record.clone()),
+        };
+        let others = record
+            .servers
+            .iter()
+            .filter(|server| server.raft_id != self.me.raft_id);
+        let requests = others.map(|server| {
+            let request = &request;
+            async move {
+                call_address::<BootstrapReply>(peers, &address(server), rpc_kind::BOOTSTRAP_PREPARE, request)
+                    .await
+            }
+        });
+        let mut all_accepted = true;
+        for response in futures_util::future::join_all(requests).await {
+            let Ok(reply) = response else {
+                all_accepted = false;
+                continue;
+            };
+            all_accepted &= reply.accepted;
+            let other = reply.record.filter(|other| other.cluster_id != record.cluster_id);
+            // Abort if the peer already belongs to a cluster or has accepted a coordinator with a lower Raft
+            // ID.
+            if other.is_some_and(|other| other.is_complete || other.coordinator < self.me.raft_id) {
+                tracing::info!(
+                    "aborting bootstrap: another server is bootstrapping or has bootstrapped a cluster"
+                );
+                return self.persist(&mut self.state.lock(), None);
+            }
+        }
+        if all_accepted {
+            tracing::info!(servers = ?names(&record.servers), "cluster bootstrap complete");
+            return self.persist(
+                &mut self.state.lock(),
+                Some(BootstrapRecord {
+                    is_complete: true,
+                    ..record
+                }),
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks on the coordinator of an accepted record, and discards the record if the coordinator has
+    /// aborted.
+    fn check_coordinator(
+        &self,
+        record: &BootstrapRecord,
+        replies: &[DiscoveryReply],
+        problems: &mut RateLimitedLog,
+    ) -> io::Result<()> {
+        let is_coordinator = |reply: &&DiscoveryReply| {
+            reply
+                .server
+                .as_ref()
+                .is_some_and(|server| server.raft_id == record.coordinator)
+        };
+        let Some(reply) = replies.iter().find(is_coordinator) else {
+            problems.log(&format!(
+                "bootstrap with initial members {:?} is waiting for an unreachable coordinator; if \
+                 that server is permanently lost, stop this server and empty its data directory, \
+                 which holds no user data yet",
+                names(&record.servers)
+            ));
+            return Ok(());
+        };
+        let is_same_cluster = |other: &BootstrapRecord| other.cluster_id == record.cluster_id;
+        if reply.bootstrap_record.as_ref().is_some_and(is_same_cluster) {
+            return Ok(());
+        }
+        tracing::info!("discarding bootstrap record: the coordinator aborted the bootstrap");
+        self.persist(&mut self.state.lock(), None)
+    }
+
+    /// Sends a join request to an existing cluster.
+    async fn join(
+        &self,
+        peers: &dyn DiscoveryTransport,
+        member: &DiscoveryReply,
+        problems: &mut RateLimitedLog,
+    ) -> io::Result<()> {
+        let Some(mut peer) = member.server.clone() else {
+            return Ok(());
+        };
+        let join = Join {
+            server: Some(self.me.clone()),
+        };
+        // Try the discovered member first, then the leader to which it redirects.
+        for _ in 0..2 {
+            let (name, to) = (&peer.name, address(&peer));
+            let reply = match call_address::<JoinReply>(peers, &to, rpc_kind::JOIN, &join).await {
+                Ok(reply) => reply,
+                Err(error) => {
+                    problems.log(&format!(
+                        "failed to send the join request to server {name} at {to}: {error}"
+                    ));
+                    return Ok(());
+                }
+            };
+            match reply.outcome() {
+                join_reply::Outcome::Joined => {
+                    tracing::info!(servers = ?names(&reply.servers), "joined the cluster");
+                    let record = BootstrapRecord {
+                        cluster_id: reply.cluster_id,
+                        coordinator: 0,
+                        servers: reply.servers,
+                        is_complete: true,
+                    };
+                    let mut state = self.state.lock();
+                    return if state.record.is_none() {
+                        self.persist(&mut state, Some(record))
+                    } else {
+                        Ok(())
+                    };
+                }
+                join_reply::Outcome::NotLeader => match reply.leader {
+                    Some(leader) => peer = leader,
+                    None => return Ok(()),
+                },
+                join_reply::Outcome::Refused
+                | join_reply::Outcome::RetryLater
+                | join_reply::Outcome::Unspecified => {
+                    problems.log(&format!(
+                        "server {name} at {to} rejected the join request: {}",
+                        reply.text
+                    ));
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sends an RPC to the server at `to` (`host:port`) and decodes the response.
+pub(crate) async fn call_address<R: Message + Default>(
+    peers: &dyn DiscoveryTransport,
+    to: &str,
+    kind: u16,
+    request: &impl Message,
+) -> Result<R, RpcError> {
+    let body = Bytes::from(request.encode_to_vec());
+    let deadline = now() + RPC_TIMEOUT;
+    let response = peers.call(to, kind, body, deadline).await?;
+    let malformed = |_| {
+        NotSentReason::Unreachable(
+            "failed to decode the response; the peer may run an incompatible version".to_owned(),
+        )
+    };
+    Ok(R::decode(response).map_err(malformed)?)
+}
+
+fn names(servers: &[ServerRow]) -> Vec<&str> {
+    servers.iter().map(|server| server.name.as_str()).collect()
+}
+
+/// Logs each distinct problem at most once per `LOG_REPEAT_INTERVAL`.
+#[derive(Default)]
+struct RateLimitedLog {
+    last_logged: BTreeMap<String, Instant>,
+    /// Whether to log at debug level. Set when this server is already a member, so the problems do not
+    /// prevent it from joining.
+    is_debug_only: bool,
+}
+
+impl RateLimitedLog {
+    fn log(&mut self, problem: &str) {
+        if self.is_debug_only {
+            tracing::debug!("failed to contact server while searching for the leader: {problem}");
+            return;
+        }
+        let now = now();
+        self.last_logged
+            .retain(|_, last_logged| now.duration_since(*last_logged) < LOG_REPEAT_INTERVAL);
+        if !self.last_logged.contains_key(problem) {
+            tracing::warn!("no cluster yet; will retry bootstrap or join: {problem}");
+            self.last_logged.insert(problem.to_owned(), now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct NullStore;
+
+    impl BootstrapStore for NullStore {
+        fn load(&self) -> io::Result<Option<BootstrapRecord>> {
+            Ok(None)
+        }
+
+        fn save(&self, _: Option<&BootstrapRecord>) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn server(raft_id: u64, port: u32) -> ServerRow {
+        ServerRow {
+            raft_id,
+            port,
+            ..ServerRow::default()
+        }
+    }
+
+    fn port_of(bootstrapper: &Bootstrapper, id: u64) -> Option<u32> {
+        bootstrapper
+            .state
+            .lock()
+            .known
+            .get(&id)
+            .map(|peer| peer.server.port)
+    }
+
+    fn age_by_one_second(bootstrapper: &Bootstrapper) {
+        for peer in bootstrapper.state.lock().known.values_mut() {
+            peer.last_seen = peer
+                .last_seen
+                .and_then(|last_seen| last_seen.checked_sub(Duration::from_secs(1)));
+        }
+    }
+
+    #[test]
+    fn stale_report_does_not_overwrite_newer_address() {
+        let hello = |of: ServerRow| DiscoveryRequest {
+            server: Some(of),
+            expect: 3,
+        };
+        let [informed, lagging] = [1, 2].map(|id| Bootstrapper::new(server(id, 1), 3, NullStore).unwrap());
+        let exchange_hello = |from: &Bootstrapper, to: &Bootstrapper| {
+            let sent_at = Instant::now();
+            let reply = to.handle_hello(hello(from.me.clone()));
+            from.merge_reply(&mut from.state.lock(), &reply, sent_at);
+        };
+        informed.handle_hello(hello(server(3, 30)));
+        exchange_hello(&lagging, &informed);
+        assert_eq!(port_of(&lagging, 3), Some(30));
+        for bootstrapper in [&informed, &lagging] {
+            age_by_one_second(bootstrapper);
+        }
+
+        informed.handle_hello(hello(server(3, 31)));
+        exchange_hello(&informed, &lagging);
+
+        assert_eq!(port_of(&informed, 3), Some(31));
+        exchange_hello(&lagging, &informed);
+        assert_eq!(port_of(&lagging, 3), Some(31));
+        // An older build does not report the age of its entries.
+        let old = DiscoveryReply {
+            discovered: vec![server(3, 30), server(4, 40)],
+            ..DiscoveryReply::default()
+        };
+        lagging.merge_reply(&mut lagging.state.lock(), &old, Instant::now());
+        assert_eq!((port_of(&lagging, 3), port_of(&lagging, 4)), (Some(31), Some(40)));
+    }
+}

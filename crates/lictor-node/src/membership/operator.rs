@@ -1,0 +1,200 @@
+//! Operator RPCs: cluster health, leadership transfer and autopilot settings. Any server accepts them and
+//! forwards them to the leader.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use lictor_core::{ALIVE_WITHIN, AutopilotConfig, DEAD_AFTER, ProposeError};
+use lictor_proto::v1::operator_reply::Result as Done;
+use lictor_proto::v1::operator_request::Operation;
+use lictor_proto::v1::{
+    ClusterHealthReport, MembersContext, OperatorReply, OperatorRequest, ServerHealthReport, SetAutopilot,
+};
+use lictor_proto::{LogIndex, RaftId};
+use lictor_raft::MemberChange;
+use lictor_state::Outcome;
+
+use crate::clock::now;
+use crate::membership::Members;
+use crate::replica::RPC_HOLD_TIMEOUT;
+use crate::transport::leader_forwarding::RetryPolicy;
+use crate::transport::rpc_kind;
+
+/// Timeout for a leadership transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval for polling a server's liveness.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Members {
+    /// Returns the health of all members as seen by the leader.
+    pub(crate) async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
+        match self.operator_rpc(Operation::GetHealth(true)).await? {
+            Done::Health(report) => Ok(report),
+            _ => Err(ProposeError::NoLeader),
+        }
+    }
+
+    /// Returns whether the leader hears from a server after this call starts. Unlike the health report, this
+    /// detects a server that has just failed.
+    pub(crate) async fn is_alive(&self, id: RaftId) -> Result<bool, ProposeError> {
+        let from = tokio::time::Instant::now();
+        loop {
+            // Measure before sending the request, because the response may be delayed.
+            let elapsed = from.elapsed();
+            let report = self.server_health().await?;
+            let health = report.servers.iter().find(|health| health.raft_id == id.0);
+            let Some(health) = health.filter(|health| health.alive) else {
+                return Ok(false);
+            };
+            let since_contact = health.last_contact_ms.map(Duration::from_millis);
+            if since_contact.is_some_and(|since_contact| since_contact < elapsed) {
+                return Ok(true);
+            }
+            if elapsed > ALIVE_WITHIN {
+                return Ok(false);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Asks the leader to transfer leadership to `to`, or to the most up-to-date voter if `None`. Waits until
+    /// the leader has stepped down.
+    pub(crate) async fn request_leadership_transfer(&self, to: Option<RaftId>) -> Result<(), ProposeError> {
+        let to = to.map_or(0, |to| to.0);
+        self.operator_rpc(Operation::TransferTo(to)).await.map(|_| ())
+    }
+
+    /// Stores cluster-wide autopilot settings. With `cas`, does so only if it equals the settings' modify
+    /// index (0 if never set). Returns whether the settings were stored.
+    pub(crate) async fn set_autopilot(
+        &self,
+        config: &AutopilotConfig,
+        cas: Option<u64>,
+    ) -> Result<bool, ProposeError> {
+        let set = SetAutopilot {
+            autopilot: Some(config.into()),
+            cas,
+        };
+        let done = self.operator_rpc(Operation::SetAutopilot(set)).await?;
+        Ok(matches!(done, Done::Done(true)))
+    }
+
+    /// Executes an operator request on the leader.
+    async fn operator_rpc(&self, request: Operation) -> Result<Done, ProposeError> {
+        let retry = match request {
+            Operation::GetHealth(_) => RetryPolicy::Idempotent,
+            Operation::TransferTo(_) | Operation::SetAutopilot(_) => RetryPolicy::AtMostOnce,
+        };
+        let (request, deadline) = (
+            OperatorRequest {
+                operation: Some(request),
+            },
+            now() + RPC_HOLD_TIMEOUT,
+        );
+        let reply = self
+            .transport
+            .forward_to_leader(rpc_kind::OPERATOR, &request, retry, || {
+                self.handle_operator(request).map(Ok)
+            })
+            .await?;
+        // The operation has taken effect even if this server does not catch up before the deadline.
+        let _ = self.replica.catch_up(LogIndex(reply.applied), deadline).await;
+        match reply.result.ok_or(ProposeError::OutcomeUnknown)? {
+            Done::Refused(text) => Err(ProposeError::Storage(text)),
+            done => Ok(done),
+        }
+    }
+
+    /// Executes an operator request if this server is the leader.
+    pub(crate) async fn handle_operator(&self, operate: OperatorRequest) -> OperatorReply {
+        let raft_status = &self.replica.raft_status;
+        let done = match operate.operation {
+            None => Done::Refused("malformed operator request".to_owned()),
+            _ if !raft_status.is_serving() => Done::Unavailable(true),
+            Some(Operation::GetHealth(_)) => self
+                .server_health_on_leader()
+                .await
+                .map_or(Done::Unavailable(true), Done::Health),
+            Some(Operation::TransferTo(to)) => self.transfer_and_wait(RaftId(to)).await,
+            Some(Operation::SetAutopilot(set)) => self.set_autopilot_on_leader(set).await,
+        };
+        OperatorReply {
+            applied: raft_status.applied_index().0,
+            result: Some(done),
+        }
+    }
+
+    async fn server_health_on_leader(&self) -> Option<ClusterHealthReport> {
+        let cluster = self.cluster_health().await?;
+        let config = self.autopilot_config();
+        let last_contacts = self.last_contacts();
+        let stable_ms = |id| cluster.healthy_for.get(&id).copied().map_or(0, ms);
+        let me = ServerHealthReport {
+            raft_id: self.replica.me.0,
+            alive: true,
+            healthy: true,
+            stable_ms: stable_ms(self.replica.me),
+            last_contact_ms: Some(0),
+            last_index: cluster.status.last.0,
+        };
+        let others = cluster.peers.iter().map(|peer| {
+            let since_contact = cluster.since_raft_contact(peer);
+            ServerHealthReport {
+                raft_id: peer.id.0,
+                alive: cluster
+                    .since_any_contact(peer, &last_contacts)
+                    .is_some_and(|elapsed| elapsed <= DEAD_AFTER),
+                healthy: cluster.is_healthy(peer, &config),
+                stable_ms: stable_ms(peer.id),
+                last_contact_ms: since_contact.map(ms),
+                last_index: peer.matched.0,
+            }
+        });
+        Some(ClusterHealthReport {
+            leader: self.replica.me.0,
+            term: cluster.status.term.0,
+            servers: std::iter::once(me).chain(others).collect(),
+        })
+    }
+
+    /// Transfers leadership to `to`, or to the most up-to-date voter if `to` is 0, and waits for the result.
+    /// Must be called on the leader.
+    pub(crate) async fn transfer_and_wait(&self, to: RaftId) -> Done {
+        let me = self.replica.me;
+        let to = (to.0 != 0).then_some(to);
+        let refused = |text: &str| Done::Refused(text.to_owned());
+        let membership = self.replica.membership();
+        if to == Some(me) {
+            return refused("cannot transfer leadership to itself");
+        }
+        if to.is_some_and(|to| !membership.members().voters().any(|voter| voter == to)) {
+            return refused("cannot transfer leadership to a server that is not a voter");
+        }
+        if membership.members().is_sole_voter(me) {
+            return refused("cannot find peer");
+        }
+        self.transfer_leadership(to);
+        match tokio::time::timeout(TRANSFER_TIMEOUT, self.replica.leader_changed(Some(me))).await {
+            Ok(()) => Done::Done(true),
+            Err(_) => refused("leadership transfer timeout"),
+        }
+    }
+
+    async fn set_autopilot_on_leader(&self, set: SetAutopilot) -> Done {
+        let context = MembersContext {
+            autopilot: Some(set),
+            ..MembersContext::default()
+        };
+        // The settings travel in a membership change entry. Adding the leader as a voter is a no-op.
+        let changes = vec![MemberChange::AddVoter(self.replica.me)];
+        match self.change_members_with(changes, &context).await {
+            Ok(outcome) => Done::Done(matches!(outcome, Outcome::Bool(true))),
+            Err(ProposeError::NoLeader | ProposeError::ChangePending) => Done::Unavailable(true),
+            Err(error) => Done::Refused(error.to_string()),
+        }
+    }
+}
+
+fn ms(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

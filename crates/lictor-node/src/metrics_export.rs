@@ -1,0 +1,211 @@
+//! Collects the metrics of all subsystems and pipeline stages for a scrape.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lictor_core::ClusterMembership;
+use lictor_peer::PeerTraffic;
+use lictor_proto::RaftId;
+use lictor_telemetry::{MetricKind, MetricsEncoder};
+
+use crate::pipeline::StageBacklogs;
+use crate::pipeline::checkpoint::BACKLOG_BYTES;
+use crate::replica::INBOX_MAX;
+use crate::subsystems::Subsystems;
+use crate::transport::Transport;
+
+/// How long a metrics scrape waits for the Raft thread to report follower progress.
+const HEALTH_QUERY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Current usage of a queue or another bounded resource, for metrics.
+#[derive(Debug, Clone, Copy)]
+pub struct QueueStats {
+    /// Value of the `queue` metric label.
+    pub name: &'static str,
+    /// Current number of items, or bytes if the name ends in `_bytes`.
+    pub depth: usize,
+    /// Maximum depth, or `None` if the queue is bounded only indirectly, by another queue.
+    pub limit: Option<usize>,
+    /// Number of items rejected since startup, or `None` if the queue never rejects items.
+    pub rejected: Option<u64>,
+}
+
+/// Returns the usage of all queues. `stages` is `None` until the pipeline starts.
+pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) -> [QueueStats; 7] {
+    let Subsystems {
+        replica,
+        proposer,
+        reads,
+        ..
+    } = subsystems;
+    let watches = &replica.watches;
+    let (in_flight, in_flight_max) = proposer.pending.usage();
+
+    let unbounded = |name, depth| QueueStats {
+        name,
+        depth,
+        limit: None,
+        rejected: None,
+    };
+    [
+        QueueStats {
+            name: "proposals",
+            depth: in_flight,
+            limit: Some(in_flight_max),
+            rejected: Some(proposer.pending.rejected()),
+        },
+        QueueStats {
+            name: "raft",
+            depth: replica.inbox.depth().0,
+            limit: Some(INBOX_MAX),
+            rejected: Some(replica.metrics.inbox_dropped.get()),
+        },
+        unbounded(
+            "log",
+            stages.map_or(0, |stages| stages.log.load(Ordering::Relaxed)),
+        ),
+        unbounded(
+            "apply",
+            stages.map_or(0, |stages| stages.apply.load(Ordering::Relaxed)),
+        ),
+        unbounded("reads", reads.waiters.queued()),
+        QueueStats {
+            name: "checkpoint_bytes",
+            depth: stages.map_or(0, |stages| stages.checkpoint.depth().1),
+            limit: Some(BACKLOG_BYTES),
+            rejected: None,
+        },
+        QueueStats {
+            name: "watches",
+            depth: watches.waiters(),
+            limit: Some(watches.limit()),
+            rejected: Some(watches.rejected_total()),
+        },
+    ]
+}
+
+/// Encodes all metrics except the queues and the slow operations. Cancel safe.
+pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder) {
+    let Subsystems {
+        replica,
+        transport,
+        members,
+        ..
+    } = subsystems;
+    let membership = replica.membership();
+    replica.metrics.encode(encoder);
+    encode_peers(transport, encoder, &membership);
+    encoder.gauge(
+        "consul.session_ttl.active",
+        "Number of sessions with a TTL that this server tracks as leader.",
+        replica.timers.with(|timers| timers.timed_sessions()).unwrap_or(0) as u64,
+    );
+    encoder.counter(
+        "lictor.watches.registered_total",
+        "Total number of blocking queries that registered a watch.",
+        replica.watches.registered_total(),
+    );
+    let contact = encoder.family(
+        MetricKind::Gauge,
+        "lictor.raft.last_contact_seconds",
+        "Time since this server last had contact with a Raft leader.",
+    );
+    let since_contact = Duration::from_millis(replica.raft_status.last_contact_ms(replica.clock.now()));
+    contact.number(&[], since_contact.as_secs_f64());
+    encoder.gauge(
+        "consul.raft.peers",
+        "Number of Raft voters in the cluster.",
+        membership.members().voters().count() as u64,
+    );
+    let health = tokio::time::timeout(HEALTH_QUERY_TIMEOUT, members.cluster_health()).await;
+    let followers = health
+        .ok()
+        .flatten()
+        .map(|health| health.peers)
+        .unwrap_or_default();
+    let lags = followers
+        .iter()
+        .map(|peer| (peer_label(&membership, peer.id), peer.lag_entries));
+    let lags: Vec<_> = lags.collect();
+    encoder.gauges(
+        "lictor.raft.follower_lag_entries",
+        "Number of log entries that a follower has not acknowledged yet. Reported only by the leader.",
+        "peer",
+        lags.iter().map(|(peer, lag)| (peer.as_str(), *lag)),
+    );
+}
+
+fn encode_peers(transport: &Transport, encoder: &mut MetricsEncoder, membership: &ClusterMembership) {
+    let traffic = transport
+        .net
+        .get()
+        .map(|net| net.peers.traffic())
+        .unwrap_or_default();
+    let names: Vec<_> = traffic
+        .iter()
+        .map(|(id, _)| peer_label(membership, *id))
+        .collect();
+    let traffic: Vec<_> = names
+        .iter()
+        .zip(traffic.iter().map(|(_, traffic)| *traffic))
+        .collect();
+    let per_peer = |value: fn(&PeerTraffic) -> u64| {
+        let traffic = traffic.iter();
+        traffic
+            .map(move |(name, traffic)| (name.as_str(), value(traffic)))
+            .collect::<Vec<_>>()
+    };
+    encoder.counters(
+        "lictor.raft.messages_sent_total",
+        "Total number of Raft messages queued for sending, by peer.",
+        "peer",
+        per_peer(|traffic| traffic.sent),
+    );
+    let dropped = encoder.family(
+        MetricKind::Counter,
+        "lictor.raft.messages_dropped_total",
+        "Total number of outgoing Raft messages dropped because the peer's send queue was full \
+             or the peer was unreachable.",
+    );
+    for (peer, traffic) in &traffic {
+        dropped.count(&[("peer", peer), ("reason", "full")], traffic.dropped_full);
+        dropped.count(
+            &[("peer", peer), ("reason", "unreachable")],
+            traffic.dropped_unreachable,
+        );
+    }
+    let queues = |traffic: &PeerTraffic| {
+        [
+            ("urgent", traffic.urgent),
+            ("append", traffic.append),
+            ("rpc", traffic.rpcs),
+        ]
+    };
+    let depth = encoder.family(
+        MetricKind::Gauge,
+        "lictor.peer.queue_depth",
+        "Number of messages waiting in a send queue, by peer and queue.",
+    );
+    for (peer, traffic) in &traffic {
+        for (queue, (len, _)) in queues(traffic) {
+            depth.count(&[("peer", peer), ("queue", queue)], len as u64);
+        }
+    }
+    let capacity = encoder.family(
+        MetricKind::Gauge,
+        "lictor.peer.queue_capacity",
+        "Maximum number of messages in a send queue, by peer and queue.",
+    );
+    for (peer, traffic) in &traffic {
+        for (queue, (_, limit)) in queues(traffic) {
+            capacity.count(&[("peer", peer), ("queue", queue)], limit as u64);
+        }
+    }
+}
+
+fn peer_label(membership: &ClusterMembership, id: RaftId) -> String {
+    match membership.get(id) {
+        Some(server) => server.name.clone(),
+        None => id.0.to_string(),
+    }
+}

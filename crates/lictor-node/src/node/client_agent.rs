@@ -1,0 +1,165 @@
+//! The part of the [`Node`] API that concerns client agents.
+
+use std::sync::Arc;
+
+use lictor_core::ProposeError;
+use lictor_peer::{Handler, NotSentReason, Peers, RawStream};
+use lictor_proto::v1::{NodeRow, ResolveTokenReply, ServerRow};
+use lictor_proto::{LogIndex, RaftId};
+use tokio::sync::mpsc;
+
+use crate::client_agent::service::{AgentAuthorizer, Tunnel};
+use crate::client_agent::upstream::{RejectAllHandler, Upstream, UpstreamError};
+use crate::node::Node;
+use crate::subsystems::Subsystems;
+
+/// On a client agent.
+impl Node {
+    /// Runs this node as a client agent; [`Node::start`] must not be called on it. The agent registers `me`
+    /// through the first server that it finds at `contacts` (`host:port`). `peers` builds the transport.
+    pub fn start_client_agent(
+        &self,
+        me: NodeRow,
+        contacts: Vec<String>,
+        peers: impl FnOnce(Arc<dyn Handler>) -> Peers,
+    ) -> Peers {
+        let peers = peers(Arc::new(RejectAllHandler));
+        let Subsystems {
+            replica, broadcasts, ..
+        } = &**self.subsystems();
+        let upstream = Upstream::new(replica, broadcasts, peers.clone(), me, contacts);
+        // The local state holds only the agent's own registrations, so stale reads are allowed immediately.
+        replica.raft_status.allow_stale_reads_from(LogIndex(0));
+        // Only the first upstream is stored; a second call has no effect on it.
+        let _ = self.0.upstream.set(Arc::clone(&upstream));
+        tokio::spawn(upstream.run_until_left());
+        peers
+    }
+
+    /// Returns whether this node is a client agent.
+    pub fn is_client(&self) -> bool {
+        self.0.upstream.get().is_some()
+    }
+
+    /// Returns this client agent's upstream server, or `None` while it has none.
+    pub fn upstream_server(&self) -> Option<RaftId> {
+        self.0.upstream.get()?.current_server()
+    }
+
+    /// Returns the servers that this client agent knows.
+    pub fn known_servers(&self) -> Vec<ServerRow> {
+        self.0
+            .upstream
+            .get()
+            .map_or_else(Vec::new, |upstream| upstream.known_servers())
+    }
+
+    /// Returns a counter that increases whenever this client agent's primary key changes. A tunnel opened at
+    /// an earlier value was authenticated with an old key.
+    pub fn key_generation(&self) -> u64 {
+        self.0
+            .upstream
+            .get()
+            .map_or(0, |upstream| upstream.key_generation())
+    }
+
+    /// Waits until this client agent's upstream server is no longer `known`.
+    pub async fn upstream_changed(&self, known: RaftId) {
+        match self.0.upstream.get() {
+            Some(upstream) => upstream.server_changed(known).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID. If
+    /// there is no upstream server, waits for one, unless no server was ever known.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no server is available before the timeout or the stream cannot be opened.
+    pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
+        self.0
+            .upstream
+            .get()
+            .ok_or(NotSentReason::UnknownPeer)?
+            .open_tunnel()
+            .await
+    }
+
+    /// Reports a failure of `server`. If it is still the upstream server, the agent looks for another one.
+    pub fn report_server_failure(&self, server: RaftId) {
+        if let Some(upstream) = self.0.upstream.get() {
+            upstream.report_server_failure(server);
+        }
+    }
+
+    /// Verifies that a server responds at `contact` (`host:port`), adds it to the join addresses, and waits
+    /// until this client agent has an upstream server.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no server responds at that address, the address list is full, or the wait times
+    /// out.
+    pub async fn join_at(&self, contact: &str) -> Result<(), UpstreamError> {
+        self.0
+            .upstream
+            .get()
+            .ok_or(UpstreamError::NotClientAgent)?
+            .join_at(contact)
+            .await
+    }
+
+    /// Asks the upstream server for the ACL token with this secret and its policies. Returns `None` if no
+    /// server responds.
+    pub async fn resolve_token(&self, secret: &str) -> Option<ResolveTokenReply> {
+        self.0.upstream.get()?.resolve_token(secret).await
+    }
+
+    /// Leaves the cluster gracefully: deregisters this client agent's node with its services and checks, and
+    /// stops all further registration. Skips the deregistration if there is no upstream server.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the deregistration fails. The leader then marks the agent as failed once its
+    /// heartbeats time out.
+    pub async fn leave_as_client_agent(&self) -> Result<(), UpstreamError> {
+        match self.0.upstream.get() {
+            Some(upstream) => upstream.leave().await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// On a server.
+impl Node {
+    /// Installs the ACL check for commands from client agents. Only the first call has an effect.
+    pub fn set_agent_authorizer(&self, authorizer: AgentAuthorizer) {
+        self.subsystems().agents.set_agent_authorizer(authorizer);
+    }
+
+    /// Takes the receiver of tunnels that client agents open. Returns `None` after the first call.
+    pub fn take_tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        self.subsystems().agents.take_tunnels()
+    }
+
+    /// Returns the last registration of each client agent that left gracefully and has not rejoined.
+    pub fn left_agents(&self) -> Vec<NodeRow> {
+        self.subsystems().agents.left_agents()
+    }
+
+    /// Returns the catalog nodes that are client agents.
+    pub fn client_agents(&self) -> Vec<Arc<NodeRow>> {
+        self.subsystems().agents.client_agents()
+    }
+
+    /// Removes a client agent's node from the catalog and records on all servers that the agent left.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Node::propose`].
+    pub async fn remove_agent(&self, node: NodeRow) -> Result<(), ProposeError> {
+        self.deregister(&node.node).await?;
+        self.subsystems().agents.announce_left(node);
+        Ok(())
+    }
+}

@@ -1,0 +1,288 @@
+//! The part of the [`Node`] API that operators use: membership, keyrings, snapshots and metrics.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lictor_archive::SnapshotWriter;
+use lictor_core::{AutopilotConfig, ClusterHealth, ProposeError};
+use lictor_proto::v1::{ClusterHealthReport, ServerRow};
+use lictor_proto::{LogIndex, RaftId};
+use lictor_raft::MemberChange;
+use lictor_telemetry::MetricsEncoder;
+
+use crate::consistency_check::ConsistencyReport;
+use crate::keyring::{KeyringChange, KeyringResponse};
+use crate::membership::add_member::{AddMemberError, NewMember};
+use crate::membership::bootstrap::Bootstrapper;
+use crate::membership::wan::{WanJoinError, WanMember};
+use crate::metrics::entry_timings::EntryTimings;
+use crate::metrics_export::{self, QueueStats};
+use crate::node::Node;
+use crate::snapshot::log_tail::{LogTail, LogUnavailable};
+use crate::snapshot::restore_error::RestoreError;
+use crate::snapshot::staging::SnapshotUpload;
+
+/// Membership, keyrings and consistency checks.
+impl Node {
+    /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
+    /// necessary. Does nothing if `id` is not a member.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Node::change_members`] and [`Node::check_removal`], and
+    /// [`ProposeError::NoLeader`] on timeout.
+    pub async fn remove_member(&self, id: RaftId) -> Result<(), ProposeError> {
+        self.subsystems().members.remove_member(id).await
+    }
+
+    /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the
+    /// quorum.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::Refused`] with the remedy if the quorum would be lost, and
+    /// [`ProposeError::NoLeader`] if no leader is available.
+    pub async fn check_removal(&self, id: RaftId) -> Result<(), ProposeError> {
+        self.subsystems().members.check_removal(id).await
+    }
+
+    /// Returns the names of the servers in the catalog that are not members, because they were replaced or
+    /// were restored from a snapshot.
+    pub fn former_servers(&self) -> Vec<String> {
+        self.subsystems().members.former_servers()
+    }
+
+    /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
+    /// configuration.
+    pub fn autopilot_config(&self) -> Arc<AutopilotConfig> {
+        self.subsystems().members.autopilot_config()
+    }
+
+    /// Sets this server's local autopilot settings. They apply until [`Self::set_autopilot`] stores
+    /// cluster-wide settings.
+    pub fn configure_autopilot(&self, config: AutopilotConfig) {
+        self.subsystems().members.configure_autopilot(config);
+    }
+
+    /// Proposes a membership change and waits until it is applied on this server, which must be the leader.
+    /// `servers` holds the records of new members.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::ChangePending`] if another change is in progress, [`ProposeError::NoLeader`]
+    /// if this server is not the leader, and otherwise the same errors as [`Self::propose`].
+    pub async fn change_members(
+        &self,
+        changes: Vec<MemberChange>,
+        servers: Vec<ServerRow>,
+    ) -> Result<(), ProposeError> {
+        self.subsystems().members.change_members(changes, servers).await
+    }
+
+    /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`, without waiting for
+    /// it. Does nothing if this server is not the leader.
+    pub fn transfer_leadership(&self, to: Option<RaftId>) {
+        self.subsystems().members.transfer_leadership(to);
+    }
+
+    /// Returns this server's current view of the other members, or `None` if the pipeline is not running.
+    pub async fn cluster_health(&self) -> Option<ClusterHealth> {
+        self.subsystems().members.cluster_health().await
+    }
+
+    /// Adds a server to the cluster and waits until it is a voter. Must be called on the leader.
+    ///
+    /// If a member with this name already exists, only its address is updated.
+    ///
+    /// # Errors
+    ///
+    /// Returns an [`AddMemberError`] if the server was not added or not promoted before the timeout.
+    pub async fn add_member(&self, new_member: &NewMember) -> Result<(), AddMemberError> {
+        self.subsystems().members.add_member(new_member).await
+    }
+
+    /// Reports this server's HTTP address to the leader. Returns once the membership contains it, or the node
+    /// stops.
+    pub async fn advertise_http_address(&self) {
+        self.subsystems().members.advertise_http_address().await;
+    }
+
+    /// Restores contact with the leader whenever it is lost. Runs until the node stops.
+    ///
+    /// `contacts` are the configured servers, as `host:port`. They are needed because members' addresses may
+    /// have changed while this server was offline.
+    pub async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &[String]) {
+        self.subsystems()
+            .members
+            .run_rejoin_loop(bootstrapper, contacts)
+            .await;
+    }
+
+    /// Returns whether the members or the configured servers report, within one second, that this cluster has
+    /// another leader.
+    pub async fn has_other_leader(&self, contacts: &[String]) -> bool {
+        self.subsystems().members.has_other_leader(contacts).await
+    }
+
+    /// Returns the health of all members as seen by the leader.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout.
+    pub async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
+        self.subsystems().members.server_health().await
+    }
+
+    /// Returns whether the leader hears from a server after this call starts. Unlike the health report, this
+    /// detects a server that has just failed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::server_health`].
+    pub async fn is_alive(&self, id: RaftId) -> Result<bool, ProposeError> {
+        self.subsystems().members.is_alive(id).await
+    }
+
+    /// Asks the leader to transfer leadership to `to`, or to the most up-to-date voter if `None`. Waits until
+    /// the leader has stepped down.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::Storage`] with the leader's message if the transfer fails, and
+    /// [`ProposeError::OutcomeUnknown`] if the leader does not respond.
+    pub async fn request_leadership_transfer(&self, to: Option<RaftId>) -> Result<(), ProposeError> {
+        self.subsystems().members.request_leadership_transfer(to).await
+    }
+
+    /// Stores cluster-wide autopilot settings. With `cas`, does so only if it equals the settings' modify
+    /// index (0 if never set). Returns whether the settings were stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::propose`].
+    pub async fn set_autopilot(
+        &self,
+        config: &AutopilotConfig,
+        cas: Option<u64>,
+    ) -> Result<bool, ProposeError> {
+        self.subsystems().members.set_autopilot(config, cas).await
+    }
+
+    /// Returns the known servers of other datacenters, including failed ones.
+    pub fn wan_members(&self) -> Vec<WanMember> {
+        self.subsystems().wan.wan_members()
+    }
+
+    /// Exchanges WAN member lists with the server at `contact` (`host:port`). The servers then list and probe
+    /// each other, but share no other data.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if `contact` is unreachable, or belongs to a different cluster with the same
+    /// datacenter name.
+    pub async fn join_wan(&self, contact: &str) -> Result<(), WanJoinError> {
+        self.subsystems().wan.join_wan(contact).await
+    }
+
+    /// Lists the keyring of every server that is not marked as failed, starting with this server.
+    pub async fn cluster_keys(&self) -> Vec<KeyringResponse> {
+        self.subsystems().keyrings.cluster_keys().await
+    }
+
+    /// Applies `change` on every server that is not marked as failed. Returns each server's result, starting
+    /// with this server. The change is not atomic: a server that rejects it or is unreachable keeps its old
+    /// keyring.
+    pub async fn change_cluster_keys(&self, change: KeyringChange) -> Vec<KeyringResponse> {
+        self.subsystems().keyrings.change_cluster_keys(change).await
+    }
+
+    /// Runs a consistency check: compares the state hashes of all servers, and asks each server that differs
+    /// from a quorum of voters to resync. The leader also does this automatically, at most once a minute.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if this server is not the leader, [`ProposeError::Overloaded`] if
+    /// it is still computing an earlier hash, and otherwise the same errors as [`Node::propose`].
+    pub async fn check_consistency(&self) -> Result<ConsistencyReport, ProposeError> {
+        self.subsystems().consistency.check_consistency().await
+    }
+}
+
+/// Snapshots.
+impl Node {
+    /// Starts the upload of a snapshot file for [`Self::restore`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::ResourceBusy`] if too many uploads are in progress, or any I/O error from
+    /// creating the file.
+    pub fn upload(&self) -> io::Result<SnapshotUpload> {
+        self.subsystems().restorer.upload()
+    }
+
+    /// Restores a snapshot atomically on the whole cluster, forwarding it to the leader if necessary. The
+    /// restore continues even if the future is cancelled.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`RestoreError`] if the snapshot is invalid, cannot be staged on a quorum, or cannot be
+    /// committed.
+    pub async fn restore(&self, upload: SnapshotUpload) -> Result<(), RestoreError> {
+        self.subsystems().restorer.restore(upload).await
+    }
+
+    /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass
+    /// over all rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the state is too large for the snapshot format.
+    pub fn save(&self) -> io::Result<SnapshotWriter> {
+        self.subsystems().restorer.save()
+    }
+
+    /// Starts a log stream after the entry `from`, or after the last applied entry if `None`. Blocks briefly
+    /// on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LogUnavailable`] if the log cannot be resumed from that entry.
+    pub fn tail_log(&self, from: Option<LogIndex>) -> Result<LogTail, LogUnavailable> {
+        self.subsystems().log_tails.tail_log(from)
+    }
+}
+
+/// Metrics.
+impl Node {
+    /// Sets the duration at which an operation is logged as slow. Zero disables slow logging.
+    pub fn set_slow_threshold(&self, threshold: Duration) {
+        self.replica().metrics.slow.set_threshold(threshold);
+    }
+
+    /// Returns whether `duration` reaches the slow threshold.
+    pub fn is_slow(&self, duration: Duration) -> bool {
+        self.replica().metrics.slow.is_slow(duration)
+    }
+
+    /// Returns the stage timings of the local write at log `index` that completed at `end`, or `None` if they
+    /// are no longer buffered.
+    pub fn entry_timings(&self, index: u64, end: Instant) -> Option<EntryTimings> {
+        self.replica().metrics.entry_timings.get(index, end)
+    }
+
+    /// Returns the number of slow operations since startup, by type.
+    pub fn slow_counts(&self) -> [(&'static str, u64); 2] {
+        self.replica().metrics.slow.counts()
+    }
+
+    /// Returns the current usage of all pipeline queues.
+    pub fn queues(&self) -> impl IntoIterator<Item = QueueStats> {
+        metrics_export::queues(self.subsystems(), self.0.backlogs.get())
+    }
+
+    /// Encodes all pipeline metrics except [`Self::queues`] and [`Self::slow_counts`]. Cancel safe.
+    pub async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        metrics_export::encode(self.subsystems(), encoder).await;
+    }
+}

@@ -1,0 +1,256 @@
+//! Dispatches Raft messages, RPCs and streams that arrive from other servers and client agents.
+
+use std::future::ready;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use lictor_peer::{BulkStream, Handler, RemotePeer, Role};
+use lictor_proto::v1::AgentProposal;
+use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
+use lictor_raft::{Input, PeerMessage};
+use prost::Message;
+
+use crate::membership::bootstrap::Bootstrapper;
+use crate::pipeline::standby::Standby;
+use crate::replica::INBOX_MAX;
+use crate::subsystems::Subsystems;
+use crate::transport::rpc_kind;
+use crate::write::pending_proposals::ResultDetail;
+
+/// Connects the peer transport to the node. It holds a weak reference, because the node owns the transport.
+#[derive(Debug)]
+pub struct PeerHandler {
+    pub(crate) subsystems: Weak<Subsystems>,
+    /// Woken if the Raft thread is stalled when a message arrives.
+    pub(crate) standby: Arc<Standby>,
+    pub(crate) bootstrapper: Arc<Bootstrapper>,
+}
+
+impl PeerHandler {
+    fn enqueue(&self, input: Input) {
+        let Some(subsystems) = self.subsystems.upgrade() else {
+            return;
+        };
+        if subsystems
+            .replica
+            .inbox
+            .push_if_below(INBOX_MAX, input.into())
+            .is_err()
+        {
+            // The message is dropped if the mailbox is full or closed. Raft tolerates message loss.
+            subsystems.replica.metrics.inbox_dropped.inc();
+        }
+        self.standby.wake_if_stalled(|| subsystems.replica.clock.now());
+    }
+}
+
+/// Returns the empty response, used for RPCs that are one-way, unknown or malformed.
+fn empty_response() -> BoxFuture<'static, Bytes> {
+    Box::pin(ready(Bytes::new()))
+}
+
+/// Decodes a request, passes it to `reply` and encodes the response.
+fn respond<Q: Message + Default, R>(body: Bytes, reply: impl FnOnce(Q) -> R) -> BoxFuture<'static, Bytes>
+where
+    R: Future<Output: Message> + Send + 'static,
+{
+    match Q::decode(body).map(reply) {
+        Ok(reply) => Box::pin(async move { reply.await.encode_to_vec().into() }),
+        Err(_) => empty_response(),
+    }
+}
+
+impl Handler for PeerHandler {
+    fn admit(&self, remote: &RemotePeer) -> Result<(), String> {
+        let Some(subsystems) = self.subsystems.upgrade() else {
+            return Err("the server is shutting down".to_owned());
+        };
+        let identity = &remote.identity;
+        if identity.raft_id == subsystems.replica.me || identity.name == subsystems.replica.identity.node {
+            return Err(format!(
+                "node name conflict: the server that received the connection is also named {}",
+                identity.name
+            ));
+        }
+        if let Some(net) = subsystems.transport.net.get() {
+            let membership = subsystems.replica.membership.load();
+            net.record_version(&membership, remote)
+                .map_err(|error| error.to_string())?;
+            net.record_address(&membership, identity.raft_id, &identity.address);
+        }
+        Ok(())
+    }
+
+    fn on_raft_message(&self, from: RaftId, message: Bytes) {
+        let Some(subsystems) = self.subsystems.upgrade() else {
+            return;
+        };
+        subsystems.replica.metrics.messages_received.inc();
+        self.enqueue(Input::Peer(PeerMessage {
+            from,
+            to: subsystems.replica.me,
+            urgent: false,
+            bytes: message.into(),
+        }));
+    }
+
+    fn on_rpc(&self, from: &Arc<RemotePeer>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+        let Some(subsystems) = self.subsystems.upgrade() else {
+            return empty_response();
+        };
+        if from.role == Role::Agent && !rpc_kind::AGENT_KINDS.contains(&kind) {
+            return empty_response();
+        }
+        if kind == rpc_kind::WAN_HELLO {
+            return Box::pin(ready(subsystems.wan.handle_wan_hello(from, body)));
+        }
+        if from.identity.datacenter != subsystems.replica.identity.datacenter {
+            return empty_response();
+        }
+        match kind {
+            // A peer with another cluster version may encode the state differently, so its hashes are not
+            // comparable.
+            rpc_kind::STATE_HASH | rpc_kind::RESYNC if from.max_cluster_version != CLUSTER_VERSION_MAX => {
+                empty_response()
+            }
+            rpc_kind::PROPOSE => Box::pin(async move {
+                subsystems
+                    .proposer
+                    .handle_forwarded(body, ResultDetail::Plain)
+                    .await
+            }),
+            rpc_kind::PROPOSE_EXPLAINED => Box::pin(async move {
+                subsystems
+                    .proposer
+                    .handle_forwarded(body, ResultDetail::Explained)
+                    .await
+            }),
+            rpc_kind::RENEW_SESSION => {
+                Box::pin(async move { subsystems.sessions.handle_forwarded_renewal(&body).await })
+            }
+            rpc_kind::REMAINING_TTL => respond(body, |request| async move {
+                subsystems.sessions.handle_remaining_ttl(&request).await
+            }),
+            rpc_kind::HELLO | rpc_kind::BOOTSTRAP_PREPARE => {
+                if kind == rpc_kind::HELLO {
+                    subsystems.members.record_hello_sender(&body);
+                }
+                Box::pin(ready(self.bootstrapper.handle_rpc(kind, body)))
+            }
+            rpc_kind::JOIN => {
+                let bootstrapper = Arc::clone(&self.bootstrapper);
+                respond(body, |join| async move {
+                    subsystems.members.handle_join(&bootstrapper, join).await
+                })
+            }
+            rpc_kind::OPERATOR => respond(body, |operation| async move {
+                subsystems.members.handle_operator(operation).await
+            }),
+            rpc_kind::KEYRING => Box::pin(async move { subsystems.keyrings.handle_keyring(body).await }),
+            rpc_kind::AGENT_HEARTBEAT => {
+                let (bootstrapper, agent) = (Arc::clone(&self.bootstrapper), Arc::clone(from));
+                Box::pin(async move {
+                    subsystems
+                        .agents
+                        .handle_agent_heartbeat(&bootstrapper, &agent.identity.name, body)
+                        .await
+                })
+            }
+            rpc_kind::AGENT_PROPOSE | rpc_kind::AGENT_PROPOSE_WITH_TOKEN => {
+                let agent = Arc::clone(from);
+                let proposal = if kind == rpc_kind::AGENT_PROPOSE {
+                    let token = String::new();
+                    AgentProposal { token, entry: body }
+                } else {
+                    AgentProposal::decode(body).unwrap_or_default()
+                };
+                Box::pin(async move {
+                    subsystems
+                        .agents
+                        .handle_agent_proposal(&agent.identity.name, proposal)
+                        .await
+                })
+            }
+            rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
+            rpc_kind::AGENT_ALIVE => Box::pin(ready(subsystems.agents.handle_agent_alive(&body))),
+            rpc_kind::AGENT_LEAVE => {
+                let agent = Arc::clone(from);
+                Box::pin(async move {
+                    subsystems
+                        .agents
+                        .handle_agent_leave(&agent.identity.name, body)
+                        .await
+                })
+            }
+            rpc_kind::AGENT_LEFT => {
+                subsystems.agents.handle_agent_left(body);
+                empty_response()
+            }
+            rpc_kind::WAITER_REPORT => respond(body, |report| {
+                ready(
+                    subsystems
+                        .lock_queues
+                        .handle_report(from.identity.raft_id, &report),
+                )
+            }),
+            rpc_kind::LEAVE => respond(body, |leave| async move {
+                subsystems.members.handle_leave(leave).await
+            }),
+            rpc_kind::STATE_HASH => {
+                Box::pin(async move { subsystems.consistency.handle_state_hash(body).await })
+            }
+            rpc_kind::RESYNC => Box::pin(ready(subsystems.consistency.handle_resync(body))),
+            rpc_kind::BROADCAST => {
+                subsystems.broadcasts.handle_broadcast(body);
+                empty_response()
+            }
+            _ => empty_response(),
+        }
+    }
+
+    fn on_bulk_stream(
+        &self,
+        from: &Arc<RemotePeer>,
+        kind: u16,
+        head: Bytes,
+        stream: BulkStream,
+    ) -> BoxFuture<'static, ()> {
+        if from.role == Role::Agent && !rpc_kind::AGENT_KINDS.contains(&kind) {
+            return Box::pin(ready(()));
+        }
+        match self.subsystems.upgrade() {
+            Some(subsystems) if kind == rpc_kind::RAFT_SNAPSHOT => {
+                Box::pin(Arc::clone(&subsystems.raft_snapshots).send(from.identity.raft_id, head, stream))
+            }
+            Some(subsystems) if kind == rpc_kind::FETCH_STATE => {
+                Box::pin(Arc::clone(&subsystems.consistency).send_state(from.identity.raft_id, head, stream))
+            }
+            Some(subsystems)
+                if matches!(
+                    kind,
+                    rpc_kind::SNAPSHOT_STAGE | rpc_kind::SNAPSHOT_RESTORE | rpc_kind::SNAPSHOT_FETCH
+                ) =>
+            {
+                Box::pin(Arc::clone(&subsystems.restorer).handle_stream(Arc::clone(from), kind, head, stream))
+            }
+            Some(subsystems) if kind == rpc_kind::AGENT_TUNNEL => {
+                let agent = from.identity.name.clone();
+                Box::pin(async move {
+                    subsystems
+                        .agents
+                        .registry
+                        .serve_tunnel(&agent, stream.into_raw())
+                        .await
+                })
+            }
+            _ => Box::pin(ready(())),
+        }
+    }
+
+    fn on_connected(&self, _peer: RaftId) {}
+
+    fn on_unreachable(&self, peer: RaftId) {
+        self.enqueue(Input::Unreachable(peer));
+    }
+}

@@ -1,0 +1,12 @@
+//! Aborts the process after a failure from which the pipeline cannot recover.
+
+use std::fmt;
+
+/// Logs an unrecoverable failure and aborts the process. Memory and disk may no longer agree, so replaying
+/// the Raft log after a restart is the only safe recovery.
+pub(crate) fn fatal(message: &str, error: &dyn fmt::Display) -> ! {
+    tracing::error!(
+        "{message}: {error}; aborting, the server will recover from the Raft log at its next start"
+    );
+    std::process::abort();
+}

@@ -1,0 +1,33 @@
+//! A checkpoint without storage, for development mode and for the tests of dependent crates.
+
+use std::io;
+
+use lictor_core::{Checkpoint, CheckpointError, WriteSet};
+use lictor_proto::LogIndex;
+use lictor_state::State;
+
+/// A [`Checkpoint`] that discards all writes and tracks only the applied index.
+#[derive(Debug, Default)]
+pub struct MemCheckpoint {
+    applied: LogIndex,
+}
+
+impl Checkpoint for MemCheckpoint {
+    fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
+        self.applied = LogIndex(set.meta.applied_index);
+        Ok(())
+    }
+
+    fn install(&mut self, state: &State, _members: Option<&[u8]>) -> Result<LogIndex, CheckpointError> {
+        self.applied = state.applied().0;
+        Ok(self.applied)
+    }
+
+    fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
+        Ok(self.applied)
+    }
+
+    fn disk_space(&self) -> io::Result<(u64, u64)> {
+        Ok((u64::MAX, u64::MAX))
+    }
+}

@@ -1,0 +1,205 @@
+//! The local replica: the state and the Raft status that the pipeline publishes, and the inbox through which
+//! other threads reach the pipeline. Every subsystem builds on it.
+
+pub(crate) mod raft_status;
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use lictor_core::{ClusterMembership, Event, ProposeError, ReadWatermark, Role, Timers};
+use lictor_proto::{LogIndex, RaftId, Term};
+use lictor_raft::{Input, LogPosition};
+use lictor_state::State;
+use lictor_watch::Registry;
+
+use crate::clock::Clock;
+use crate::identity::Identity;
+use crate::mailbox::Mailbox;
+use crate::metrics::Metrics;
+use crate::replica::raft_status::RaftStatus;
+
+/// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
+pub(crate) const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
+/// Delay before retrying a request that did not reach the leader, unless the leader changes first.
+pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Maximum number of events queued for the Raft thread. Further Raft messages are dropped, and Raft
+/// retransmits them.
+pub(crate) const INBOX_MAX: usize = 16 * 1024;
+
+/// A summary of this server's Raft status.
+#[derive(Debug, Clone)]
+pub struct Status {
+    /// `address:port` of the leader, or an empty string if none is known.
+    pub leader: String,
+    /// Whether this server is the leader and is serving requests.
+    pub is_leader: bool,
+    /// `address:port` of all voters.
+    pub peers: Vec<String>,
+    /// The current term.
+    pub term: Term,
+    /// Commit index.
+    pub commit: LogIndex,
+    /// Applied index.
+    pub applied: LogIndex,
+    /// Last index of the log.
+    pub last: LogIndex,
+}
+
+/// This node's copy of the replicated state, with its Raft status. Any thread may read it.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    pub(crate) identity: Identity,
+    /// Raft ID of this server.
+    pub(crate) me: RaftId,
+    pub(crate) clock: Clock,
+    /// The published state, as of the last applied batch. On a server, only the apply stage writes it.
+    pub(crate) view: ArcSwap<State>,
+    /// Membership as of the last applied membership change.
+    pub(crate) membership: ArcSwap<ClusterMembership>,
+    pub(crate) raft_status: RaftStatus,
+    /// The highest log position served to readers. Set when the pipeline starts.
+    pub(crate) read_watermark: OnceLock<ReadWatermark>,
+    /// Blocking queries that wait for a change of `view`.
+    pub(crate) watches: Registry,
+    /// The leader's session and lock timers.
+    pub(crate) timers: Arc<Timers>,
+    /// Mailbox of the Raft thread.
+    pub(crate) inbox: Mailbox<Event>,
+    pub(crate) metrics: Metrics,
+}
+
+impl Replica {
+    /// Creates an empty replica without a leader.
+    pub(crate) fn new(identity: Identity, me: RaftId, clock: Clock, watches: Registry) -> Self {
+        Self {
+            identity,
+            me,
+            clock,
+            view: ArcSwap::default(),
+            membership: ArcSwap::default(),
+            raft_status: RaftStatus::new(),
+            read_watermark: OnceLock::new(),
+            watches,
+            timers: Arc::default(),
+            inbox: Mailbox::new(usize::MAX),
+            metrics: Metrics::new(Instant::now()),
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn for_test() -> Arc<Self> {
+        Arc::new(Self::new(
+            Identity::for_test(),
+            RaftId(1),
+            Clock::start(),
+            Registry::new(10).unwrap(),
+        ))
+    }
+
+    /// Sends an event to the Raft thread. The event is dropped if that thread has stopped.
+    pub(crate) fn notify(&self, event: impl Into<Event>) {
+        let _ = self.inbox.push(event.into());
+    }
+
+    /// Returns the latest published state: a consistent, immutable view that later writes do not affect.
+    pub(crate) fn view(&self) -> arc_swap::Guard<Arc<State>> {
+        self.view.load()
+    }
+
+    /// Advances the read watermark before the state at this position is published. Does nothing while stale
+    /// reads are not yet allowed.
+    pub(crate) fn advance_read_watermark(&self, (index, term): (LogIndex, Term)) {
+        let is_readable = self
+            .raft_status
+            .stale_reads_from()
+            .is_some_and(|from| from <= index);
+        if let (true, Some(read_watermark)) = (is_readable, self.read_watermark.get()) {
+            read_watermark.advance(LogPosition { index, term });
+        }
+    }
+
+    /// Waits until this server has applied `index`. Returns `false` at the deadline, which is needed because
+    /// a removed server would wait forever.
+    pub(crate) async fn catch_up(&self, index: LogIndex, deadline: Instant) -> bool {
+        let applied = self.raft_status.wait_applied(index);
+        matches!(
+            tokio::time::timeout_at(deadline.into(), applied).await,
+            Ok(Ok(()))
+        )
+    }
+
+    /// Waits like [`Self::catch_up`] for an entry that the leader has applied. The entry is known to be
+    /// committed, so this reports the commit to Raft instead of waiting for the leader's next message.
+    pub(crate) async fn catch_up_to_committed(&self, entry: LogPosition, deadline: Instant) -> bool {
+        if self.raft_status.commit_index() < entry.index {
+            self.notify(Input::Committed(entry));
+        }
+        self.catch_up(entry.index, deadline).await
+    }
+
+    /// Returns the membership as of the last applied change. It is empty until this server is part of a
+    /// cluster.
+    pub(crate) fn membership(&self) -> Arc<ClusterMembership> {
+        self.membership.load_full()
+    }
+
+    /// Returns whether the cluster has any other server.
+    pub(crate) fn has_peers(&self) -> bool {
+        self.membership
+            .load()
+            .servers()
+            .any(|server| server.raft_id != self.me.0)
+    }
+
+    /// Returns whether this server has applied its own removal from the cluster. A removed server receives no
+    /// more messages from the leader.
+    pub(crate) fn was_removed(&self) -> bool {
+        let membership = self.membership.load();
+        let members = membership.members();
+        // A joining server that has not received the state yet has no voters, and does not count as removed.
+        members.voters().next().is_some() && !members.contains(self.me)
+    }
+
+    /// Rejects an operation that needs a cluster version which some members do not support.
+    pub(crate) fn check_cluster_version(&self, needed: u32) -> Result<(), ProposeError> {
+        if needed == 0 || needed <= self.membership.load().cluster_version() {
+            return Ok(());
+        }
+        Err(ProposeError::Refused(format!(
+            "this operation requires cluster version {needed}, which not all servers support yet; \
+             run `lictor operator version` to find the servers to upgrade"
+        )))
+    }
+
+    /// Returns the current leader, if this server knows one.
+    pub(crate) fn leader(&self) -> Option<RaftId> {
+        match self.raft_status.role() {
+            Role::Leader => Some(self.me),
+            Role::Follower(leader) => Some(leader),
+            Role::NoLeader | Role::Stopping => None,
+        }
+    }
+
+    /// Waits until [`Self::leader`] differs from `known`.
+    pub(crate) async fn leader_changed(&self, known: Option<RaftId>) {
+        let mut roles = self.raft_status.subscribe_role();
+        // Fails only if the node has been dropped.
+        let _ = roles.wait_for(|_| self.leader() != known).await;
+    }
+
+    /// Returns the current Raft status of this server.
+    pub(crate) fn status(&self) -> Status {
+        let membership = self.membership.load();
+        let address = |id: RaftId| membership.address(id);
+        Status {
+            leader: self.leader().and_then(address).unwrap_or_default(),
+            is_leader: self.raft_status.is_serving(),
+            peers: membership.members().voters().filter_map(address).collect(),
+            term: self.raft_status.term(),
+            commit: self.raft_status.commit_index(),
+            applied: self.raft_status.applied_index(),
+            last: self.raft_status.last_index(),
+        }
+    }
+}

@@ -1,0 +1,409 @@
+//! The Raft status that the pipeline threads publish for request handlers: role, lease and log indexes.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use lictor_core::{ProposeError, Role};
+use lictor_proto::{LogIndex, MonoTime, Term};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot, watch};
+
+/// Writes are rejected when free space is below this, or below one eighth of the file system if that is less.
+pub(crate) const SPACE_MIN_BYTES: u64 = 256 * 1024 * 1024;
+/// Sentinel for a time or index that is never reached.
+const NEVER: u64 = u64::MAX;
+/// Minimum number of index waiters at which cancelled ones are pruned.
+const PRUNE_MIN: usize = 1024;
+
+/// The pipeline stopped before it applied the awaited index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Stopped;
+
+/// Raft status, written by the pipeline threads. Most fields are atomics that any thread can read without a
+/// lock.
+#[derive(Debug)]
+pub(crate) struct RaftStatus {
+    role: watch::Sender<Role>,
+    /// Whether the role is [`Role::Leader`]. Cached for the hot path of each request.
+    is_serving: AtomicBool,
+    /// Whether the pipeline has been built, so that the Raft thread will process its mailbox.
+    is_started: AtomicBool,
+    disk_full: AtomicBool,
+    /// Whether reads are blocked because the state failed the consistency check.
+    quarantined: AtomicBool,
+    quarantine_lifted: Notify,
+    /// End of the leader lease in milliseconds: 0 without a lease, and [`NEVER`] for a sole voter.
+    lease_until: AtomicU64,
+    /// Time of the last contact with a leader in milliseconds, plus 1; 0 if there was none.
+    last_contact: AtomicU64,
+    term: AtomicU64,
+    commit: AtomicU64,
+    /// The highest commit index that may have been sent to another member, which may therefore serve it to
+    /// readers.
+    exposed_commit: AtomicU64,
+    applied: AtomicU64,
+    /// Index that must be applied before stale reads are served: the read watermark from before the restart.
+    /// Without a watermark, it is [`NEVER`] until the server has caught up with the leader once.
+    stale_reads_from: AtomicU64,
+    last: AtomicU64,
+    index_waiters: IndexWaiters,
+}
+
+/// Tasks that are waiting for an index to be applied.
+#[derive(Debug)]
+struct IndexWaiters {
+    /// The lowest awaited index, or [`NEVER`] if no task is waiting.
+    lowest: AtomicU64,
+    waiting: Mutex<IndexWaiterMap>,
+}
+
+#[derive(Debug, Default)]
+struct IndexWaiterMap {
+    by_index: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
+    count: usize,
+    /// Number of waiters at which cancelled ones are next pruned.
+    prune_at: usize,
+}
+
+impl IndexWaiterMap {
+    fn add(&mut self, index: LogIndex) -> oneshot::Receiver<()> {
+        if self.count >= self.prune_at {
+            self.by_index.retain(|_, waiting| {
+                waiting.retain(|done| !done.is_closed());
+                !waiting.is_empty()
+            });
+            self.count = self.by_index.values().map(Vec::len).sum();
+            self.prune_at = (2 * self.count).max(PRUNE_MIN);
+        }
+        let (sender, receiver) = oneshot::channel();
+        self.by_index.entry(index.0).or_default().push(sender);
+        self.count += 1;
+        receiver
+    }
+
+    /// Removes and returns the waiters for indexes up to `applied`, and the lowest index still awaited.
+    fn take(&mut self, applied: LogIndex) -> (Vec<oneshot::Sender<()>>, u64) {
+        let later = self.by_index.split_off(&(applied.0 + 1));
+        let due: Vec<_> = std::mem::replace(&mut self.by_index, later)
+            .into_values()
+            .flatten()
+            .collect();
+        self.count -= due.len();
+        (due, self.by_index.keys().next().copied().unwrap_or(NEVER))
+    }
+}
+
+impl RaftStatus {
+    pub(crate) fn new() -> Self {
+        Self {
+            role: watch::Sender::new(Role::NoLeader),
+            is_serving: AtomicBool::new(false),
+            is_started: AtomicBool::new(false),
+            disk_full: AtomicBool::new(false),
+            quarantined: AtomicBool::new(false),
+            quarantine_lifted: Notify::new(),
+            lease_until: AtomicU64::new(0),
+            last_contact: AtomicU64::new(0),
+            term: AtomicU64::new(0),
+            commit: AtomicU64::new(0),
+            exposed_commit: AtomicU64::new(0),
+            applied: AtomicU64::new(0),
+            stale_reads_from: AtomicU64::new(NEVER),
+            last: AtomicU64::new(0),
+            index_waiters: IndexWaiters {
+                lowest: AtomicU64::new(NEVER),
+                waiting: Mutex::default(),
+            },
+        }
+    }
+
+    /// Returns whether this server is the leader and has applied an entry of its term.
+    pub(crate) fn is_serving(&self) -> bool {
+        self.is_serving.load(Ordering::Acquire)
+    }
+
+    /// Records that the pipeline has been built.
+    pub(crate) fn set_started(&self) {
+        self.is_started.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_started(&self) -> bool {
+        self.is_started.load(Ordering::Acquire)
+    }
+
+    /// Returns the current role.
+    pub(crate) fn role(&self) -> Role {
+        *self.role.borrow()
+    }
+
+    /// Returns a receiver that is notified of role changes.
+    pub(crate) fn subscribe_role(&self) -> watch::Receiver<Role> {
+        self.role.subscribe()
+    }
+
+    /// Blocks all reads. Returns `false` if they were already blocked.
+    pub(crate) fn quarantine(&self) -> bool {
+        !self.quarantined.swap(true, Ordering::SeqCst)
+    }
+
+    /// Allows reads again.
+    pub(crate) fn lift_quarantine(&self) {
+        self.quarantined.store(false, Ordering::SeqCst);
+        self.quarantine_lifted.notify_waiters();
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.quarantined.load(Ordering::SeqCst)
+    }
+
+    /// Waits until this server is not quarantined. Cancel safe.
+    pub(crate) async fn wait_until_unquarantined(&self) {
+        loop {
+            let quarantine_lifted = self.quarantine_lifted.notified();
+            if !self.is_quarantined() {
+                return;
+            }
+            quarantine_lifted.await;
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.role() == Role::Stopping
+    }
+
+    /// Publishes a new role. Called by the Raft thread and on shutdown. [`Role::Stopping`] is final.
+    pub(crate) fn set_role(&self, next: Role) {
+        if next == Role::Leader {
+            self.allow_stale_reads_from(LogIndex(0));
+        }
+        self.role.send_if_modified(|now| {
+            let changes = *now != next && *now != Role::Stopping;
+            if changes {
+                *now = next;
+                self.is_serving.store(next == Role::Leader, Ordering::Release);
+            }
+            changes
+        });
+    }
+
+    /// Publishes the end of the leader lease. The Raft thread calls it as soon as the lease changes.
+    pub(crate) fn set_lease(&self, until: Option<MonoTime>) {
+        self.lease_until
+            .store(until.map_or(0, |until| until.0), Ordering::SeqCst);
+    }
+
+    /// Returns whether this server is the leader and the only voter, so that its lease never expires.
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        self.lease_until.load(Ordering::SeqCst) == NEVER
+    }
+
+    /// Returns whether the leader lease is valid at the time that `now` returns. `now` is called only for a
+    /// finite lease.
+    pub(crate) fn has_lease(&self, now: impl FnOnce() -> MonoTime) -> bool {
+        match self.lease_until.load(Ordering::SeqCst) {
+            NEVER => true,
+            0 => false,
+            until => now().0 < until,
+        }
+    }
+
+    /// Returns the published commit index. The Raft thread publishes it before sending it to any peer, so a
+    /// lease read never misses a value that a follower has served.
+    pub(crate) fn commit_index(&self) -> LogIndex {
+        LogIndex(self.commit.load(Ordering::SeqCst))
+    }
+
+    /// Returns whether this server has applied every entry that another member may have served. This always
+    /// holds without peers, because no client learns of a commit before it is applied here.
+    pub(crate) fn has_applied_exposed(&self) -> bool {
+        self.applied_index().0 >= self.exposed_commit.load(Ordering::SeqCst)
+    }
+
+    /// Returns the index of the last entry that is applied and published.
+    pub(crate) fn applied_index(&self) -> LogIndex {
+        LogIndex(self.applied.load(Ordering::SeqCst))
+    }
+
+    /// Allows stale reads once `index` is applied.
+    pub(crate) fn allow_stale_reads_from(&self, index: LogIndex) {
+        self.stale_reads_from.store(index.0, Ordering::SeqCst);
+    }
+
+    /// Returns the index that must be applied before stale reads are served, or `None` if this server has
+    /// never caught up with its cluster.
+    pub(crate) fn stale_reads_from(&self) -> Option<LogIndex> {
+        let index = self.stale_reads_from.load(Ordering::SeqCst);
+        (index != NEVER).then_some(LogIndex(index))
+    }
+
+    /// Waits until `index` is applied and published. Cancel safe.
+    pub(crate) async fn wait_applied(&self, index: LogIndex) -> Result<(), Stopped> {
+        if self.applied_index() >= index {
+            return Ok(());
+        }
+        let done = {
+            let mut waiting = self.index_waiters.waiting.lock();
+            let receiver = waiting.add(index);
+            self.index_waiters.lowest.fetch_min(index.0, Ordering::SeqCst);
+            // Check again: the index may have been applied before the apply stage could see this waiter.
+            if self.applied_index() >= index {
+                return Ok(());
+            }
+            receiver
+        };
+        done.await.map_err(|_| Stopped)
+    }
+
+    /// Publishes the applied index and wakes its waiters. The apply stage calls it after publishing the
+    /// state.
+    pub(crate) fn set_applied(&self, applied: LogIndex) {
+        self.applied.store(applied.0, Ordering::SeqCst);
+        if self.index_waiters.lowest.load(Ordering::SeqCst) > applied.0 {
+            return;
+        }
+        let due = {
+            let mut waiting = self.index_waiters.waiting.lock();
+            let (due, lowest) = waiting.take(applied);
+            self.index_waiters.lowest.store(lowest, Ordering::SeqCst);
+            due
+        };
+        for done in due {
+            // Sending fails only if the waiter was cancelled.
+            let _ = done.send(());
+        }
+    }
+
+    /// Fails all index waiters. Called when no more entries will be applied.
+    pub(crate) fn fail_waiters(&self) {
+        *self.index_waiters.waiting.lock() = IndexWaiterMap::default();
+    }
+
+    /// Returns the milliseconds since this server last heard from a leader or was the leader, or 0 if neither
+    /// has happened.
+    pub(crate) fn last_contact_ms(&self, now: MonoTime) -> u64 {
+        match self.last_contact.load(Ordering::Relaxed) {
+            0 => 0,
+            contact => now.0.saturating_sub(contact - 1),
+        }
+    }
+
+    /// Returns an error if the disk is nearly full, so that proposals are rejected before disk writes start
+    /// to fail.
+    pub(crate) fn check_disk(&self) -> Result<(), ProposeError> {
+        if self.is_disk_full() {
+            return Err(ProposeError::disk_full());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.disk_full.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether the disk is nearly full. Returns whether the value changed.
+    pub(crate) fn set_disk_full(&self, full: bool) -> bool {
+        self.disk_full.swap(full, Ordering::Relaxed) != full
+    }
+
+    /// Publishes the Raft status. The Raft thread calls it after each step, before executing the actions.
+    /// `alone` means that there is no other member, not even a learner.
+    pub(crate) fn set_raft(&self, status: &lictor_raft::Status, alone: bool, now: MonoTime) {
+        self.term.store(status.term.0, Ordering::Relaxed);
+        self.last.store(status.last.0, Ordering::Relaxed);
+        let contact = if status.is_leader {
+            Some(now)
+        } else {
+            status.last_contact
+        };
+        // While there is no leader, keep the time of the last contact with the previous one.
+        if let Some(at) = contact {
+            self.last_contact.store(at.0 + 1, Ordering::Relaxed);
+        }
+        self.commit.store(status.commit.0, Ordering::SeqCst);
+        if !alone {
+            self.exposed_commit.store(status.commit.0, Ordering::SeqCst);
+        }
+    }
+
+    pub(crate) fn term(&self) -> Term {
+        Term(self.term.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn last_index(&self) -> LogIndex {
+        LogIndex(self.last.load(Ordering::Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stopping_role_is_final() {
+        let raft_status = RaftStatus::new();
+        raft_status.set_role(Role::Stopping);
+
+        raft_status.set_role(Role::Leader);
+
+        assert!(!raft_status.is_serving());
+        assert_eq!(raft_status.role(), Role::Stopping);
+    }
+
+    #[tokio::test]
+    async fn cancelled_waiters_are_pruned_without_any_apply() {
+        let raft_status = RaftStatus::new();
+        let kept = raft_status.wait_applied(LogIndex(9));
+        tokio::pin!(kept);
+        assert!(futures_util::poll!(&mut kept).is_pending());
+
+        for _ in 0..20 * PRUNE_MIN {
+            let cancelled = raft_status.wait_applied(LogIndex(9));
+            tokio::pin!(cancelled);
+            assert!(futures_util::poll!(cancelled).is_pending());
+        }
+
+        assert!(raft_status.index_waiters.waiting.lock().count <= PRUNE_MIN);
+        raft_status.set_applied(LogIndex(9));
+        assert!(kept.await.is_ok());
+        assert_eq!(raft_status.index_waiters.waiting.lock().count, 0);
+    }
+
+    #[tokio::test]
+    async fn waiter_is_notified_when_its_index_is_applied() {
+        let raft_status = Arc::new(RaftStatus::new());
+        let index_waiters = [3, 5, 5, 9].map(|index| {
+            let raft_status = Arc::clone(&raft_status);
+            tokio::spawn(async move { raft_status.wait_applied(LogIndex(index)).await })
+        });
+        while raft_status.index_waiters.waiting.lock().count < 4 {
+            tokio::task::yield_now().await;
+        }
+
+        raft_status.set_applied(LogIndex(5));
+        let [three, five, five_too, nine] = index_waiters;
+        for done in [three, five, five_too] {
+            assert!(done.await.unwrap().is_ok());
+        }
+        assert!(!nine.is_finished());
+        raft_status.fail_waiters();
+
+        assert!(matches!(nine.await.unwrap(), Err(Stopped)));
+    }
+
+    #[test]
+    fn lease_is_valid_until_its_deadline() {
+        let raft_status = RaftStatus::new();
+        assert!(!raft_status.has_lease(|| MonoTime(0)));
+
+        raft_status.set_lease(Some(MonoTime(100)));
+        assert!(raft_status.has_lease(|| MonoTime(99)));
+        assert!(!raft_status.has_lease(|| MonoTime(100)));
+        raft_status.set_lease(Some(MonoTime(u64::MAX)));
+        assert!(
+            raft_status.is_sole_voter()
+                && raft_status.has_lease(|| unreachable!("a sole voter's lease must not read the clock"))
+        );
+    }
+}

@@ -1,0 +1,104 @@
+//! Queries the remaining TTL of sessions, lock-delays and fair lock leases. Only the leader knows it, because
+//! start times and renewals are kept in its memory and not in the Raft log.
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use lictor_core::ProposeError;
+use lictor_proto::SessionId;
+use lictor_proto::v1::remaining_ttl_reply::Result as TtlResult;
+use lictor_proto::v1::{RemainingTtlMessage, RemainingTtlReply, RemainingTtlRequest, RemainingTtlsMessage};
+
+use crate::read::Consistency;
+use crate::session::Sessions;
+use crate::transport::leader_forwarding::RetryPolicy;
+use crate::transport::rpc_kind;
+
+/// Maximum total number of items in one remaining TTL request. The leader's timers are locked during the
+/// lookup.
+pub const TTL_QUERY_MAX: usize = 256;
+
+impl Sessions {
+    /// Returns the remaining TTL of the requested items, as reported by the leader. Items beyond
+    /// [`TTL_QUERY_MAX`] are omitted. Returns `None` if the leader runs an older build without this RPC.
+    pub(crate) async fn remaining_ttls(
+        &self,
+        request: RemainingTtlRequest,
+    ) -> Result<Option<RemainingTtlsMessage>, ProposeError> {
+        let reply = self.transport.forward_to_leader(
+            rpc_kind::REMAINING_TTL,
+            &request,
+            RetryPolicy::Idempotent,
+            || self.handle_remaining_ttl(&request).map(Ok),
+        );
+        Ok(match reply.await?.result {
+            Some(TtlResult::Ttls(left)) => Some(left),
+            _ => None,
+        })
+    }
+
+    /// Looks up the remaining TTLs locally, after verifying leadership by lease or ReadIndex. A deposed
+    /// leader would not know about recent renewals.
+    pub(crate) async fn handle_remaining_ttl(&self, request: &RemainingTtlRequest) -> RemainingTtlReply {
+        let is_leader =
+            self.replica.raft_status.is_serving() && self.reads.read(Consistency::Default).await.is_ok();
+        let left = is_leader.then(|| self.lookup_remaining_ttls(request)).flatten();
+        RemainingTtlReply {
+            result: Some(left.map_or(TtlResult::NotLeader(true), TtlResult::Ttls)),
+        }
+    }
+
+    fn lookup_remaining_ttls(&self, request: &RemainingTtlRequest) -> Option<RemainingTtlsMessage> {
+        let view = self.replica.view();
+        let mut budget = TTL_QUERY_MAX;
+        let mut take_budget = |list: &[Bytes]| {
+            let taken = list.len().min(budget);
+            budget -= taken;
+            taken
+        };
+        let sessions = &request.sessions[..take_budget(&request.sessions)];
+        let keys = &request.lock_delays[..take_budget(&request.lock_delays)];
+        let names = &request.fair_locks[..take_budget(&request.fair_locks)];
+        let holders = names
+            .iter()
+            .map(|name| view.fair_lock_holder(name).map(|entry| entry.index));
+        let holders: Vec<_> = holders.collect();
+        self.replica.timers.with(|timers| {
+            let times = timers.remaining_ttls(self.replica.clock.now());
+            let session = |id: &Bytes| RemainingTtlMessage {
+                ms: SessionId::from_slice(id).and_then(|id| times.session_ms(id)),
+            };
+            let lock_delay = |key: &Bytes| RemainingTtlMessage {
+                ms: times.lock_delay_ms(key),
+            };
+            let fair_lock = |index: &Option<u64>| RemainingTtlMessage {
+                ms: index.and_then(|index| times.fair_lock_ms(index)),
+            };
+            RemainingTtlsMessage {
+                sessions: sessions.iter().map(session).collect(),
+                lock_delays: keys.iter().map(lock_delay).collect(),
+                fair_locks: holders.iter().map(fair_lock).collect(),
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::*;
+
+    /// Older builds respond to any unknown RPC with an empty body.
+    #[test]
+    fn unsupported_rpc_is_distinguishable_from_not_leader() {
+        let not_leader = RemainingTtlReply {
+            result: Some(TtlResult::NotLeader(true)),
+        };
+
+        let unknown = RemainingTtlReply::decode(Bytes::new()).unwrap();
+        let known = RemainingTtlReply::decode(Bytes::from(not_leader.encode_to_vec())).unwrap();
+
+        assert_eq!(unknown.result, None);
+        assert_eq!(known, not_leader);
+    }
+}

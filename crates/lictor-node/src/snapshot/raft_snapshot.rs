@@ -1,0 +1,172 @@
+//! Streams a Raft snapshot to a follower that is too far behind to catch up from the log.
+//!
+//! ```text
+//! leader                                                follower
+//! Raft requests a snapshot ─> apply pins its state
+//!                     SnapshotReady{id} ─ Raft message ─> Install{id} ─> opens a stream for that ID
+//! pinned state ─> frames ──────────────── bulk stream ──> verified rows ─> apply replaces its state
+//! SnapshotSent ─> Raft                                    Installed ─> Raft
+//! ```
+//! Pinning is a copy-on-write clone of the state, so writes continue. The leader releases the snapshot when
+//! the transfer ends or stalls, when the follower does not start it within a minute, or when the leader steps
+//! down. The follower also aborts a stalled transfer, because it accepts no entries while installing, which
+//! can block the quorum.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use lictor_core::{ClusterMembership, Event};
+use lictor_peer::BulkStream;
+use lictor_proto::RaftId;
+use lictor_proto::v1::SnapshotDescriptor;
+use lictor_raft::{Input, LogPosition};
+use lictor_state::State;
+use parking_lot::Mutex;
+use prost::Message as _;
+
+use crate::replica::Replica;
+use crate::transport::state_stream::{SnapshotThrottle, stream_state};
+use crate::transport::{Transport, rpc_kind};
+
+/// A pinned Raft snapshot: the follower, the state and the encoded membership.
+type PinnedSnapshot = (RaftId, State, Vec<u8>);
+
+/// Sends Raft snapshots as the leader, and fetches them as a follower.
+#[derive(Debug)]
+pub(crate) struct RaftSnapshots {
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+    /// The snapshots that followers may fetch, by ID.
+    pinned: Mutex<BTreeMap<u64, PinnedSnapshot>>,
+}
+
+impl RaftSnapshots {
+    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(transport),
+            pinned: Mutex::default(),
+        })
+    }
+
+    /// Pins a state and its encoded membership as the Raft snapshot with this ID, for follower `to`.
+    pub(crate) fn pin(&self, snapshot_id: u64, to: RaftId, state: State, members: Vec<u8>) {
+        self.pinned.lock().insert(snapshot_id, (to, state, members));
+    }
+
+    /// Unpins a Raft snapshot and returns it, so that the caller chooses the thread that frees it.
+    pub(crate) fn unpin(&self, snapshot_id: u64) -> Option<PinnedSnapshot> {
+        self.pinned.lock().remove(&snapshot_id)
+    }
+
+    /// Looks up the pinned snapshot that `follower` requests in a stream header and marks its transfer as
+    /// started. Returns the ID, the state and the encoded membership.
+    pub(crate) fn start_transfer(&self, follower: RaftId, head: &[u8]) -> Option<(u64, State, Vec<u8>)> {
+        let snapshot_id = SnapshotDescriptor::decode(head).ok()?.id;
+        let (_, state, members) = self
+            .pinned
+            .lock()
+            .get(&snapshot_id)
+            .filter(|(to, ..)| *to == follower)?
+            .clone();
+        self.replica.notify(Event::SnapshotFetchStarted(snapshot_id));
+        Some((snapshot_id, state, members))
+    }
+
+    /// Sends a pinned Raft snapshot to the follower that requests it.
+    pub(crate) async fn send(self: Arc<Self>, to: RaftId, head: Bytes, stream: BulkStream) {
+        // Closing the stream signals to the follower that the snapshot is not available.
+        let Some((snapshot_id, state, members)) = self.start_transfer(to, &head) else {
+            return;
+        };
+        let started = Instant::now();
+        let sent = stream_state(
+            SnapshotThrottle::for_replica(&self.replica),
+            state,
+            members,
+            stream.writer,
+        )
+        .await;
+        match &sent {
+            Ok(bytes) => tracing::info!(
+                peer = self.replica.membership.load().name(to),
+                peer_id = %to,
+                bytes,
+                duration = ?started.elapsed(),
+                "sent Raft snapshot"
+            ),
+            Err(error) => tracing::warn!(
+                peer = self.replica.membership.load().name(to),
+                peer_id = %to,
+                %error,
+                "failed to send Raft snapshot"
+            ),
+        }
+        self.replica.metrics.snapshots_sent.record(sent.is_ok());
+        self.replica
+            .notify(Event::SnapshotFetchFinished(snapshot_id, sent.is_ok()));
+    }
+
+    /// Fetches a Raft snapshot and passes it to the apply stage through `deliver`, which returns `false` if that
+    /// stage has stopped. Runs on the transport's runtime.
+    pub(crate) async fn install(
+        self: Arc<Self>,
+        from: RaftId,
+        position: LogPosition,
+        descriptor: Vec<u8>,
+        deliver: impl FnOnce(State, ClusterMembership) -> bool + Send,
+    ) {
+        let started = Instant::now();
+        let fetched = match self.transport.link.get() {
+            Some(transport) => {
+                transport
+                    .fetch(from, rpc_kind::RAFT_SNAPSHOT, descriptor.into())
+                    .await
+            }
+            None => Err(io::Error::other("peer transport is not configured")),
+        };
+        let fetched = fetched.and_then(|received| {
+            let members = ClusterMembership::decode(&received.meta.conf_state);
+            let (index, term) = received.state.applied();
+            match members {
+                Some(members) if (LogPosition { index, term }) == position => Ok((received.state, members)),
+                Some(_) => Err(io::Error::other(
+                    "snapshot ends at a different log position than the leader announced",
+                )),
+                None => Err(io::Error::other("snapshot contains a corrupt membership record")),
+            }
+        });
+        self.replica.metrics.snapshots_received.record(fetched.is_ok());
+        let delivered = match fetched {
+            Ok((state, membership)) => {
+                tracing::info!(
+                    peer = membership.name(from),
+                    peer_id = %from,
+                    %position,
+                    duration = ?started.elapsed(),
+                    "received Raft snapshot"
+                );
+                deliver(state, membership)
+            }
+            Err(error) => {
+                tracing::warn!(
+                    peer = self.replica.membership.load().name(from),
+                    peer_id = %from,
+                    %position,
+                    %error,
+                    "failed to fetch Raft snapshot"
+                );
+                self.replica
+                    .inbox
+                    .push(Input::Installed { position, ok: false }.into())
+                    .is_ok()
+            }
+        };
+        if !delivered {
+            tracing::debug!("discarding Raft snapshot because the server is shutting down");
+        }
+    }
+}

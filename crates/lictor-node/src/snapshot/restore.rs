@@ -1,0 +1,148 @@
+//! Saves and restores snapshots (`/v1/snapshot`).
+//!
+//! ```text
+//! upload ──> file in the staging directory ──verify──> renamed to its SHA-256, synced, loaded ──> other servers
+//!                                                          │
+//!            Restore{digest} is committed ──> apply installs the staged rows ──> state, timers, all watchers
+//!                                                          └──> checkpoint thread replaces the checkpoint, deletes the file
+//! ```
+//! A crash leaves either the old or the new state, never a mix. Nothing changes before the entry is
+//! committed. After that, a restart reapplies the entry from the file, which is kept until the whole
+//! checkpoint has been replaced. The test `interrupted_restore_completes_after_restart` checks this.
+//!
+//! Only the apply stage changes the state, and it does no network I/O. If the file is missing, it blocks
+//! until a task has fetched it from another server (see `restore_transfer`). In a cluster, each
+//! server keeps the last two files for that purpose. A server that lags further fetches the whole state
+//! instead.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use lictor_archive::{SnapshotMetadata, SnapshotServer, SnapshotWriter};
+use lictor_core::ProposeError;
+use lictor_proto::Command;
+use lictor_proto::v1::Restore;
+use lictor_state::Outcome;
+
+use crate::replica::Replica;
+use crate::snapshot::restore_error::RestoreError;
+use crate::snapshot::staging::{SnapshotUpload, StagedSnapshot, StagingDir};
+use crate::transport::Transport;
+use crate::write::Proposer;
+
+/// Saves snapshots, and restores them on the whole cluster.
+#[derive(Debug)]
+pub(crate) struct Restorer {
+    pub(super) replica: Arc<Replica>,
+    pub(super) transport: Arc<Transport>,
+    pub(super) proposer: Arc<Proposer>,
+    pub(crate) staging: StagingDir,
+    /// Serializes restores.
+    restore_lock: tokio::sync::Mutex<()>,
+}
+
+impl Restorer {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        transport: &Arc<Transport>,
+        proposer: &Arc<Proposer>,
+        staging_dir: PathBuf,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(transport),
+            proposer: Arc::clone(proposer),
+            staging: StagingDir::new(staging_dir),
+            restore_lock: tokio::sync::Mutex::new(()),
+        })
+    }
+
+    /// Starts the upload of a snapshot file for [`Self::restore`].
+    pub(crate) fn upload(&self) -> io::Result<SnapshotUpload> {
+        self.staging.create_upload()
+    }
+
+    /// Restores a snapshot atomically on the whole cluster, forwarding it to the leader if necessary. The
+    /// restore continues even if the future is cancelled.
+    pub(crate) async fn restore(self: &Arc<Self>, upload: SnapshotUpload) -> Result<(), RestoreError> {
+        let restorer = Arc::clone(self);
+        let task = tokio::spawn(async move { restorer.restore_via_leader(upload).await });
+        task.await
+            .unwrap_or_else(|error| Err(io::Error::other(error).into()))
+    }
+
+    async fn restore_via_leader(self: &Arc<Self>, upload: SnapshotUpload) -> Result<(), RestoreError> {
+        let done = self.transport.retry_on_leader(|leader, _| {
+            let upload = &upload;
+            async move {
+                match leader {
+                    None => Ok(None),
+                    Some(leader) => self.forward_restore(leader, upload).await.map(Some),
+                }
+            }
+        });
+        match done.await? {
+            Some(done) => done,
+            None => self.restore_on_leader(upload).await,
+        }
+    }
+
+    /// Restores a snapshot. Must be called on the leader.
+    pub(crate) async fn restore_on_leader(
+        self: &Arc<Self>,
+        upload: SnapshotUpload,
+    ) -> Result<(), RestoreError> {
+        let _restore_guard = self.restore_lock.lock().await;
+        let restorer = Arc::clone(self);
+        let staged = tokio::task::spawn_blocking(move || restorer.staging.stage(upload)).await;
+        let (staged, version) = staged.map_err(io::Error::other)??;
+        let restored = match self.replica.check_cluster_version(version) {
+            Ok(()) => self.distribute_and_propose(&staged).await,
+            Err(refused) => Err(refused.into()),
+        };
+        self.staging.unload();
+        let is_unknown = matches!(restored, Err(RestoreError::Propose(ProposeError::OutcomeUnknown)));
+        if restored.is_err() && !is_unknown {
+            self.staging.remove(&staged.digest);
+        }
+        restored
+    }
+
+    async fn distribute_and_propose(&self, staged: &StagedSnapshot) -> Result<(), RestoreError> {
+        let voters = self.replica.membership().members().voters().count();
+        let staged_count = self.distribute(staged).await;
+        if staged_count <= voters / 2 {
+            return Err(RestoreError::Leader(format!(
+                "failed to stage the snapshot on a quorum: only {staged_count} of {voters} voters \
+                 accepted it"
+            )));
+        }
+        let sha256 = staged.digest.to_vec().into();
+        let outcome = self.proposer.propose(Command::Restore(Restore { sha256 })).await;
+        match outcome {
+            Ok(Outcome::Failed(error)) => Err(io::Error::other(error).into()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass
+    /// over all rows.
+    pub(crate) fn save(&self) -> io::Result<SnapshotWriter> {
+        let state = Arc::clone(&self.replica.view());
+        let identity = &self.replica.identity;
+        let server = SnapshotServer {
+            suffrage: 0,
+            id: identity.node_id.clone(),
+            address: format!("{}:{}", identity.address, identity.server_port),
+        };
+        let (index, term) = state.applied();
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now_ms = u64::try_from(since.as_millis()).unwrap_or_default();
+        let meta = SnapshotMetadata::new(state.consul_index(index).0, term.0, now_ms, vec![server]);
+        let row = state.meta();
+        SnapshotWriter::new(state, row, meta)
+    }
+}

@@ -1,0 +1,340 @@
+//! Transfers snapshot files between servers during a snapshot restore.
+//!
+//! ```text
+//! PUT /v1/snapshot ─at a follower─> SNAPSHOT_RESTORE ─> leader stages the file ─SNAPSHOT_STAGE─> other members stage it
+//!                                                       staged on a quorum: Restore{digest} is proposed
+//! a member reaches the entry without the file: apply blocks ─SNAPSHOT_FETCH─> any member that has the file
+//!                                                           ─FETCH_STATE────> else any member that applied the entry
+//! ```
+//! A blocked member always makes progress. A quorum persists the file before the entry is proposed, and each
+//! server keeps the last two files that it staged. The leader distributes no further files until it has
+//! applied the entry. So if every server has deleted the file, some server has a state that already includes
+//! the restore.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use lictor_core::ProposeError;
+use lictor_peer::{BulkReader, BulkStream, BulkWriter, NotSentReason, RemotePeer};
+use lictor_proto::v1::snapshot_file_reply::Result as Done;
+use lictor_proto::v1::{SnapshotFileHeader, SnapshotFileReply};
+use lictor_proto::{LogIndex, RaftId};
+use lictor_state::State;
+use prost::Message as _;
+use tokio::io::AsyncReadExt as _;
+use tokio::sync::mpsc;
+
+use crate::snapshot::restore::Restorer;
+use crate::snapshot::restore_error::RestoreError;
+use crate::snapshot::staging::{SnapshotChecksum, SnapshotUpload, StagedSnapshot};
+use crate::transport::rpc_kind;
+use crate::transport::stream_timeout::with_idle_timeout;
+
+/// Time that a server has to fsync a received snapshot file and respond.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that the leader has to verify, distribute and apply a received snapshot file and respond.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Delay before asking all members for a snapshot file again.
+const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of chunks buffered between the connection and the disk.
+const CHUNK_BUFFER: usize = 4;
+const CHUNK_BYTES: usize = 256 * 1024;
+
+/// The result of sending a snapshot file to another server.
+pub(crate) enum SendOutcome {
+    Responded(SnapshotFileReply),
+    /// The file was not delivered and had no effect.
+    NotDelivered,
+    /// The file was delivered, but no valid response arrived.
+    Unknown,
+}
+
+fn encode_head(digest: &SnapshotChecksum) -> Vec<u8> {
+    let sha256 = Bytes::copy_from_slice(digest);
+    SnapshotFileHeader { sha256 }.encode_to_vec()
+}
+
+/// Writes the file to the stream and finishes the stream.
+async fn write_file(path: &Path, writer: &mut BulkWriter) -> io::Result<()> {
+    let mut file = tokio::fs::File::open(path).await?;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    loop {
+        let count = file.read(&mut chunk).await?;
+        if count == 0 {
+            return with_idle_timeout(writer.finish()).await;
+        }
+        with_idle_timeout(writer.write(&chunk[..count])).await?;
+    }
+}
+
+fn to_restore_reply(result: Result<(), RestoreError>) -> Done {
+    match result {
+        Ok(()) => Done::Done(true),
+        Err(RestoreError::Propose(ProposeError::NoLeader)) => Done::NotLeader(true),
+        Err(RestoreError::Propose(ProposeError::OutcomeUnknown | ProposeError::Stopping)) => {
+            Done::OutcomeUnknown(true)
+        }
+        Err(error) => Done::Refused(error.to_string()),
+    }
+}
+
+/// The data fetched for an apply thread that reached a restore entry without having the snapshot file.
+pub(crate) enum RestoreSource {
+    /// The snapshot file was fetched and is now staged.
+    SnapshotFile,
+    /// No server had the file, so this is the state of a server that has applied the restore.
+    State(Box<State>),
+}
+
+impl Restorer {
+    /// Forwards an uploaded snapshot file to `leader` for restoring. Returns [`ProposeError::NoLeader`] if
+    /// that server is unreachable or is not the leader.
+    pub(crate) async fn forward_restore(
+        &self,
+        leader: RaftId,
+        upload: &SnapshotUpload,
+    ) -> Result<Result<(), RestoreError>, ProposeError> {
+        let sent = self
+            .send_file(
+                leader,
+                rpc_kind::SNAPSHOT_RESTORE,
+                &upload.digest(),
+                upload.path(),
+            )
+            .await;
+        let (done, applied) = match sent {
+            SendOutcome::Responded(SnapshotFileReply {
+                result: Some(done),
+                applied,
+            }) => (done, applied),
+            SendOutcome::Responded(_) | SendOutcome::Unknown => return Err(ProposeError::OutcomeUnknown),
+            SendOutcome::NotDelivered => return Err(ProposeError::NoLeader),
+        };
+        match done {
+            Done::Done(_) => {
+                // The restore has succeeded even if this server does not catch up before the deadline.
+                let deadline = Instant::now() + RESTORE_TIMEOUT;
+                let _ = self.replica.catch_up(LogIndex(applied), deadline).await;
+                Ok(Ok(()))
+            }
+            Done::NotLeader(_) => Err(ProposeError::NoLeader),
+            Done::Refused(text) => Ok(Err(RestoreError::Leader(text))),
+            Done::OutcomeUnknown(_) => Err(ProposeError::OutcomeUnknown),
+        }
+    }
+
+    /// Streams a snapshot file to a server and waits for the response.
+    pub(crate) async fn send_file(
+        &self,
+        to: RaftId,
+        kind: u16,
+        digest: &SnapshotChecksum,
+        path: &Path,
+    ) -> SendOutcome {
+        let Some(net) = self.transport.net.get() else {
+            return SendOutcome::NotDelivered;
+        };
+        let opened: Result<BulkStream, NotSentReason> =
+            net.peers.open_bulk_stream(to, kind, &encode_head(digest)).await;
+        let Ok(BulkStream {
+            mut reader,
+            mut writer,
+        }) = opened
+        else {
+            return SendOutcome::NotDelivered;
+        };
+        if let Err(error) = write_file(path, &mut writer).await {
+            let membership = self.replica.membership.load();
+            tracing::debug!(peer = membership.name(to), peer_id = %to, %error, "failed to send snapshot file");
+            // The receiver discards an incomplete stream.
+            return SendOutcome::NotDelivered;
+        }
+        let timeout = if kind == rpc_kind::SNAPSHOT_RESTORE {
+            RESTORE_TIMEOUT
+        } else {
+            STAGE_TIMEOUT
+        };
+        let response = tokio::time::timeout(timeout, reader.read()).await;
+        match response {
+            Ok(Ok(Some(response))) => {
+                SnapshotFileReply::decode(response).map_or(SendOutcome::Unknown, SendOutcome::Responded)
+            }
+            _ => SendOutcome::Unknown,
+        }
+    }
+
+    /// Receives a snapshot file. Deletes the file if the stream fails or the content does not match `digest`.
+    async fn receive_file(
+        &self,
+        digest: &SnapshotChecksum,
+        reader: &mut BulkReader,
+    ) -> io::Result<SnapshotUpload> {
+        let mut upload = self.upload()?;
+        let (chunks, mut received) = mpsc::channel::<Bytes>(CHUNK_BUFFER);
+        let writing = tokio::task::spawn_blocking(move || {
+            while let Some(chunk) = received.blocking_recv() {
+                upload.write(&chunk)?;
+            }
+            io::Result::Ok(upload)
+        });
+        while let Some(chunk) = with_idle_timeout(reader.read()).await? {
+            if chunks.send(chunk).await.is_err() {
+                // The disk write failed. The error is returned below.
+                break;
+            }
+        }
+        drop(chunks);
+        let upload = writing.await.map_err(io::Error::other)??;
+        if upload.digest() != *digest {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "received snapshot file does not match its SHA-256 checksum",
+            ));
+        }
+        Ok(upload)
+    }
+
+    /// Handles an incoming stream that stages, restores or fetches a snapshot file.
+    pub(crate) async fn handle_stream(
+        self: Arc<Self>,
+        from: Arc<RemotePeer>,
+        kind: u16,
+        head: Bytes,
+        mut stream: BulkStream,
+    ) {
+        let digest = SnapshotFileHeader::decode(head).ok();
+        let Some(digest) = digest.and_then(|head| SnapshotChecksum::try_from(&*head.sha256).ok()) else {
+            return;
+        };
+        if kind == rpc_kind::SNAPSHOT_FETCH {
+            let path = self.staging.path(&digest);
+            // Closing the stream signals to the peer that this server does not have the file.
+            if let Err(error) = write_file(&path, &mut stream.writer).await {
+                let (peer, peer_id) = (&from.identity.name, from.identity.raft_id);
+                tracing::debug!(peer, %peer_id, %error, "failed to serve snapshot file to peer");
+            }
+            return;
+        }
+        if kind == rpc_kind::SNAPSHOT_RESTORE && !self.replica.raft_status.is_serving() {
+            self.reply(&from, Done::NotLeader(true), &mut stream.writer).await;
+            return;
+        }
+        let done = match self.receive_file(&digest, &mut stream.reader).await {
+            Ok(upload) if kind == rpc_kind::SNAPSHOT_RESTORE => {
+                to_restore_reply(self.restore_on_leader(upload).await)
+            }
+            Ok(upload) => match self.stage(upload).await {
+                Ok(()) => Done::Done(true),
+                Err(error) => Done::Refused(error.to_string()),
+            },
+            Err(error) => Done::Refused(error.to_string()),
+        };
+        self.reply(&from, done, &mut stream.writer).await;
+    }
+
+    async fn reply(&self, to: &RemotePeer, done: Done, writer: &mut BulkWriter) {
+        let reply = SnapshotFileReply {
+            applied: self.replica.raft_status.applied_index().0,
+            result: Some(done),
+        };
+        let sent = async {
+            writer.write(&reply.encode_to_vec()).await?;
+            writer.finish().await
+        };
+        if let Err(error) = with_idle_timeout(sent).await {
+            let (peer, peer_id) = (&to.identity.name, to.identity.raft_id);
+            tracing::debug!(peer, %peer_id, %error, "failed to respond to snapshot file transfer");
+        }
+    }
+
+    /// Persists a snapshot file that another server has already verified.
+    async fn stage(self: &Arc<Self>, upload: SnapshotUpload) -> io::Result<()> {
+        let restorer = Arc::clone(self);
+        let staged = tokio::task::spawn_blocking(move || restorer.staging.persist(&upload)).await;
+        staged.map_err(io::Error::other)?.map(|_| ())
+    }
+
+    /// Sends a staged snapshot file to all other members. Returns the number of voters that have it, including
+    /// this server.
+    pub(crate) async fn distribute(&self, staged: &StagedSnapshot) -> usize {
+        let membership = self.replica.membership();
+        let others = membership.servers().map(|server| RaftId(server.raft_id));
+        let others = others.filter(|id| *id != self.replica.me);
+        let sent = others.map(|to| async move {
+            let sent = self
+                .send_file(to, rpc_kind::SNAPSHOT_STAGE, &staged.digest, &staged.path)
+                .await;
+            let is_staged = matches!(
+                &sent,
+                SendOutcome::Responded(SnapshotFileReply {
+                    result: Some(Done::Done(true)),
+                    ..
+                })
+            );
+            if let SendOutcome::Responded(SnapshotFileReply {
+                result: Some(Done::Refused(reason)),
+                ..
+            }) = sent
+            {
+                tracing::warn!(
+                    peer = self.replica.membership().name(to),
+                    peer_id = %to,
+                    reply = reason,
+                    "failed to stage snapshot for restore on peer"
+                );
+            }
+            is_staged.then_some(to)
+        });
+        let staged_on = futures_util::future::join_all(sent).await;
+        let is_voter = |id: &RaftId| membership.members().voters().any(|voter| voter == *id);
+        1 + staged_on.into_iter().flatten().filter(is_voter).count()
+    }
+
+    /// Fetches the snapshot file for the restore entry at `index`, or else a state that includes the entry.
+    /// Retries until it succeeds. Returns `None` if the server shuts down.
+    pub(crate) async fn fetch(
+        self: Arc<Self>,
+        digest: SnapshotChecksum,
+        index: LogIndex,
+    ) -> Option<RestoreSource> {
+        while !self.replica.raft_status.is_stopping() {
+            let membership = self.replica.membership();
+            for server in membership
+                .servers()
+                .filter(|server| server.raft_id != self.replica.me.0)
+            {
+                match self.fetch_from(RaftId(server.raft_id), &digest).await {
+                    Ok(()) => {
+                        tracing::info!(
+                            peer = server.name,
+                            peer_id = server.raft_id,
+                            "fetched snapshot file for restore"
+                        );
+                        return Some(RestoreSource::SnapshotFile);
+                    }
+                    Err(error) => {
+                        tracing::debug!(peer = server.name, peer_id = server.raft_id, %error, "failed to fetch snapshot file")
+                    }
+                }
+            }
+            if let Some(state) = self.transport.fetch_state_from_any(index).await {
+                return Some(RestoreSource::State(Box::new(state)));
+            }
+            tokio::time::sleep(FETCH_RETRY_DELAY).await;
+        }
+        None
+    }
+
+    async fn fetch_from(self: &Arc<Self>, from: RaftId, digest: &SnapshotChecksum) -> io::Result<()> {
+        let peers = self.transport.peers().ok_or(io::ErrorKind::NotConnected)?;
+        let stream = peers
+            .open_bulk_stream(from, rpc_kind::SNAPSHOT_FETCH, &encode_head(digest))
+            .await;
+        let mut stream = stream.map_err(io::Error::other)?;
+        let upload = self.receive_file(digest, &mut stream.reader).await?;
+        self.stage(upload).await
+    }
+}

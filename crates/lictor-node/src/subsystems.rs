@@ -1,0 +1,79 @@
+//! Connects the subsystems of a node. Each one owns the state of its subject and holds only the subsystems
+//! that it calls, all of which are created before it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::broadcast::Broadcasts;
+use crate::client_agent::service::AgentService;
+use crate::consistency_check::ConsistencyChecker;
+use crate::keyring::Keyrings;
+use crate::lock_queue::LockQueues;
+use crate::membership::Members;
+use crate::membership::wan::Wan;
+use crate::read::Reads;
+use crate::replica::Replica;
+use crate::session::Sessions;
+use crate::snapshot::log_tail::LogTails;
+use crate::snapshot::raft_snapshot::RaftSnapshots;
+use crate::snapshot::restore::Restorer;
+use crate::transport::Transport;
+use crate::write::Proposer;
+
+/// All subsystems of a node. Only code that dispatches to them holds this struct: the Raft thread, the peer
+/// handler and the public API.
+#[derive(Debug)]
+pub(crate) struct Subsystems {
+    pub(crate) replica: Arc<Replica>,
+    pub(crate) transport: Arc<Transport>,
+    pub(crate) reads: Arc<Reads>,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) lock_queues: Arc<LockQueues>,
+    pub(crate) consistency: Arc<ConsistencyChecker>,
+    pub(crate) raft_snapshots: Arc<RaftSnapshots>,
+    pub(crate) restorer: Arc<Restorer>,
+    pub(crate) log_tails: Arc<LogTails>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) wan: Arc<Wan>,
+    pub(crate) keyrings: Arc<Keyrings>,
+    pub(crate) broadcasts: Arc<Broadcasts>,
+    pub(crate) agents: Arc<AgentService>,
+}
+
+impl Subsystems {
+    pub(crate) fn new(replica: Replica, staging_dir: PathBuf) -> Self {
+        let replica = Arc::new(replica);
+        let transport = Transport::new(&replica);
+        let reads = Reads::new(&replica);
+        let proposer = Proposer::new(&replica, &transport, &reads);
+        let sessions = Sessions::new(&replica, &transport, &reads);
+        let lock_queues = LockQueues::new(&replica, &transport, &reads, &proposer);
+        let consistency = ConsistencyChecker::new(&replica, &transport, &proposer);
+        let raft_snapshots = RaftSnapshots::new(&replica, &transport);
+        let restorer = Restorer::new(&replica, &transport, &proposer, staging_dir);
+        let log_tails = LogTails::new(&replica, &reads);
+        let members = Members::new(&replica, &transport, &proposer);
+        let wan = Wan::new(&replica, &transport);
+        let keyrings = Keyrings::new(&replica, &transport);
+        let broadcasts = Broadcasts::new(&transport);
+        let agents = AgentService::new(&replica, &transport, &reads, &proposer, &keyrings, &broadcasts);
+        Self {
+            replica,
+            transport,
+            reads,
+            proposer,
+            sessions,
+            lock_queues,
+            consistency,
+            raft_snapshots,
+            restorer,
+            log_tails,
+            members,
+            wan,
+            keyrings,
+            broadcasts,
+            agents,
+        }
+    }
+}

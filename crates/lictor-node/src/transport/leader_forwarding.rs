@@ -1,0 +1,210 @@
+//! Runs a request on the leader: finds the current leader, forwards the request to it, and retries after
+//! leader changes.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use lictor_core::{ProposeError, Role};
+use lictor_peer::RpcError;
+use lictor_proto::RaftId;
+use lictor_proto::v1::{self, operator_reply, remaining_ttl_reply};
+use lictor_telemetry::request_trace;
+use tokio::sync::watch;
+
+use crate::clock::now;
+use crate::replica::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
+use crate::transport::Transport;
+
+/// How long to wait for the old leader's response after a leader change, if the old leader is unreachable.
+const OLD_LEADER_GRACE: Duration = Duration::from_millis(200);
+/// How long to wait for the old leader's response if it is still reachable. Within this time, it either
+/// learns the outcome of its last entries from the new leader or gives up.
+const OLD_LEADER_GRACE_MAX: Duration = Duration::from_secs(3);
+/// A server is considered reachable if its last contact is more recent than this. It exceeds the transport's
+/// heartbeat interval.
+const ALIVE_WITHIN: Duration = Duration::from_millis(700);
+
+/// A response to an RPC that only the leader can handle. Each message type signals "not the leader"
+/// differently, as the wire format requires.
+pub(crate) trait LeaderReply: prost::Message + Default {
+    /// Returns whether the responder was not the leader, so that the request had no effect and can be
+    /// retried.
+    fn is_not_leader(&self) -> bool;
+}
+
+macro_rules! not_leader {
+    ($($reply:ident: $predicate:expr,)*) => {$(
+        impl LeaderReply for v1::$reply {
+            fn is_not_leader(&self) -> bool {
+                let predicate: fn(&Self) -> bool = $predicate;
+                predicate(self)
+            }
+        }
+    )*};
+}
+
+not_leader! {
+    // These two replies signal "not the leader" as a rejection, which their callers decode.
+    ProposeReply: |_| false,
+    RenewReply: |_| false,
+    AckReply: |reply| !reply.done,
+    JoinReply: |reply| reply.outcome() == v1::join_reply::Outcome::NotLeader,
+    LeaveReply: |reply| reply.not_leader,
+    OperatorReply: |reply| matches!(reply.result, Some(operator_reply::Result::Unavailable(_))),
+    WaiterReportReply: |reply| !reply.is_leader,
+    RemainingTtlReply: |reply| matches!(reply.result, Some(remaining_ttl_reply::Result::NotLeader(_))),
+}
+
+fn require_leader<R: LeaderReply>(reply: R) -> Result<R, ProposeError> {
+    Some(reply)
+        .filter(|reply| !reply.is_not_leader())
+        .ok_or(ProposeError::NoLeader)
+}
+
+/// How to handle a request that was sent but got no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RetryPolicy {
+    /// The request is safe to repeat, so it is retried.
+    Idempotent,
+    /// The request is not retried and fails with [`ProposeError::OutcomeUnknown`].
+    AtMostOnce,
+}
+
+impl Transport {
+    /// Sends an RPC of the given `kind` to the leader, or calls `local` if this server is the leader.
+    pub(crate) async fn forward_to_leader<
+        R: LeaderReply,
+        LocalFuture: Future<Output = Result<R, ProposeError>>,
+    >(
+        &self,
+        kind: u16,
+        request: &impl prost::Message,
+        retry: RetryPolicy,
+        local: impl Fn() -> LocalFuture,
+    ) -> Result<R, ProposeError> {
+        let local = &local;
+        self.retry_on_leader(|leader, deadline| async move {
+            let Some(leader) = leader else {
+                return require_leader(local().await?);
+            };
+            match self
+                .call_leader(leader, kind, request.encode_to_vec().into(), deadline)
+                .await
+            {
+                Err(_) if retry == RetryPolicy::Idempotent => Err(ProposeError::NoLeader),
+                response => response,
+            }
+        })
+        .await
+    }
+
+    /// Sends one RPC to `leader` without retrying. Returns [`ProposeError::NoLeader`] if the request was not
+    /// sent or that server is not the leader.
+    pub(crate) async fn call_leader<R: LeaderReply>(
+        &self,
+        leader: RaftId,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> Result<R, ProposeError> {
+        let link = self.link.get().ok_or(ProposeError::NoLeader)?;
+        tokio::select! {
+            biased;
+            response = link.call(leader, kind, body, deadline) => match response {
+                Ok(response) => R::decode(response).map_or(Err(ProposeError::OutcomeUnknown), require_leader),
+                Err(RpcError::NotSent(_)) => Err(ProposeError::NoLeader),
+                Err(RpcError::OutcomeUnknown(_)) => Err(ProposeError::OutcomeUnknown),
+            },
+            // A deposed or stalled leader may never respond, so fail now instead of waiting for the deadline.
+            () = self.old_leader_timed_out(leader) => Err(ProposeError::OutcomeUnknown),
+        }
+    }
+
+    /// Waits until `leader` is no longer the leader and its grace period for responding has passed.
+    async fn old_leader_timed_out(&self, leader: RaftId) {
+        self.replica.leader_changed(Some(leader)).await;
+        let since = now();
+        loop {
+            tokio::time::sleep(OLD_LEADER_GRACE).await;
+            let last_contact = self.link.get().and_then(|link| link.since_contact(leader));
+            let is_alive = last_contact.is_some_and(|elapsed| elapsed < ALIVE_WITHIN);
+            if !is_alive || now() - since > OLD_LEADER_GRACE_MAX {
+                return;
+            }
+        }
+    }
+
+    /// Runs `attempt` against the current leader, and retries until the RPC hold timeout.
+    ///
+    /// `attempt` receives the leader (`None` for this server) and the deadline. It must return
+    /// [`ProposeError::NoLeader`] only if the request had no effect and never will, because that error
+    /// triggers a retry.
+    pub(crate) async fn retry_on_leader<T, AttemptFuture>(
+        &self,
+        attempt: impl Fn(Option<RaftId>, Instant) -> AttemptFuture,
+    ) -> Result<T, ProposeError>
+    where
+        AttemptFuture: Future<Output = Result<T, ProposeError>>,
+    {
+        // A removed server fails immediately: its request could be committed, but it would never see the
+        // entry applied.
+        let removed = self.replica.was_removed();
+        let wait = if removed { Duration::ZERO } else { RPC_HOLD_TIMEOUT };
+        let mut search = LeaderSearch {
+            roles: self.replica.raft_status.subscribe_role(),
+            deadline: now() + wait,
+            tried: removed,
+        };
+        loop {
+            let leader = search.next().await?;
+            match attempt(leader, search.deadline).await {
+                Err(ProposeError::NoLeader) => {}
+                done => return done,
+            }
+        }
+    }
+}
+
+/// State of the retry loop that looks for a leader to accept a request.
+struct LeaderSearch {
+    roles: watch::Receiver<Role>,
+    /// Time at which to stop retrying.
+    deadline: Instant,
+    /// Whether the current leader has just been tried.
+    tried: bool,
+}
+
+impl LeaderSearch {
+    /// Returns the leader to try next, or `None` for this server. Waits while there is no leader, and before
+    /// returning the same leader again.
+    async fn next(&mut self) -> Result<Option<RaftId>, ProposeError> {
+        loop {
+            let leader = match *self.roles.borrow_and_update() {
+                Role::Stopping => return Err(ProposeError::Stopping),
+                Role::NoLeader => None,
+                Role::Leader => Some(None),
+                Role::Follower(leader) => Some(Some(leader)),
+            };
+            if let Some(leader) = leader
+                && !std::mem::replace(&mut self.tried, true)
+            {
+                return Ok(leader);
+            }
+            let from = now();
+            if from >= self.deadline {
+                return Err(ProposeError::NoLeader);
+            }
+            // Without a leader, wait for a role change. A known leader may have been only briefly
+            // unreachable, so retry it soon.
+            let pause = if leader.is_some() {
+                LEADER_RETRY_DELAY
+            } else {
+                RPC_HOLD_TIMEOUT
+            };
+            // After either a role change or the timeout, the loop checks again.
+            let _ = tokio::time::timeout(pause.min(self.deadline - from), self.roles.changed()).await;
+            request_trace::add(request_trace::Stage::Leader, from.elapsed());
+            self.tried = false;
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Fetches the state of another server, for a resync or for a restore whose snapshot file is lost.
+
+use std::io;
+
+use lictor_proto::v1::StateHashRequest;
+use lictor_proto::{LogIndex, RaftId};
+use lictor_state::State;
+use prost::Message as _;
+
+use crate::transport::{Transport, rpc_kind};
+
+impl Transport {
+    /// Asks each other server once for a state that includes the entry at `min_index`.
+    pub(crate) async fn fetch_state_from_any(&self, min_index: LogIndex) -> Option<State> {
+        for server in self.state_sources() {
+            match self.fetch_state_from(server, min_index).await {
+                Ok(state) => return Some(state),
+                Err(error) => tracing::warn!(
+                    peer = self.replica.membership.load().name(server),
+                    peer_id = %server,
+                    %error,
+                    "failed to fetch state from peer for resync"
+                ),
+            }
+        }
+        None
+    }
+
+    /// Returns the servers from which to fetch the state, with the leader first.
+    fn state_sources(&self) -> Vec<RaftId> {
+        let leader = self.replica.leader();
+        let membership = self.replica.membership();
+        let mut others: Vec<RaftId> = membership
+            .servers()
+            .map(|server| RaftId(server.raft_id))
+            .filter(|id| *id != self.replica.me)
+            .collect();
+        others.sort_by_key(|id| Some(*id) != leader);
+        others
+    }
+
+    async fn fetch_state_from(&self, server: RaftId, min_index: LogIndex) -> io::Result<State> {
+        let request = StateHashRequest {
+            min_index: min_index.0,
+            ..StateHashRequest::default()
+        };
+        let transport = self
+            .link
+            .get()
+            .ok_or_else(|| io::Error::other("peer transport is not configured"))?;
+        let received = transport
+            .fetch(server, rpc_kind::FETCH_STATE, request.encode_to_vec().into())
+            .await?;
+        let index = received.state.applied().0;
+        if index < min_index {
+            return Err(io::Error::other(format!(
+                "fetched state ends at index {index}, before the required index {min_index}"
+            )));
+        }
+        Ok(received.state)
+    }
+}

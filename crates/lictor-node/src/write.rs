@@ -1,0 +1,214 @@
+//! Proposes commands: checks them on the leader, submits them to the Raft thread and waits for their results.
+//! A follower forwards them to the leader.
+
+pub(crate) mod forward;
+pub(crate) mod pending_proposals;
+pub(crate) mod session_ttl;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lictor_core::{Event, ProposeError};
+use lictor_proto::limits::SESSION_TTL_MIN;
+use lictor_proto::v1::{KvLock, SessionCreate, SessionTtlMinSet};
+use lictor_proto::{Command, RaftId, SessionId, Term};
+use lictor_raft::{Proposal, ProposalId};
+use lictor_state::{KvRow, KvWriteDetails, Outcome, RefusalReason};
+use lictor_telemetry::request_trace;
+use parking_lot::Mutex;
+
+use crate::read::Reads;
+use crate::replica::Replica;
+use crate::transport::Transport;
+use crate::write::pending_proposals::{PendingProposals, ProposalClass, ProposalResult, ResultDetail};
+
+/// Submits commands to the Raft log.
+#[derive(Debug)]
+pub(crate) struct Proposer {
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+    reads: Arc<Reads>,
+    pub(crate) pending: PendingProposals,
+    /// Locally configured minimum session TTL. The effective value is the leader's, which is replicated in
+    /// the state.
+    session_ttl_min: Mutex<Duration>,
+}
+
+impl Proposer {
+    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>, reads: &Arc<Reads>) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(transport),
+            reads: Arc::clone(reads),
+            pending: PendingProposals::new(),
+            session_ttl_min: Mutex::new(SESSION_TTL_MIN),
+        })
+    }
+
+    /// Proposes a command, forwarding it to the leader if necessary, and waits until it is applied on this
+    /// server.
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        self.propose_with_detail(command, ResultDetail::Plain).await
+    }
+
+    /// Proposes a command like [`Self::propose`], with the requested level of detail in the result.
+    pub(crate) async fn propose_with_detail(
+        &self,
+        command: Command,
+        detail: ResultDetail,
+    ) -> Result<Outcome, ProposeError> {
+        let raft_status = &self.replica.raft_status;
+        if raft_status.is_serving() && raft_status.is_sole_voter() {
+            return self.propose_local(command, detail).await;
+        }
+
+        self.transport
+            .retry_on_leader(|leader, deadline| self.propose_at(leader, &command, detail, deadline))
+            .await
+    }
+
+    /// Proposes a command on `leader`, or on this server if `None`, as passed by [`Transport::retry_on_leader`].
+    pub(crate) async fn propose_at(
+        &self,
+        leader: Option<RaftId>,
+        command: &Command,
+        detail: ResultDetail,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        let Some(leader) = leader else {
+            return self.propose_local(command.clone(), detail).await;
+        };
+        self.replica
+            .check_cluster_version(command.min_cluster_version())?;
+        let entry = command.clone().to_entry_bytes();
+        if !Command::fits_in_entry(entry.len()) {
+            return Err(ProposeError::TooLarge(entry.len()));
+        }
+        self.forward(leader, entry.into(), detail, deadline).await
+    }
+
+    /// Proposes a command if this server is the leader. Never forwards.
+    pub(crate) async fn propose_local(
+        &self,
+        mut command: Command,
+        detail: ResultDetail,
+    ) -> Result<Outcome, ProposeError> {
+        if !self.replica.raft_status.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        self.replica
+            .check_cluster_version(command.min_cluster_version())?;
+        if let Command::KvLock(lock) = &command
+            && self.reads.can_serve_lease_read()
+            && self.is_held_by_another(lock)
+        {
+            return Ok(match detail {
+                ResultDetail::Plain => Outcome::Bool(false),
+                ResultDetail::Explained => Outcome::Explained(KvWriteDetails::refused(
+                    self.replica.view().refusal_reason(&command),
+                )),
+            });
+        }
+        if let Command::SessionCreate(SessionCreate { session: Some(row) }) = &command {
+            self.replicate_session_ttl_min().await?;
+            session_ttl::check(row, self.replica.view().session_ttl_min())?;
+        }
+        self.replica.raft_status.check_disk()?;
+        if matches!(
+            command,
+            Command::KvLock(_) | Command::KvLockEnqueue(_) | Command::Txn(_)
+        ) && let Some(rejection) = self.check_lock_delays(&mut command, detail)
+        {
+            return rejection;
+        }
+        let data = command.to_entry_bytes();
+        if !Command::fits_in_entry(data.len()) {
+            return Err(ProposeError::TooLarge(data.len()));
+        }
+        self.submit(ProposalClass::Client, data.len(), detail, |id| {
+            Event::Propose(Proposal { id, data })
+        })
+        .await
+    }
+
+    /// Checks a command against the active lock-delays, and returns the rejection if one applies. Otherwise
+    /// stamps the command with the index up to which lock-delays were checked, so that apply can detect newer
+    /// ones.
+    fn check_lock_delays(&self, command: &mut Command, detail: ResultDetail) -> Option<ProposalResult> {
+        let checked = self.replica.timers.with(|timers| {
+            let now = self.replica.clock.now();
+            let rejection = timers.check_command(command, now).err()?;
+            let (Command::KvLock(lock), ResultDetail::Explained) = (command, detail) else {
+                return Some(Err(ProposeError::LockDelay(rejection)));
+            };
+            let remaining_ms = timers.lock_delay_remaining_ms(&lock.key, now);
+            let reason = Some(RefusalReason::LockDelay { remaining_ms });
+            Some(Ok(Outcome::Explained(KvWriteDetails::refused(reason))))
+        });
+        checked.unwrap_or(Some(Err(ProposeError::NoLeader)))
+    }
+
+    /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers
+    /// before it creates the next session.
+    pub(crate) fn set_session_ttl_min(&self, min_ttl: Duration) {
+        *self.session_ttl_min.lock() = min_ttl;
+    }
+
+    /// Replicates this leader's configured minimum session TTL if the state has a different one.
+    async fn replicate_session_ttl_min(&self) -> Result<(), ProposeError> {
+        let configured = *self.session_ttl_min.lock();
+        if self.replica.view().session_ttl_min() == configured {
+            return Ok(());
+        }
+        let ms = u64::try_from(configured.as_millis()).unwrap_or(u64::MAX);
+        let set = Command::SessionTtlMinSet(SessionTtlMinSet { ms });
+        self.propose_in_term(self.replica.raft_status.term(), set)
+            .await
+            .map(|_| ())
+    }
+
+    /// Proposes a command that this server derived as the leader of `term`. The command is rejected in any
+    /// other term.
+    pub(crate) async fn propose_in_term(
+        &self,
+        term: Term,
+        command: Command,
+    ) -> Result<Outcome, ProposeError> {
+        self.replica.raft_status.check_disk()?;
+        let data = command.to_entry_bytes();
+        self.submit(ProposalClass::Internal, data.len(), ResultDetail::Plain, |id| {
+            Event::ProposeInTerm(term, Proposal { id, data })
+        })
+        .await
+    }
+
+    /// Reserves queue capacity for `bytes`, sends the event to the Raft thread and waits for the result.
+    pub(crate) async fn submit(
+        &self,
+        class: ProposalClass,
+        bytes: usize,
+        detail: ResultDetail,
+        event: impl FnOnce(ProposalId) -> Event,
+    ) -> ProposalResult {
+        let permit = self.pending.reserve(class, bytes).await?;
+        let (id, receiver) = self.pending.register(permit, detail);
+        if self.replica.inbox.push(event(id)).is_err() {
+            self.pending.complete(id, Err(ProposeError::Stopping));
+        }
+        let (index, result) = receiver.await.map_err(|_| ProposeError::OutcomeUnknown)?;
+        request_trace::record_write(index.0);
+        result
+    }
+
+    /// Returns whether a different session holds the lock, so that applying `lock` would fail. Call it only
+    /// when the published state is linearizable. Under contention, this rejects the losing requests without a
+    /// log entry or an fsync.
+    fn is_held_by_another(&self, lock: &KvLock) -> bool {
+        let view = self.replica.view();
+        let holder = view.kv_get(&lock.key).and_then(KvRow::session);
+        let session_exists = || SessionId::parse(&lock.session).is_some_and(|id| view.session(id).is_some());
+        // An unknown session must produce an error instead of a plain failure, so leave that case to the
+        // apply stage.
+        holder.is_some_and(|holder| holder != lock.session) && session_exists()
+    }
+}

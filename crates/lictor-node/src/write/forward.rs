@@ -1,0 +1,230 @@
+//! Forwards writes from a follower to the leader.
+//!
+//! A write that was sent but got no response is never retried, because its outcome is unknown. The response
+//! carries the leader's applied index, and the follower waits until it has applied that index too. This gives
+//! read-your-writes consistency to clients of the follower.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use lictor_core::ProposeError;
+use lictor_proto::v1::{ProposeReply, Refusal, RefusalKind, propose_reply};
+use lictor_proto::{Command, LogIndex, RaftId, Term};
+use lictor_raft::LogPosition;
+use lictor_state::{Outcome, TxnError, TxnOutcome};
+use lictor_telemetry::request_trace;
+use prost::Message as _;
+
+use crate::transport::rpc_kind;
+use crate::write::Proposer;
+use crate::write::pending_proposals::ResultDetail;
+
+/// Maximum size of the transaction results that the leader returns to a follower. It is below the size limit
+/// of an RPC response.
+const RESULTS_MAX_BYTES: usize = 15 * 1024 * 1024;
+
+impl Proposer {
+    /// Forwards a command to the leader. [`ProposeError::NoLeader`] means that the command had no effect and
+    /// never will.
+    pub(crate) async fn forward(
+        &self,
+        leader: RaftId,
+        entry: Bytes,
+        detail: ResultDetail,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        let kind = match detail {
+            ResultDetail::Plain => rpc_kind::PROPOSE,
+            ResultDetail::Explained => rpc_kind::PROPOSE_EXPLAINED,
+        };
+        let from = Instant::now();
+        let response = self.transport.call_leader(leader, kind, entry, deadline).await;
+        request_trace::add(request_trace::Stage::Forward, from.elapsed());
+        let (applied, written, outcome) = decode_write_reply(response?)?;
+        request_trace::record_write(written.0);
+        // The write has succeeded even if this server does not catch up before the deadline.
+        let _ = self.replica.catch_up_to_committed(applied, deadline).await;
+        Ok(outcome)
+    }
+
+    /// Handles a command that another server sent with [`Self::forward`].
+    pub(crate) async fn handle_forwarded(&self, entry: Bytes, detail: ResultDetail) -> Bytes {
+        let Ok(Some(command)) = Command::from_entry_bytes(entry) else {
+            return rejection_reply(
+                RefusalKind::Malformed,
+                "forwarded command is malformed or unknown to this version",
+            );
+        };
+        // Reject oversized results before anything is written. This is only an estimate: concurrent writes
+        // and the transaction's own writes are known only after it has been applied.
+        if let Command::Txn(txn) = &command
+            && self.replica.raft_status.is_serving()
+            && let Some(op_index) = self
+                .replica
+                .view()
+                .txn_first_oversized_read(txn, RESULTS_MAX_BYTES)
+        {
+            return self.encode_write_reply(Ok(Outcome::Txn(results_too_large(op_index))), 0);
+        }
+        let (result, trace) = request_trace::with_new_trace(self.propose_local(command, detail)).await;
+        self.encode_write_reply(result, trace.index)
+    }
+
+    pub(crate) fn encode_write_reply(&self, result: Result<Outcome, ProposeError>, written: u64) -> Bytes {
+        match result {
+            Ok(Outcome::Txn(txn)) if txn.message_bytes() > RESULTS_MAX_BYTES => {
+                encode_refusal(to_refusal(&ProposeError::ResultsTooLarge(txn.message_bytes())))
+            }
+            Ok(outcome) => {
+                let (index, term) = self.replica.view().applied();
+                ProposeReply {
+                    applied: index.0,
+                    applied_term: term.0,
+                    entry_index: written,
+                    result: Some(propose_reply::Result::Outcome(outcome.to_message())),
+                }
+                .encode_to_vec()
+                .into()
+            }
+            Err(error) => encode_refusal(to_refusal(&error)),
+        }
+    }
+}
+
+/// Decodes the response to a forwarded command into the responder's applied position, the command's log index
+/// (0 if none) and the outcome. Returns [`ProposeError::NoLeader`] if the command had no effect and can be
+/// retried.
+pub(crate) fn decode_write_reply(
+    reply: ProposeReply,
+) -> Result<(LogPosition, LogIndex, Outcome), ProposeError> {
+    match reply.result {
+        Some(propose_reply::Result::Outcome(outcome)) => Outcome::from_message(outcome)
+            .map(|outcome| {
+                let applied = log_position(reply.applied, reply.applied_term);
+                (applied, LogIndex(reply.entry_index), outcome)
+            })
+            .ok_or(ProposeError::OutcomeUnknown),
+        Some(propose_reply::Result::Refusal(refusal)) => Err(to_error(refusal)),
+        None => Err(ProposeError::OutcomeUnknown),
+    }
+}
+
+pub(crate) fn log_position(index: u64, term: u64) -> LogPosition {
+    LogPosition {
+        index: LogIndex(index),
+        term: Term(term),
+    }
+}
+
+/// Returns the failed outcome of a transaction whose results would be too large to forward. None of its
+/// operations are applied.
+fn results_too_large(op_index: usize) -> TxnOutcome {
+    let message = format!(
+        "results of this write transaction exceed the limit of {RESULTS_MAX_BYTES} bytes for \
+         requests forwarded by a follower; send it to the leader"
+    );
+    TxnOutcome {
+        results: Vec::new(),
+        errors: vec![TxnError {
+            op_index,
+            what: message,
+        }],
+    }
+}
+
+pub(crate) fn rejection_reply(kind: RefusalKind, text: &str) -> Bytes {
+    encode_refusal(new_refusal(kind, text, Vec::new()))
+}
+
+fn new_refusal(kind: RefusalKind, text: &str, numbers: Vec<u64>) -> Refusal {
+    Refusal {
+        kind: kind.into(),
+        text: text.to_owned(),
+        numbers,
+    }
+}
+
+pub(crate) fn encode_refusal(refusal: Refusal) -> Bytes {
+    ProposeReply {
+        applied: 0,
+        applied_term: 0,
+        entry_index: 0,
+        result: Some(propose_reply::Result::Refusal(refusal)),
+    }
+    .encode_to_vec()
+    .into()
+}
+
+pub(crate) fn to_refusal(error: &ProposeError) -> Refusal {
+    let (kind, text, numbers) = match error {
+        // A stopping server is about to lose leadership. `ChangePending` does not occur, because commands do
+        // not change the membership.
+        ProposeError::NoLeader | ProposeError::Stopping | ProposeError::ChangePending => {
+            (RefusalKind::NotLeader, "", Vec::new())
+        }
+        ProposeError::Overloaded => (RefusalKind::Overloaded, "", Vec::new()),
+        ProposeError::OutcomeUnknown => (RefusalKind::OutcomeUnknown, "", Vec::new()),
+        ProposeError::Storage(text) => (RefusalKind::Storage, text.as_str(), Vec::new()),
+        ProposeError::Refused(text) => (RefusalKind::Refused, text.as_str(), Vec::new()),
+        ProposeError::ResultsTooLarge(bytes) => (RefusalKind::ResultsTooLarge, "", vec![*bytes as u64]),
+        ProposeError::TooLarge(bytes) => (RefusalKind::TooLarge, "", vec![*bytes as u64]),
+        ProposeError::LockDelay(operations) => {
+            let numbers = operations.iter().map(|&at| at as u64).collect();
+            (RefusalKind::LockDelay, "", numbers)
+        }
+    };
+    new_refusal(kind, text, numbers)
+}
+
+pub(crate) fn to_error(refusal: Refusal) -> ProposeError {
+    let mut numbers = refusal
+        .numbers
+        .iter()
+        .map(|&number| usize::try_from(number).unwrap_or(usize::MAX));
+    match refusal.kind() {
+        RefusalKind::NotLeader | RefusalKind::Stopping => ProposeError::NoLeader,
+        RefusalKind::Overloaded => ProposeError::Overloaded,
+        RefusalKind::Storage => ProposeError::Storage(refusal.text),
+        RefusalKind::Refused => ProposeError::Refused(refusal.text),
+        RefusalKind::ResultsTooLarge => ProposeError::ResultsTooLarge(numbers.next().unwrap_or_default()),
+        RefusalKind::TooLarge => ProposeError::TooLarge(numbers.next().unwrap_or_default()),
+        RefusalKind::LockDelay => ProposeError::LockDelay(numbers.collect()),
+        RefusalKind::Malformed => {
+            ProposeError::Storage(format!("leader rejected the forwarded command: {}", refusal.text))
+        }
+        RefusalKind::OutcomeUnknown | RefusalKind::Unspecified => ProposeError::OutcomeUnknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_limit_fits_in_rpc_response() {
+        let limits = lictor_peer::Limits::default();
+
+        assert!(RESULTS_MAX_BYTES + 1024 < limits.rpc_max_bytes);
+    }
+
+    #[test]
+    fn rejections_round_trip_through_encoding() {
+        let errors = [
+            ProposeError::NoLeader,
+            ProposeError::Overloaded,
+            ProposeError::OutcomeUnknown,
+            ProposeError::Storage("full".to_owned()),
+            ProposeError::TooLarge(7),
+            ProposeError::ResultsTooLarge(8),
+            ProposeError::Refused("why".to_owned()),
+            ProposeError::LockDelay(vec![1, 4]),
+        ];
+        for error in errors {
+            let reply = ProposeReply::decode(encode_refusal(to_refusal(&error))).unwrap();
+            let Some(propose_reply::Result::Refusal(refusal)) = reply.result else {
+                panic!("expected the reply to be a rejection");
+            };
+            assert_eq!(format!("{:?}", to_error(refusal)), format!("{error:?}"));
+        }
+    }
+}
