@@ -253,7 +253,7 @@ impl<R: LogReader> Server<R> {
                 self.set_role(Role::Leader);
             }
             Event::HealthCollected(epoch, autopilot_input) if epoch == self.epoch => {
-                self.run_autopilot(&autopilot_input)
+                self.run_autopilot(&autopilot_input);
             }
             // Nothing to do: every step checks the timers, and results from an earlier epoch are ignored.
             Event::TimerDue | Event::TimersArmed(_) | Event::HealthCollected(..) => {}

@@ -340,7 +340,7 @@ impl Members {
         // Sending fails only if the caller was cancelled.
         self.replica
             .notify(Event::QueryHealth(HealthCallback(Box::new(|health| {
-                drop(sender.send(health))
+                drop(sender.send(health));
             }))));
         receiver.await.ok()
     }

@@ -43,6 +43,88 @@ impl PeerHandler {
         }
         self.standby.wake_if_stalled(|| subsystems.replica.clock.now());
     }
+
+    /// Dispatches an RPC about the set of servers.
+    fn on_membership_rpc(
+        &self,
+        subsystems: Arc<Subsystems>,
+        kind: u16,
+        body: Bytes,
+    ) -> BoxFuture<'static, Bytes> {
+        match kind {
+            rpc_kind::HELLO | rpc_kind::BOOTSTRAP_PREPARE => {
+                if kind == rpc_kind::HELLO {
+                    subsystems.members.record_hello_sender(&body);
+                }
+                Box::pin(ready(self.bootstrapper.handle_rpc(kind, body)))
+            }
+            rpc_kind::JOIN => {
+                let bootstrapper = Arc::clone(&self.bootstrapper);
+                respond(body, |join| async move {
+                    subsystems.members.handle_join(&bootstrapper, join).await
+                })
+            }
+            rpc_kind::LEAVE => respond(body, |leave| async move {
+                subsystems.members.handle_leave(leave).await
+            }),
+            rpc_kind::OPERATOR => respond(body, |operation| async move {
+                subsystems.members.handle_operator(operation).await
+            }),
+            _ => empty_response(),
+        }
+    }
+
+    /// Dispatches an RPC from or about a client agent. Any other kind gets the empty response.
+    fn on_client_agent_rpc(
+        &self,
+        subsystems: Arc<Subsystems>,
+        from: &Arc<RemotePeer>,
+        kind: u16,
+        body: Bytes,
+    ) -> BoxFuture<'static, Bytes> {
+        match kind {
+            rpc_kind::AGENT_HEARTBEAT => {
+                let (bootstrapper, agent) = (Arc::clone(&self.bootstrapper), Arc::clone(from));
+                Box::pin(async move {
+                    subsystems
+                        .agents
+                        .handle_agent_heartbeat(&bootstrapper, &agent.identity.name, body)
+                        .await
+                })
+            }
+            rpc_kind::AGENT_PROPOSE | rpc_kind::AGENT_PROPOSE_WITH_TOKEN => {
+                let agent = Arc::clone(from);
+                let proposal = if kind == rpc_kind::AGENT_PROPOSE {
+                    let token = String::new();
+                    AgentProposal { token, entry: body }
+                } else {
+                    AgentProposal::decode(body).unwrap_or_default()
+                };
+                Box::pin(async move {
+                    subsystems
+                        .agents
+                        .handle_agent_proposal(&agent.identity.name, proposal)
+                        .await
+                })
+            }
+            rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
+            rpc_kind::AGENT_ALIVE => Box::pin(ready(subsystems.agents.handle_agent_alive(&body))),
+            rpc_kind::AGENT_LEAVE => {
+                let agent = Arc::clone(from);
+                Box::pin(async move {
+                    subsystems
+                        .agents
+                        .handle_agent_leave(&agent.identity.name, body)
+                        .await
+                })
+            }
+            rpc_kind::AGENT_LEFT => {
+                subsystems.agents.handle_agent_left(body);
+                empty_response()
+            }
+            _ => empty_response(),
+        }
+    }
 }
 
 /// Returns the empty response, used for RPCs that are one-way, unknown or malformed.
@@ -132,70 +214,13 @@ impl Handler for PeerHandler {
             rpc_kind::REMAINING_TTL => respond(body, |request| async move {
                 subsystems.sessions.handle_remaining_ttl(&request).await
             }),
-            rpc_kind::HELLO | rpc_kind::BOOTSTRAP_PREPARE => {
-                if kind == rpc_kind::HELLO {
-                    subsystems.members.record_hello_sender(&body);
-                }
-                Box::pin(ready(self.bootstrapper.handle_rpc(kind, body)))
-            }
-            rpc_kind::JOIN => {
-                let bootstrapper = Arc::clone(&self.bootstrapper);
-                respond(body, |join| async move {
-                    subsystems.members.handle_join(&bootstrapper, join).await
-                })
-            }
-            rpc_kind::OPERATOR => respond(body, |operation| async move {
-                subsystems.members.handle_operator(operation).await
-            }),
             rpc_kind::KEYRING => Box::pin(async move { subsystems.keyrings.handle_keyring(body).await }),
-            rpc_kind::AGENT_HEARTBEAT => {
-                let (bootstrapper, agent) = (Arc::clone(&self.bootstrapper), Arc::clone(from));
-                Box::pin(async move {
-                    subsystems
-                        .agents
-                        .handle_agent_heartbeat(&bootstrapper, &agent.identity.name, body)
-                        .await
-                })
-            }
-            rpc_kind::AGENT_PROPOSE | rpc_kind::AGENT_PROPOSE_WITH_TOKEN => {
-                let agent = Arc::clone(from);
-                let proposal = if kind == rpc_kind::AGENT_PROPOSE {
-                    let token = String::new();
-                    AgentProposal { token, entry: body }
-                } else {
-                    AgentProposal::decode(body).unwrap_or_default()
-                };
-                Box::pin(async move {
-                    subsystems
-                        .agents
-                        .handle_agent_proposal(&agent.identity.name, proposal)
-                        .await
-                })
-            }
-            rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
-            rpc_kind::AGENT_ALIVE => Box::pin(ready(subsystems.agents.handle_agent_alive(&body))),
-            rpc_kind::AGENT_LEAVE => {
-                let agent = Arc::clone(from);
-                Box::pin(async move {
-                    subsystems
-                        .agents
-                        .handle_agent_leave(&agent.identity.name, body)
-                        .await
-                })
-            }
-            rpc_kind::AGENT_LEFT => {
-                subsystems.agents.handle_agent_left(body);
-                empty_response()
-            }
             rpc_kind::WAITER_REPORT => respond(body, |report| {
                 ready(
                     subsystems
                         .lock_queues
                         .handle_report(from.identity.raft_id, &report),
                 )
-            }),
-            rpc_kind::LEAVE => respond(body, |leave| async move {
-                subsystems.members.handle_leave(leave).await
             }),
             rpc_kind::STATE_HASH => {
                 Box::pin(async move { subsystems.consistency.handle_state_hash(body).await })
@@ -205,7 +230,12 @@ impl Handler for PeerHandler {
                 subsystems.broadcasts.handle_broadcast(body);
                 empty_response()
             }
-            _ => empty_response(),
+            rpc_kind::HELLO
+            | rpc_kind::BOOTSTRAP_PREPARE
+            | rpc_kind::JOIN
+            | rpc_kind::LEAVE
+            | rpc_kind::OPERATOR => self.on_membership_rpc(subsystems, kind, body),
+            _ => self.on_client_agent_rpc(subsystems, from, kind, body),
         }
     }
 
@@ -241,7 +271,7 @@ impl Handler for PeerHandler {
                         .agents
                         .registry
                         .serve_tunnel(&agent, stream.into_raw())
-                        .await
+                        .await;
                 })
             }
             _ => Box::pin(ready(())),

@@ -232,6 +232,15 @@ pub(crate) fn member(id: u64, max_version: u32) -> ServerRow {
     }
 }
 
+fn node_options(id: u64) -> NodeOptions {
+    NodeOptions {
+        identity: identity(id),
+        raft_id: RaftId(id),
+        limit_watches: BLOCKING_QUERIES_MAX,
+        staging_dir: PathBuf::new(),
+    }
+}
+
 fn identity(id: u64) -> Identity {
     Identity {
         node: format!("server-{id}"),
@@ -312,16 +321,10 @@ impl SimServer {
         let applied = initial.state.applied().0;
         let log_events = LogEvents::default();
         let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
-        let options = NodeOptions {
-            identity: identity(id),
-            raft_id: RaftId(id),
-            limit_watches: BLOCKING_QUERIES_MAX,
-            staging_dir: PathBuf::new(),
-        };
         let transport = Arc::new(SimTransport::new(self.incarnation, self.max_version));
         let link = Arc::clone(&transport);
         let sim_node = SimNode::start(
-            options,
+            node_options(id),
             link,
             self.clock_percent,
             initial,

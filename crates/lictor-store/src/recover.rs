@@ -219,14 +219,17 @@ mod tests {
         }
     }
 
-    #[test]
-    fn recovery_keeps_the_whole_log_and_removes_other_members() {
-        let root = tempfile::tempdir().unwrap();
-        let identity = || DirIdentity {
+    fn identity() -> DirIdentity {
+        DirIdentity {
             node_id: "n".to_owned(),
             raft_id: RaftId(2),
             cluster_id: "old".to_owned(),
-        };
+        }
+    }
+
+    #[test]
+    fn recovery_keeps_the_whole_log_and_removes_other_members() {
+        let root = tempfile::tempdir().unwrap();
         let dir = DataDir::open(root.path(), identity).unwrap();
         assert!(matches!(SurvivingServer::inspect(&dir), Err(RecoverError::Empty)));
         let mut state = State::default();

@@ -216,10 +216,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                     .collect_health(epoch, move |name| agents.registry.since_heartbeat(name));
             }
             Action::PinSnapshot(snapshot_id, to) => {
-                expect_sent(self.apply.send(ApplyWork::PinSnapshot(snapshot_id, to)))
+                expect_sent(self.apply.send(ApplyWork::PinSnapshot(snapshot_id, to)));
             }
             Action::UnpinSnapshot(snapshot_id) => {
-                self.drop_in_background(Arc::new(subsystems.raft_snapshots.unpin(snapshot_id)))
+                self.drop_in_background(Arc::new(subsystems.raft_snapshots.unpin(snapshot_id)));
             }
             Action::DropTimers(timers) => self.drop_in_background(timers),
             Action::LogHealthChanges(nodes) => subsystems.transport.spawn(async move {

@@ -182,7 +182,7 @@ mod tests {
         let (slot, standby) = (CoreSlot::default(), Standby::default());
 
         let reclaimed = slot.park_during(7, &standby, MonoTime(0), || {
-            standby.wake_if_stalled(|| MonoTime(1))
+            standby.wake_if_stalled(|| MonoTime(1));
         });
 
         assert_eq!(

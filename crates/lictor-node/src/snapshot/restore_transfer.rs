@@ -316,7 +316,7 @@ impl Restorer {
                         return Some(RestoreSource::SnapshotFile);
                     }
                     Err(error) => {
-                        tracing::debug!(peer = server.name, peer_id = server.raft_id, %error, "failed to fetch snapshot file")
+                        tracing::debug!(peer = server.name, peer_id = server.raft_id, %error, "failed to fetch snapshot file");
                     }
                 }
             }
