@@ -20,7 +20,7 @@
 //! * Replay stops at a torn write and at corruption of synced data alike. Sync markers distinguish the two.
 //!   Each batch records the index that was durable before the batch was written, and the `wal` module scans
 //!   for markers past the point where replay stopped. If one names an index that the recovered log lacks,
-//!   synced entries were lost: [`Recovered::synced_through`] exceeds [`Recovered::last`], and opening the log
+//!   synced entries were lost: [`RecoveredLog::synced_through`] exceeds [`RecoveredLog::last`], and opening the log
 //!   fails. Invalid data after the last marker is a torn write and is truncated, so a power failure never
 //!   prevents a restart.
 //!
