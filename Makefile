@@ -5,7 +5,7 @@
 # make lint          check formatting, clippy, licences, advisories and rustdoc
 # make doc           build the rustdoc of all crates
 #
-# make upgrade       build the commit in tests/upgrade-baseline and run mixed-version clusters
+# make upgrade       build the commit in tests/upgrade-baseline-commit and run mixed-version clusters
 # make sim           simulate clusters under faults: SEEDS=1000 seeds from FROM=1, or one SEED=7 with a trace
 # make soak          run mixed load for SOAK_SECONDS=600, then UPGRADES=3 rolling restarts
 # make fuzz          run each fuzz target for FUZZ_SECONDS=600, or only those in TARGETS
@@ -27,7 +27,7 @@
 SHELL := /bin/bash
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/lictor
 export CARGO_TARGET_DIR ?= $(CACHE)/target
-export LICTOR_BASELINE := $(CACHE)/upgrade-baseline/$(shell cat tests/upgrade-baseline)/lictor
+export LICTOR_BASELINE := $(CACHE)/upgrade-baseline/$(shell cat tests/upgrade-baseline-commit)/lictor
 BIN := $(CARGO_TARGET_DIR)/release/lictor
 QUICK_BIN := $(CARGO_TARGET_DIR)/quick/lictor
 # The binary that the tests start. The default is the optimized one that ships; LICTOR_BIN selects another.
@@ -65,7 +65,7 @@ test: $(if $(LICTOR_BIN),,build)
 	@scripts/install-deps test
 	-@scripts/install-deps browser
 	$(CARGO) build --workspace --all-targets
-	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/stages \
+	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&cluster tests" "$(CARGO_TEST) --test cluster" \
 	    "&conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "unit tests" "$(CARGO_TEST) --lib --bins" \
@@ -84,10 +84,10 @@ install: build
 	ln -sf lictor $(BINDIR)/raft-kv-demo
 
 lint: deps
-	@scripts/stages \
+	@scripts/run-test-stages \
 	    "formatting" "cargo fmt --all --check" \
 	    "clippy" "$(CARGO) clippy --workspace --all-targets -- -D warnings" \
-	    "dependencies" "scripts/deny" \
+	    "dependencies" "scripts/check-dependencies" \
 	    "rustdoc" "RUSTDOCFLAGS='-D warnings' $(CARGO) doc --no-deps --workspace"
 
 doc: deps
@@ -98,7 +98,7 @@ upgrade-baseline: deps
 	scripts/upgrade-baseline $(LICTOR_BASELINE)
 
 upgrade: upgrade-baseline
-	@scripts/stages \
+	@scripts/run-test-stages \
 	    "build" "$(CARGO) build --workspace --all-targets" \
 	    "upgrade tests" "$(CARGO) test --workspace --test cluster upgrade::"
 
@@ -129,7 +129,7 @@ clients: build
 
 hcl:
 	mkdir -p $(CACHE)
-	@go run -C crates/lictor-hcl/tests/original . $(abspath $(FILES)) >$(CACHE)/hcl.json
+	@go run -C crates/lictor-hcl/tests/go-reference . $(abspath $(FILES)) >$(CACHE)/hcl.json
 	HCL_RECORDS=$(CACHE)/hcl.json cargo test -p lictor-hcl --test recorded
 
 bench: build

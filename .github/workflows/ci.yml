@@ -33,7 +33,7 @@ jobs:
             ~/.cache/lictor/rocksdb
             ~/.cache/lictor/tools
             ~/.cache/lictor/upgrade-baseline
-          key: tools-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'scripts/**', 'tests/upgrade-baseline') }}
+          key: tools-${{ hashFiles('Cargo.lock', 'rust-toolchain.toml', 'scripts/**', 'tests/upgrade-baseline-commit') }}
           restore-keys: tools-
       - name: Test and lint
         run: .ci/run

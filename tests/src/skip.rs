@@ -7,7 +7,7 @@ use anyhow::Result;
 /// Reports that the current test is skipped. The caller then returns from the test.
 ///
 /// Rust's test harness cannot skip a test at run time, so this function prints `SKIPPED name: reason` on a
-/// line of its own, and `scripts/stages` counts the test as skipped instead of passed. Call it on the test's
+/// line of its own, and `scripts/run-test-stages` counts the test as skipped instead of passed. Call it on the test's
 /// own thread, which the harness names after the test.
 ///
 /// # Errors

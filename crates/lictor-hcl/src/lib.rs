@@ -21,7 +21,7 @@
 //! assert_eq!(settings[0].value.settings().expect("ports should be a block")[0].value.kind, lictor_hcl::Kind::Integer(8500));
 //! ```
 //!
-//! The results match those of the Go library `hashicorp/hcl`; see `tests/recorded.json`. This parser also
+//! The results match those of the Go library `hashicorp/hcl`; see `tests/go_parser_results.json`. This parser also
 //! accepts `null`, `:` for `=`, all of JSON, and heredocs whose closing marker ends the input or, after
 //! `<<-`, is not indented. It rejects input that the Go library silently drops or alters: names without a
 //! value at the end of the input or of a block, and escapes that produce invalid UTF-8.

@@ -128,8 +128,8 @@ async fn snapshot_requiring_newer_cluster_version_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let node = start_at(1, dir.path(), &SimDisk::default(), MemCheckpoint::default());
     set(&node, "k", "now").await;
-    let with_tokens = include_bytes!("../../lictor-archive/tests/data/consul-acl.tgz");
-    let without = include_bytes!("../../lictor-archive/tests/data/consul.tgz");
+    let with_tokens = include_bytes!("../../lictor-archive/tests/data/consul-snapshot-with-acls.tgz");
+    let without = include_bytes!("../../lictor-archive/tests/data/consul-snapshot.tgz");
 
     let rejected = restore(&node, with_tokens).await.unwrap_err().to_string();
 
@@ -308,7 +308,7 @@ async fn interrupted_restore_completes_after_restart() {
 async fn consul_snapshot_is_restored_with_its_indexes() {
     let dir = tempfile::tempdir().unwrap();
     let node = node(dir.path());
-    let snapshot = include_bytes!("../../lictor-archive/tests/data/consul.tgz");
+    let snapshot = include_bytes!("../../lictor-archive/tests/data/consul-snapshot.tgz");
 
     restore(&node, snapshot).await.unwrap();
 

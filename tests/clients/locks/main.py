@@ -14,7 +14,7 @@ from server import Server
 
 HERE, CACHE = Path(__file__).parent, Path(os.environ["CLIENT_CACHE"])
 PATRONI = [sys.executable, HERE / "patroni_leader.py"]
-TEMPLATE = ["-dedup", "-template", f"{HERE}/client.toml:out"]
+TEMPLATE = ["-dedup", "-template", f"{HERE}/test-manifest.toml:out"]
 HOLDERS = {
     "`Lock` in consul/api v1.35.0": [CACHE / "api"],
     "`Lock` with `MonitorRetries`, as in `consul lock` and OpenTofu": [CACHE / "api", "retry"],

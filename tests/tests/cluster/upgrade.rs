@@ -1,5 +1,5 @@
 //! Mixed clusters of this build and the upgrade baseline, an older build whose commit is named in
-//! `tests/upgrade-baseline`.
+//! `tests/upgrade-baseline-commit`.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Compares the parser with results recorded from `hashicorp/hcl` 1.0.0 in `recorded.json`. A case without a
+//! Compares the parser with results recorded from `hashicorp/hcl` 1.0.0 in `go_parser_results.json`. A case without a
 //! value was rejected by that library.
 //!
 //! The Go library represents a block as a list of objects, with one element for each block of that name.
@@ -46,7 +46,7 @@ fn parser_matches_hashicorp_hcl() {
     let generated = std::env::var_os("HCL_RECORDS")
         .map(|file| std::fs::read_to_string(file).expect("HCL_RECORDS should name a readable file"));
     let cases: Vec<Value> =
-        serde_json::from_str(generated.as_deref().unwrap_or(include_str!("recorded.json")))
+        serde_json::from_str(generated.as_deref().unwrap_or(include_str!("go_parser_results.json")))
             .expect("recorded cases should be a JSON array");
     assert!(cases.len() > 50, "{}", cases.len());
     for case in cases {

@@ -1,4 +1,4 @@
-"""Reads client.toml files and generates docs/reference/clients.md from each client's most recent results."""
+"""Reads test-manifest.toml files and generates docs/reference/clients.md from each client's most recent results."""
 
 import json
 import tomllib
@@ -16,7 +16,7 @@ this page. Consul.NET, Micronaut and the PHP and Ruby clients have not been test
 
 def read_config(directory):
     """Returns a client's configuration, including the keys inherited from the client named by `extends`."""
-    config = tomllib.loads((directory / "client.toml").read_text())
+    config = tomllib.loads((directory / "test-manifest.toml").read_text())
     return {**read_config(directory.parent / config["extends"]), **config} if "extends" in config else config
 
 

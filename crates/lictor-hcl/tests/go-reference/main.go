@@ -1,5 +1,5 @@
 // Decodes 10,000 generated inputs, and the files given as arguments, with hashicorp/hcl. Prints the inputs and the results in
-// the format of ../recorded.json. `make hcl` compares the results with those of lictor-hcl.
+// the format of ../go_parser_results.json. `make hcl` compares the results with those of lictor-hcl.
 package main
 
 import (

@@ -1,6 +1,6 @@
 """Packs a root file system into an OCI image archive that `docker load` also accepts.
 
-Usage: oci.py ROOT ARCHITECTURE VERSION TIMESTAMP ARCHIVE
+Usage: oci_image.py ROOT ARCHITECTURE VERSION TIMESTAMP ARCHIVE
 
 The output is reproducible: all timestamps are TIMESTAMP (seconds since the Unix epoch), entries are sorted by name, and
 root owns everything except the data directory.
