@@ -26,4 +26,4 @@ pub use resolver::TokenResolver;
 pub use rule_sources::{RuleSource, SourcedRule, TokenPermissions};
 pub use secret::Secret;
 pub use settings::{AclSettings, DownPolicy};
-pub use token::{ANONYMOUS, ResolvedToken, TokenError, is_expired, now_ns};
+pub use token::{ResolvedToken, TokenError, is_expired, now_ns};

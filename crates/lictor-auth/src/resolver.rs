@@ -9,6 +9,7 @@ use bytes::Bytes;
 use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind};
 use lictor_agent::TokenKind;
 use lictor_node::Node;
+use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
 use lictor_proto::{ACL_CLUSTER_VERSION, go_compat};
 use lictor_state::State;
@@ -17,7 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::rule_sources::RuleSource;
 use crate::secret::Secret;
 use crate::settings::{AclSettings, DownPolicy};
-use crate::token::{ANONYMOUS, ResolvedToken, TokenError, is_expired};
+use crate::token::{ResolvedToken, TokenError, is_expired};
 
 /// Maximum number of cached tokens, and separately of cached policies. A full cache is cleared entirely;
 /// resolving a token again takes a few microseconds.
@@ -110,7 +111,7 @@ impl TokenResolver {
         let token = state
             .acl_token_by_secret(secret.as_str())
             .filter(|token| !is_expired(token));
-        if token.is_none() && secret.as_str() != ANONYMOUS {
+        if token.is_none() && secret.as_str() != ANONYMOUS_SECRET {
             if let Some(resolved) = self.recovery(secret) {
                 return Ok(resolved);
             }
@@ -206,7 +207,7 @@ impl TokenResolver {
             return Err(TokenError::DisabledOnServers);
         }
         let token = granted.token.filter(|token| !is_expired(token));
-        if token.is_none() && secret.as_str() != ANONYMOUS {
+        if token.is_none() && secret.as_str() != ANONYMOUS_SECRET {
             self.token_cache.write().remove(&secret);
             return Err(TokenError::NotFound);
         }

@@ -8,11 +8,12 @@ use bytes::Bytes;
 use lictor_acl::{
     Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind, Rule, Template,
 };
+use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use lictor_proto::v1::{AclIdentity, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow};
 use lictor_state::State;
 
 use crate::resolver::TokenResolver;
-use crate::token::{ANONYMOUS, TokenError, is_expired};
+use crate::token::{TokenError, is_expired};
 
 /// The source of a set of rules attached to a token or role.
 #[derive(Debug, Clone, Copy)]
@@ -167,7 +168,7 @@ impl TokenResolver {
         let secret = Some(secret).filter(|secret| !secret.is_empty());
         let token = match accessor {
             Some(accessor) => state.acl_token(accessor),
-            None => state.acl_token_by_secret(secret.unwrap_or(ANONYMOUS)),
+            None => state.acl_token_by_secret(secret.unwrap_or(ANONYMOUS_SECRET)),
         };
         let token = token.filter(|token| !is_expired(token)).map(|token| &**token);
         if token.is_none() && (accessor.is_some() || secret.is_some()) {

@@ -3,9 +3,8 @@
 use std::hash::{Hash, Hasher};
 use std::sync::LazyLock;
 
+use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use subtle::ConstantTimeEq as _;
-
-use crate::token::ANONYMOUS;
 
 /// A token secret whose equality check runs in constant time.
 #[derive(Clone)]
@@ -21,12 +20,8 @@ impl Secret {
     /// Returns the anonymous token's secret if this one is empty.
     #[inline]
     pub(crate) fn or_anonymous(&self) -> &Self {
-        static ANONYMOUS_SECRET: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS.into()));
-        if self.0.is_empty() {
-            &ANONYMOUS_SECRET
-        } else {
-            self
-        }
+        static ANONYMOUS: LazyLock<Secret> = LazyLock::new(|| Secret(ANONYMOUS_SECRET.into()));
+        if self.0.is_empty() { &ANONYMOUS } else { self }
     }
 }
 

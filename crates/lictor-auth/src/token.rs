@@ -9,9 +9,6 @@ use lictor_proto::LogIndex;
 use lictor_proto::v1::AclTokenRow;
 use lictor_state::{State, WatchScope};
 
-/// Secret ID of the anonymous token, which applies to requests without a token.
-pub const ANONYMOUS: &str = "anonymous";
-
 /// The reason why a token could not be resolved.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TokenError {
@@ -131,7 +128,8 @@ impl ResolvedToken {
 /// Returns `true` if the token has expired. The leader deletes expired tokens shortly afterwards.
 #[inline]
 pub fn is_expired(token: &AclTokenRow) -> bool {
-    token.expires_ns != 0 && token.expires_ns <= now_ns()
+    // The first condition avoids reading the clock for tokens that never expire.
+    token.expires_ns != 0 && token.is_expired_at(now_ns())
 }
 
 /// Returns the current Unix time in nanoseconds, the unit of token timestamps.

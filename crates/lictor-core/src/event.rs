@@ -8,7 +8,10 @@ use lictor_proto::{LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition, Membership, Output, Proposal, ProposalId, ReadId};
 use lictor_session::SessionManager;
 
-use crate::{AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, ReadPolicy};
+use crate::{
+    AclCheck, AclConfig, AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand,
+    ReadPolicy,
+};
 
 /// An input to [`crate::Server::step`].
 #[derive(Debug)]
@@ -34,6 +37,11 @@ pub enum Event {
     TimerDue,
     /// The result of [`Action::CollectHealth`].
     HealthCollected(LeadershipEpoch, Box<AutopilotInput>),
+    /// ACLs are enabled, so this server must initialize them and reap expired tokens while it is the leader.
+    /// Sent at most once.
+    EnableAcls(AclConfig),
+    /// The result of [`Action::CheckAcls`].
+    AclsChecked(LeadershipEpoch, Option<Box<DueAclCommand>>),
     /// The result of [`Action::PinSnapshot`]: the snapshot's ID, its last log position and its Raft
     /// membership.
     SnapshotPinned(u64, LogPosition, Membership),
@@ -81,6 +89,8 @@ pub enum Action {
     ArmTimers(LeadershipEpoch),
     /// Collect an [`AutopilotInput`], then send [`Event::HealthCollected`].
     CollectHealth(LeadershipEpoch),
+    /// Call [`AclCheck::run`] with the published state, and send the event that it returns.
+    CheckAcls(AclCheck),
     /// After the work already queued for the apply stage, pin the state as a Raft snapshot with this ID for
     /// this follower.
     PinSnapshot(u64, RaftId),

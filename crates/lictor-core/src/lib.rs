@@ -3,7 +3,7 @@
 //! ```text
 //!                 ┌─ Server ──────────────────────────────────────────────┐
 //! Event ────────> │ Raft     role        proposals        ReadIndex       │ ───> Action
-//! StepContext ──> │ timers   autopilot   Raft snapshots   shutdown        │ ───> next deadline
+//! StepContext ──> │ timers   autopilot   ACLs   Raft snapshots   shutdown │ ───> next deadline
 //!                 └───────────────────────────────────────────────────────┘
 //! ```
 //! [`Server::step`] consumes events and returns an ordered list of actions. The threads of `lictor-node`
@@ -20,6 +20,7 @@
 //! The crate also defines the storage interfaces ([`Checkpoint`], [`BootstrapStore`] and [`WatermarkStore`]),
 //! so that `lictor-node` and `lictor-store` do not depend on each other.
 
+mod acl;
 mod autopilot;
 mod event;
 mod health;
@@ -32,6 +33,7 @@ mod snapshot_pins;
 mod storage;
 mod timers;
 
+pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use autopilot::{
     AddMemberRequest, AutopilotConfig, REMOVED_BY_OPERATOR, deregister_command, updated_member,
 };

@@ -11,16 +11,19 @@ use std::time::Duration;
 
 use lictor_proto::v1::SnapshotDescriptor;
 use lictor_proto::{Command, LogIndex, MonoTime, RaftId};
-use lictor_raft::{Core, Input, LogReader, Output, Proposal, ProposalId, ReadId, RejectReason, RoleChange};
+use lictor_raft::{
+    Core, Input, LogReader, Output, Proposal, ProposalId, ReadId, RejectReason, RoleChange, Status,
+};
 use prost::Message as _;
 
+use crate::acl::AclTasks;
 use crate::autopilot::{self, Autopilot, AutopilotPlan};
 use crate::proposal_batcher::{InflightStatus, ProposalBatcher};
 use crate::read_index::ReadIndexQueue;
 use crate::snapshot_pins::SnapshotPins;
 use crate::{
-    Action, AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, Event, LeadershipEpoch,
-    ProposeError, ReadPolicy, Role, StepContext, Timers,
+    Action, AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand, Event,
+    LeadershipEpoch, ProposeError, ReadPolicy, Role, StepContext, Timers,
 };
 
 /// Delay before the leader sends followers a new commit index in a message of its own. It is longer than a
@@ -68,6 +71,7 @@ pub struct Server<R: LogReader> {
     no_op: Option<LogIndex>,
     epoch: LeadershipEpoch,
     leader_state: LeaderState,
+    acl: AclTasks,
     /// Whether the local state failed the consistency check and is being fetched from another server.
     is_resyncing: bool,
     stopping_since: Option<Duration>,
@@ -119,6 +123,7 @@ impl<R: LogReader> Server<R> {
             no_op: None,
             epoch: LeadershipEpoch::default(),
             leader_state: LeaderState::default(),
+            acl: AclTasks::default(),
             is_resyncing: false,
             stopping_since: None,
             batcher: ProposalBatcher::default(),
@@ -250,13 +255,17 @@ impl<R: LogReader> Server<R> {
             Event::MembershipChanged(membership) => self.membership = membership,
             Event::TimersArmed(epoch) if epoch == self.epoch => {
                 self.leader_state.next_autopilot_run = Some((self.now, LogIndex(0)));
+                self.acl.restart();
                 self.set_role(Role::Leader);
             }
             Event::HealthCollected(epoch, autopilot_input) if epoch == self.epoch => {
                 self.run_autopilot(&autopilot_input);
             }
+            Event::EnableAcls(config) => self.acl.enable(config),
+            Event::AclsChecked(epoch, due) if epoch == self.epoch => self.finish_acl_check(due.as_deref()),
             // Nothing to do: every step checks the timers, and results from an earlier epoch are ignored.
-            Event::TimerDue | Event::TimersArmed(_) | Event::HealthCollected(..) => {}
+            Event::TimerDue | Event::TimersArmed(_) | Event::HealthCollected(..) | Event::AclsChecked(..) => {
+            }
             Event::SnapshotPinned(id, position, members) => match self.pins.follower(id) {
                 Some(to) => {
                     let descriptor = SnapshotDescriptor { id }.encode_to_vec();
@@ -376,10 +385,11 @@ impl<R: LogReader> Server<R> {
         }
     }
 
-    /// Performs the leader's background work: arming timers, scheduling autopilot and proposing expiries.
+    /// Performs the leader's background work: arming timers, scheduling autopilot and ACL checks, and
+    /// proposing expiries.
     fn run_leader_tasks(&mut self, context: StepContext<'_>) {
         let Some(no_op) = self.no_op else { return };
-        let (applied, millis) = (self.raft.status().applied, self.millis());
+        let (Status { term, applied, .. }, millis) = (self.raft.status(), self.millis());
         let leader_state = &mut self.leader_state;
         if self.role == Role::NoLeader
             && applied >= no_op
@@ -392,6 +402,8 @@ impl<R: LogReader> Server<R> {
         if self.role != Role::Leader {
             return;
         }
+        let acl_check = self.acl.start_check(self.epoch, term, applied, self.now);
+        self.actions.extend(acl_check.map(Action::CheckAcls));
         // A leader that was paused may have been deposed and would consider all peers and sessions dead. So
         // it acts only under a valid lease or after a ReadIndex request has confirmed its leadership.
         let is_verified =
@@ -431,6 +443,7 @@ impl<R: LogReader> Server<R> {
         leader_state.next_deadline = next
             .into_iter()
             .chain(leader_state.next_autopilot_run.map(|(at, _)| later(at)))
+            .chain(self.acl.next_deadline().map(later))
             .min();
         if !is_verified
             && leader_state.verify_request.is_none()
@@ -443,6 +456,17 @@ impl<R: LogReader> Server<R> {
             });
         }
         self.propose_internal(due);
+    }
+
+    /// Proposes the command that an ACL check found to be due, if it can succeed.
+    fn finish_acl_check(&mut self, due: Option<&DueAclCommand>) {
+        let (before, version) = (self.raft.status(), self.membership.cluster_version());
+        let command = self.acl.finish_check(due, before.term, version, self.now);
+        self.propose_internal(command.into_iter().collect());
+        let last = self.raft.status().last;
+        if let Some(due) = due.filter(|_| last > before.last) {
+            self.acl.record_proposed(due, last);
+        }
     }
 
     fn cluster_health(&self) -> ClusterHealth {

@@ -36,7 +36,6 @@ use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
 use crate::request::limits::Limits;
 use crate::request::options::Options;
-use crate::routes::acl::leader_tasks;
 use crate::routes::{event, table};
 
 /// A bound socket to serve the API on.
@@ -143,14 +142,9 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         ));
     }
     if let Some(access) = &api.options().acl {
-        let acl_maintenance = leader_tasks::run(Arc::clone(&api), access.initial_management.clone());
-        let mut stage_rx = stage.subscribe();
-        tasks.spawn(async move {
-            tokio::select! {
-                () = acl_maintenance => {}
-                _ = stage_rx.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
-            }
-        });
+        let initial_management = access.initial_management.clone();
+        api.node
+            .enable_acl_tasks(lictor_node::AclConfig { initial_management });
     }
     let (event_api, mut stage_rx) = (Arc::clone(&api), stage.subscribe());
     tasks.spawn(async move {

@@ -56,8 +56,8 @@ pub use consistency_check::ConsistencyReport;
 pub use identity::Identity;
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
-    AutopilotConfig, BootstrapStore, Checkpoint, CheckpointError, ClusterHealth, ClusterMembership,
-    ProposeError, ReadWatermark, WriteSet,
+    AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, Checkpoint, CheckpointError, ClusterHealth,
+    ClusterMembership, ProposeError, ReadWatermark, WriteSet,
 };
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_queue::attempt::{LockAttempt, LockRequest};

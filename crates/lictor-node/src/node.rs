@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_core::{Checkpoint, ClusterMembership, Event, ProposeError, Role, deregister_command};
+use lictor_core::{AclConfig, Checkpoint, ClusterMembership, Event, ProposeError, Role, deregister_command};
 use lictor_peer::Peers;
 use lictor_proto::v1::{RemainingTtlRequest, RemainingTtlsMessage, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
@@ -166,6 +166,14 @@ impl Node {
         // The pipeline starts only once, so this cannot fail.
         let _ = self.0.backlogs.set(pipeline.backlogs());
         Ok(pipeline)
+    }
+
+    /// Makes this server create the built-in ACL policies and tokens, and reap expired tokens, whenever it is
+    /// the leader. Call it once, at startup. Does nothing on a client agent.
+    pub fn enable_acl_tasks(&self, config: AclConfig) {
+        if !self.is_client() {
+            self.replica().notify(Event::EnableAcls(config));
+        }
     }
 
     /// Shuts the node down gracefully: transfers leadership, finishes in-flight proposals, flushes the

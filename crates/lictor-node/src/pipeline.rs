@@ -158,6 +158,7 @@ impl<S: LogStore, C: Checkpoint> Pipeline<S, C> {
             checkpoint: Arc::clone(&checkpoint_inbox),
             inline_sync_from: now(),
             record_acks_at: now(),
+            acl_inputs: Box::new(raft::system_acl_inputs),
             actions: Vec::new(),
         };
         replica.raft_status.set_started();

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_core::{BootstrapStore, Checkpoint, Event, ReadWatermark};
+use lictor_core::{AclCheckInputs, AclConfig, BootstrapStore, Checkpoint, Event, ReadWatermark};
 use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as PeerRole};
 use lictor_proto::v1::{BootstrapRecord, ServerRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
@@ -96,6 +96,16 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
     /// Returns the node handle that requests use.
     pub fn node(&self) -> &Node {
         &self.node
+    }
+
+    /// Calls [`Node::enable_acl_tasks`], with `inputs` in place of the wall clock and random IDs.
+    pub fn enable_acl_tasks(
+        &mut self,
+        config: AclConfig,
+        inputs: impl Fn() -> AclCheckInputs + Send + 'static,
+    ) {
+        self.stages.raft.acl_inputs = Box::new(inputs);
+        self.node.enable_acl_tasks(config);
     }
 
     /// Returns the status of the Raft core.

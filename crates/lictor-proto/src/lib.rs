@@ -6,6 +6,7 @@
 //! ```
 
 mod address;
+pub mod builtin_acl;
 mod command;
 pub mod go_compat;
 mod ids;

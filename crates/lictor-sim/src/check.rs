@@ -1,12 +1,14 @@
 //! Invariant checkers. Each checker is notified of events, keeps the state that it needs, and returns the
 //! first violation.
 
+mod acl;
 pub mod linearizability;
 mod locks;
 mod model;
 mod queues;
 mod raft;
 
+pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
 pub use locks::LockChecker;
 pub use model::ReferenceModel;
 pub(crate) use model::state_hash;

@@ -1,10 +1,11 @@
 //! Simulated clients, each with one request in flight. The workloads are registers and counters, bank
-//! transfers, locks, fair locks and blocking queries.
+//! transfers, locks, fair locks, blocking queries and ACL tokens.
 
 mod bank;
 mod fair_locks;
 mod locks;
 mod registers;
+mod tokens;
 mod watchers;
 
 use lictor_raft::SplitMix;
@@ -48,6 +49,7 @@ pub(crate) enum Client {
     Locks(Box<locks::LockClient>),
     Watcher(Box<watchers::WatchClient>),
     Queues(Box<fair_locks::FairLockClient>),
+    Tokens,
 }
 
 impl Client {
@@ -70,6 +72,7 @@ impl Client {
             Self::Locks(client) => client.next_request(context),
             Self::Watcher(client) => Some(client.next_request(context)),
             Self::Queues(client) => client.next_request(context),
+            Self::Tokens => tokens::next_request(context),
         }
     }
 
@@ -85,6 +88,7 @@ impl Client {
             Self::Locks(client) => client.on_reply(reply, context),
             Self::Watcher(client) => client.on_reply(reply),
             Self::Queues(client) => client.on_reply(reply, context),
+            Self::Tokens => Ok(()),
         }
     }
 }

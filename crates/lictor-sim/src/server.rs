@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lictor_node::{
-    AutopilotConfig, ClusterMembership, Identity, InitialState, Node, NodeOptions, ReadWatermark, SimNode,
+    AclCheckInputs, AclConfig, AutopilotConfig, ClusterMembership, Identity, InitialState, Node, NodeOptions,
+    ReadWatermark, SimNode,
 };
 use lictor_proto::v1::{NodeRow, Register, ServerRow, ServiceRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
@@ -27,7 +28,8 @@ use lictor_raft::{Config, EntryKind, LogEntry, LogPosition, MemLog, SimDisk, Spl
 use lictor_state::State;
 
 use crate::check::{
-    CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel, ensure,
+    CheckResult, INITIAL_MANAGEMENT, InvariantViolation, LockChecker, QueueChecker, RaftChecker,
+    ReferenceModel, ensure,
 };
 use crate::request::{PeerMessage, Reply, Request};
 use disk::{LogEvent, LogEvents, RecordingLog, SimCheckpoint};
@@ -124,6 +126,8 @@ pub struct RunStats {
     pub queued_lock_grants: u64,
     /// Number of keys deleted by TTL expiry.
     pub keys_expired: u64,
+    /// Number of expired ACL tokens that were reaped.
+    pub tokens_reaped: u64,
 }
 
 impl RunStats {
@@ -146,6 +150,7 @@ impl RunStats {
         self.fair_lock_grants += other.fair_lock_grants;
         self.queued_lock_grants += other.queued_lock_grants;
         self.keys_expired += other.keys_expired;
+        self.tokens_reaped += other.tokens_reaped;
     }
 }
 
@@ -252,6 +257,22 @@ fn identity(id: u64) -> Identity {
     }
 }
 
+/// Configures autopilot and enables ACLs on server `id`. Its wall clock is the true time since `epoch`.
+fn configure(sim_node: &mut SimNode<RecordingLog<MemLog>, SimCheckpoint>, id: u64, epoch: Instant) {
+    sim_node.node().configure_autopilot(AutopilotConfig {
+        server_stabilization_time: STABILIZATION_TIME,
+        ..AutopilotConfig::default()
+    });
+    let initial_management = INITIAL_MANAGEMENT.to_owned();
+    sim_node.enable_acl_tasks(AclConfig { initial_management }, move || {
+        let now_ns = (tokio::time::Instant::now().into_std() - epoch).as_nanos();
+        AclCheckInputs {
+            now_ns: u64::try_from(now_ns).unwrap_or(u64::MAX),
+            accessor_id: (u128::from(id) << 64 | now_ns).to_be_bytes(),
+        }
+    });
+}
+
 impl SimServer {
     /// Creates a machine. An initial member bootstraps a cluster with `peers`, which includes itself; any
     /// other server joins the cluster of `peers`.
@@ -331,11 +352,8 @@ impl SimServer {
             log,
             self.checkpoint.clone(),
         );
-        let sim_node = sim_node.map_err(|error| start_failed(&error))?;
-        sim_node.node().configure_autopilot(AutopilotConfig {
-            server_stabilization_time: STABILIZATION_TIME,
-            ..AutopilotConfig::default()
-        });
+        let mut sim_node = sim_node.map_err(|error| start_failed(&error))?;
+        configure(&mut sim_node, id, context.epoch);
         self.process = Some(Process {
             sim_node,
             tasks: Tasks::default(),

@@ -172,7 +172,8 @@ impl World {
             .map(initial_member)
             .map(|server| (server.id, server))
             .collect();
-        let clients = 6 + usize::try_from(random.below(5)).unwrap_or(0);
+        let numbered = 6 + usize::try_from(random.below(5)).unwrap_or(0);
+        let clients: Vec<_> = (0..numbered).map(Client::new).chain([Client::Tokens]).collect();
         let mut world = Self {
             now: 0,
             epoch: tokio::time::Instant::now().into_std(),
@@ -181,8 +182,8 @@ impl World {
             events: Slab::new(),
             servers,
             network: Network::default(),
-            clients: (0..clients).map(Client::new).collect(),
-            in_flight: vec![None; clients],
+            in_flight: vec![None; clients.len()],
+            clients,
             histories: Histories::default(),
             raft: RaftChecker::default(),
             model: ReferenceModel::default(),
@@ -202,7 +203,7 @@ impl World {
             let at = world.random.below(200_000);
             world.schedule(at, Event::Start(id));
         }
-        for client in 0..clients {
+        for client in 0..world.clients.len() {
             let at = SECOND / 2 + world.random.below(SECOND);
             world.schedule(at, Event::Client(client));
         }

@@ -36,6 +36,7 @@ fn invariants_hold_under_faults() {
         && stats.fair_lock_grants > RUNS
         && stats.queued_lock_grants > RUNS / 2
         && stats.keys_expired > RUNS
+        && stats.tokens_reaped > RUNS
         && stats.requests_completed > 100 * RUNS;
     assert!(enough, "the runs exercised too few events: {stats:?}");
 }

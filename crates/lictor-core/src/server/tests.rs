@@ -426,3 +426,27 @@ fn removed_server_rejoins_only_at_operator_request() {
         );
     }
 }
+
+fn hold_acl_checks(action: &Action) -> bool {
+    matches!(action, Action::CheckAcls(_))
+}
+
+#[test]
+fn only_a_leader_with_acls_enabled_checks_acls_and_one_check_runs_at_a_time() {
+    let mut pair = Pair::elected(0, hold_acl_checks);
+    pair.advance(2000);
+    assert_eq!(pair.held.len(), 0);
+
+    pair.deliver(0, Event::EnableAcls(crate::AclConfig::default()));
+    pair.advance(2000);
+    assert_eq!(pair.held.len(), 1);
+
+    pair.deliver(0, Event::AclsChecked(pair.leader().epoch, None));
+    pair.advance(1000);
+    assert_eq!(pair.held.len(), 2);
+
+    pair.deliver(0, Event::AclsChecked(pair.leader().epoch, None));
+    pair.deliver(0, Event::TransferLeadership(None));
+    pair.advance(2000);
+    assert_eq!(pair.held.len(), 2);
+}

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use lictor_acl::{Access as Level, Resource as Kind, ScanCursor};
-use lictor_auth::{
-    ANONYMOUS, AclSettings, ResolvedToken, Secret, TokenError, TokenPermissions, TokenResolver,
-};
+use lictor_auth::{AclSettings, ResolvedToken, Secret, TokenError, TokenPermissions, TokenResolver};
 use lictor_node::{AgentDenied, Node};
+use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use lictor_proto::v1::AclTokenRow;
 use lictor_proto::{Command, SessionId, go_compat};
 use lictor_state::State;
@@ -219,16 +218,18 @@ impl Permission<'_> {
         } else {
             format!(" on {}", go_compat::quote(&self.name))
         };
-        ApiError::forbidden(match resolved.token().filter(|token| token.secret != ANONYMOUS) {
-            Some(token) => format!(
-                "Permission denied: token with AccessorID '{}' {lacks}{on}",
-                SessionId::from_slice(&token.accessor).unwrap_or_default()
-            ),
-            None => format!(
-                "Permission denied: anonymous token {lacks}{on}. The anonymous token is used implicitly when a request does \
+        ApiError::forbidden(
+            match resolved.token().filter(|token| token.secret != ANONYMOUS_SECRET) {
+                Some(token) => format!(
+                    "Permission denied: token with AccessorID '{}' {lacks}{on}",
+                    SessionId::from_slice(&token.accessor).unwrap_or_default()
+                ),
+                None => format!(
+                    "Permission denied: anonymous token {lacks}{on}. The anonymous token is used implicitly when a request does \
                  not specify a token."
-            ),
-        })
+                ),
+            },
+        )
     }
 }
 

@@ -27,7 +27,6 @@ mod auth_methods;
 mod authorize;
 mod binding_rules;
 mod explain;
-pub(crate) mod leader_tasks;
 mod login;
 mod policies;
 mod roles;
@@ -46,19 +45,6 @@ pub(crate) use tokens::{bootstrap, create_token, token, token_self, tokens};
 
 /// Maximum request body size, chosen to fit a policy's rules, the largest field of any ACL request.
 const BODY_MAX_BYTES: usize = 1 << 20;
-
-/// ID of the built-in `global-management` policy.
-pub(crate) const MANAGEMENT_POLICY_ID: [u8; 16] = builtin_id(1);
-/// ID of the built-in `builtin/global-read-only` policy.
-pub(crate) const READ_ONLY_POLICY_ID: [u8; 16] = builtin_id(2);
-/// Accessor ID of the anonymous token, which applies to requests without a token.
-pub(crate) const ANONYMOUS_ACCESSOR_ID: [u8; 16] = builtin_id(2);
-
-const fn builtin_id(last: u8) -> [u8; 16] {
-    let mut id = [0; 16];
-    id[15] = last;
-    id
-}
 
 /// Returns a 401 error if ACLs are disabled.
 fn check_enabled(ctx: &RequestContext) -> Result<(), ApiError> {

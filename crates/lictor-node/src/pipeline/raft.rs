@@ -2,9 +2,9 @@
 //! standby thread take over if a disk write stalls.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use lictor_core::{Action, Event, ProposeError, Role, Server, StepContext};
+use lictor_core::{AclCheckInputs, Action, Event, ProposeError, Role, Server, StepContext};
 use lictor_proto::{Command, MonoTime};
 use lictor_raft::{CommittedEntry, Input, LogReader, LogWriter, Output, Proposal};
 use lictor_state::Outcome;
@@ -50,6 +50,8 @@ pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
     pub(crate) inline_sync_from: Instant,
     /// Next time to record the members' acknowledged log positions.
     pub(crate) record_acks_at: Instant,
+    /// Supplies the wall-clock time and a new ID for each ACL check. The simulator replaces it.
+    pub(crate) acl_inputs: Box<dyn Fn() -> AclCheckInputs + Send>,
     pub(crate) actions: Vec<Action>,
 }
 
@@ -215,6 +217,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                     .members
                     .collect_health(epoch, move |name| agents.registry.since_heartbeat(name));
             }
+            Action::CheckAcls(check) => {
+                let replica = &subsystems.replica;
+                replica.notify(check.run(&replica.view(), (self.acl_inputs)()));
+            }
             Action::PinSnapshot(snapshot_id, to) => {
                 expect_sent(self.apply.send(ApplyWork::PinSnapshot(snapshot_id, to)));
             }
@@ -364,6 +370,15 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 .iter()
                 .all(|entry| Command::is_single_key_write(&entry.data))
             && self.checkpoint.has_capacity()
+    }
+}
+
+/// Returns the system time and a random accessor ID.
+pub(super) fn system_acl_inputs() -> AclCheckInputs {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    AclCheckInputs {
+        now_ns: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX),
+        accessor_id: uuid::Uuid::new_v4().into_bytes(),
     }
 }
 

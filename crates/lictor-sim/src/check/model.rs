@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use lictor_proto::v1::KvLockEnqueue;
+use lictor_proto::v1::{AclDelete, KvLockEnqueue, acl_delete};
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
 use lictor_state::{Effect, Effects, State, snapshot};
 
-use super::{CheckResult, InvariantViolation, ensure};
+use super::{AclChecker, CheckResult, InvariantViolation, ensure};
 use crate::server::SimContext;
 
 /// States are compared at indexes that are multiples of this value.
@@ -24,6 +24,7 @@ pub struct ReferenceModel {
     state: State,
     /// Past reference states, by log index.
     states: BTreeMap<LogIndex, State>,
+    pub(crate) acl: AclChecker,
 }
 
 impl Default for ReferenceModel {
@@ -33,6 +34,7 @@ impl Default for ReferenceModel {
         Self {
             state,
             states: BTreeMap::new(),
+            acl: AclChecker::default(),
         }
     }
 }
@@ -91,7 +93,11 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
             _ => None,
         };
         context.stats.versioned_entries += u64::from(command.min_cluster_version() > 0);
+        if let Command::AclDelete(AclDelete { row }) = &command {
+            context.stats.tokens_reaped += u64::from(matches!(row, Some(acl_delete::Row::Token(_))));
+        }
         expires_keys = matches!(command, Command::KvExpire(_));
+        model.acl.on_command(&command, context.now * 1000)?;
         model.state.apply(index, term, &command, &mut effects);
         acquired = was_free.filter(|key| !is_free(&model.state, key));
     }

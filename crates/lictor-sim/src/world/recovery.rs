@@ -12,7 +12,7 @@ use crate::request::{Query, Row};
 use crate::server::serve::rows;
 use crate::server::{Micros, SimServer};
 
-/// Maximum time for the cluster to recover and expire all sessions.
+/// Maximum time for the cluster to recover, expire all sessions and reap all ACL tokens that expire.
 const RECOVERY_TIMEOUT: Micros = 30 * SECOND;
 
 impl World {
@@ -57,6 +57,9 @@ impl World {
                 && state.fair_lock_entries().next().is_none()
                 && state.lock_waiters().next().is_none()
                 && state.kv_ttls().next().is_none();
+            if self.model.acl.check_settled(&state).is_err() {
+                return false;
+            }
             let membership = server.process.as_ref().map(|process| process.node().membership());
             let is_complete = membership.is_some_and(|membership| {
                 self.all_servers_are_voters(&membership)
@@ -82,9 +85,10 @@ impl World {
                     membership.cluster_version(),
                 )
             });
+            let acls = self.model.acl.check_settled(&state);
             format!(
                 "\n  server {id}: applied {applied}, {sessions} sessions, {queued} waiters, cluster \
-                 version {version}, {members}, {status:?}"
+                 version {version}, {members}, {status:?}, ACLs: {acls:?}"
             )
         });
         servers.collect()

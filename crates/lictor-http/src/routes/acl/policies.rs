@@ -3,14 +3,15 @@
 use bytes::Bytes;
 use lictor_acl::Policy as Rules;
 use lictor_auth::is_valid_policy_name;
+use lictor_proto::builtin_acl::{MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 use lictor_proto::v1::{AclPolicyRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
-    MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID, authorize_write, body, check_body_id, check_enabled, delete,
-    format_id, hash, is_create, new_id, parse_id, read, set,
+    authorize_write, body, check_body_id, check_enabled, delete, format_id, hash, is_create, new_id,
+    parse_id, read, set,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_agent::decode::{DecodeError, Object};
 use lictor_auth::{DownPolicy, RuleSource, is_expired, now_ns};
+use lictor_proto::builtin_acl::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID};
 use lictor_proto::v1::{AclBootstrap, AclTokenRow, acl_delete, acl_set};
 use lictor_proto::{Command, go_compat};
 use lictor_state::{State, WatchScope};
@@ -14,10 +15,9 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    ANONYMOUS_ACCESSOR_ID, Attachments, Link, MANAGEMENT_POLICY_ID, NodeIdentity, ServiceIdentity,
-    TemplatedPolicy, authorize_write, body, check_enabled, delete, format_id, format_time, hash, links,
-    new_id, parse_id, parse_time, propose, read, resolve, set, to_links, to_node_identities,
-    to_service_identities, to_templated_policies,
+    Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body, check_enabled,
+    delete, format_id, format_time, hash, links, new_id, parse_id, parse_time, propose, read, resolve, set,
+    to_links, to_node_identities, to_service_identities, to_templated_policies,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
@@ -486,18 +486,6 @@ fn parse_client_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
     Ok(Some(Bytes::copy_from_slice(id.as_bytes())))
 }
 
-/// Builds a token that has the `global-management` policy.
-pub(crate) fn management_token(secret: String, description: &str) -> AclTokenRow {
-    AclTokenRow {
-        accessor: new_id(),
-        secret,
-        description: description.to_owned(),
-        policies: vec![Bytes::copy_from_slice(&MANAGEMENT_POLICY_ID)],
-        created_ns: now_ns(),
-        ..AclTokenRow::default()
-    }
-}
-
 /// Reads the reset index from the ACL bootstrap reset file. Returns 0 if the file is missing or invalid.
 async fn reset_index(file: &Path) -> u64 {
     let Ok(text) = tokio::fs::read_to_string(file).await else {
@@ -524,7 +512,7 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
         Some(_) => secret,
         None => Uuid::new_v4().to_string(),
     };
-    let row = management_token(secret, "Bootstrap Token (Global Management)");
+    let row = AclTokenRow::management(new_id(), secret, "Bootstrap Token (Global Management)", now_ns());
     let id = row.accessor.clone();
     let last = ctx.api.node.view().acl_bootstrap_index();
     let reset = match &ctx.api.options().acl {
