@@ -26,7 +26,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::ca::CertificateAuthority;
-use crate::definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
+use crate::definition::{
+    CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
+};
 use crate::events::Events;
 use crate::local::{
     LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, ScriptPolicy, Source,
@@ -57,29 +59,36 @@ pub struct Definitions {
     pub checks: Vec<CheckDefinition>,
 }
 
+/// An invalid definition in a configuration, with its position in the list.
+#[derive(Debug, thiserror::Error)]
+pub enum DefinitionListError {
+    /// An entry of `services` is invalid.
+    #[error("services[{}]: {}", .0, .1.config_file_message())]
+    Service(usize, DefinitionError),
+    /// An entry of `checks` is invalid.
+    #[error("checks[{}]: {}", .0, .1.config_file_message())]
+    Check(usize, DefinitionError),
+}
+
 impl Definitions {
     /// Parses the `services` and `checks` lists of a configuration.
     ///
     /// # Errors
     ///
-    /// Returns a message with the position of the first invalid definition and the reason.
-    pub fn from_json(services: Vec<Value>, checks: Vec<Value>) -> Result<Self, String> {
-        let services = services.into_iter().enumerate().map(|(at, value)| {
-            ServiceDefinition::from_file(value)
-                .map_err(|error| format!("services[{at}]: {}", error.config_file_message()))
+    /// Returns the position of the first invalid definition, and the reason.
+    pub fn from_json(services: Vec<Value>, checks: Vec<Value>) -> Result<Self, DefinitionListError> {
+        let services = services.into_iter().enumerate().map(|(index, value)| {
+            ServiceDefinition::from_file(value).map_err(|error| DefinitionListError::Service(index, error))
         });
-        let checks = checks.into_iter().enumerate().map(|(at, value)| {
-            CheckDefinition::from_file(value)
-                .map_err(|error| format!("checks[{at}]: {}", error.config_file_message()))
+        let checks = checks.into_iter().enumerate().map(|(index, value)| {
+            CheckDefinition::from_file(value).map_err(|error| DefinitionListError::Check(index, error))
         });
         Ok(Self {
             services: services.collect::<Result<_, _>>()?,
             checks: checks.collect::<Result<_, _>>()?,
         })
     }
-}
 
-impl Definitions {
     /// Returns all checks, including those embedded in services.
     fn all_checks(&self) -> impl Iterator<Item = &CheckDefinition> {
         let service_checks = self.services.iter().flat_map(|service| &service.checks);
@@ -87,10 +96,15 @@ impl Definitions {
     }
 }
 
+/// The reason why the process rejected its new configuration.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct ReloadError(pub Box<dyn std::error::Error + Send + Sync>);
+
 /// Callback that makes the process reload its configuration, for `/v1/agent/reload`. The process passes the
 /// new definitions to [`Agent::reload`] before the future resolves.
 pub type ReloadCallback =
-    Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> + Send + Sync>;
+    Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), ReloadError>> + Send>> + Send + Sync>;
 /// Callback that starts a graceful shutdown, for `/v1/agent/leave`.
 pub type LeaveCallback = Arc<dyn Fn() + Send + Sync>;
 
@@ -559,8 +573,8 @@ impl Agent {
     ///
     /// # Errors
     ///
-    /// Returns a message that explains why the configuration was rejected.
-    pub async fn request_reload(&self) -> Result<(), String> {
+    /// Returns an error if the process rejects the new configuration.
+    pub async fn request_reload(&self) -> Result<(), ReloadError> {
         match &self.shared.request_reload {
             Some(request) => request().await,
             None => Ok(()),

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_proto::go_compat::ParseDurationError;
 use serde_json::{Map, Value};
 
 /// An error decoding a JSON object. The messages follow Go's `encoding/json`, because clients display them.
@@ -24,9 +25,9 @@ pub enum DecodeError {
         /// The expected type.
         wanted: &'static str,
     },
-    /// A string is not a valid duration. Holds Go's error message.
-    #[error("{0}")]
-    Duration(String),
+    /// A string is not a valid duration.
+    #[error(transparent)]
+    Duration(ParseDurationError),
 }
 
 /// A JSON object whose fields are consumed one at a time.

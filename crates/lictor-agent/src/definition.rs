@@ -62,7 +62,7 @@ pub enum InvalidDefinition {
     Weights(&'static str),
     /// The service metadata exceeds a limit or has an invalid key.
     #[error("Invalid Service Meta: {0}")]
-    Meta(String),
+    Meta(MetaError),
     /// The service mesh settings are invalid. Holds one message per violation.
     #[error("Validation failed: {}", format_error_list(.0))]
     Mesh(Vec<String>),
@@ -477,15 +477,33 @@ pub fn is_wildcard_address(address: &str) -> bool {
     matches!(address, "0.0.0.0" | "::" | "[::]")
 }
 
+/// The reason why node or service metadata is invalid. The messages are Consul's.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MetaError {
+    /// There are too many entries.
+    #[error("Node metadata cannot contain more than 64 key/value pairs")]
+    TooManyPairs,
+    /// An entry has an invalid key or value.
+    #[error("Couldn't load metadata pair ('{key}', '{value}'): {violation}")]
+    InvalidPair {
+        /// The key of the entry.
+        key: String,
+        /// The value of the entry.
+        value: String,
+        /// The rule that the entry violates.
+        violation: &'static str,
+    },
+}
+
 /// Validates metadata against Consul's rules: at most 64 entries, keys of up to 128 bytes, and values of up
 /// to 512 bytes.
 ///
 /// # Errors
 ///
-/// Returns Consul's error message for the first violation.
-pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
+/// Returns the first violation.
+pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), MetaError> {
     if meta.len() > 64 {
-        return Err("Node metadata cannot contain more than 64 key/value pairs".to_owned());
+        return Err(MetaError::TooManyPairs);
     }
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     for (key, value) in meta {
@@ -502,9 +520,11 @@ pub fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
         } else {
             continue;
         };
-        return Err(format!(
-            "Couldn't load metadata pair ('{key}', '{value}'): {violation}"
-        ));
+        return Err(MetaError::InvalidPair {
+            key: key.clone(),
+            value: value.clone(),
+            violation,
+        });
     }
     Ok(())
 }

@@ -33,12 +33,13 @@ mod tokens;
 pub mod umask;
 
 pub use agent::{
-    Agent, Config, Definitions, Error, LeaveCallback, ReloadCallback, node_row, rfc3339, timestamp,
+    Agent, Config, DefinitionListError, Definitions, Error, LeaveCallback, ReloadCallback, ReloadError,
+    node_row, rfc3339, timestamp,
 };
 pub use ca::CertificateAuthority;
 pub use content_hash::content_hash;
 pub use definition::{CheckDefinition, CheckKind, DefinitionError, Health, ServiceDefinition};
 pub use events::{Event, Events};
 pub use local::{LocalError, ScriptPolicy};
-pub use probe::http::{HttpResponse, fetch, validate_ca_pem};
+pub use probe::http::{FetchError, HttpResponse, InvalidCaPem, fetch, validate_ca_pem};
 pub use tokens::{Secret, TokenKind, TokenMap, Tokens};

@@ -397,7 +397,7 @@ fn config_file_errors_include_definition_position() {
 
     let error = Definitions::from_json(services, Vec::new()).unwrap_err();
 
-    assert_eq!(error, "services[1]: json: unknown field \"prot\"");
+    assert_eq!(error.to_string(), "services[1]: json: unknown field \"prot\"");
 }
 
 #[tokio::test]

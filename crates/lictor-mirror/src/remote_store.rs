@@ -309,7 +309,7 @@ impl EntryStream {
             let object = self.objects.next(&mut rest);
             let read = self.chunk.len() - rest.len();
             self.chunk.advance(read);
-            if let Some(object) = object.map_err(|reason| stream_error(&self.store, &reason.trim_end()))? {
+            if let Some(object) = object.map_err(|reason| stream_error(&self.store, &reason))? {
                 let mut entry: KvEntry =
                     serde_json::from_slice(&object).map_err(|error| stream_error(&self.store, &error))?;
                 if !entry.key.starts_with(&self.store.prefix) {

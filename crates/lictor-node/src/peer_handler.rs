@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_peer::{BulkStream, Handler, RemotePeer, Role};
+use lictor_peer::{AdmitError, BulkStream, Handler, RemotePeer, Role};
 use lictor_proto::v1::AgentProposal;
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 use lictor_raft::{Input, PeerMessage};
@@ -144,21 +144,18 @@ where
 }
 
 impl Handler for PeerHandler {
-    fn admit(&self, remote: &RemotePeer) -> Result<(), String> {
+    fn admit(&self, remote: &RemotePeer) -> Result<(), AdmitError> {
         let Some(subsystems) = self.subsystems.upgrade() else {
-            return Err("the server is shutting down".to_owned());
+            return Err(AdmitError::ShuttingDown);
         };
         let identity = &remote.identity;
         if identity.raft_id == subsystems.replica.me || identity.name == subsystems.replica.identity.node {
-            return Err(format!(
-                "node name conflict: the server that received the connection is also named {}",
-                identity.name
-            ));
+            return Err(AdmitError::NameConflict(identity.name.clone()));
         }
         if let Some(net) = subsystems.transport.net.get() {
             let membership = subsystems.replica.membership.load();
             net.record_version(&membership, remote)
-                .map_err(|error| error.to_string())?;
+                .map_err(|error| AdmitError::Incompatible(error.into()))?;
             net.record_address(&membership, identity.raft_id, &identity.address);
         }
         Ok(())

@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use lictor_peer::{
-    BulkStream, ClusterId, Config, Handler, Identity, Limits, Peers, RemotePeer, RpcError, Security,
+    AdmitError, BulkStream, ClusterId, Config, Handler, Identity, Limits, Peers, RemotePeer, RpcError,
+    Security,
 };
 use lictor_proto::RaftId;
 use tokio::net::TcpListener;
@@ -38,7 +39,7 @@ struct CountingHandler {
 }
 
 impl Handler for CountingHandler {
-    fn admit(&self, _: &RemotePeer) -> Result<(), String> {
+    fn admit(&self, _: &RemotePeer) -> Result<(), AdmitError> {
         Ok(())
     }
 

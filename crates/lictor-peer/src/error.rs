@@ -2,6 +2,24 @@
 
 use std::io;
 
+/// The reason why [`Handler::admit`](crate::Handler::admit) rejected a peer. Both sides log the message.
+#[derive(Debug, thiserror::Error)]
+pub enum AdmitError {
+    /// The receiving server is shutting down.
+    #[error("the server is shutting down")]
+    ShuttingDown,
+    /// The receiver is a client agent, which accepts no peers.
+    #[error("this is a client agent, not a server")]
+    NotAServer,
+    /// The peer, whose node name is given, has the name or Raft ID of the receiving server.
+    #[error("node name conflict: the server that received the connection is also named {0}")]
+    NameConflict(String),
+    /// The cluster cannot accept the peer, for example because its version is too old. The message must be a
+    /// single line.
+    #[error(transparent)]
+    Incompatible(Box<dyn std::error::Error + Send + Sync>),
+}
+
 /// The reason why a Raft message was dropped instead of queued. The caller reports the peer as unreachable,
 /// and Raft retransmits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -8,6 +8,7 @@ use lictor_proto::RaftId;
 
 use crate::bulk::BulkStream;
 use crate::config::RemotePeer;
+use crate::error::AdmitError;
 
 /// Handles traffic from other servers.
 ///
@@ -20,8 +21,8 @@ pub trait Handler: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Returns a one-line reason that both sides log, for example that another member has the same node name.
-    fn admit(&self, remote: &RemotePeer) -> Result<(), String>;
+    /// Returns the reason for rejecting the peer, which both sides log.
+    fn admit(&self, remote: &RemotePeer) -> Result<(), AdmitError>;
 
     /// Handles a Raft message. Messages on one stream arrive in order, but urgent messages can overtake
     /// others. The implementation must drop the message if its queue is full.

@@ -289,7 +289,10 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
         }
         _ => {}
     }
-    local.handler.admit(remote).map_err(|text| truncate_reason(&text))
+    local
+        .handler
+        .admit(remote)
+        .map_err(|error| truncate_reason(&error.to_string()))
 }
 
 fn version_mismatch((low, high): (u8, u8)) -> String {

@@ -57,7 +57,7 @@ mod wire;
 
 pub use bulk::{BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, BulkReader, BulkStream, BulkWriter, RawStream};
 pub use config::{ClusterId, Config, Identity, Limits, RemotePeer, Role};
-pub use error::{NotSentReason, RaftSendError, ResponseLost, RpcError, SecurityError};
+pub use error::{AdmitError, NotSentReason, RaftSendError, ResponseLost, RpcError, SecurityError};
 pub use handler::Handler;
 pub use health::PeerHealth;
 pub use keyring::{CLUSTER_KEY_MIN_BYTES, KEYS_MAX};

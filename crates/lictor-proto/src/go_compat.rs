@@ -13,17 +13,44 @@ const UNITS: [(&str, u64); 8] = [
     ("h", 3_600_000_000_000),
 ];
 
+/// An error from [`parse_uint`]. Each variant holds the input.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseUintError {
+    /// The input is empty or contains a character that is not a digit.
+    #[error("strconv.ParseUint: parsing {}: invalid syntax", quote(.0))]
+    Syntax(Vec<u8>),
+    /// The value does not fit in 64 bits.
+    #[error("strconv.ParseUint: parsing {}: value out of range", quote(.0))]
+    Range(Vec<u8>),
+}
+
+/// An error from [`parse_duration`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseDurationError {
+    /// This input is malformed or out of range.
+    #[error("time: invalid duration {}", quote(.0.as_bytes()))]
+    Invalid(String),
+    /// A number in this input has no unit.
+    #[error("time: missing unit in duration {}", quote(.0.as_bytes()))]
+    MissingUnit(String),
+    /// The input uses a unit that Go does not define.
+    #[error("time: unknown unit {} in duration {}", quote(.unit.as_bytes()), quote(.text.as_bytes()))]
+    UnknownUnit {
+        /// The unknown unit.
+        unit: String,
+        /// The whole input.
+        text: String,
+    },
+}
+
 /// Parses an unsigned decimal number like Go's `strconv.ParseUint`, which accepts only digits.
 ///
 /// # Errors
 ///
-/// Returns Go's error message if the syntax is invalid or the value is out of range.
-pub fn parse_uint(text: &[u8]) -> Result<u64, String> {
+/// Returns an error if the syntax is invalid or the value is out of range.
+pub fn parse_uint(text: &[u8]) -> Result<u64, ParseUintError> {
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
-        return Err(format!(
-            "strconv.ParseUint: parsing {}: invalid syntax",
-            quote(text)
-        ));
+        return Err(ParseUintError::Syntax(text.to_vec()));
     }
     let mut value = 0u64;
     for digit in text {
@@ -31,10 +58,7 @@ pub fn parse_uint(text: &[u8]) -> Result<u64, String> {
             .checked_mul(10)
             .and_then(|v| v.checked_add(u64::from(digit - b'0')));
         let Some(next) = next else {
-            return Err(format!(
-                "strconv.ParseUint: parsing {}: value out of range",
-                quote(text)
-            ));
+            return Err(ParseUintError::Range(text.to_vec()));
         };
         value = next;
     }
@@ -45,9 +69,9 @@ pub fn parse_uint(text: &[u8]) -> Result<u64, String> {
 ///
 /// # Errors
 ///
-/// Returns the error message of Go's `time.ParseDuration` if the duration is invalid.
-pub fn parse_duration(text: &str) -> Result<i64, String> {
-    let invalid = || format!("time: invalid duration {}", quote(text.as_bytes()));
+/// Returns an error for the same inputs as Go's `time.ParseDuration`.
+pub fn parse_duration(text: &str) -> Result<i64, ParseDurationError> {
+    let invalid = || ParseDurationError::Invalid(text.to_owned());
     let (negative, mut rest) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
@@ -61,7 +85,7 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     }
     let mut total = 0u64;
     while !rest.is_empty() {
-        let (nanos, tail) = parse_component(text, rest, &invalid)?;
+        let (nanos, tail) = parse_component(text, rest)?;
         total = total
             .checked_add(nanos)
             .filter(|t| *t <= 1 << 63)
@@ -104,11 +128,8 @@ pub fn format_duration(nanos: i64) -> String {
 }
 
 /// Parses one number and its unit. Returns the value in nanoseconds and the remaining input.
-fn parse_component<'a>(
-    text: &str,
-    part: &'a str,
-    invalid: &dyn Fn() -> String,
-) -> Result<(u64, &'a str), String> {
+fn parse_component<'a>(text: &str, part: &'a str) -> Result<(u64, &'a str), ParseDurationError> {
+    let invalid = || ParseDurationError::Invalid(text.to_owned());
     let digits = |s: &str| s.bytes().take_while(u8::is_ascii_digit).count();
     let whole_len = digits(part);
     let whole = &part[..whole_len];
@@ -129,14 +150,11 @@ fn parse_component<'a>(
         .count();
     let unit = &rest[..unit_len];
     if unit.is_empty() {
-        return Err(format!(
-            "time: missing unit in duration {}",
-            quote(text.as_bytes())
-        ));
+        return Err(ParseDurationError::MissingUnit(text.to_owned()));
     }
     let Some((_, scale)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-        let (unit, text) = (quote(unit.as_bytes()), quote(text.as_bytes()));
-        return Err(format!("time: unknown unit {unit} in duration {text}"));
+        let (unit, text) = (unit.to_owned(), text.to_owned());
+        return Err(ParseDurationError::UnknownUnit { unit, text });
     };
     let whole = if whole.is_empty() {
         0
@@ -278,7 +296,7 @@ mod tests {
             ("1s2", r#"time: missing unit in duration "1s2""#),
             ("9999999999h", r#"time: invalid duration "9999999999h""#),
         ] {
-            assert_eq!(parse_duration(text), Err(error.to_owned()), "{text}");
+            assert_eq!(parse_duration(text).unwrap_err().to_string(), error, "{text}");
         }
     }
 
@@ -305,13 +323,13 @@ mod tests {
     fn number_errors_match_go() {
         assert_eq!(parse_uint(b"18446744073709551615"), Ok(u64::MAX));
         for text in ["", "-1", "+1", "0x10", "1.0", " 1", "1_0"] {
-            let error = parse_uint(text.as_bytes()).unwrap_err();
+            let error = parse_uint(text.as_bytes()).unwrap_err().to_string();
             assert_eq!(
                 error,
                 format!("strconv.ParseUint: parsing \"{text}\": invalid syntax")
             );
         }
-        let error = parse_uint(b"18446744073709551616").unwrap_err();
+        let error = parse_uint(b"18446744073709551616").unwrap_err().to_string();
         assert_eq!(
             error,
             "strconv.ParseUint: parsing \"18446744073709551616\": value out of range"

@@ -12,6 +12,20 @@ pub struct JsonArraySplitter {
     state: ScanState,
 }
 
+/// The reason why [`JsonArraySplitter`] rejected its input.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum JsonSplitError {
+    /// The input is not an array of objects.
+    #[error("expected a JSON array of key objects")]
+    Malformed,
+    /// An object is larger than this many bytes.
+    #[error("JSON object exceeds the size limit of {0} bytes")]
+    TooLarge(usize),
+    /// The input ends before the array is closed.
+    #[error("the JSON array of keys is truncated")]
+    Truncated,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ScanState {
     /// Before the opening bracket of the array.
@@ -50,8 +64,8 @@ impl JsonArraySplitter {
     ///
     /// # Errors
     ///
-    /// Returns a one-line message if the input is not an array of objects, or if an object is too large.
-    pub fn next(&mut self, rest: &mut &[u8]) -> Result<Option<Bytes>, String> {
+    /// Returns an error if the input is not an array of objects, or if an object is too large.
+    pub fn next(&mut self, rest: &mut &[u8]) -> Result<Option<Bytes>, JsonSplitError> {
         let bytes = *rest;
         let (mut begin, mut offset) = (0, 0);
         while let Some(&byte) = bytes.get(offset) {
@@ -84,12 +98,9 @@ impl JsonArraySplitter {
         Ok(None)
     }
 
-    fn append(&mut self, bytes: &[u8]) -> Result<(), String> {
+    fn append(&mut self, bytes: &[u8]) -> Result<(), JsonSplitError> {
         if self.buffer.len() + bytes.len() > self.max_bytes {
-            return Err(format!(
-                "JSON object exceeds the size limit of {} bytes\n",
-                self.max_bytes
-            ));
+            return Err(JsonSplitError::TooLarge(self.max_bytes));
         }
         self.buffer.extend_from_slice(bytes);
         Ok(())
@@ -99,17 +110,17 @@ impl JsonArraySplitter {
     ///
     /// # Errors
     ///
-    /// Returns a one-line message if the array is truncated.
-    pub fn finish(&self) -> Result<(), String> {
+    /// Returns an error if the array is truncated.
+    pub fn finish(&self) -> Result<(), JsonSplitError> {
         match self.state {
             ScanState::End => Ok(()),
-            _ => Err("the JSON array of keys is truncated\n".to_owned()),
+            _ => Err(JsonSplitError::Truncated),
         }
     }
 }
 
 impl ScanState {
-    fn advance(self, byte: u8) -> Result<Self, String> {
+    fn advance(self, byte: u8) -> Result<Self, JsonSplitError> {
         let in_object = |depth| Self::InObject {
             depth,
             text: StringState::Outside,
@@ -135,7 +146,7 @@ impl ScanState {
             (Self::ArrayOpened | Self::AfterComma, b'{') => in_object(1),
             (Self::ArrayOpened | Self::AfterObject, b']') => Self::End,
             (Self::AfterObject, b',') => Self::AfterComma,
-            _ => return Err("expected a JSON array of key objects\n".to_owned()),
+            _ => return Err(JsonSplitError::Malformed),
         })
     }
 }
@@ -144,7 +155,7 @@ impl ScanState {
 mod tests {
     use super::*;
 
-    fn split(chunks: &[&str]) -> Result<Vec<String>, String> {
+    fn split(chunks: &[&str]) -> Result<Vec<String>, JsonSplitError> {
         let mut splitter = JsonArraySplitter::new(64);
         let mut found = Vec::new();
         for chunk in chunks {

@@ -55,12 +55,12 @@ pub use changes::{KeySelector, KvChange};
 pub use codec::CodecError;
 pub use composite_key::fold_name;
 pub use explain::{KvWriteDetails, RefusalReason};
-pub use loader::{KvPartition, LoadError, Loader};
+pub use loader::{IndexMismatch, KvPartition, LoadError, Loader};
 pub use lock_queue::{QueueLease, QueueOutcome};
 pub use outcome::{
     ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
 };
-pub use restore::RESTORE_INDEX_MAX;
+pub use restore::{InvalidRestoreState, RESTORE_INDEX_MAX};
 pub use row::{Author, IndexedKey, KvFields, KvRow};
 pub use schema::{Table, TableRow};
 pub use tree::prefix_end;

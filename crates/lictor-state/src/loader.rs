@@ -146,16 +146,21 @@ impl Loader {
     }
 }
 
+/// The error of [`State::verify`]. Holds the name of the first derived index that differs from its rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct IndexMismatch(pub &'static str);
+
 impl State {
     /// Checks the derived indexes by rebuilding them from the rows. This is slow.
     ///
     /// # Errors
     ///
     /// Returns the name of the first index that differs.
-    pub fn verify(&self) -> Result<(), &'static str> {
+    pub fn verify(&self) -> Result<(), IndexMismatch> {
         let mut loader = Loader::new(&self.meta());
         for row in self.dump() {
-            loader.push(row).map_err(|_| "rows")?;
+            loader.push(row).map_err(|_| IndexMismatch("rows"))?;
         }
         let rebuilt = loader.finish();
         let (catalog, other) = (&self.catalog, &rebuilt.catalog);
@@ -199,7 +204,7 @@ impl State {
         tables
             .iter()
             .find(|(_, same)| !same)
-            .map_or(Ok(()), |(name, _)| Err(*name))
+            .map_or(Ok(()), |(name, _)| Err(IndexMismatch(name)))
     }
 }
 

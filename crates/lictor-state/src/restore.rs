@@ -16,6 +16,26 @@ use crate::indexed_table::IndexedTable;
 /// The highest index that a restored snapshot may contain. It leaves ample headroom before `u64` overflows.
 pub const RESTORE_INDEX_MAX: u64 = 1 << 60;
 
+/// The reason why a state that was loaded from a snapshot file cannot be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidRestoreState {
+    /// An index is above [`RESTORE_INDEX_MAX`].
+    #[error("an index exceeds the supported maximum")]
+    IndexTooLarge,
+    /// A key's TTL is longer than the API accepts.
+    #[error("the TTL of a key exceeds the maximum")]
+    KeyTtlTooLong,
+    /// A session's TTL is longer than the API accepts.
+    #[error("the TTL of a session exceeds the maximum")]
+    SessionTtlTooLong,
+    /// A secret ID is not unique.
+    #[error("two ACL tokens have the same secret ID")]
+    DuplicateSecret,
+    /// A name is not unique within its table.
+    #[error("two ACL policies, ACL roles or prepared queries have the same name")]
+    DuplicateName,
+}
+
 impl State {
     /// Returns the state that results from restoring `snapshot` at the given log entry.
     ///
@@ -98,29 +118,28 @@ impl State {
     ///
     /// # Errors
     ///
-    /// Returns a description of the problem if an index or TTL is out of range, or if a secret or name is not
-    /// unique.
-    pub fn validate_for_restore(&self) -> Result<(), &'static str> {
+    /// Returns an error if an index or TTL is out of range, or if a secret or name is not unique.
+    pub fn validate_for_restore(&self) -> Result<(), InvalidRestoreState> {
         if self.newest_index() > RESTORE_INDEX_MAX {
-            return Err("an index exceeds the supported maximum");
+            return Err(InvalidRestoreState::IndexTooLarge);
         }
         let ttl_max_ms = duration_ms(SESSION_TTL_MAX);
         let kv_ttl_max_ms = duration_ms(KV_TTL_MAX);
         if self.kv_ttls().any(|row| row.ttl_ms > kv_ttl_max_ms) {
-            return Err("the TTL of a key exceeds the maximum");
+            return Err(InvalidRestoreState::KeyTtlTooLong);
         }
         if self.sessions().any(|session| session.ttl_ms > ttl_max_ms) {
-            return Err("the TTL of a session exceeds the maximum");
+            return Err(InvalidRestoreState::SessionTtlTooLong);
         }
         let acl = &self.acl;
         if acl.tokens.has_duplicate_index_keys() {
-            return Err("two ACL tokens have the same secret ID");
+            return Err(InvalidRestoreState::DuplicateSecret);
         }
         if acl.policies.has_duplicate_index_keys()
             || acl.roles.has_duplicate_index_keys()
             || self.queries.has_duplicate_index_keys()
         {
-            return Err("two ACL policies, ACL roles or prepared queries have the same name");
+            return Err(InvalidRestoreState::DuplicateName);
         }
         Ok(())
     }

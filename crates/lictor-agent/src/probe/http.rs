@@ -32,15 +32,32 @@ enum Hop {
     Redirect(Uri, StatusCode),
 }
 
+/// An error from [`fetch`]. The message has the format of Go's HTTP client.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{method} {url:?}: {cause}")]
+pub struct FetchError {
+    method: String,
+    url: String,
+    cause: String,
+}
+
+/// The error for PEM text that contains no valid CA certificate. The message is Consul's.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("could not parse CA PEM value successfully")]
+pub struct InvalidCaPem;
+
 /// Sends a request and returns the response. The server's certificate is verified against the CA certificates
 /// in `ca_pem`, or against the system roots if `ca_pem` is empty. The caller must apply a timeout.
 ///
 /// # Errors
 ///
-/// Returns a message in the format of Go's HTTP client if the request fails or the response body exceeds 1
-/// MiB.
-pub async fn fetch(request: &HttpRequest, ca_pem: &str) -> Result<HttpResponse, String> {
-    let failed = |cause: String| format!("{} {:?}: {cause}", go_method_name(request), request.url);
+/// Returns an error if the request fails or the response body exceeds 1 MiB.
+pub async fn fetch(request: &HttpRequest, ca_pem: &str) -> Result<HttpResponse, FetchError> {
+    let failed = |cause| FetchError {
+        method: go_method_name(request),
+        url: request.url.clone(),
+        cause,
+    };
     let response = follow_redirects(request, ca_pem, usize::MAX)
         .await
         .map_err(failed)?;
@@ -54,8 +71,8 @@ pub async fn fetch(request: &HttpRequest, ca_pem: &str) -> Result<HttpResponse, 
 ///
 /// # Errors
 ///
-/// Returns Consul's error message if it contains none.
-pub fn validate_ca_pem(pem: &str) -> Result<(), String> {
+/// Returns an error if it contains none.
+pub fn validate_ca_pem(pem: &str) -> Result<(), InvalidCaPem> {
     tls::roots(pem).map(drop)
 }
 

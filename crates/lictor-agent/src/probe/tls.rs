@@ -11,6 +11,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::http::InvalidCaPem;
+
 /// Common locations of the system CA bundle on Linux.
 const ROOT_FILES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -48,7 +50,7 @@ pub(super) async fn connect_with_ca(
         "" => config(false, Protocol::Unspecified)?,
         _ => Arc::new(
             builder()?
-                .with_root_certificates(roots(ca_pem)?)
+                .with_root_certificates(roots(ca_pem).map_err(|error| error.to_string())?)
                 .with_no_client_auth(),
         ),
     };
@@ -106,11 +108,11 @@ fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, String> {
 /// # Errors
 ///
 /// Returns an error if `pem` contains no valid certificate.
-pub(super) fn roots(pem: &str) -> Result<RootCertStore, String> {
+pub(super) fn roots(pem: &str) -> Result<RootCertStore, InvalidCaPem> {
     let mut roots = RootCertStore::empty();
     let found = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok);
     match roots.add_parsable_certificates(found) {
-        (0, _) => Err("could not parse CA PEM value successfully".to_owned()),
+        (0, _) => Err(InvalidCaPem),
         _ => Ok(roots),
     }
 }

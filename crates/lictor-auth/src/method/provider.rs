@@ -35,7 +35,9 @@ pub(super) async fn send(request: &HttpRequest, ca_certs: &str) -> Result<(Statu
     static REQUEST_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_REQUESTS_MAX);
     let response = async {
         let _permit = REQUEST_PERMITS.acquire().await;
-        lictor_agent::fetch(request, ca_certs).await
+        lictor_agent::fetch(request, ca_certs)
+            .await
+            .map_err(|error| error.to_string())
     };
     let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
     let response = response.map_err(|_| format!("{:?}: context deadline exceeded", request.url))??;

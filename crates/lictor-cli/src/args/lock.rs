@@ -67,6 +67,6 @@ impl SignedDuration {
     }
 }
 
-pub(crate) fn parse_signed_duration(text: &str) -> Result<SignedDuration, String> {
+pub(crate) fn parse_signed_duration(text: &str) -> Result<SignedDuration, go_compat::ParseDurationError> {
     go_compat::parse_duration(text).map(SignedDuration)
 }

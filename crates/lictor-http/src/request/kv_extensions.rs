@@ -139,7 +139,8 @@ pub(crate) fn ttl_ms(query: Query<'_>) -> Result<Option<u64>, ApiError> {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(&value);
-    let nanos = go_compat::parse_duration(&text).map_err(|reason| invalid_param("ttl", &value, &reason))?;
+    let nanos =
+        go_compat::parse_duration(&text).map_err(|error| invalid_param("ttl", &value, &error.to_string()))?;
     let ttl = Duration::from_nanos(u64::try_from(nanos).unwrap_or(0));
     if !(KV_TTL_MIN..=KV_TTL_MAX).contains(&ttl) {
         return Err(invalid_param("ttl", &value, "must be between 1s and 366 days"));

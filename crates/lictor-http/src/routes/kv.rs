@@ -479,7 +479,7 @@ fn write_response(ctx: &RequestContext, outcome: Outcome) -> Result<Reply, ApiEr
 fn number(query: Query<'_>, name: &str) -> Result<Option<u64>, ApiError> {
     query
         .get(name)
-        .map(|text| go_compat::parse_uint(&text).map_err(ApiError::internal))
+        .map(|text| go_compat::parse_uint(&text).map_err(|error| ApiError::internal(error.to_string())))
         .transpose()
 }
 

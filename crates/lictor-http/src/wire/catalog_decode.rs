@@ -105,7 +105,7 @@ pub(crate) enum InvalidService {
     Meta {
         node: String,
         id: String,
-        reason: String,
+        reason: definition::MetaError,
     },
 }
 

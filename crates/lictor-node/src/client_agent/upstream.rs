@@ -13,7 +13,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_core::{ProposeError, address};
 use lictor_peer::{
-    BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError, SecurityError,
+    AdmitError, BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError,
+    SecurityError,
 };
 use lictor_proto::v1::{
     AckReply, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, ProposeReply, Register,
@@ -154,8 +155,8 @@ impl EventDeduplicator {
 pub(crate) struct RejectAllHandler;
 
 impl Handler for RejectAllHandler {
-    fn admit(&self, _: &RemotePeer) -> Result<(), String> {
-        Err("this is a client agent, not a server".to_owned())
+    fn admit(&self, _: &RemotePeer) -> Result<(), AdmitError> {
+        Err(AdmitError::NotAServer)
     }
 
     fn on_raft_message(&self, _: RaftId, _: Bytes) {}

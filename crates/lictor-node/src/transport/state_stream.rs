@@ -139,7 +139,7 @@ async fn receive(mut reader: BulkReader) -> io::Result<LoadedSnapshot> {
 mod tests {
     use futures_util::future::{self, BoxFuture};
     use lictor_peer::{
-        BulkStream, ClusterId, Config, Handler, Identity, Limits, Peers, RemotePeer, Security,
+        AdmitError, BulkStream, ClusterId, Config, Handler, Identity, Limits, Peers, RemotePeer, Security,
     };
     use lictor_proto::v1::KvSet;
     use lictor_proto::{Command, Term};
@@ -156,7 +156,7 @@ mod tests {
     struct StreamCollector(mpsc::Sender<BulkStream>);
 
     impl Handler for StreamCollector {
-        fn admit(&self, _: &RemotePeer) -> Result<(), String> {
+        fn admit(&self, _: &RemotePeer) -> Result<(), AdmitError> {
             Ok(())
         }
 

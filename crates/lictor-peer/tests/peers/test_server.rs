@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_peer::{
-    BulkStream, ClusterId, Config, Handler, Identity, Limits, NotSentReason, Peers, RemotePeer, Role,
-    RpcError, Security,
+    AdmitError, BulkStream, ClusterId, Config, Handler, Identity, Limits, NotSentReason, Peers, RemotePeer,
+    Role, RpcError, Security,
 };
 use lictor_proto::RaftId;
 use parking_lot::{Condvar, Mutex};
@@ -76,9 +76,11 @@ impl Drop for OnDrop {
 }
 
 impl Handler for RecordingHandler {
-    fn admit(&self, remote: &RemotePeer) -> Result<(), String> {
+    fn admit(&self, remote: &RemotePeer) -> Result<(), AdmitError> {
         if self.rejected_name == Some(&remote.identity.name) {
-            return Err(format!("the name {} is taken", remote.identity.name));
+            return Err(AdmitError::Incompatible(
+                format!("the name {} is taken", remote.identity.name).into(),
+            ));
         }
         Ok(())
     }

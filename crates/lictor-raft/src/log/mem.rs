@@ -220,9 +220,9 @@ impl MemWriter {
     fn sync(&self) -> Result<(), LogError> {
         let last = lock(&self.shared).last().index;
         let synced = self.disk.as_ref().map_or(Ok(()), SimDisk::sync);
-        synced.map_err(|text| LogError::Io {
+        synced.map_err(|error| LogError::Io {
             operation: "failed to sync the simulated disk",
-            source: text.into(),
+            source: error.into(),
         })?;
         lock(&self.shared).synced = last;
         Ok(())

@@ -1,6 +1,7 @@
 //! A simulated disk with one file. A simulated power loss can drop, tear and reorder unsynced writes.
 
 use std::fmt;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const SECTOR: usize = 512;
@@ -12,7 +13,7 @@ pub struct SimDisk {
     inner: Arc<Mutex<Inner>>,
 }
 
-type SyncHook = Box<dyn FnMut() -> Result<(), String> + Send>;
+type SyncHook = Box<dyn FnMut() -> io::Result<()> + Send>;
 
 #[derive(Default)]
 struct Inner {
@@ -79,7 +80,7 @@ impl SimDisk {
 
     /// Sets a hook that runs on each sync. It may block to simulate a slow disk, or return an error to fail
     /// the sync.
-    pub fn on_sync(&self, hook: impl FnMut() -> Result<(), String> + Send + 'static) {
+    pub fn on_sync(&self, hook: impl FnMut() -> io::Result<()> + Send + 'static) {
         self.lock().on_sync = Some(Box::new(hook));
     }
 
@@ -103,7 +104,7 @@ impl SimDisk {
     }
 
     /// Makes all data appended before this call durable.
-    pub(super) fn sync(&self) -> Result<(), String> {
+    pub(super) fn sync(&self) -> io::Result<()> {
         // The hook may block, so run it without holding the lock that readers need.
         let (hook, len) = {
             let mut inner = self.lock();

@@ -216,7 +216,7 @@ fn batch_syncs_once_and_only_if_required() {
 fn failed_sync_is_an_error_and_its_batch_is_not_durable() {
     let disk = SimDisk::default();
     let (_, _, mut writer) = MemLog::open(&disk).unwrap().split();
-    disk.on_sync(|| Err("no power".to_owned()));
+    disk.on_sync(|| Err(std::io::Error::other("no power")));
 
     let error = writer
         .append(&[task(&Model::default(), 1, 3, 0, true)])

@@ -48,7 +48,7 @@ impl<'a> Reloader<'a> {
     pub(super) async fn apply(&self, mut config: RuntimeConfig) -> anyhow::Result<()> {
         // The Raft-KV-Demo settings come from flags and not from the configuration sources, so keep them.
         config.raft_kv_demo.clone_from(&self.context.config.raft_kv_demo);
-        let definitions = run::definitions(&config).map_err(anyhow::Error::msg)?;
+        let definitions = run::definitions(&config)?;
         let tls = listeners::tls(&config)?;
         let peer_security = cluster::certificates(&config)?;
         self.agent

@@ -219,12 +219,17 @@ fn agent_config(context: &StartContext, dir: &DataDir) -> anyhow::Result<lictor_
     let (reload, leave) = (context.control.handle(), context.control.handle());
     let request_reload = move || {
         let reload = reload.clone();
-        Box::pin(async move { reload.reload().await.map_err(|error| error.to_string()) }) as _
+        Box::pin(async move {
+            reload
+                .reload()
+                .await
+                .map_err(|error| lictor_agent::ReloadError(error.into()))
+        }) as _
     };
     Ok(lictor_agent::Config {
         data_dir: Some(dir.path().to_owned()),
         is_client: !config.server,
-        definitions: definitions(config).map_err(anyhow::Error::msg)?,
+        definitions: definitions(config)?,
         version: CONSUL_VERSION.to_owned(),
         node_meta: config.node_meta.clone(),
         serf_lan_port: config.ports.serf_lan.unwrap_or_default(),
@@ -266,7 +271,7 @@ pub(crate) const DEFINITION_VALIDATORS: DefinitionValidators = DefinitionValidat
     },
 };
 
-pub(super) fn definitions(config: &RuntimeConfig) -> Result<Definitions, String> {
+pub(super) fn definitions(config: &RuntimeConfig) -> Result<Definitions, lictor_agent::DefinitionListError> {
     Definitions::from_json(config.services.clone(), config.checks.clone())
 }
 

@@ -385,7 +385,7 @@ pub(crate) async fn leave(ctx: RequestContext) -> Result<Reply, ApiError> {
 pub(crate) async fn reload(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_write(&ctx)?;
     let reloaded = ctx.api.agent.request_reload().await;
-    reloaded.map_err(ApiError::internal)?;
+    reloaded.map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(Reply::empty_json())
 }
 

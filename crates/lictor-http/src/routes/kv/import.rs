@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::StatusCode;
 use lictor_proto::v1::{self, KvVerb, txn_op};
-use lictor_proto::{Command, JsonArraySplitter, go_compat};
+use lictor_proto::{Command, JsonArraySplitter, JsonSplitError, go_compat};
 use lictor_state::Outcome;
 use serde::Deserialize;
 use tokio::sync::mpsc;
@@ -83,17 +83,18 @@ struct Import<'a> {
 impl Import<'_> {
     async fn write_all(&mut self, mut chunks: mpsc::Receiver<Bytes>) -> Result<(), ApiError> {
         let value_max_bytes = self.ctx.api.limits.kv_value_max_bytes;
+        let malformed = |error: JsonSplitError| ApiError::bad_request(format!("{error}\n"));
         let mut objects = JsonArraySplitter::new(value_max_bytes.div_ceil(3) * 4 + OBJECT_SLACK_BYTES);
         while let Some(chunk) = chunks.recv().await {
             let mut rest = &chunk[..];
-            while let Some(object) = objects.next(&mut rest).map_err(ApiError::bad_request)? {
+            while let Some(object) = objects.next(&mut rest).map_err(malformed)? {
                 self.add(&object)?;
                 if self.batch.len() == BATCH_KEYS || self.batch_bytes >= BATCH_BYTES {
                     self.write_batch().await?;
                 }
             }
         }
-        objects.finish().map_err(ApiError::bad_request)?;
+        objects.finish().map_err(malformed)?;
         self.write_batch().await
     }
 

@@ -137,7 +137,7 @@ impl SessionRequest {
 /// means seconds if it is below 1000, otherwise nanoseconds. Any other type yields 0.
 fn lock_delay_ns(value: &Value) -> Result<i64, String> {
     match value {
-        Value::String(text) => go_compat::parse_duration(text),
+        Value::String(text) => go_compat::parse_duration(text).map_err(|error| error.to_string()),
         Value::Number(number) => {
             #[expect(
                 clippy::cast_possible_truncation,
