@@ -255,16 +255,7 @@ impl Checker<'_> {
                 text.into()
             }
             (kind, hcl_kind) => {
-                let expected = match kind {
-                    ValueKind::Bool => "true or false",
-                    ValueKind::Int => "an integer",
-                    ValueKind::Number => "a number",
-                    ValueKind::Duration => "a quoted duration such as \"10s\"",
-                    ValueKind::Map(_) => "an object",
-                    ValueKind::Named(_) => "exactly one named block",
-                    _ => "a quoted string",
-                };
-                return Err(self.type_error(&Value { at, kind: hcl_kind }, path, expected));
+                return Err(self.type_error(&Value { at, kind: hcl_kind }, path, expected_value(kind)));
             }
         })
     }
@@ -370,6 +361,19 @@ fn is_enabled(value: &Json) -> bool {
         Json::String(text) => !text.is_empty(),
         Json::Array(items) => items.iter().any(is_enabled),
         Json::Object(map) => map.values().any(is_enabled),
+    }
+}
+
+/// Describes a valid value of `kind`, for type errors.
+fn expected_value(kind: ValueKind) -> &'static str {
+    match kind {
+        ValueKind::Bool => "true or false",
+        ValueKind::Int => "an integer",
+        ValueKind::Number => "a number",
+        ValueKind::Duration => "a quoted duration such as \"10s\"",
+        ValueKind::Map(_) => "an object",
+        ValueKind::Named(_) => "exactly one named block",
+        _ => "a quoted string",
     }
 }
 

@@ -61,8 +61,8 @@ struct Mirror {
     source_is_empty: bool,
 }
 
-/// Runs a mirror from `source` to `target` until its [`Mode`] is finished or a shutdown is requested. Lines of
-/// output go to `console`, while `bar` is suspended.
+/// Runs a mirror from `source` to `target` until its [`Mode`] is finished or a shutdown is requested.
+/// Output goes to `console`, and `bar` shows the progress of a comparison.
 ///
 /// # Errors
 ///

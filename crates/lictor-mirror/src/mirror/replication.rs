@@ -51,7 +51,7 @@ impl Mirror {
                         resources_synced_at = Some(Instant::now());
                         match self.copy_resources(console).await {
                             Err(StepError::Transient(reason)) => {
-                                self.print_status(console, &format!("{reason}; retrying"))?
+                                self.print_status(console, &format!("{reason}; retrying"))?;
                             }
                             result => result?,
                         }

@@ -160,7 +160,7 @@ async fn register(node: Node, agent: Agent) {
             match agent.register_self().await {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::warn!(%error, "failed to register this server in the catalog; will retry")
+                    tracing::warn!(%error, "failed to register this server in the catalog; will retry");
                 }
             }
         }

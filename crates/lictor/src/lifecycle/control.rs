@@ -176,7 +176,7 @@ async fn reload_on(mut hangup: Signal, handle: ControlHandle) {
         match handle.reload().await {
             Ok(()) => tracing::info!("configuration reloaded"),
             Err(error) => {
-                tracing::error!(%error, "failed to reload configuration; keeping the previous configuration")
+                tracing::error!(%error, "failed to reload configuration; keeping the previous configuration");
             }
         }
     }
