@@ -360,21 +360,15 @@ impl LocalState {
             },
             definition: Arc::new(definition),
         };
+        let mut schedule = |at, kind| {
+            self.timers
+                .push(Reverse((at, kind, check.generation, id.clone())))
+        };
         if let Some(expires) = expires {
-            self.timers.push(Reverse((
-                expires,
-                TimerKind::Expire,
-                check.generation,
-                id.clone(),
-            )));
+            schedule(expires, TimerKind::Expire);
         }
         if check.definition.kind.is_periodic() {
-            self.timers.push(Reverse((
-                now + first_run_after,
-                TimerKind::Run,
-                check.generation,
-                id.clone(),
-            )));
+            schedule(now + first_run_after, TimerKind::Run);
         }
         self.ttl_updated |= check.expires.is_some();
         self.pending.checks.insert(id.clone());

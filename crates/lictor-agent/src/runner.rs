@@ -63,7 +63,7 @@ async fn handle_action(shared: &Shared, runs: &mut JoinSet<CompletedRun>, action
             if let CheckKind::Alias(alias) = &definition.kind {
                 let CheckResult { health, output } = shared.evaluate_alias(&id, alias);
                 shared.update_local(|local| {
-                    local.record_result(&id, generation, health, &output, Instant::now())
+                    local.record_result(&id, generation, health, &output, Instant::now());
                 });
                 return;
             }

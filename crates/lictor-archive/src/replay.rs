@@ -211,7 +211,7 @@ impl Replayer {
             };
             match command {
                 None | Some(Command::ComputeStateHash(_)) => {
-                    self.state.apply_empty(position.index, position.term)
+                    self.state.apply_empty(position.index, position.term);
                 }
                 // The server ends the log stream before a restore or an index rebase.
                 Some(Command::Restore(_) | Command::Adopt(_)) => {

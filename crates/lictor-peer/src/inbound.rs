@@ -185,20 +185,7 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     let (local, from) = (&shared.local, remote.identity.raft_id);
     debug!(peer = %remote.identity.name, address = %remote.socket, raft_id = from.0, ?stream_kind, "accepted peer connection");
     if stream_kind == StreamKind::Bulk {
-        let Some(_permit) = shared.incoming.try_acquire(LimitKind::Bulk(from), &local.limits) else {
-            log_rejection(
-                &shared.incoming,
-                remote.socket,
-                "too many concurrent bulk streams from this peer",
-            );
-            return;
-        };
-        if let Ok(Ok((kind, head, stream))) =
-            timeout(local.limits.handshake_timeout, bulk::accept(stream)).await
-        {
-            local.handler.on_bulk_stream(&remote, kind, head, stream).await;
-        }
-        return;
+        return serve_bulk(shared, stream, &remote).await;
     }
     // A connection from another cluster does not count as contact with a local peer.
     let peer = shared.peer(from).filter(|_| stream_kind != StreamKind::WanRpc);
@@ -258,6 +245,23 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         |error| error.to_string(),
     );
     debug!(peer = %remote.identity.name, address = %remote.socket, raft_id = from.0, ?stream_kind, reason = %reason, "inbound peer connection closed");
+}
+
+/// Passes a bulk stream to the handler, unless the peer already has too many open.
+async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>) {
+    let (local, from) = (&shared.local, remote.identity.raft_id);
+    let Some(_permit) = shared.incoming.try_acquire(LimitKind::Bulk(from), &local.limits) else {
+        log_rejection(
+            &shared.incoming,
+            remote.socket,
+            "too many concurrent bulk streams from this peer",
+        );
+        return;
+    };
+    if let Ok(Ok((kind, head, stream))) = timeout(local.limits.handshake_timeout, bulk::accept(stream)).await
+    {
+        local.handler.on_bulk_stream(remote, kind, head, stream).await;
+    }
 }
 
 /// Registers a connection as the only one for its peer and stream kind. Unregisters it on drop, unless a

@@ -420,7 +420,7 @@ impl<R: LogReader> Core<R> {
         match kind {
             MessageType::MsgSnapshot => self.on_snapshot_message(message, out),
             MessageType::MsgReadIndex if self.can_respond_under_lease(&message) => {
-                self.respond_under_lease(message, out)
+                self.respond_under_lease(message, out);
             }
             MessageType::MsgAppend => {
                 self.step(message);

@@ -74,7 +74,7 @@ impl SessionManager {
                     ttl_ms,
                 } => self.on_kv_ttl_set(key.clone(), ConsulIndex(*set_index), *ttl_ms, now),
                 Effect::KvTtlRemoved { key, set_index } => {
-                    self.on_kv_ttl_removed(key, ConsulIndex(*set_index))
+                    self.on_kv_ttl_removed(key, ConsulIndex(*set_index));
                 }
                 Effect::Tombstone { index } => self.schedule_tombstone(ConsulIndex(*index), now),
             }

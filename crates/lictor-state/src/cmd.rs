@@ -60,6 +60,10 @@ impl<'a> Apply<'a> {
         }
     }
 
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one arm per command, in a single exhaustive match"
+    )]
     pub(crate) fn run(mut self, command: &Command) -> Outcome {
         self.author = command.author().map(Author::from_proto);
         let result = match command {

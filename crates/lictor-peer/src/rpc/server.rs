@@ -147,7 +147,7 @@ impl ServerConnection<'_> {
                     }
                 }
                 Some(Frame::Ping { timestamp: stamp }) => {
-                    Frame::Pong { timestamp: stamp }.encode(&mut self.out)
+                    Frame::Pong { timestamp: stamp }.encode(&mut self.out);
                 }
                 _ => return Err(invalid("peer sent an unknown or malformed RPC frame")),
             }

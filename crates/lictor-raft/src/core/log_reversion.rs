@@ -349,7 +349,7 @@ impl<R: LogReader> Core<R> {
     ) -> bool {
         match payload {
             Some(payload) if self.is_log_reverted() && !payload.needs_reverted_votes => {
-                self.report_reversion(request, out)
+                self.report_reversion(request, out);
             }
             // The candidate is an older build, which would mistake a reversion report for a response from a
             // later term.
