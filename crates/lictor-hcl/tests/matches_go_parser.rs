@@ -45,9 +45,12 @@ fn parser_matches_hashicorp_hcl() {
     // `make hcl` sets this variable to a much larger set of cases generated with the Go library.
     let generated = std::env::var_os("HCL_RECORDS")
         .map(|file| std::fs::read_to_string(file).expect("HCL_RECORDS should name a readable file"));
-    let cases: Vec<Value> =
-        serde_json::from_str(generated.as_deref().unwrap_or(include_str!("go_parser_results.json")))
-            .expect("recorded cases should be a JSON array");
+    let cases: Vec<Value> = serde_json::from_str(
+        generated
+            .as_deref()
+            .unwrap_or(include_str!("go_parser_results.json")),
+    )
+    .expect("recorded cases should be a JSON array");
     assert!(cases.len() > 50, "{}", cases.len());
     for case in cases {
         let text = case["text"].as_str().expect("case should have a text field");

@@ -333,7 +333,7 @@ impl EntryStream {
                 Ok(Ok(None)) => {
                     self.objects
                         .finish()
-                        .map_err(|reason| stream_error(&self.store, &reason.trim_end()))?;
+                        .map_err(|reason| stream_error(&self.store, &reason))?;
                     self.stream = None;
                 }
                 Ok(Err(error)) => return Err(stream_error(&self.store, &error)),
