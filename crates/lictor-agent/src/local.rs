@@ -362,7 +362,7 @@ impl LocalState {
         };
         let mut schedule = |at, kind| {
             self.timers
-                .push(Reverse((at, kind, check.generation, id.clone())))
+                .push(Reverse((at, kind, check.generation, id.clone())));
         };
         if let Some(expires) = expires {
             schedule(expires, TimerKind::Expire);
