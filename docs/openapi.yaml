@@ -25,14 +25,15 @@ info:
 
     * A *flag* is set by its presence and its value is ignored: `?recurse=false` means the same as `?recurse`.
     * Unknown query parameters are ignored. If a parameter that takes one value is repeated, the first value is used.
-    * An empty `index`, `wait`, `max_stale`, `dc` or `from` counts as absent, as does any empty parameter under `/mod/v2`.
+    * An empty `index`, `wait`, `max_stale`, `dc`, `from`, `access` or `accessor` counts as absent, as does any empty
+      parameter under `/mod/v2`.
     * As in Consul, a query string with an unescaped `;` or a malformed escape gets 500 with an empty body.
     * Namespaces and partitions are Consul Enterprise features. The KV, session and lock endpoints under `/v1` reject `ns`,
       `partition`, `X-Consul-Namespace` and `X-Consul-Partition` with 400. Transactions ignore them.
     * Endpoints with consistency modes reject a `Cache-Control` header with 400 if its `max-age` or `stale-if-error` is not a
       number of seconds. The header has no other effect.
     * A JSON body is decoded regardless of `Content-Type`. Field names are case-insensitive and `null` counts as absent,
-      except where a schema states otherwise.
+      except where a schema states otherwise. An integer cannot have a decimal point.
     * Indexes and flags are unsigned 64-bit integers, which a JavaScript number cannot always represent exactly.
 
     ## Responses
@@ -512,7 +513,7 @@ paths:
       summary: Destroy a session
       description: |
         Releases or deletes the keys that the session holds, according to its `Behavior`, and starts their lock-delay.
-        Requires `session:write` on the session's node.
+        Requires `session:write` on the session's node. Destroying a session that does not exist also succeeds.
       parameters:
         - $ref: "#/components/parameters/sessionId"
         - $ref: "#/components/parameters/dc"
@@ -1622,7 +1623,7 @@ components:
         | `not-held` | The session does not hold the lock that it tried to release. |
       schema:
         type: string
-        pattern: ^(held; session=.+|lock-delay; remaining=[0-9]+\.[0-9]s|queued; waiting=[0-9]+|index; modify-index=[0-9]+|not-held)$
+        pattern: ^(held; session=.+|lock-delay; remaining=[0-9.]+s|queued; waiting=[0-9]+|index; modify-index=[0-9]+|not-held)$
       example: index; modify-index=9
     X-Etcd-Index:
       description: Sent with JSON errors. Equals the `index` field of the body.
@@ -1846,6 +1847,9 @@ components:
       additionalProperties: {type: string}
     Ignored:
       description: Accepted for compatibility with Consul, and ignored.
+    IgnoredString:
+      description: Accepted for compatibility with Consul, and ignored.
+      type: string
     ServerAssigned:
       description: Set by the server in a response. Ignored in a request.
     EventStream:
@@ -1915,7 +1919,9 @@ components:
           - $ref: "#/components/schemas/KvEntry"
           - $ref: "#/components/schemas/KvDeletion"
     ExportedEntry:
-      description: An export has all three fields. An import also accepts `Key`, `Flags` and `Value`, and ignores other fields.
+      description: |
+        An export has all three fields. An import also accepts the spellings `Key`, `Flags` and `Value`, and ignores all other
+        fields. Only `value` can be `null`.
       type: object
       required: [key]
       properties:
@@ -2075,8 +2081,8 @@ components:
         Flags: {$ref: "#/components/schemas/Uint64"}
         Index: {$ref: "#/components/schemas/Uint64"}
         Session: {type: string}
-        Namespace: {$ref: "#/components/schemas/Ignored"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Namespace: {$ref: "#/components/schemas/IgnoredString"}
+        Partition: {$ref: "#/components/schemas/IgnoredString"}
     CatalogVerb:
       description: "`cas` and `delete-cas` compare the `ModifyIndex` in the operation with the stored one."
       type: string
@@ -2150,7 +2156,7 @@ components:
         Meta: {$ref: "#/components/schemas/StringMap"}
         ModifyIndex: {$ref: "#/components/schemas/Uint64"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Partition: {$ref: "#/components/schemas/IgnoredString"}
         PeerName: {$ref: "#/components/schemas/Ignored"}
         Locality: {$ref: "#/components/schemas/Ignored"}
     Service:
@@ -2193,8 +2199,8 @@ components:
         AI: {$ref: "#/components/schemas/StoredJson"}
         ModifyIndex: {$ref: "#/components/schemas/Uint64"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
-        Namespace: {$ref: "#/components/schemas/Ignored"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Namespace: {$ref: "#/components/schemas/IgnoredString"}
+        Partition: {$ref: "#/components/schemas/IgnoredString"}
         PeerName: {$ref: "#/components/schemas/Ignored"}
         Datacenter: {$ref: "#/components/schemas/Ignored"}
         ContentHash: {$ref: "#/components/schemas/Ignored"}
@@ -2225,8 +2231,8 @@ components:
         Definition: {$ref: "#/components/schemas/StoredJson"}
         ModifyIndex: {$ref: "#/components/schemas/Uint64"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
-        Namespace: {$ref: "#/components/schemas/Ignored"}
-        Partition: {$ref: "#/components/schemas/Ignored"}
+        Namespace: {$ref: "#/components/schemas/IgnoredString"}
+        Partition: {$ref: "#/components/schemas/IgnoredString"}
         PeerName: {$ref: "#/components/schemas/Ignored"}
     StoredJson:
       description: A field of Consul's catalog that a transaction stores without validation if it is an object or an array.
