@@ -1,5 +1,5 @@
-//! Links the binary with packed relative relocations, which saves a megabyte that is read at every start. A
-//! linker without this option prints a warning and continues.
+//! Links the binary with packed relative relocations, which shrinks the relocation table that is read at
+//! every start by a megabyte. A linker without this option prints a warning and continues.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -74,7 +74,8 @@ fn run_documented_commands(page: &str, min_expected: usize) -> Result<()> {
         .lines()
         .filter(|line| {
             let starts_with = |word| line.starts_with(word);
-            // Commands for other programs use other ports.
+            // Select only `curl` commands for Lictor's port 8500. The page also shows commands for other
+            // programs.
             (starts_with("curl") && line.contains(":8500"))
                 || assigned_variable(line).is_some()
                 || (starts_with("lictor ") && !starts_with("lictor agent"))
@@ -91,7 +92,8 @@ fn run_documented_commands(page: &str, min_expected: usize) -> Result<()> {
 
     // Print a separator after each command, so that the output can be split by command.
     let script = lines.iter().fold(String::new(), |script, line| {
-        // With an empty `INDEX`, a blocking query would not block but would still print the expected output.
+        // Abort if an assigned shell variable is empty. With an empty `INDEX`, a blocking query would not
+        // block but would still print the expected output, so the test would pass by mistake.
         let check = assigned_variable(line).map(|name| format!(": \"${{{name}:?}}\"\n"));
         script + line + "\n" + &check.unwrap_or_default() + "printf '\\036'\n"
     });

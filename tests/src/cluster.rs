@@ -17,7 +17,8 @@ use crate::wait::wait_until;
 /// Timeout for the servers to agree on a leader or on their state.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Servers that are configured to join each other, addressed by number.
+/// A test cluster of servers that are configured to join each other. Methods identify a server by its number,
+/// counted from 0.
 #[derive(Debug)]
 pub struct Cluster {
     node_configs: Vec<NodeConfig>,
@@ -377,7 +378,7 @@ fn decode_keys(list: &Value) -> Result<BTreeMap<String, String>> {
     rows.collect()
 }
 
-/// Describes the first difference between two dumps.
+/// Describes the first difference between two servers' states, as returned by `dump_state`.
 fn describe_difference(expected: &Value, found: &Value) -> String {
     let list = |dump: &Value| dump[0].as_array().cloned().unwrap_or_default();
     let (a, b) = (list(expected), list(found));

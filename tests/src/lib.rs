@@ -20,24 +20,24 @@
 //! `$LICTOR_BIN` may also point to Consul, to verify that the tests expect Consul's behaviour.
 //! Lictor-specific tests then report a skip.
 
-mod bank;
+mod bank_workload;
 mod client;
 mod cluster;
+mod crash_history;
 mod fake_s3;
-mod history;
-mod load;
 mod server;
 mod skip;
 mod wait;
+mod write_workload;
 
-pub use bank::Bank;
+pub use bank_workload::Bank;
 pub use client::{Client, Response, exchange};
 pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
+pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};
 pub use fake_s3::FakeS3;
-pub use history::{Effect, History, LockClaim, Row, Rows, check_counter};
-pub use load::{Load, WriteHistory};
 pub use server::{
     NodeConfig, Server, ServerOptions, binary, consul_binary, free_port, is_consul, run_binary,
 };
 pub use skip::skip;
 pub use wait::wait_until;
+pub use write_workload::{Load, WriteHistory};

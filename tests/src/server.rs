@@ -54,7 +54,8 @@ pub fn binary() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns whether the binary under test is Consul. Such a run validates the tests themselves.
+/// Returns whether the binary under test is Consul. Running the tests against Consul verifies that they
+/// expect Consul's behaviour.
 ///
 /// # Errors
 ///
@@ -122,7 +123,8 @@ fn first_port() -> Result<u16> {
     }
     for number in 0..MAX_PROCESSES {
         let path = std::env::temp_dir().join(format!("lictor-test-ports-{number}"));
-        // Try to open the file read-only first, because another user may own it.
+        // Try to open the lock file read-only before creating it, because another user may own it and deny
+        // write access.
         let lock_file = File::open(&path).or_else(|_| File::create(&path));
         let lock_file = lock_file.with_context(|| path.display().to_string())?;
         match lock_file.try_lock() {
@@ -220,7 +222,8 @@ pub struct Server {
     options: ServerOptions,
     args: Vec<String>,
     data_dir: PathBuf,
-    /// Contains the log, and the data directory unless the test specified one.
+    /// Temporary directory that contains the process's log, and its data directory unless the test specified
+    /// one.
     temp: TempDir,
 }
 
@@ -403,8 +406,8 @@ impl Server {
         )
     }
 
-    /// Waits until the server's metrics report at least `count` blocking queries, not counting the one from
-    /// its own agent.
+    /// Waits until the server's metrics report at least `count` blocking queries, not counting the one that
+    /// the server's built-in agent runs itself.
     ///
     /// # Errors
     ///
@@ -469,7 +472,8 @@ impl Server {
         wait_until("all threads to stop after SIGSTOP", STOP_TIMEOUT, || {
             for task in fs::read_dir(format!("/proc/{}/task", self.pid()))? {
                 let stat = fs::read_to_string(task?.path().join("stat"))?;
-                // The thread state follows the parenthesized command name.
+                // In the `/proc` `stat` file, the thread state follows the parenthesized command name. `T`
+                // means stopped.
                 if !stat.rsplit(')').next().is_some_and(|rest| rest.starts_with(" T")) {
                     return Ok(None);
                 }

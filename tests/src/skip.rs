@@ -16,8 +16,8 @@ use anyhow::Result;
 pub fn skip(reason: &str) -> Result<()> {
     let thread = std::thread::current();
     let line = format!("\nSKIPPED {}: {reason}\n", thread.name().unwrap_or("unnamed"));
-    // The harness would capture `eprintln!`. A single write keeps the output of concurrent tests out of the
-    // line.
+    // Write to stderr directly, because the test harness would capture `eprintln!`. A single write prevents
+    // output of concurrent tests from splitting the line.
     std::io::stderr().write_all(line.as_bytes())?;
     Ok(())
 }

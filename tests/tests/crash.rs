@@ -22,7 +22,7 @@ const KEYS: usize = 8;
 const BULK_KEYS: u64 = 400;
 const SESSIONS_MAX: usize = 3;
 const LOAD_MS: std::ops::Range<u64> = 20..300;
-/// One in this many restarts is killed again during startup.
+/// On average, the server is killed again during startup in one of this many restarts.
 const STARTUP_KILL_ONE_IN: u64 = 6;
 const COUNTER: &str = "/v1/kv/crash-shared/counter";
 const LOCK: &str = "/v1/kv/crash-shared/lock";
@@ -68,7 +68,8 @@ struct Worker {
     number: usize,
     rng: Rng,
     history: History,
-    /// The session that this worker uses for the shared lock, and its claim on that lock.
+    /// The session that this worker uses for the shared lock, and whether the worker believes that it holds
+    /// the lock.
     claim: (String, LockClaim),
     sequence: u64,
     acknowledged: u64,
@@ -488,7 +489,8 @@ fn load_then_kill(
             let client = server.client().with_timeout(Duration::from_secs(10));
             running.push(scope.spawn(move || worker.run(client, shared)));
         }
-        // The seed determines how long the load runs, so there is no condition to wait for.
+        // Sleep instead of waiting for a condition, because the seed determines how long the load runs before
+        // the kill.
         std::thread::sleep(load);
         server.kill()?;
         running

@@ -351,7 +351,7 @@ fn http_layers_use_only_lower_layers() {
         let Some(relative) = name.strip_prefix("crates/lictor-http/src/") else {
             continue;
         };
-        // A layer consists of `NAME.rs` and the directory `NAME/`.
+        // Find the file's `lictor-http` layer. A layer consists of `NAME.rs` and the directory `NAME/`.
         let dir = relative.split(['/', '.']).next().unwrap_or_default();
         if matches!(dir, "lib" | "tests") {
             continue;
@@ -448,8 +448,8 @@ fn deterministic_crates_have_no_io_or_clock() {
     assert_eq!(clocks, "");
 }
 
-/// The simulator must drive consensus only through the real node. Without these types, it cannot implement a
-/// server of its own.
+/// The simulator must drive consensus only through `lictor-node`, so that it tests the production code. It
+/// therefore must not use the types needed to implement a server of its own.
 #[test]
 fn simulator_does_not_drive_raft_directly() {
     let found = violations(|name, text| {
@@ -461,7 +461,8 @@ fn simulator_does_not_drive_raft_directly() {
     assert_eq!(found, "");
 }
 
-/// If `lictor-node` drove Raft or expiry directly, that logic would exist in two places.
+/// `lictor-node` must leave Raft and TTL expiry to the consensus state machine in `lictor-core`. Otherwise
+/// that logic would exist in two places.
 #[test]
 fn node_does_not_drive_raft_or_expiry_directly() {
     let found = violations(|name, text| {

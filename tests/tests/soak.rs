@@ -164,7 +164,8 @@ fn idle_memory_kib(server: &Server, bound_kib: u64) -> Result<u64> {
         Duration::from_secs(60),
         || Ok((server.open_connections()? <= HOLDERS).then_some(())),
     )?;
-    // If memory stays above the bound, return the actual value, so that the caller's assertion reports it.
+    // Wait for memory usage to drop below `bound_kib`. On timeout, return the actual usage, so that the
+    // caller's assertion reports it.
     let low = wait_until(
         "memory usage to drop below the bound",
         Duration::from_secs(30),

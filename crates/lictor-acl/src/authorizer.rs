@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::policy::{Access, Policy, Resource};
-use super::table::{Grant, Grants, LookupPosition, Table, keep_stronger};
+use super::rule_table::{Grant, Grants, LookupPosition, Table, keep_stronger};
 
-/// Decides requests that match no rule, like Consul's `acl.default_policy`.
+/// The decision for a request that matches no ACL rule, like Consul's `acl.default_policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultPolicy {
     /// Denies all access.
@@ -32,8 +32,8 @@ pub struct Decision {
     pub rule: Option<RuleId>,
 }
 
-/// Caches the previous decision during a scan of sorted names, where consecutive names usually match the same
-/// rule.
+/// Caches the previous authorization decision during a scan of sorted resource names, such as KV keys,
+/// because consecutive names usually match the same rule.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ScanCursor(Option<(LookupPosition, bool)>);
 
@@ -101,8 +101,8 @@ impl Authorizer {
         Self::new([], DefaultPolicy::Manage)
     }
 
-    /// Returns whether `access` to the named resource is allowed. Pass an empty `name` for a singleton
-    /// resource.
+    /// Returns whether `access` to the named resource is allowed. Pass an empty `name` for a resource that
+    /// has only one instance, such as `acl` or `operator`.
     pub fn allows(&self, resource: Resource, access: Access, name: &[u8]) -> bool {
         self.explain(resource, access, name).is_allowed
     }

@@ -45,9 +45,9 @@
 //!   [`Resource::as_str`] and [`Access::as_str`]. Singleton resources have no `on` part.
 
 mod authorizer;
-mod checks;
+mod permission_checks;
 mod policy;
-mod table;
+mod rule_table;
 mod template;
 
 pub use authorizer::{Authorizer, Decision, DefaultPolicy, RuleId, ScanCursor};

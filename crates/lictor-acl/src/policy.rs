@@ -11,8 +11,8 @@ const EXCERPT_CHARS_MAX: usize = 40;
 /// Maximum size of one policy's rules, in bytes.
 pub const RULES_BYTES_MAX: usize = 512 * 1024;
 
-/// An access level that a rule grants or a request requires, in ascending order. Each level includes the
-/// lower ones, except [`Access::Deny`].
+/// An access level that a rule grants or a request requires. Variants are in ascending order: `Write`
+/// includes `List`, which includes `Read`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// No access. Overrides other rules with the same name.
@@ -42,7 +42,7 @@ impl Access {
 /// A resource type that ACL rules apply to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
-    /// Tokens, policies and roles, and snapshots, which contain them. A singleton.
+    /// Tokens, policies and roles, and snapshots, which contain them. Rules for this resource take no name.
     Acl,
     /// Agents, by node name.
     Agent,
@@ -52,15 +52,17 @@ pub enum Resource {
     Intention,
     /// KV entries, by key.
     Key,
-    /// The cluster keyring. A singleton.
+    /// The cluster keyring. Rules for this resource take no name.
     Keyring,
-    /// The service mesh. A singleton; falls back to [`Resource::Operator`] if there is no `mesh` rule.
+    /// The service mesh. Rules for this resource take no name; without a `mesh` rule, the `operator` rule
+    /// applies.
     Mesh,
     /// Catalog nodes, by node name.
     Node,
-    /// Cluster-level operations. A singleton.
+    /// Cluster-level operations. Rules for this resource take no name.
     Operator,
-    /// Cluster peering. A singleton; falls back to [`Resource::Operator`] if there is no `peering` rule.
+    /// Cluster peering. Rules for this resource take no name; without a `peering` rule, the `operator` rule
+    /// applies.
     Peering,
     /// Prepared queries, by query name.
     Query,
@@ -170,7 +172,7 @@ impl Display for Rule {
 /// The parsed rules of one policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// The rules in source order, with those for singleton resources last.
+    /// The rules in source order, except that rules without a name (such as `acl = "read"`) come last.
     pub rules: Vec<Rule>,
     /// Unknown resource names, as written. Consul ignores them silently, so a `deny` rule with a mistyped
     /// resource has no effect. Tools that display a policy should show these names.
@@ -224,7 +226,7 @@ impl Policy {
         }
         let settings = lictor_hcl::parse(text)?;
         let mut policy = Self::default();
-        // For a singleton resource, the last rule wins.
+        // If a rule without a name (such as `acl = "read"`) is repeated, the last one wins.
         let mut singletons = BTreeMap::new();
         for setting in &settings {
             let keyword = setting.name.to_ascii_lowercase();

@@ -79,7 +79,8 @@ impl Template {
             .any(|(_, target, _)| !matches!(target, RuleTarget::All))
     }
 
-    /// Returns the template's rules for `name`. The caller validates `name`; any value is safe here.
+    /// Returns the template's rules for a service or node `name`. The name is not validated here, but it
+    /// cannot inject rules, because no text is parsed.
     pub fn policy(self, name: &str) -> Policy {
         let rule = |(resource, target, access): &(Resource, RuleTarget, Access)| Rule {
             resource: *resource,

@@ -145,7 +145,8 @@ proptest! {
     #[test]
     fn formatted_rules_round_trip(policies in rules(), name in any::<String>()) {
         for mut policy in policies {
-            // A parsed policy has at most one rule per singleton resource.
+            // Drop the rules without a name (such as `acl = "read"`): parsing keeps only the last one for
+            // each resource, so they would not round-trip.
             policy.rules.retain(|rule| !rule.resource.is_singleton());
             for rule in &mut policy.rules {
                 rule.name.push_str(&name);

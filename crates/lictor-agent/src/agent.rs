@@ -25,18 +25,18 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::ca::CertificateAuthority;
+use crate::connect_ca::CertificateAuthority;
 use crate::definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
 };
-use crate::events::Events;
-use crate::local::{
+use crate::local_state::{
     LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, ScriptPolicy, Source,
 };
 use crate::reconcile::SelfEntries;
-use crate::store::{Store, StoredCheck};
+use crate::state_files::{Store, StoredCheck};
 use crate::tokens::{Secret, TokenKind, TokenMap, Tokens};
-use crate::{anti_entropy, runner, saver};
+use crate::user_events::Events;
+use crate::{anti_entropy, check_runner, check_status_saver};
 
 /// An error returned by an agent operation.
 #[derive(Debug, thiserror::Error)]
@@ -480,7 +480,8 @@ impl Agent {
         changed.node.meta = meta;
         *self.shared.self_entries.lock() = Arc::new(changed);
         let agent = self.clone();
-        // Registration waits for a leader, so it runs in the background and does not block the reload.
+        // Registering the node in the catalog waits for a Raft leader, so it runs in the background and does
+        // not block the reload.
         tokio::spawn(async move { agent.register_self().await });
     }
 
@@ -624,7 +625,8 @@ impl Shared {
         }
     }
 
-    /// Returns the catalog entries that the agent registers for itself.
+    /// Returns the catalog entries that the agent registers for itself: its node, its `serfHealth` check and,
+    /// on a server, the `consul` service.
     pub(crate) fn self_entries(&self) -> Arc<SelfEntries> {
         Arc::clone(&self.self_entries.lock())
     }
@@ -696,9 +698,9 @@ fn spawn(shared: &Arc<Shared>, task: Task) -> tokio::task::JoinHandle<()> {
     let task_shared = Arc::clone(shared);
     shared.tasks.spawn(async move {
         match task {
-            Task::Run => runner::run(&task_shared).await,
+            Task::Run => check_runner::run(&task_shared).await,
             Task::Sync => anti_entropy::run(&task_shared).await,
-            Task::Save => saver::run(&task_shared).await,
+            Task::Save => check_status_saver::run(&task_shared).await,
         }
     })
 }

@@ -21,13 +21,13 @@ const RETRY_INITIAL: Duration = Duration::from_millis(50);
 /// Maximum retry backoff.
 const RETRY_MAX: Duration = Duration::from_secs(15);
 
-/// Runs until the agent stops. A failure schedules a full sync, because a command with an unknown outcome may
-/// or may not have been applied.
+/// Runs the anti-entropy loop until the agent stops. A failed sync schedules a full sync, because the failed
+/// Raft command may or may not have been applied.
 pub(crate) async fn run(shared: &Shared) {
     let mut retry = RETRY_INITIAL;
     let mut full_at = Instant::now();
-    // No node has this name, so only a snapshot restore fires the watch. The restored catalog may lack this
-    // node's entries.
+    // Watch for snapshot restores, because a restored catalog may lack this node's services and checks. A
+    // restore fires every watch, and nothing else fires this one, since no node is named `\0`.
     let restored = shared
         .node
         .watches()
@@ -62,8 +62,8 @@ pub(crate) async fn run(shared: &Shared) {
     }
 }
 
-/// Waits for the watch to fire. If the watch registry was full there is no waiter, and the periodic full sync
-/// is the fallback.
+/// Waits for the watch that signals a snapshot restore. Never returns if `waiter` is `None` (the watch
+/// registry was full); the periodic full sync then repairs the catalog.
 async fn wait_for_restore(waiter: &mut Option<Waiter>) {
     match waiter {
         Some(waiter) => waiter.changed().await,
@@ -118,8 +118,8 @@ async fn sync_changes(shared: &Shared) -> Result<(), ProposeError> {
         let pending = local.take_pending();
         DesiredState::for_pending(&pending, &local)
     };
-    // Take the catalog view after reading the local rows. An older view could miss a stale row that is
-    // already in the catalog.
+    // Read the catalog after the local services and checks. An older catalog view might lack a recently
+    // committed row, which would then not be updated or deregistered.
     propose_all(
         shared,
         desired.commands(&shared.self_entries(), &shared.node.view()),

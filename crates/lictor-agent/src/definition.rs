@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::tokens::Secret;
 
 use crate::decode::{self, DecodeError, Object};
-use crate::mesh;
+use crate::mesh_validation;
 
 /// Minimum interval between two runs of a check, as in Consul.
 pub const INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -104,15 +104,16 @@ pub struct ServiceDefinition {
     pub enable_tag_override: bool,
     /// Service mesh kind, such as `connect-proxy`. Empty for a regular service.
     pub kind: String,
-    /// The `Proxy` settings as raw JSON, stored only to be returned to clients.
+    /// The service mesh `Proxy` settings as raw JSON, stored only to be returned to API clients.
     pub proxy: Option<String>,
     /// The `Connect` settings as raw JSON, stored only to be returned to clients.
     pub connect: Option<String>,
-    /// The named `Ports` as raw JSON, stored to be returned to clients.
+    /// The service's list of named ports (`Ports`) as raw JSON, stored to be returned to API clients.
     pub ports: Option<String>,
-    /// The `Locality` (region and zone) as raw JSON, stored only to be returned to clients.
+    /// The service's `Locality` (region and zone) as raw JSON, stored only to be returned to API clients.
     pub locality: Option<String>,
-    /// The `AI` settings as raw JSON, stored only to be returned to clients.
+    /// The `AI` field of Consul's service definition as raw JSON. Lictor does not interpret it and only
+    /// returns it to API clients.
     pub ai: Option<String>,
     /// Checks embedded in the service definition.
     pub checks: Vec<CheckDefinition>,
@@ -170,7 +171,7 @@ impl CheckTarget {
     }
 }
 
-/// The target of an alias check.
+/// The node or service whose health an alias check mirrors.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Alias {
@@ -347,7 +348,7 @@ impl ServiceDefinition {
         let decode_check = |check| CheckDefinition::decode(check, from_file).map_err(map_status_error);
         service.checks = checks.map(decode_check).collect::<Result<_, _>>()?;
         service.normalize()?;
-        let violations = mesh::validate(&service)?;
+        let violations = mesh_validation::validate(&service)?;
         if !violations.is_empty() {
             return Err(InvalidDefinition::Mesh(violations).into());
         }

@@ -7,7 +7,7 @@ use lictor_proto::Command;
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::State;
 
-use crate::local::{LocalState, PendingSync};
+use crate::local_state::{LocalState, PendingSync};
 
 /// The catalog entries that an agent registers for itself, as opposed to those that clients register with it.
 #[derive(Debug, Clone)]
@@ -40,7 +40,8 @@ impl DesiredState {
                 check.map(|check| (Arc::clone(&check.row), check.output_is_deferred())),
             );
         }
-        // The catalog rejects a check whose service is missing, so the service is compared as well.
+        // Also sync the service of each changed check, because the catalog rejects a check whose service is
+        // missing.
         for (check, _) in desired.checks.values().flatten() {
             if let Some(service) = local.services().get(&check.service_id) {
                 desired
@@ -149,7 +150,8 @@ pub(crate) fn self_registration(self_entries: &SelfEntries, state: &State) -> Ve
         NodeRow {
             create_index: indexes.0,
             modify_index: indexes.1,
-            // A server that used to be a client agent keeps its client marker in the catalog.
+            // Keep the catalog row's `client` field, which is still set if this server used to be a client
+            // agent.
             client: self_entries
                 .node
                 .client
@@ -205,8 +207,8 @@ fn deregister(node: &str, service_id: &str, check_id: &str) -> Command {
     })
 }
 
-/// Returns the row to propose, or `None` if the catalog is up to date. With `EnableTagOverride`, the
-/// catalog's tags are preserved.
+/// Returns the service row to write to the catalog, or `None` if the catalog is up to date. With
+/// `EnableTagOverride`, the catalog's tags are preserved.
 fn changed_service(service: &ServiceRow, state: &State) -> Option<ServiceRow> {
     let mut desired = service.clone();
     if let Some(existing) = state.service(&service.node, &service.id) {

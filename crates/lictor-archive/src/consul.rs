@@ -8,7 +8,7 @@
 mod acl;
 mod catalog;
 mod export;
-mod fields;
+mod field_mapping;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::ArchiveError;
 use crate::msgpack::Value;
 
 pub use export::ConsulExport;
-use fields::{Codec, FieldValue, FieldVisitor, Message};
+use field_mapping::{Codec, FieldValue, FieldVisitor, Message};
 
 pub(crate) const REGISTER: u8 = 0;
 pub(crate) const KVS: u8 = 2;
@@ -97,7 +97,7 @@ pub(crate) fn corrupt(reason: &str) -> ArchiveError {
     ArchiveError::Content(format!("state.bin is corrupt: {reason}"))
 }
 
-/// Builds a state from the records of a Consul snapshot.
+/// Builds Lictor's state (keys, sessions, catalog and ACL objects) from the records of a Consul snapshot.
 #[derive(Default)]
 pub(crate) struct ConsulImporter {
     kv: Vec<KvRow>,
@@ -165,7 +165,7 @@ impl ConsulImporter {
             .collect()
     }
 
-    /// Builds the state from the imported rows, at the applied index in `meta`.
+    /// Builds Lictor's state from the imported rows, at the applied Raft index in `meta`.
     pub(crate) fn finish(mut self, meta: MetaRow) -> Result<State, ArchiveError> {
         let meta = MetaRow {
             indexes: Some(self.indexes),
@@ -201,12 +201,14 @@ impl ConsulImporter {
     }
 }
 
-/// Key under which Consul stores the index of the last ACL bootstrap, alongside the table indexes.
+/// Name of the `Index` record in which Consul stores the Raft index of the last ACL bootstrap. The other
+/// `Index` records hold the last-modified index of each table.
 const BOOTSTRAP_INDEX: &str = "acl-token-bootstrap";
 
 type IndexAccessor = fn(&mut TableIndexes) -> &mut u64;
 
-/// Maps Consul's table names to the fields of `TableIndexes`. Some Consul tables share one index in Lictor.
+/// Maps each Consul table name to the field of `TableIndexes` that holds its last-modified index. Some Consul
+/// tables share one field.
 const TABLE_INDEXES: [(&str, IndexAccessor); 12] = [
     ("kvs", |indexes| &mut indexes.kv),
     ("tombstones", |indexes| &mut indexes.tombstones),

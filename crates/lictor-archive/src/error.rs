@@ -21,7 +21,7 @@ pub enum ArchiveError {
     /// The end of the gzip stream is truncated or corrupt, or unexpected data follows the tar archive.
     #[error("{0}")]
     Trailer(String),
-    /// The checksums match, but the contents do not form a valid state.
+    /// The checksums match, but the snapshot's records cannot be loaded as a valid server state.
     #[error("Raft error when restoring snapshot: {0}")]
     Content(String),
     /// Reading the file failed.

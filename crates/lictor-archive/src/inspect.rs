@@ -54,7 +54,8 @@ pub fn inspect(source: impl Read, keys: Option<&KvBreakdownOptions>) -> Result<S
         kinds: BTreeMap::new(),
         keys: BTreeMap::new(),
     };
-    let (meta, ()) = crate::container::read_container(source, |state_bin| counts.count_state_bin(state_bin))?;
+    let (meta, ()) =
+        crate::tar_container::read_container(source, |state_bin| counts.count_state_bin(state_bin))?;
     Ok(SnapshotStats {
         meta,
         kinds: sorted(counts.kinds),
@@ -83,7 +84,8 @@ impl StatsCollector<'_> {
     fn count_state_bin(&mut self, state_bin: &mut dyn BufRead) -> Result<(), ArchiveError> {
         let mut source = MsgpackReader::new(state_bin);
         read_last_index(&mut source)?;
-        // Like Consul, attribute the size of the header to the first record.
+        // Start at offset 0, so that the header of `state.bin` counts toward the size of the first record, as
+        // in Consul.
         let mut record_start = 0;
         let mut next = source.byte()?;
         if next == Some(LICTOR_RECORD) {
@@ -143,7 +145,8 @@ fn key_of(value: &Value) -> &[u8] {
 }
 
 fn count(counts: &mut BTreeMap<String, (u64, u64)>, name: &str, len: u64) {
-    // Look up before inserting to avoid an allocation, because most names repeat.
+    // Try `get_mut` first: most names are already in the map, and `entry` would allocate a `String` each
+    // time.
     match counts.get_mut(name) {
         Some((count, sum)) => {
             *count += 1;

@@ -28,7 +28,6 @@
 //! returned until all checksums have been verified.
 
 mod consul;
-mod container;
 mod error;
 mod inspect;
 pub mod log;
@@ -36,6 +35,7 @@ mod meta;
 mod msgpack;
 mod read;
 mod replay;
+mod tar_container;
 mod write;
 
 pub use consul::ConsulExport;

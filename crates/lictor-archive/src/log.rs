@@ -29,20 +29,20 @@ use lictor_proto::{LogIndex, Term};
 
 /// Magic bytes at the start of every backup log.
 pub const MAGIC: &[u8] = b"LICTOR-LOG 1\n";
-/// Timestamp of an entry that was streamed late. The entry's real time lies between the nearest records that
-/// have a timestamp.
+/// Placeholder timestamp of a Raft entry that was backed up too late for its commit time to be known. The
+/// real time lies between the nearest records that have a timestamp.
 pub const UNKNOWN_TIME: u64 = 0;
 const RECORD_HEADER_BYTES: usize = 32;
 const MARKER_DATA_BYTES: usize = 12;
 
-/// A position in the backup log, identified by the last entry.
+/// A position in the backup log, identified by the last Raft entry written up to that point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupLogPosition {
     /// Raft index of the last entry.
     pub index: LogIndex,
     /// Term of the last entry.
     pub term: Term,
-    /// Offset to add to a Raft index to get the client-visible index.
+    /// Offset to add to a Raft index to get the index that API clients see, as in `X-Consul-Index`.
     pub offset: u64,
     /// CRC-32 of the last entry's data, or 0 if unknown.
     pub checksum: u32,
@@ -68,19 +68,20 @@ impl BackupLogPosition {
         }
     }
 
-    /// Returns the client-visible index.
+    /// Returns the index that API clients see for this position: the Raft index plus `offset`.
     pub fn visible_index(&self) -> u64 {
         self.index.0.saturating_add(self.offset)
     }
 
-    /// Appends a marker to `out`, stating that no entry followed this position up to `time_ms`.
+    /// Appends a marker record to `out`, which states that no Raft entry followed this position up to
+    /// `time_ms`.
     pub fn write_marker(&self, time_ms: u64, out: &mut Vec<u8>) {
         let mut data = self.offset.to_le_bytes().to_vec();
         data.extend_from_slice(&self.checksum.to_le_bytes());
         write_record(self, time_ms, &data, out);
     }
 
-    /// Advances this position by one entry and appends that entry to `out`.
+    /// Advances this position by one Raft entry and appends that entry's record to `out`.
     pub fn write_entry(&mut self, term: Term, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
         self.index.0 += 1;
         *self = self.with_entry(term, data);
@@ -90,7 +91,7 @@ impl BackupLogPosition {
 
 fn write_record(position: &BackupLogPosition, time_ms: u64, data: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
-    // Entries are limited to far less than 4 GiB.
+    // The length always fits in a `u32`, because Raft entries are limited to far less than 4 GiB.
     let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(&[0; 4]);
@@ -102,14 +103,16 @@ fn write_record(position: &BackupLogPosition, time_ms: u64, data: &[u8], out: &m
     out[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// A decoded record of the backup log: an entry or a marker.
+/// A decoded record of the backup log: a Raft entry, or a marker, which states that no newer entry existed at
+/// its timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// Position of the log after this record.
     pub position: BackupLogPosition,
     /// Unix time of the record, in milliseconds.
     pub time_ms: u64,
-    /// Payload of the entry, or `None` for a marker.
+    /// Payload of the Raft entry, or `None` for a marker record, which carries only a position and a
+    /// timestamp.
     pub entry: Option<Bytes>,
 }
 

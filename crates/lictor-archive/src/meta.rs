@@ -19,9 +19,9 @@ pub struct SnapshotMetadata {
     /// Snapshot ID in the form `TERM-INDEX-UNIX_MILLISECONDS`.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Client-visible index of the last applied entry.
+    /// Index of the last applied Raft entry, as API clients see it in `X-Consul-Index`.
     pub index: u64,
-    /// Term of the last applied entry.
+    /// Term of the last applied Raft entry.
     pub term: u64,
     /// Server addresses as a Base64-encoded `MessagePack` list. Written only for tools that expect the field.
     pub peers: String,

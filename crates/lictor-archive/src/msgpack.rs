@@ -38,7 +38,7 @@ pub(crate) struct MsgpackReader<'a> {
     inner: &'a mut dyn BufRead,
     /// Number of bytes read so far.
     pub(crate) read_bytes: u64,
-    /// Remaining memory budget of the value being decoded.
+    /// Bytes of memory that the value being decoded may still allocate before it is rejected as too large.
     budget_bytes: u64,
 }
 
@@ -346,7 +346,7 @@ fn encode_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
         }
         _ => {
             out.push(wide + 1);
-            // No value in the state exceeds `u32::MAX` bytes.
+            // The length always fits in a `u32`, because no stored value is that large.
             out.extend_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
         }
     }

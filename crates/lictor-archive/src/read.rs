@@ -1,4 +1,4 @@
-//! Loads a snapshot file into a state.
+//! Loads a snapshot file into an in-memory `State`: keys, sessions, catalog and ACL objects.
 
 use std::io::{BufRead, Read};
 
@@ -10,7 +10,7 @@ use crate::consul::{self, ConsulImporter};
 use crate::msgpack::MsgpackReader;
 use crate::{ArchiveError, LICTOR_RECORD, SnapshotMetadata, UNCOMPRESSED_MAX_BYTES};
 
-/// Maximum payload size of one Lictor record, in bytes.
+/// Maximum payload size of one record of `state.bin` in Lictor's snapshot format, in bytes.
 pub(crate) const RECORD_MAX_BYTES: usize = 1 << 20;
 
 /// The verified contents of a snapshot file.
@@ -18,7 +18,8 @@ pub(crate) const RECORD_MAX_BYTES: usize = 1 << 20;
 pub struct SnapshotContents {
     /// The snapshot's metadata.
     pub meta: SnapshotMetadata,
-    /// The loaded state. Its applied index is from the cluster that saved the snapshot.
+    /// The data loaded from the snapshot. Its applied index refers to the Raft log of the cluster that saved
+    /// the snapshot.
     pub state: State,
     /// Name and count of each Consul record type that Lictor does not support and skipped.
     pub skipped: Vec<(String, u64)>,
@@ -27,8 +28,9 @@ pub struct SnapshotContents {
 }
 
 impl SnapshotContents {
-    /// Returns the minimum cluster version at which all servers restore this snapshot identically. Older
-    /// builds skip the ACL objects and prepared queries of a Consul snapshot.
+    /// Returns the lowest cluster version (the feature level that all servers support) at which every server
+    /// restores this snapshot identically. For example, older builds skip the ACL objects and prepared
+    /// queries of a Consul snapshot.
     pub fn min_cluster_version(&self) -> u32 {
         let has_queries = || self.state.prepared_queries().next().is_some();
         let has_authors = || {
@@ -54,7 +56,7 @@ impl SnapshotContents {
 /// Returns an [`ArchiveError`] if the file is unreadable or corrupt, or if its rows do not form a valid
 /// state.
 pub fn read(source: impl Read) -> Result<SnapshotContents, ArchiveError> {
-    let (meta, (state, skipped)) = crate::container::read_container(source, parse_state_bin)?;
+    let (meta, (state, skipped)) = crate::tar_container::read_container(source, parse_state_bin)?;
     state.validate_for_restore().map_err(ArchiveError::content)?;
     Ok(SnapshotContents {
         meta,

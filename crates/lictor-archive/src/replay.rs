@@ -13,19 +13,20 @@ use crate::{ArchiveError, SnapshotContents, SnapshotMetadata, SnapshotWriter};
 
 const READ_BUFFER_BYTES: usize = 256 << 10;
 
-/// The point to which the state is restored.
+/// The index or time up to which a point-in-time restore replays the backup log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestoreTarget {
-    /// The state after the entry with this client-visible index.
+    /// Restore the state just after the Raft entry with this index, as API clients see it in
+    /// `X-Consul-Index`.
     Index(u64),
-    /// The state at this Unix time, in milliseconds.
+    /// Restore the state as of this Unix time, in milliseconds.
     Time(u64),
 }
 
 /// The index and time of a state that a snapshot and its backup log can restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestorePoint {
-    /// Client-visible index of the last applied entry.
+    /// Index of the last applied Raft entry, as API clients see it in `X-Consul-Index`.
     pub index: u64,
     /// Unix time in milliseconds.
     pub time_ms: u64,
@@ -53,13 +54,14 @@ pub enum ReplayError {
     /// The backup log ends before the restore target.
     #[error("the backup log ends at index {}, before the restore target", .0.index)]
     LogTooShort(RestorePoint),
-    /// The target time lies between these two points, and the entries between them have no timestamps.
+    /// The requested restore time lies between these two restore points, and the Raft entries between them
+    /// have no timestamps.
     #[error("the backup log has no timestamps for the entries from index {} to {}", .0.index, .1.index)]
     UnknownTime(RestorePoint, RestorePoint),
 }
 
 impl RestoreTarget {
-    /// Returns `true` if this target is earlier than `point`.
+    /// Returns `true` if the requested index or time is earlier than `point`.
     pub fn is_before(self, point: RestorePoint) -> bool {
         match self {
             Self::Index(index) => point.index > index,
@@ -92,7 +94,8 @@ pub fn replay<R: Read>(
             return replay.finish(meta);
         }
     }
-    // The log is exhausted, so the target is either its last position or not covered.
+    // The backup log has ended. The restore succeeds only if the requested index or time is exactly that of
+    // the last record.
     let last = replay.current_point();
     let reached_target = match target {
         RestoreTarget::Index(index) => index == last.index,
@@ -139,12 +142,13 @@ struct Replayer {
     target: RestoreTarget,
     /// Position of the last record read, and the latest timestamp seen so far.
     last: Option<(BackupLogPosition, u64)>,
-    /// The point before a run of changes that have no timestamp. Cleared when a later timestamp is read.
+    /// The last restore point before a run of Raft entries that have no timestamp. Cleared when a later
+    /// timestamp is read.
     untimed_since: Option<RestorePoint>,
 }
 
 impl Replayer {
-    /// Replays one log segment. Returns `Break` once the state has reached the target.
+    /// Replays one segment of the backup log. Returns `Break` once the requested index or time is reached.
     fn replay_segment(&mut self, mut log: impl Read) -> Result<ControlFlow<()>, ReplayError> {
         let (mut decoder, mut buffer) = (Decoder::default(), vec![0; READ_BUFFER_BYTES]);
         let mut is_first = true;
@@ -154,7 +158,8 @@ impl Replayer {
                 return Ok(ControlFlow::Continue(()));
             }
             decoder.push(&buffer[..len]);
-            // Stop decoding at an invalid record.
+            // Treat an invalid record as the end of the segment, because an interrupted writer can leave a
+            // partial record.
             while let Ok(Some(record)) = decoder.next() {
                 if std::mem::take(&mut is_first)
                     && self.last.is_some_and(|(last, _)| !last.matches(&record.position))
@@ -193,7 +198,7 @@ impl Replayer {
         let time_ms = self.last.map_or(time_ms, |(_, last)| last.max(time_ms));
         let index = position.visible_index();
         if self.target.is_before(RestorePoint { index, time_ms }) {
-            // This record is past the target, so the current state is the result.
+            // This record is past the requested index or time, so stop without applying it.
             return if self.has_reached_snapshot() {
                 Ok(ControlFlow::Break(()))
             } else {
@@ -213,7 +218,8 @@ impl Replayer {
                 None | Some(Command::ComputeStateHash(_)) => {
                     self.state.apply_empty(position.index, position.term);
                 }
-                // The server ends the log stream before a restore or an index rebase.
+                // A backup log cannot continue across a snapshot restore or an index rebase (`Adopt`), so
+                // treat this entry as its end.
                 Some(Command::Restore(_) | Command::Adopt(_)) => {
                     return Err(ReplayError::LogTooShort(self.current_point()));
                 }

@@ -10,7 +10,7 @@ use lictor_state::{State, snapshot};
 
 use crate::{LICTOR_RECORD, SnapshotMetadata};
 
-/// Payload size of a full record, in bytes.
+/// Payload size of each record of `state.bin` except the last, in bytes.
 const RECORD_BYTES: usize = 256 * 1024;
 /// Record header: the type byte, the `bin 32` tag, and four bytes reserved for the payload length.
 const RECORD_HEADER: [u8; 6] = [LICTOR_RECORD, 0xc6, 0, 0, 0, 0];
@@ -32,7 +32,8 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Prepares a snapshot of `state` and measures its encoded size. `row` is passed to [`snapshot::write`].
+    /// Prepares a snapshot of `state` and measures its encoded size. `row` is the state's metadata row, which
+    /// [`snapshot::write`] stores with the data.
     ///
     /// # Errors
     ///

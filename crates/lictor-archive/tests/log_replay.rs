@@ -13,7 +13,8 @@ use lictor_proto::v1::{KvSet, Restore};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Effects, State};
 
-/// Returns the command at `index`. Every third entry is empty.
+/// Returns the KV write that the test's Raft log holds at `index`, or `None` for every third entry, which is
+/// empty.
 fn command(index: u64) -> Option<Command> {
     let set = KvSet {
         key: format!("key{}", index % 5).into(),

@@ -138,7 +138,8 @@ fn corrupt_byte_is_rejected_or_harmless() {
     for offset in 0..archive.len() {
         let mut corrupt = archive.clone();
         corrupt[offset] ^= 0x11;
-        // A change may go unnoticed if it only affects header metadata, such as a timestamp.
+        // Reading may succeed if the flipped byte is only gzip header metadata, such as a timestamp. The rows
+        // must then be intact.
         match read(&corrupt[..]) {
             Ok(contents) => assert_eq!(rows(&contents.state), rows(&state), "byte {offset}"),
             Err(_) => rejected += 1,
@@ -313,7 +314,8 @@ fn imports_consul_keys_sessions_and_catalog() {
         (held.session(), held.lock_index(), held.flags()),
         (Some(holder), 1, u64::MAX)
     );
-    // Check the indexes of the table, of a key tombstone, and of a prefix tombstone.
+    // Check the blocking-query indexes of the whole KV store, of a deleted key, and of a key under a deleted
+    // prefix.
     assert_eq!(state.kv_list_index(b"").0, 14);
     assert_eq!(
         (state.kv_list_index(b"gone").0, state.kv_list_index(b"tree/a").0),

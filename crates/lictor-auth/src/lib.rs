@@ -11,7 +11,7 @@
 //! replicated state but never writes to it.
 
 mod method;
-mod names;
+mod name_validation;
 mod resolver;
 mod rule_sources;
 mod secret;
@@ -21,7 +21,7 @@ mod token;
 pub use method::error::{BindingRuleError, ConfigError, LoginError};
 pub use method::identity::Identity;
 pub use method::{AUTH_METHOD_TYPES, Authenticator};
-pub use names::{is_valid_identity_name, is_valid_policy_name, is_valid_role_name};
+pub use name_validation::{is_valid_identity_name, is_valid_policy_name, is_valid_role_name};
 pub use resolver::TokenResolver;
 pub use rule_sources::{RuleSource, SourcedRule, TokenPermissions};
 pub use secret::Secret;

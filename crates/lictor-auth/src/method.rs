@@ -25,10 +25,10 @@ use crate::token::now_ns;
 pub(crate) mod error;
 pub(crate) mod identity;
 mod jwt;
-mod keys;
 mod kubernetes;
 mod oidc;
-mod provider;
+mod provider_http;
+mod signing_keys;
 
 /// Timeout for all identity provider requests of one login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -140,7 +140,8 @@ impl Authenticator {
         meta: &BTreeMap<String, String>,
     ) -> Result<AclTokenRow, LoginError> {
         let row = &self.row;
-        // The auth method may have been changed or deleted during verification.
+        // Look the auth method up again: it may have been changed or deleted while the client's credential
+        // was being verified.
         let current_index = state.acl_auth_method(&row.name).map(|now| now.modify_index);
         if current_index != Some(row.modify_index) {
             return Err(LoginError::MethodNotFound(row.name.clone()));

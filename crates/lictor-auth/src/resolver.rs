@@ -28,7 +28,7 @@ const CACHE_MAX_ENTRIES: usize = 64 * 1024;
 pub struct TokenResolver {
     node: Node,
     settings: AclSettings,
-    /// This agent's own tokens.
+    /// The ACL tokens configured for this agent itself, such as its default token and its recovery token.
     agent_tokens: Arc<lictor_agent::Tokens>,
     /// Cache of resolved tokens by secret. The map's hasher uses a random per-process key.
     token_cache: RwLock<HashMap<Secret, Arc<ResolvedToken>>>,
@@ -48,7 +48,7 @@ impl TokenResolver {
         }
     }
 
-    /// Returns the node against which tokens are resolved.
+    /// Returns the local Lictor node, which supplies the ACL state for resolving tokens.
     #[inline]
     pub fn node(&self) -> &Node {
         &self.node
@@ -115,8 +115,8 @@ impl TokenResolver {
             if let Some(resolved) = self.recovery(secret) {
                 return Ok(resolved);
             }
-            // Take the write lock only if there is an entry to remove, so that requests with invalid tokens
-            // cannot block others.
+            // Take the cache's write lock only if the token is cached, so that requests with invalid tokens
+            // cannot block other requests.
             if cached.is_some() {
                 self.token_cache.write().remove(secret);
             }
@@ -211,7 +211,8 @@ impl TokenResolver {
             self.token_cache.write().remove(&secret);
             return Err(TokenError::NotFound);
         }
-        // Fill in the secret, because it identifies the anonymous token.
+        // Restore the secret in the token that the server returned, because the anonymous token is recognized
+        // by its secret.
         let token = token.map(|token| AclTokenRow {
             secret: secret.as_str().to_owned(),
             ..token

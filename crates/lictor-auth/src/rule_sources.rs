@@ -1,5 +1,5 @@
-//! Resolves a token to its rules and records where each rule comes from. This is computed on demand for the
-//! explain endpoint; the token cache stores only the compiled authorizer.
+//! Resolves a token to its rules and records which policy, identity or role each rule comes from. This is
+//! computed on demand for `/v1/acl/explain`; the token cache stores only the compiled authorizer.
 
 use std::fmt;
 use std::sync::Arc;
@@ -81,7 +81,8 @@ struct AttachedRules<'s> {
     role: Option<&'s AclRoleRow>,
 }
 
-/// A rule and the path by which a token obtains it.
+/// An ACL rule of a token, with the policy or identity that contains it and the role, if any, that links it
+/// to the token.
 pub struct SourcedRule<'s> {
     /// The rule in policy syntax.
     pub rule: String,
@@ -93,7 +94,8 @@ pub struct SourcedRule<'s> {
 
 /// All of a token's rules, with their sources.
 pub struct TokenPermissions<'s> {
-    /// `None` if ACLs are disabled, or for an anonymous request when the anonymous token does not exist.
+    /// The token that has these rules. `None` if ACLs are disabled, or for an anonymous request when the
+    /// anonymous token does not exist.
     pub token: Option<&'s AclTokenRow>,
     attached: Vec<AttachedRules<'s>>,
     default_policy: DefaultPolicy,

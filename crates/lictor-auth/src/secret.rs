@@ -39,8 +39,8 @@ impl Hash for Secret {
 }
 
 impl PartialEq for Secret {
-    /// Compares eight bytes at a time, because each constant-time step is a call that the compiler cannot
-    /// optimize.
+    /// Compares two secrets in constant time. Works on eight bytes at a time for speed, because each `ct_eq`
+    /// is a call that the compiler cannot optimize.
     #[inline]
     fn eq(&self, other: &Self) -> bool {
         let [(ours, our_rest), (theirs, their_rest)] =

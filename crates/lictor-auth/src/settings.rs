@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// ACL settings.
+/// The ACL settings of an agent, from the `acl` block of its configuration.
 #[derive(Clone, Default)]
 pub struct AclSettings {
     /// Whether access is allowed when no rule matches (Consul's `acl.default_policy`).
@@ -14,8 +14,9 @@ pub struct AclSettings {
     /// Secret ID of a management token that the first leader creates (Consul's
     /// `acl.tokens.initial_management`). Empty if not configured.
     pub initial_management: String,
-    /// Path of the file whose reset index permits another ACL bootstrap after the initial token is lost
-    /// (Consul's `acl-bootstrap-reset` in `data_dir`). `None` without a data directory.
+    /// Path of the `acl-bootstrap-reset` file in `data_dir`. As in Consul, an operator who has lost the
+    /// management token writes the reset index to it to allow another ACL bootstrap. `None` without a data
+    /// directory.
     pub bootstrap_reset: Option<PathBuf>,
     /// How long a client agent caches a token that a server has resolved (Consul's `acl.token_ttl`).
     pub token_ttl: Duration,
@@ -41,7 +42,7 @@ pub enum DownPolicy {
 impl fmt::Debug for AclSettings {
     /// Omits the management token's secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AccessControl")
+        f.debug_struct("AclSettings")
             .field("default_allow", &self.default_allow)
             .field("enable_key_list_policy", &self.enable_key_list_policy)
             .finish_non_exhaustive()

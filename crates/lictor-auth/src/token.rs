@@ -35,13 +35,14 @@ pub enum TokenError {
     DisabledOnServers,
 }
 
-/// A token with its compiled permissions, and the indexes at which they were computed.
+/// A token with its compiled permissions. It also records the indexes of the ACL tables at that time, to
+/// detect when a cached copy is out of date.
 pub struct ResolvedToken {
     token: Option<Arc<AclTokenRow>>,
     authorizer: Authorizer,
     policies_index: u64,
     replaced_at: LogIndex,
-    /// Index of the token table at which this entry was last validated.
+    /// Modify index of the ACL token table when this cached token was last confirmed to be unchanged.
     tokens_index: AtomicU64,
     /// On a client agent, the time at which the cache entry expires.
     expires_at: Option<Instant>,
@@ -61,14 +62,15 @@ impl ResolvedToken {
         &self.authorizer
     }
 
-    /// Returns the index of the policy table at which the permissions were compiled, or 0 if they were not
-    /// compiled from the local state.
+    /// Returns the modify index that the ACL policy table had when the permissions were compiled, or 0 if
+    /// they were not compiled from the local state.
     #[inline]
     pub fn policies_index(&self) -> u64 {
         self.policies_index
     }
 
-    /// Creates a server's cache entry, which stays valid until the token or a policy in `state` changes.
+    /// Creates a resolved token for a server's token cache. It stays valid until the token or a policy in
+    /// `state` changes.
     pub(crate) fn from_state(token: Option<Arc<AclTokenRow>>, authorizer: Authorizer, state: &State) -> Self {
         Self {
             token,
@@ -80,7 +82,7 @@ impl ResolvedToken {
         }
     }
 
-    /// Returns `true` if this cache entry is still up to date.
+    /// Returns `true` if these cached permissions are still up to date and the token has not expired.
     #[inline]
     pub(crate) fn is_valid(&self, state: &State) -> bool {
         if let Some(expires_at) = self.expires_at {
@@ -96,7 +98,8 @@ impl ResolvedToken {
         if self.tokens_index.load(Ordering::Relaxed) == tokens_index {
             return true;
         }
-        // The token table changed, but most likely for another token.
+        // The token table changed, but most likely for another token. Keep the cached permissions if this
+        // token's own modify index is unchanged.
         let is_unchanged = self.token.as_ref().is_some_and(|token| {
             let now = state.acl_token(&token.accessor);
             now.is_some_and(|now| now.modify_index == token.modify_index)
@@ -107,7 +110,7 @@ impl ResolvedToken {
         is_unchanged
     }
 
-    /// Creates a client agent's cache entry, which expires after `ttl`.
+    /// Creates a resolved token for a client agent's token cache. It stays valid for `ttl`.
     pub(crate) fn with_ttl(token: Option<AclTokenRow>, authorizer: Authorizer, ttl: Duration) -> Self {
         Self {
             token: token.map(Arc::new),

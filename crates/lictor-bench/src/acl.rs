@@ -4,18 +4,19 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use crate::bench::{Bench, CLIENTS, LIST, PAUSE, SETTLE_TIME, SMALL, Scripts, clients, percentiles};
-use crate::http::{BlockingConnection, add_token, request};
-use crate::load::{LoadOptions, run_load};
+use crate::client_scripts::{Get, List, Put, Register};
+use crate::http_client::{BlockingConnection, add_token, request};
+use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
+use crate::phases::{Bench, CLIENTS, LIST, PAUSE, SETTLE_TIME, SMALL, Scripts, clients, percentiles};
 use crate::scenarios::SCENARIOS;
-use crate::script::{Get, List, Put, Register};
-use crate::server::{Binary, Product, Server, ServerMode};
+use crate::server_process::{Binary, Product, Server, ServerMode};
 
 /// Number of times each scenario is measured, alternating between the servers with and without ACLs.
 const ALTERNATIONS: usize = 10;
 const POLICIES: usize = 1_000;
-/// Number of tokens during the throughput scenarios. `TOKENS_MANY` is the number for the memory scenario.
+/// Number of ACL tokens that exist during the throughput scenarios. The memory scenario raises it to
+/// `TOKENS_MANY`.
 const TOKENS: usize = 10_000;
 const TOKENS_MANY: usize = 100_000;
 /// Number of policy updates in the `access-change` scenario.
@@ -54,7 +55,8 @@ impl Bench {
                     std::thread::sleep(PAUSE);
                     run_load(server, worker_scripts(id), self.load_options, 1.0)
                 };
-                // Without ACL filtering the list is twice as long, so the results would not be comparable.
+                // The list scenario has no baseline: a server without ACLs filters out no keys and returns
+                // twice as many, so the results would not be comparable.
                 let baseline_server = plain_server.as_ref().filter(|_| id != "access-recurse");
                 let before = baseline_server
                     .filter(|_| turn % 2 == 0)
@@ -72,7 +74,7 @@ impl Bench {
                 self.record(id, binary.product, with);
             }
         }
-        // Consul takes minutes to create this many tokens, so only Lictor is measured.
+        // Only Lictor is measured with `TOKENS_MANY` tokens, because Consul takes minutes to create them.
         let wants_many = SCENARIOS
             .iter()
             .any(|scenario| scenario.id == "access-memory" && self.is_selected(scenario));
@@ -109,7 +111,7 @@ impl Bench {
             let started = Instant::now();
             ensure!(
                 worker.round_trip(&get)?.status == 200,
-                "read with the worker token failed after a policy update"
+                "failed to read a key with the benchmark clients' ACL token after its policy was updated"
             );
             latencies.push(started.elapsed());
         }
@@ -130,11 +132,15 @@ impl Bench {
 
 fn put(connection: &mut BlockingConnection, target: &str, body: &str) -> Result<String> {
     let response = connection.round_trip(&request("PUT", target, body.as_bytes()))?;
-    ensure!(response.status == 200, "{target}: {}", response.excerpt());
+    ensure!(
+        response.status == 200,
+        "PUT {target} failed: {}",
+        response.excerpt()
+    );
     Ok(String::from_utf8_lossy(response.body).into_owned())
 }
 
-/// Returns the client scripts of scenario `id`, authenticated with the worker token.
+/// Returns the client scripts of scenario `id`, with the ACL token [`WORKER_TOKEN`] added to their requests.
 fn worker_scripts(id: &str) -> Scripts {
     match id {
         "access-get" => clients(CLIENTS, |n| {
@@ -166,12 +172,10 @@ fn create_token_request(n: usize) -> Vec<u8> {
     request("PUT", "/v1/acl/token", body.as_bytes())
 }
 
-/// Returns a policy with 50 rules. One grants write access to the `SMALL` keys, and five grant read access to
-/// half of the `LIST` keys.
+/// Returns the JSON of an ACL policy with 50 rules. One grants write access to the `SMALL` keys, and five
+/// grant read access to half of the `LIST` keys. The other 44 are filler that varies with `change`.
 fn worker_policy(change: usize) -> String {
-    let rule = |prefix: &str, run_acl_phase| {
-        format!(r#"key_prefix \"{prefix}\" {{ policy = \"{run_acl_phase}\" }} "#)
-    };
+    let rule = |prefix: &str, access| format!(r#"key_prefix \"{prefix}\" {{ policy = \"{access}\" }} "#);
     let mut rules = rule(SMALL.prefix, "write");
     rules.extend((0..5).map(|hundred| rule(&format!("{}0000{hundred}", LIST.prefix), "read")));
     rules.extend((change..change + 44).map(|n| rule(&format!("app/{n}/"), "read")));

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::process::Signal;
 
-use crate::http::{BlockingConnection, request};
-use crate::load::Endpoints;
-use crate::server::{Binary, Ports, Server, ServerMode};
+use crate::http_client::{BlockingConnection, request};
+use crate::load_generator::Endpoints;
+use crate::server_process::{Binary, Ports, Server, ServerMode};
 
 /// Maximum time to wait for a leader, or for a successful write after a fault.
 const DEADLINE: Duration = Duration::from_secs(300);
@@ -17,7 +17,8 @@ const DEADLINE: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Timeout of a single request after a fault. The client retries on a new connection when it expires.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
-/// Recovery time after a fault, so that the next fault is injected into a healthy cluster.
+/// Time to let the cluster recover after a leader failure, so that the next failure is injected into a
+/// healthy cluster.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Time for which the client writes before and after a leadership transfer.
 const TRANSFER_MARGIN: Duration = Duration::from_secs(1);
@@ -140,8 +141,8 @@ impl Cluster {
         })
     }
 
-    /// Starts an empty fourth server. Returns the time until it can serve `target` from its local state and
-    /// has caught up with all later writes.
+    /// Starts an empty fourth server. Returns the time until it can serve the URL path `target` from its
+    /// local state and has caught up with all later writes.
     pub(crate) fn add_server(&mut self, binary: &Binary, parent: &Path, target: &str) -> Result<Duration> {
         let known: Vec<Ports> = self.servers.iter().map(Server::ports).collect();
         let mut new_server = Server::launch_at(binary, ServerMode::Joining, parent, Ports::free()?, &known)?;

@@ -7,24 +7,24 @@
 //! complete.
 //!
 //! ```text
-//! scenarios ── workloads and targets      bench ── phases: servers, data, rounds
+//! scenarios (workloads and targets) ──> phases (start servers, load data, run rounds)
 //!                                            │
-//! script ── one client, no I/O ──> load ── connections, timing, counters ──> metrics ──> report
-//! watchers, handoff, cluster ── workloads that are not closed loops ────────────┘
+//! client_scripts (requests, no I/O) ──> load_generator (connections, timing) ──> metrics ──> report
+//! blocking_queries, lock_handoff, cluster (workloads with their own timing) ────────┘
 //! ```
 
 mod acl;
-mod bench;
+mod blocking_queries;
+mod client_scripts;
 mod cluster;
-mod handoff;
-mod http;
-mod load;
+mod http_client;
+mod load_generator;
+mod lock_handoff;
 mod metrics;
+mod phases;
 mod report;
 mod scenarios;
-mod script;
-mod server;
-mod watchers;
+mod server_process;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -38,9 +38,9 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::bench::Bench;
-use crate::load::LoadOptions;
-use crate::server::{Binary, Product};
+use crate::load_generator::LoadOptions;
+use crate::phases::Bench;
+use crate::server_process::{Binary, Product};
 
 /// Number of file descriptors that the load generator and each server need for 10,000 watchers.
 const REQUIRED_DESCRIPTORS: u64 = 16_000;
@@ -112,7 +112,7 @@ fn run(options: Options) -> Result<()> {
         !binaries.is_empty(),
         "no binary to benchmark: specify --lictor PATH, --consul PATH or both"
     );
-    let mut bench = Bench {
+    let mut phases = Bench {
         binaries,
         dir: options.dir,
         rounds: options.rounds,
@@ -123,19 +123,20 @@ fn run(options: Options) -> Result<()> {
         only: options.only,
         results: BTreeMap::new(),
     };
-    let outcome = bench.run();
+    let outcome = phases.run();
     // Print the partial results even if the run failed.
-    writeln!(out, "{}", describe_environment(&bench))?;
-    writeln!(out, "{}", bench.report())?;
-    for binary in &bench.binaries {
-        // Best effort: a leftover copy is in the directory that the user chose with `--dir`.
+    writeln!(out, "{}", describe_environment(&phases))?;
+    writeln!(out, "{}", phases.report())?;
+    for binary in &phases.binaries {
+        // Ignore a failure to delete the temporary copy of the binary: it then remains in the directory that
+        // the user chose with `--dir`.
         let _ = fs::remove_file(&binary.path);
     }
     outcome
 }
 
-/// Raises the file descriptor limit, which the servers inherit. If this fails, the watch scenarios report the
-/// error later.
+/// Raises the file descriptor limit, which the servers inherit. A failure is ignored here; the blocking-query
+/// scenarios then fail when they run out of descriptors.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit
@@ -153,7 +154,7 @@ fn raise_descriptor_limit() {
 }
 
 /// Describes the machine, the binary versions and the benchmark settings.
-fn describe_environment(bench: &Bench) -> String {
+fn describe_environment(phases: &Bench) -> String {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let (cpus, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
     let field = |text: &str, name: &str| -> String {
@@ -172,15 +173,15 @@ fn describe_environment(bench: &Bench) -> String {
         field(&memory, "MemTotal"),
         read("/proc/sys/kernel/osrelease").trim(),
     );
-    for binary in &bench.binaries {
+    for binary in &phases.binaries {
         // Writing to a String cannot fail.
         let _ = writeln!(lines, "{}: {}", binary.product.name(), version(&binary.path));
     }
-    let seconds = bench.load_options.window.unwrap_or_default().as_secs_f64();
+    let seconds = phases.load_options.window.unwrap_or_default().as_secs_f64();
     lines
         + &format!(
             "{} rounds of {seconds} s, {} load thread(s)\n",
-            bench.rounds, bench.load_options.threads
+            phases.rounds, phases.load_options.threads
         )
 }
 

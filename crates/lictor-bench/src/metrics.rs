@@ -26,8 +26,8 @@ pub(crate) enum Metric {
     Memory,
     /// Duration of a one-time event in seconds.
     Time,
-    /// Performance under an additional load or feature, relative to the baseline without it. 1.0 means no
-    /// change.
+    /// Performance with an additional load or feature, such as idle blocking queries or ACLs, divided by the
+    /// performance without it. 1.0 means no change.
     BaselineRatio,
     /// Number of requests whose response status was not 200.
     Failed,
@@ -162,17 +162,21 @@ fn median(values: &mut [f64]) -> f64 {
 /// A performance target for a metric. `goal` is the desired value and `floor` is the worst acceptable one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Target {
-    /// At least this multiple of Consul's value.
+    /// Lictor's value must be at least Consul's multiplied by `goal` (desired) or `floor` (worst acceptable).
     Multiple { goal: f64, floor: f64 },
-    /// At most Consul's value divided by this number. A `floor` of 0 means that there is no floor.
+    /// Lictor's value must be at most Consul's divided by `goal` (desired) or `floor` (worst acceptable). A
+    /// `floor` of 0 accepts any value.
     Fraction { goal: f64, floor: f64 },
-    /// At most this absolute value, independent of Consul's.
+    /// Lictor's value must be at most `goal` (desired) or `floor` (worst acceptable), independent of
+    /// Consul's.
     AtMost { goal: f64, floor: f64 },
-    /// Within this distance of 1.0, independent of Consul's value.
+    /// Lictor's ratio to its own baseline must differ from 1.0 by at most `goal` (desired) or `floor` (worst
+    /// acceptable).
     Unchanged { goal: f64, floor: f64 },
 }
 
-/// The result of comparing a metric with its target.
+/// The result of comparing a metric with its target: the desired value (goal) and the worst acceptable one
+/// (floor).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
     BelowFloor,
@@ -219,7 +223,7 @@ impl Target {
         })
     }
 
-    /// Formats the goal and the floor.
+    /// Formats the target's desired value (`goal`) and its worst acceptable value (`floor`) for the report.
     pub(crate) fn format(self, metric: Metric) -> (String, String) {
         let text = |bound: f64| match self {
             Self::Multiple { .. } | Self::Fraction { .. } if bound <= 0.0 => "-".to_owned(),

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use crate::bench::Bench;
 use crate::metrics::{Metric, Sample, Verdict};
+use crate::phases::Bench;
 use crate::scenarios::SCENARIOS;
-use crate::server::Product;
+use crate::server_process::Product;
 
 impl Bench {
     fn sample(&self, id: &'static str, product: Product) -> Option<Sample> {
@@ -14,7 +14,8 @@ impl Bench {
             .map(|samples| Sample::median(samples))
     }
 
-    /// Returns two tables: the metrics that have a target, and all metrics.
+    /// Returns two Markdown tables: one that compares metrics with their performance targets, and one that
+    /// lists all measured metrics.
     pub(crate) fn report(&self) -> String {
         let mut out = String::new();
         // Writing to a String cannot fail.

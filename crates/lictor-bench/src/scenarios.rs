@@ -7,26 +7,29 @@ use crate::metrics::Target::{self, AtMost, Fraction, Multiple, Unchanged};
 /// A group of scenarios that share servers and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// 10,000 keys. Both servers keep running and are measured alternately, scenario by scenario.
+    /// Scenarios on 10,000 keys. One Lictor and one Consul server keep running and are measured alternately,
+    /// scenario by scenario.
     Small,
-    /// 100,000 keys under 1,000 prefixes. Both servers keep running and are measured alternately.
+    /// Scenarios on 100,000 keys under 1,000 prefixes. One Lictor and one Consul server keep running and are
+    /// measured alternately.
     Tree,
-    /// 10,000 watchers. Each round starts new servers.
+    /// Scenarios with 10,000 open blocking queries (watchers). Each measurement round starts new servers.
     Watch,
-    /// One million keys. Each round starts new servers.
+    /// Scenarios on one million keys. Each measurement round starts new servers.
     Million,
-    /// Startup with no data. Each round starts new servers.
+    /// Scenarios that start a server with no data. Each measurement round starts new servers.
     Startup,
-    /// 10,000 services with 20,000 checks. Each round starts new servers.
+    /// Scenarios on 10,000 services with 20,000 health checks. Each measurement round starts new servers.
     Services,
-    /// 10,000 keys, 10,000 tokens and 1,000 policies. Each round starts new servers, including a baseline
-    /// server without ACLs.
+    /// Scenarios on 10,000 keys, 10,000 ACL tokens and 1,000 policies. Each measurement round starts new
+    /// servers, including a baseline server without ACLs.
     Acl,
-    /// A three-server cluster with 10,000 keys. Each round starts a new cluster.
+    /// Scenarios on a three-server cluster with 10,000 keys. Each measurement round starts a new cluster.
     Cluster,
-    /// A three-server cluster with one million keys. Each round starts a new cluster.
+    /// Scenarios on a three-server cluster with one million keys. Each measurement round starts a new
+    /// cluster.
     ClusterMillion,
-    /// Ten million keys, on Lictor only. Each round starts a new server.
+    /// Scenarios on ten million keys, for Lictor only. Each measurement round starts a new server.
     Large,
     /// A three-server cluster with ten million keys, on Lictor only.
     ClusterLarge,
@@ -35,7 +38,7 @@ pub(crate) enum Phase {
 /// A workload and its performance targets.
 #[derive(Debug)]
 pub(crate) struct Scenario {
-    /// The ID that `--only` matches.
+    /// The scenario's ID, whose prefix the `--only` flag matches.
     pub(crate) id: &'static str,
     pub(crate) title: &'static str,
     pub(crate) phase: Phase,
@@ -68,7 +71,7 @@ const fn fraction(goal: f64, floor: f64) -> Target {
     Fraction { goal, floor }
 }
 
-/// The `floor` value of a target that has a goal but no floor.
+/// The `floor` (worst acceptable value) of a performance target for which any result is acceptable.
 const NO_FLOOR: f64 = 0.0;
 
 const PUT_MANY: &[(Metric, Target)] = &[

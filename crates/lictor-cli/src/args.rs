@@ -1,19 +1,19 @@
-//! Command-line definitions for clap. The flags are Consul's, and the `argv` module lets them be written with
-//! a single dash, as in Go programs.
+//! Command-line definitions for clap. The flags are Consul's, and the `go_flag_syntax` module lets them be
+//! written with a single dash, as in Go programs.
 
 pub(crate) mod acl;
 pub(crate) mod agent;
-pub(crate) mod argv;
+pub(crate) mod agent_admin;
 pub(crate) mod catalog;
-pub(crate) mod client;
 pub(crate) mod cluster;
+pub(crate) mod connection;
 pub(crate) mod demo;
+pub(crate) mod go_flag_syntax;
 pub(crate) mod init;
 pub(crate) mod kv;
 pub(crate) mod lock;
 pub(crate) mod login;
 pub(crate) mod mirror;
-pub(crate) mod node;
 pub(crate) mod operator;
 pub(crate) mod raft_kv_demo;
 pub(crate) mod recover;
@@ -52,7 +52,7 @@ pub(crate) enum Command {
     /// Print a shell completion script.
     Completion(CompletionArgs),
     /// Capture logs, metrics and cluster state over a period of time into a debug archive.
-    Debug(Box<node::DebugArgs>),
+    Debug(Box<agent_admin::DebugArgs>),
     /// Populate an empty server with changing sample data until interrupted.
     Demo(demo::DemoArgs),
     /// Check a cluster or its configuration for security and health problems, most severe first.
@@ -64,7 +64,7 @@ pub(crate) enum Command {
     /// Remove a permanently failed member from the cluster.
     ForceLeave(cluster::ForceLeaveArgs),
     /// Print the agent's status and statistics.
-    Info(node::ClientOnlyArgs),
+    Info(agent_admin::ConnectionOnlyArgs),
     /// Generate configuration and certificates for a secure cluster, one directory per server.
     Init(init::InitArgs),
     /// Join the agent to a cluster.
@@ -85,7 +85,7 @@ pub(crate) enum Command {
     /// Delete an ACL token that was created by `login`.
     Logout(login::LogoutArgs),
     /// Enable or disable maintenance mode for the node or a service.
-    Maint(node::MaintArgs),
+    Maint(agent_admin::MaintArgs),
     /// Write the man pages to a directory.
     #[command(hide = true)]
     Man(ManArgs),
@@ -94,16 +94,16 @@ pub(crate) enum Command {
     /// Continuously copy keys from a running Consul cluster, to migrate without downtime.
     Mirror(Box<mirror::MirrorArgs>),
     /// Stream the agent's log.
-    Monitor(node::MonitorArgs),
+    Monitor(agent_admin::MonitorArgs),
     /// Manage Raft peers and autopilot, and inspect cluster usage and versions.
     #[command(subcommand)]
     Operator(operator::OperatorCommand),
-    /// Run a node that is compatible with Raft-KV-Demo in the foreground.
+    /// Run a node that accepts the flags and HTTP API of Raft-KV-Demo, a separate Raft key-value server.
     RaftKvDemo(Box<raft_kv_demo::RaftKvDemoArgs>),
     /// Recover from permanent quorum loss, using one surviving server.
     Recover(recover::RecoverArgs),
     /// Reload the agent's configuration files.
-    Reload(node::ClientOnlyArgs),
+    Reload(agent_admin::ConnectionOnlyArgs),
     /// Estimate the network round-trip time between two nodes.
     Rtt(cluster::RttArgs),
     /// Register and deregister services with the local agent.
@@ -121,7 +121,7 @@ pub(crate) enum Command {
     /// Print the Lictor version.
     Version(VersionArgs),
     /// Validate configuration files without starting an agent.
-    Validate(node::ValidateArgs),
+    Validate(agent_admin::ValidateArgs),
     /// Run a command whenever a key, service, node, check or event changes.
     Watch(Box<watch::WatchArgs>),
 }

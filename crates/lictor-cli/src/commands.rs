@@ -10,6 +10,7 @@ pub(crate) mod demo;
 pub(crate) mod doctor;
 pub(crate) mod event;
 pub(crate) mod init;
+pub(crate) mod join_leave;
 pub(crate) mod keygen;
 pub(crate) mod keyring;
 pub(crate) mod kv;
@@ -18,7 +19,6 @@ pub(crate) mod login;
 pub(crate) mod maint;
 pub(crate) mod man;
 pub(crate) mod members;
-pub(crate) mod membership;
 pub(crate) mod mirror;
 pub(crate) mod monitor;
 pub(crate) mod operator;
@@ -39,7 +39,7 @@ use std::io::{self, BufWriter, Read, Write};
 use lictor_client::{Client, ClientError, Endpoint, os_error};
 use lictor_config::DefinitionValidators;
 
-use crate::args::client::ClientArgs;
+use crate::args::connection::ClientArgs;
 
 /// A command failure. The message is printed to standard error, and the process exits with code 1.
 #[derive(Debug)]

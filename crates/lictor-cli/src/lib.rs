@@ -37,7 +37,8 @@ use stdout::PipeWriter;
 
 /// Consul's exit code for an unknown command.
 const EXIT_UNKNOWN_COMMAND: u8 = 127;
-/// The subcommand that runs if the binary is invoked under this name.
+/// Name of the `raft-kv-demo` subcommand. If the binary itself is invoked under this name, it runs that
+/// subcommand.
 const RAFT_KV_DEMO: &str = "raft-kv-demo";
 
 /// The getting-started text, printed if the binary is run without arguments.
@@ -70,7 +71,7 @@ pub enum Invocation {
     RaftKvDemo(Box<RaftKvDemoArgs>),
     /// `lictor recover`.
     Recover(RecoverArgs),
-    /// Any other command.
+    /// A command that runs in this crate without starting a server, such as `kv get`.
     Client(ClientCommand),
 }
 
@@ -90,7 +91,7 @@ impl Invocation {
     }
 }
 
-/// A command that does not need the server crates.
+/// A parsed command that runs without starting a server, such as `kv get` or `validate`.
 #[derive(Debug)]
 pub struct ClientCommand(Box<Command>);
 
@@ -125,9 +126,9 @@ impl ClientCommand {
 }
 
 fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, UsageError> {
-    let mut command = args::argv::with_go_flag_syntax(Cli::command());
+    let mut command = args::go_flag_syntax::with_go_flag_syntax(Cli::command());
     command.build();
-    let arguments = args::argv::normalize(&command, insert_multicall_command(arguments));
+    let arguments = args::go_flag_syntax::normalize(&command, insert_multicall_command(arguments));
     let known = arguments
         .iter()
         .skip(1)
@@ -163,7 +164,7 @@ impl UsageError {
     /// Prints the help or usage error and returns the exit code. Requested help goes to stdout and is a
     /// success.
     pub fn print(&self) -> ExitCode {
-        // Ignore the error: the output may be closed.
+        // Ignore write errors: stdout or stderr may be closed, and the exit code is the same either way.
         let _ = if self.has_no_command() {
             io::stderr().write_all(GETTING_STARTED.as_bytes())
         } else {
@@ -210,14 +211,14 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
         Command::Doctor(args) => return Box::pin(commands::doctor::run(*args, ui)).await,
         Command::Event(args) => commands::event::run(args, ui).await,
         Command::Exec(_) => commands::agent_admin::exec(),
-        Command::ForceLeave(args) => commands::membership::force_leave(&args, ui).await,
+        Command::ForceLeave(args) => commands::join_leave::force_leave(&args, ui).await,
         Command::Info(args) => commands::agent_admin::info(&args, ui).await,
         Command::Init(args) => commands::init::run(&args, ui),
-        Command::Join(args) => commands::membership::join(&args, ui).await,
+        Command::Join(args) => commands::join_leave::join(&args, ui).await,
         Command::Keygen => commands::keygen::run(ui),
         Command::Keyring(args) => commands::keyring::run(&args, ui).await,
         Command::Kv(command) => commands::kv::run(command, ui).await,
-        Command::Leave(args) => commands::membership::leave(&args, ui).await,
+        Command::Leave(args) => commands::join_leave::leave(&args, ui).await,
         Command::Lock(args) => return commands::lock::run(*args, ui).await,
         Command::Login(args) => commands::login::login(&args, ui).await,
         Command::Logout(args) => commands::login::logout(&args, ui).await,

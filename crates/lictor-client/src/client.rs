@@ -13,13 +13,13 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::pki_types::CertificateDer;
 
-use crate::body::RequestBody;
 use crate::endpoint::{Address, Endpoint};
 use crate::error::{ClientError, TransportError};
+use crate::request_body::RequestBody;
 use crate::{dial, tls};
 
-/// Maximum number of redirects to follow. A server normally redirects at most once, to the cleaned path of a
-/// key.
+/// Maximum number of redirects to follow. A server normally redirects at most once, from a key path such as
+/// `a//b` to its normalized form.
 const REDIRECTS_MAX: usize = 3;
 
 /// The characters to percent-encode in path segments and query values: all except the unreserved characters
@@ -307,8 +307,8 @@ impl Client {
         Err(ClientError::from_status(status, &body))
     }
 
-    /// Forwards another client's request with its original path, query and headers. Only `Host` and the base
-    /// path are changed.
+    /// Forwards a proxied request to the agent with its original path, query and headers. Only `Host` and the
+    /// base path are changed.
     ///
     /// # Errors
     ///
@@ -330,7 +330,7 @@ impl Client {
         request.headers_mut().insert(header::HOST, host);
         let idle = self.connection.take();
         let (response, connection) = dial::send(idle, request, self.connect()).await?;
-        // The connection becomes ready again once the caller has read the response.
+        // Keep the connection for reuse. It can take another request once the caller has read this response.
         self.connection = Some(connection);
         Ok(response)
     }
@@ -545,8 +545,8 @@ mod tests {
         );
     }
 
-    /// On each connection, responds to the first request, reads a second one and closes without responding.
-    /// Returns the number of requests received.
+    /// Runs a faulty test server that, on each connection, responds to the first request, then reads a second
+    /// one and closes without responding. Returns the number of requests received.
     fn serve_one_each(listener: &std::net::TcpListener, connections: usize) -> usize {
         let mut requests = 0;
         for _ in 0..connections {

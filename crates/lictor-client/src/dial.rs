@@ -14,9 +14,9 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::body::RequestBody;
 use crate::endpoint::Address;
 use crate::error::TransportError;
+use crate::request_body::RequestBody;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -139,7 +139,8 @@ where
     let (sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(TransportError::Http)?;
-    // Connection errors are reported by the request that encounters them.
+    // Drive the connection in the background and discard its result, because a connection error also fails
+    // the pending request.
     tokio::spawn(connection);
     Ok(sender)
 }

@@ -63,9 +63,11 @@ pub struct Endpoint {
     /// HTTP Basic credentials for a proxy in front of the agent, as `name:password`.
     pub(crate) basic_auth: Option<String>,
     pub(crate) datacenter: Option<String>,
-    /// A non-default namespace. It is sent so that the server can reject it.
+    /// A non-default Consul Enterprise namespace. It is sent so that a server without namespaces rejects the
+    /// request, instead of using the default namespace.
     pub(crate) namespace: Option<String>,
-    /// A non-default admin partition. It is sent so that the server can reject it.
+    /// A non-default Consul Enterprise admin partition. It is sent so that a server without partitions
+    /// rejects the request, instead of using the default partition.
     pub(crate) partition: Option<String>,
     pub(crate) stale: bool,
     pub(crate) tls: TlsSettings,
@@ -173,7 +175,7 @@ impl Endpoint {
     }
 }
 
-/// Returns `None` for an empty or default name, which does not have to be sent.
+/// Returns the namespace or partition name, or `None` if it is empty or `default` and need not be sent.
 fn not_default(name: Option<String>) -> Option<String> {
     name.filter(|name| !name.is_empty() && name != "default")
 }

@@ -11,21 +11,21 @@
 //!
 //! Start reading at [`Endpoint::resolve`] and [`Client::send`].
 
-mod body;
 mod client;
 mod dial;
 mod endpoint;
 mod error;
-mod join;
 mod kv;
+mod raft_kv_demo_join;
+mod request_body;
 pub mod s3;
 pub mod subprocess;
 mod tls;
 pub mod watch;
 
-pub use body::RequestBody;
 pub use client::{ApiRequest, ApiResponse, Client, ResponseStream};
 pub use endpoint::{Address, Endpoint, EndpointOptions, parse_bool};
 pub use error::{ClientError, TransportError, os_error};
-pub use join::{JoinError, request_join};
 pub use kv::{DecodeValueError, KvEntry, strip_leading_slash};
+pub use raft_kv_demo_join::{JoinError, request_join};
+pub use request_body::RequestBody;

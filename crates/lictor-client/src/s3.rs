@@ -24,13 +24,13 @@ use rustls::ClientConfig;
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
-use crate::body::RequestBody;
 use crate::dial;
 use crate::endpoint::{Address, TlsSettings, parse_address};
+use crate::request_body::RequestBody;
 use crate::tls;
 
-/// Part size of multipart uploads, which are used for larger files. A broken connection loses at most one
-/// part. The largest snapshot needs about 1,000 parts, and S3 allows 10,000.
+/// Size of each part of a multipart upload. Files larger than this are uploaded in parts, so a broken
+/// connection loses at most one part. The largest snapshot needs about 1,000 parts, and S3 allows 10,000.
 const PART_BYTES: u64 = 16 << 20;
 /// Validity period of a presigned request.
 const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
@@ -70,7 +70,7 @@ pub enum S3Error {
 pub struct S3Settings {
     /// The name of the bucket.
     pub bucket: String,
-    /// Required unless `endpoint` is set.
+    /// The AWS region of the bucket. Required unless `endpoint` is set.
     pub region: Option<String>,
     /// Scheme, host and port of the service. Defaults to the Amazon S3 endpoint of the region.
     pub endpoint: Option<String>,

@@ -64,7 +64,7 @@ impl RunningWatch {
         }
     }
 
-    /// Returns the index of the last result.
+    /// Returns the blocking-query index (`X-Consul-Index`) of the last result.
     pub fn index(&self) -> u64 {
         self.last.index
     }
@@ -90,8 +90,8 @@ impl LastResult {
         if index == self.index && self.value.is_some() {
             return Ok(None);
         }
-        // The index can go backwards after a restore or a server rebuild, so reset it to 0. Event indexes are
-        // not ordered and are exempt.
+        // Reset the blocking-query index to 0 if it went backwards, as it can after a restore or a server
+        // rebuild. Event watches are exempt, because their indexes are not ordered.
         let went_backwards = index < self.index && response_kind != ResponseKind::Events;
         self.index = if went_backwards { 0 } else { index };
         let value = match response_kind {

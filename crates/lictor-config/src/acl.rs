@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::merged::MergedConfig;
-use crate::resolve::{Result, invalid};
-use crate::runtime::{AclConfig, DownPolicy};
+use crate::merged_config::MergedConfig;
+use crate::resolve_settings::{Result, invalid};
+use crate::runtime_config::{AclConfig, DownPolicy};
 
 /// Returns the ACL settings, or `None` if ACLs are disabled.
 pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
@@ -79,8 +79,8 @@ pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
     }))
 }
 
-/// Rejects a primary datacenter other than the local one. ACLs are not replicated, so the primary's tokens
-/// would be unknown here, and any client could bootstrap a management token.
+/// Rejects a primary datacenter other than the local one. Lictor does not replicate ACLs between datacenters,
+/// so the primary's tokens would be unknown here, and any API client could bootstrap a management token.
 fn reject_remote_primary(merged: &MergedConfig) -> Result<()> {
     let Some(primary) = merged
         .text("primary_datacenter")

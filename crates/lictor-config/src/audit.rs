@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::merged::MergedConfig;
-use crate::resolve::{Result, invalid, mode};
-use crate::runtime::{AuditConfig, LogFileSettings};
+use crate::merged_config::MergedConfig;
+use crate::resolve_settings::{Result, invalid, mode};
+use crate::runtime_config::{AuditConfig, LogFileSettings};
 
 /// Returns the audit log settings, or `None` if audit logging is disabled.
 pub(crate) fn resolve_audit(merged: &MergedConfig) -> Result<Option<AuditConfig>> {
@@ -83,8 +83,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::check::{Diagnostics, check};
     use crate::hcl::from_json;
+    use crate::schema_validation::{Diagnostics, check};
 
     fn read(audit: &Value) -> std::result::Result<Option<AuditConfig>, String> {
         let checked = check(
@@ -113,7 +113,8 @@ mod tests {
             include_reads: false,
         };
 
-        // The same block as parsed from JSON and from HCL.
+        // The same `audit` block in two shapes: as the JSON parser produces it, and as the HCL parser does,
+        // with each block in a list.
         for audit in [
             json!({"enabled": true, "sink": {"My sink": sink}}),
             json!([{"enabled": true, "sink": [{"My sink": [sink]}]}]),

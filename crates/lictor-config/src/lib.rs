@@ -11,18 +11,18 @@
 mod acl;
 mod addr;
 mod audit;
-mod check;
 mod cors;
-mod definitions;
+mod definition_schema;
 mod duration;
 mod error;
-mod files;
 mod hcl;
 mod load;
-mod merged;
-mod resolve;
-mod runtime;
+mod log_file_and_socket_owner;
+mod merged_config;
+mod resolve_settings;
+mod runtime_config;
 pub mod schema;
+mod schema_validation;
 mod tls;
 mod watches;
 
@@ -30,7 +30,7 @@ pub use addr::{ListenAddr, connectable_addr, parse_host_port, resolve_host_port}
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{ConfigError, SourceLocation};
 pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};
-pub use runtime::{
+pub use runtime_config::{
     AclConfig, AuditConfig, AutopilotSettings, DataDir, DownPolicy, Limits, LogFileSettings, LogSettings,
     PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig, TlsFiles,
 };

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
-use crate::check::{self, Diagnostics};
 use crate::error::{ConfigError, SourceLocation};
-use crate::runtime::RuntimeConfig;
-use crate::{hcl, resolve};
+use crate::runtime_config::RuntimeConfig;
+use crate::schema_validation::{self, Diagnostics};
+use crate::{hcl, resolve_settings};
 
 /// Maximum size of a configuration file. A larger file is almost certainly the wrong file.
 const FILE_MAX_BYTES: u64 = 32 * 1024 * 1024;
@@ -22,8 +22,8 @@ pub enum ConfigFormat {
     Hcl,
 }
 
-/// Functions that validate service and check definitions. The binary supplies them, because this crate treats
-/// definitions as opaque JSON.
+/// Functions that validate service and check definitions. The `lictor` binary supplies them, because this
+/// crate treats definitions as opaque JSON.
 #[derive(Debug, Clone, Copy)]
 pub struct DefinitionValidators {
     /// Validates a service definition.
@@ -52,7 +52,8 @@ pub struct ConfigSources {
     pub environment: Map<String, Value>,
     /// Fragments from `-hcl`, which override flags and files.
     pub fragments: Vec<String>,
-    /// Development mode, which changes some defaults and uses a temporary data directory.
+    /// Whether the agent runs in development mode (`-dev`), which changes some defaults and uses a temporary
+    /// data directory.
     pub dev: bool,
     /// Validators for service and check definitions. If `None`, definitions are only checked against the
     /// schema.
@@ -69,19 +70,21 @@ impl ConfigSources {
         let mut diagnostics = Diagnostics::default();
         let mut merged = self.merge_files(&mut diagnostics)?;
         let flags = hcl::from_json(Value::Object(self.flags.clone()));
-        check::merge(
+        schema_validation::merge(
             &mut merged,
-            check::check("command line", flags, None, &mut diagnostics)?,
+            schema_validation::check("command line", flags, None, &mut diagnostics)?,
         );
         for fragment in &self.fragments {
             self.add(&mut merged, "-hcl", fragment, ConfigFormat::Hcl, &mut diagnostics)?;
         }
         let environment = hcl::from_json(Value::Object(self.environment.clone()));
-        for (name, value) in check::check("environment", environment, None, &mut Diagnostics::default())? {
+        for (name, value) in
+            schema_validation::check("environment", environment, None, &mut Diagnostics::default())?
+        {
             merged.entry(name).or_insert(value);
         }
         let (unsupported, warnings) = (diagnostics.unsupported.clone(), diagnostics.warnings.clone());
-        let config = resolve::resolve(merged, unsupported, warnings, self.dev)
+        let config = resolve_settings::resolve(merged, unsupported, warnings, self.dev)
             .map_err(|error| diagnostics.with_location(error))?;
         let is_on_ipv6 =
             config.bind_addr.is_ipv6() || config.join_addrs.iter().any(std::net::IpAddr::is_ipv6);
@@ -94,8 +97,8 @@ impl ConfigSources {
         }
     }
 
-    /// Returns the service definitions in the files, in API format. The files do not have to form a complete
-    /// configuration.
+    /// Returns the service definitions in the configuration files, in the JSON format of the HTTP API. The
+    /// files do not have to form a complete agent configuration.
     ///
     /// # Errors
     ///
@@ -144,7 +147,10 @@ impl ConfigSources {
             },
             message,
         })?;
-        check::merge(merged, check::check(origin, value, self.validators, diagnostics)?);
+        schema_validation::merge(
+            merged,
+            schema_validation::check(origin, value, self.validators, diagnostics)?,
+        );
         Ok(())
     }
 
@@ -306,7 +312,8 @@ mod tests {
                 r#"{"nope": 1}"#,
                 "c.json: line 1, column 2: unknown configuration key \"nope\"",
             ),
-            // These errors are detected only after the sources are merged.
+            // The following errors are detected only after all files and flags are merged, but must still
+            // name the file and position.
             (
                 "d.hcl",
                 "\nlog_level = \"loud\"",
@@ -399,7 +406,8 @@ mod tests {
         );
     }
 
-    /// The agent prints an error followed by its sources, so the cause must not appear in both.
+    /// The agent prints an error followed by its chain of causes. The I/O error is already part of the
+    /// message, so it must not be in that chain too.
     #[test]
     fn io_error_cause_is_printed_once() {
         let error = anyhow::Error::from(

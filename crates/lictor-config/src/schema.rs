@@ -9,12 +9,12 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
-use crate::definitions::{CHECK, SERVICE, WATCH};
+use crate::definition_schema::{CHECK, SERVICE, WATCH};
 
 /// The type of a key's value, which also determines how values from several sources are merged.
 #[derive(Debug, Clone, Copy)]
 pub enum ValueKind {
-    /// `true` or `false`. As for all scalars, the last value wins.
+    /// `true` or `false`. If several files or flags set a scalar key, the last value wins.
     Bool,
     /// An integer.
     Int,
@@ -24,15 +24,17 @@ pub enum ValueKind {
     Text,
     /// A string in Go's duration syntax, such as `1m30s`.
     Duration,
-    /// A list of strings, or a single string. Lists are concatenated.
+    /// A list of strings, or a single string. Lists from several files or flags are concatenated.
     Texts,
-    /// A map from user-chosen names to values of one type. Maps are merged.
+    /// A map from user-chosen names to values of one type. Maps from several files or flags are merged.
     Map(&'static ValueKind),
-    /// An object or a list of objects, stored under the given plural key. Lists are concatenated.
+    /// An object or a list of objects, stored under the given plural name, such as `checks` for `check`.
+    /// Lists from several files or flags are concatenated.
     Objects(&'static str, &'static [Key]),
-    /// Like `Objects`, for service and check definitions, which are converted to API format.
+    /// Like `Objects`, but for service and check definitions, which are converted to the JSON format of the
+    /// HTTP API.
     Definitions(&'static str, &'static [Key]),
-    /// A service definition nested in another one.
+    /// A service definition nested in another service definition (`sidecar_service`).
     Service,
     /// An object with a fixed set of keys.
     Object(&'static [Key]),
@@ -42,7 +44,7 @@ pub enum ValueKind {
     Any,
 }
 
-/// The level of support for a key.
+/// Whether Lictor implements, ignores or rejects a Consul configuration key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Support {
     /// Lictor implements the key.
@@ -65,13 +67,13 @@ pub struct Key {
     pub(crate) support: Support,
     /// Description in Markdown, used in the documentation and as the flag's help.
     pub description: &'static str,
-    /// The name and value placeholder of the corresponding flag.
+    /// The name and value placeholder of the command-line flag that sets this key, if any.
     pub flag: Option<(&'static str, &'static str)>,
     /// The default value.
     pub(crate) default: Option<&'static str>,
     /// A description of the default, for keys whose default is not a constant in the schema.
     pub(crate) default_description: &'static str,
-    /// Whether a reload applies changes to the key.
+    /// Whether a change to this key takes effect on a configuration reload, without a restart.
     pub(crate) is_reloadable: bool,
 }
 
@@ -127,7 +129,7 @@ const fn ignored(name: &'static str) -> Key {
     }
 }
 
-/// Defines an ignored key for which Consul has a flag.
+/// Defines a configuration key that Lictor accepts but ignores, together with its Consul command-line flag.
 const fn ignored_flag(name: &'static str, flag: &'static str, kind: ValueKind) -> Key {
     Key {
         support: Support::Ignored,
@@ -135,7 +137,8 @@ const fn ignored_flag(name: &'static str, flag: &'static str, kind: ValueKind) -
     }
 }
 
-/// Marks an unimplemented key as an error, because operators rely on it for security.
+/// Makes it an error to set an unimplemented configuration key. Used for keys that operators rely on for
+/// security, which must not be ignored.
 const fn rejected(key: Key, message: &'static str) -> Key {
     Key {
         support: Support::Rejected(message),
@@ -376,8 +379,8 @@ pub(crate) const ROOT: &[Key] = &[
     ignored_flag("ui_dir", "ui-dir", Text),
     ignored("use_streaming_backend"),
     ignored("xds"),
-    // These keys are irrelevant to Lictor: they control Consul's update check, host-based node ID, reporting
-    // and version string.
+    // The following keys are ignored without a warning. They control Consul's update check, host-based node
+    // ID, reporting and version string, none of which Lictor has.
     silent("disable_anonymous_signature"),
     Key { support: Support::Silent, ..ignored_flag("disable_host_node_id", "disable-host-node-id", Bool) },
     silent("disable_update_check"),
@@ -626,7 +629,7 @@ const TLS_INTERNAL_RPC: &[Key] = &[
         .default_description("false"),
     key("verify_outgoing", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").default_description("`tls.defaults.verify_outgoing`"),
     key("verify_server_hostname", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").default_description("`tls.defaults.verify_server_hostname`"),
-    // Connections between agents always use TLS 1.3.
+    // The following two keys are ignored, because connections between agents always use TLS 1.3.
     silent("tls_cipher_suites"),
     silent("tls_min_version"),
 ];
@@ -650,7 +653,8 @@ const UNIX_SOCKETS: &[Key] = &[
     key("user", Text, "user that owns Unix sockets, by name or numeric ID").default_description("the process's user"),
 ];
 
-/// Returns all leaf keys with their dotted names.
+/// Returns every configuration key that holds a value rather than a block, with its full name, such as
+/// `ports.http`.
 pub fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
     fn collect_leaves(keys: &'static [Key], path: &str, found: &mut Vec<(String, &'static Key)>) {
         for key in keys {
@@ -669,7 +673,8 @@ pub fn leaves() -> impl Iterator<Item = (String, &'static Key)> {
     LEAVES.iter().map(|(name, key)| (name.clone(), *key))
 }
 
-/// Sets the value at a dotted name, creating intermediate objects as needed.
+/// Sets the value of a nested configuration key such as `ports.http` in `map`, creating intermediate objects
+/// as needed.
 pub fn set(map: &mut Map<String, Value>, name: &str, value: Value) {
     match name.split_once('.') {
         None => {
@@ -718,7 +723,8 @@ mod tests {
         table.replace("|  |", "| |").replace("|  |", "| |")
     }
 
-    /// Run `LICTOR_WRITE_DOCS=1 cargo test -p lictor-config` to regenerate the table.
+    /// Checks the table of keys in the manual against the schema. Run
+    /// `LICTOR_WRITE_DOCS=1 cargo test -p lictor-config` to regenerate the table.
     #[test]
     fn configuration_docs_table_is_up_to_date() {
         const BEGIN: &str = "/schema.rs -->\n\n";

@@ -9,9 +9,9 @@ use std::{fs, io};
 use rustls::crypto::ring::ALL_CIPHER_SUITES;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
-use crate::merged::MergedConfig;
-use crate::resolve::{Result, invalid};
-use crate::runtime::{PeerTls, TlsFiles};
+use crate::merged_config::MergedConfig;
+use crate::resolve_settings::{Result, invalid};
+use crate::runtime_config::{PeerTls, TlsFiles};
 
 /// The certificate and key paths of one `tls` section.
 struct TlsPaths {
@@ -32,8 +32,8 @@ impl TlsPaths {
     }
 }
 
-/// Returns a setting from the section, from `tls.defaults`, or from the deprecated top-level key, in that
-/// order.
+/// Returns the TLS setting `name` from `tls.<section>`, from `tls.defaults`, or from the deprecated top-level
+/// key, in that order.
 fn text<'a>(section: &str, merged: &'a MergedConfig, name: &str) -> Option<&'a str> {
     let own = merged.text(&format!("tls.{section}.{name}"));
     own.or_else(|| merged.text(&format!("tls.defaults.{name}")))
@@ -90,14 +90,16 @@ pub(crate) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
             "verify_incoming",
         ],
     );
-    // Ignoring `verify_incoming` here would accept clients that the operator meant to reject.
+    // Fail if a file that `verify_incoming` needs is missing. Ignoring the setting instead would accept HTTPS
+    // clients that the operator meant to reject.
     if verify_incoming && (files.ca.is_none() || files.cert.is_none() || files.key.is_none()) {
         return invalid(
             "verify_incoming requires ca_file, cert_file and key_file: a CA to verify client \
              certificates, and the listener's own certificate and key",
         );
     }
-    // Validate these even without a certificate, so that a typo does not stay hidden until one is added.
+    // Validate the TLS version and cipher suites even without a certificate, so that a typo does not stay
+    // hidden until a certificate is added.
     let (require_tls13, cipher_suites) = (require_tls13(merged)?, cipher_suites(merged)?);
     match (files.cert, files.key) {
         (Some(cert_file), Some(key_file)) => Ok(Some(TlsFiles {
@@ -108,7 +110,7 @@ pub(crate) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
             require_tls13,
             cipher_suites,
         })),
-        // Like Consul, ignore a key without a certificate.
+        // Like Consul, ignore a private key (`key_file`) that has no certificate.
         (None, _) => Ok(None),
         (Some(_), None) => invalid("cert_file is set without key_file"),
     }
@@ -121,8 +123,8 @@ pub(crate) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
 /// obtain one from a server.
 pub(crate) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option<PeerTls>> {
     let verify_keys = [
-        // The general `verify_incoming` applies only to HTTPS clients, whose certificates need no server
-        // name.
+        // The top-level `verify_incoming` is not listed. It applies only to HTTPS, so it must not impose the
+        // `server.DATACENTER.DOMAIN` certificate name that mutual TLS between agents requires.
         &["tls.internal_rpc.verify_incoming", "verify_incoming_rpc"][..],
         &[
             "tls.internal_rpc.verify_outgoing",
@@ -163,8 +165,8 @@ pub(crate) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option
     }))
 }
 
-/// Rejects a configuration that would protect the server RPC port in Consul but leaves it unauthenticated in
-/// Lictor.
+/// Rejects a configuration that relies on the general `verify_incoming` to protect the server RPC port. That
+/// works in Consul, but Lictor applies the setting only to HTTPS, so the port would be unauthenticated.
 pub(crate) fn check_rpc_port_protected(merged: &MergedConfig) -> Result<()> {
     let names = [
         "tls.internal_rpc.verify_incoming",

@@ -17,15 +17,15 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct WatchConfig {
     /// The watch type, for log messages.
     pub kind: String,
-    /// The request that the watch repeats.
+    /// The blocking query that the watch repeats to detect changes.
     pub query: WatchQuery,
     /// The token, datacenter and consistency mode of the requests. The agent adds its own address.
     pub endpoint: EndpointOptions,
-    /// The receiver of each new result.
+    /// The command or HTTP endpoint that is invoked with each new result of the query.
     pub handler: WatchHandler,
 }
 
-/// The receiver of a watch's results.
+/// The command or HTTP endpoint that a watch invokes when the watched data changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchHandler {
     /// A command that receives the result on standard input.

@@ -17,11 +17,11 @@ use crate::{ALIVE_WITHIN, AutopilotInput, ClusterHealth, ClusterMembership, DEAD
 /// A gap this long between autopilot runs means that the leader stalled. Heartbeats missed during a stall are
 /// not evidence that a peer has failed.
 const STALL_THRESHOLD: Duration = Duration::from_secs(2);
-/// Grace period before the catalog node of a non-member server is marked as failed. The server may be about
-/// to join.
+/// Grace period before the catalog node of a server that is not a Raft member is marked as failed. The server
+/// may be about to join.
 const FORMER_SERVER_DEAD_AFTER: Duration = Duration::from_secs(30);
 /// Time without a heartbeat after which a client agent is considered dead. It is longer than for servers,
-/// because an agent needs a few seconds to find a new upstream server, and its sessions must survive that.
+/// because an agent needs a few seconds to fail over to another server, and its sessions must survive that.
 const AGENT_DEAD_AFTER: Duration = Duration::from_secs(10);
 /// A client agent is considered alive if its last heartbeat is more recent than this.
 pub(crate) const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
@@ -100,7 +100,8 @@ pub struct AddMemberRequest {
     pub last_contacts: LastContacts,
 }
 
-/// Changes that autopilot proposes: commands, followed by at most one membership change.
+/// Changes that one autopilot run proposes: catalog updates (`commands`), followed by at most one membership
+/// change.
 #[derive(Debug, Default)]
 pub(crate) struct AutopilotPlan {
     pub(crate) commands: Vec<Command>,
@@ -122,7 +123,8 @@ enum Liveness {
 pub(crate) struct Autopilot {
     /// For each healthy server, the time since which it has been continuously healthy.
     healthy_since: BTreeMap<RaftId, Duration>,
-    /// For each non-member server in the catalog, the time since which it has shown no activity.
+    /// For each server that is in the catalog but is not a Raft member, the time since which it has shown no
+    /// activity.
     former_since: BTreeMap<String, Duration>,
     /// How long this server has been running autopilot without a stall.
     pub(crate) observed_for: Duration,
@@ -130,7 +132,8 @@ pub(crate) struct Autopilot {
 }
 
 impl Autopilot {
-    /// See [`ClusterHealth::healthy_for`].
+    /// Returns how long each healthy server has been continuously healthy, for
+    /// [`ClusterHealth::healthy_for`].
     pub(crate) fn healthy_for(&self, now: Duration) -> BTreeMap<RaftId, Duration> {
         let healthy = self.healthy_since.iter();
         healthy
@@ -198,7 +201,8 @@ impl Autopilot {
         }
     }
 
-    /// Returns the time since the last contact, capped at the time for which this leader has been observing.
+    /// Returns the time since the last contact with a server or client agent, capped at the time for which
+    /// this leader has been running autopilot.
     fn observed_silence(&self, since_contact: Option<Duration>) -> Duration {
         since_contact.map_or(self.observed_for, |since_contact| {
             since_contact.min(self.observed_for)
@@ -231,7 +235,8 @@ impl Autopilot {
         )
     }
 
-    /// Returns the next membership change, if one is needed. The following run sees its result.
+    /// Returns the next membership change, if one is needed. Each autopilot run makes at most one, and the
+    /// following run sees its result.
     fn next_membership_change(
         &self,
         health: &ClusterHealth,
@@ -260,8 +265,8 @@ impl Autopilot {
                 ..AutopilotPlan::default()
             }
         };
-        // Ignore reports from unreachable servers: they may since have restarted with another version and
-        // reported that to other members.
+        // Ignore the name, address and version that an unreachable server last reported: it may since have
+        // restarted with another version and reported that to other members.
         let is_reachable = |id| {
             health.status.leader == Some(id)
                 || input
@@ -275,8 +280,8 @@ impl Autopilot {
         {
             let noop = vec![noop_change(membership, RaftId(new.raft_id))];
             let mut plan = plan(noop, "member changed its address, name or version");
-            // Include all other members again: a server that ran an older build for a while has lost their
-            // cluster versions.
+            // Repeat the records of all other members in this change: a server that ran an older build for a
+            // while has lost the cluster versions that they support.
             let others = membership.servers().filter(|other| other.raft_id != new.raft_id);
             plan.context.servers = others.chain([new]).cloned().collect();
             return Some(plan);
@@ -285,7 +290,8 @@ impl Autopilot {
         if let Some(old) = health.peers.iter().find(|peer| peer.is_log_reverted) {
             let others = voters.iter().filter(|voter| **voter != old.id);
             let healthy = others.clone().filter(|id| self.healthy_since.contains_key(id));
-            // Demote it only if the remaining voters have a healthy majority of at least two servers.
+            // Demote the voter with the stale data directory only if the remaining voters have a healthy
+            // majority of at least two servers.
             if healthy.count() > (others.count() / 2).max(1) {
                 let reason =
                     "member has a stale data directory; demoting it to learner until it has caught up";
@@ -308,7 +314,8 @@ impl Autopilot {
                 return Some(plan(vec![new, MemberChange::Remove(dead.id)], reason));
             }
             if voter(Liveness::Suspect).is_some() {
-                // Wait: a later run will find that voter either alive or dead.
+                // Postpone the promotion until a later autopilot run finds the suspect voter either alive or
+                // dead.
                 return None;
             }
         }
@@ -316,7 +323,8 @@ impl Autopilot {
     }
 }
 
-/// Returns the time since which each key in `current` has been continuously present.
+/// Returns, for each key in `current`, the time since which it has been present: its time in `before`, or
+/// `now` if the key is new.
 fn track_since<K: Ord>(
     before: &BTreeMap<K, Duration>,
     current: impl Iterator<Item = K>,
@@ -380,10 +388,11 @@ pub(crate) fn plan_add_member(
     } else {
         if let Some(old) = predecessor(&server, membership, health, &last_contacts)? {
             plan.changes.push(MemberChange::Remove(RaftId(old.raft_id)));
-            // If the old server is still running, it must not rejoin while the new one restarts.
+            // Bar the replaced server from rejoining: if it is still running, it could take its name back
+            // while the new server restarts.
             plan.context.removed_by_operator.push(old.raft_id);
-            // Otherwise the old catalog node would block the name, and the new server's health would keep the
-            // old sessions alive.
+            // Deregister the replaced server's catalog node. Otherwise it would block the name, and the new
+            // server's health would keep the old sessions alive.
             if old.node_id != server.node_id {
                 plan.commands.push(deregister_command(&old.name));
             }
@@ -456,8 +465,8 @@ fn noop_change(membership: &ClusterMembership, id: RaftId) -> MemberChange {
     }
 }
 
-/// Returns the membership record `current` updated with the server's own report, or `None` if nothing
-/// changed.
+/// Returns the membership record `current` updated with the name, addresses and version that the server
+/// itself reported, or `None` if nothing changed.
 pub fn updated_member(current: &ServerRow, reported: &ServerRow) -> Option<ServerRow> {
     let mut new = ServerRow {
         name: reported.name.clone(),

@@ -1,4 +1,5 @@
-//! The inputs ([`Event`]) and outputs ([`Action`]) of the server core.
+//! The inputs ([`Event`]) and outputs ([`Action`]) of [`crate::Server`], the I/O-free consensus state
+//! machine.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,23 +20,23 @@ pub enum Event {
     /// An input that is passed unchanged to Raft, such as a peer message, a completed fsync or an applied
     /// index.
     Raft(Input),
-    /// A client command. It is completed exactly once: by the apply stage, or by
-    /// [`Action::CompleteProposal`].
+    /// A client command to append to the Raft log. Its caller receives exactly one result: from the apply
+    /// stage, or through [`Action::CompleteProposal`].
     Propose(Proposal),
     /// A command that the leader derived from its state in the given term. It is rejected in any other term.
     ProposeInTerm(Term, Proposal),
-    /// A request to add a server as a learner, or to update a member's address. It is completed like a
-    /// command.
+    /// A request to add a server as a learner, or to update a member's address. Its caller receives the
+    /// result in the same way as for [`Event::Propose`].
     AddMember(ProposalId, Box<AddMemberRequest>),
     /// Reads are waiting for a ReadIndex request; see [`Action::ReadIndexStarted`].
     Read(ReadPolicy),
     /// The apply stage has applied a membership change. Sent before the entry is reported as applied.
     MembershipChanged(Arc<ClusterMembership>),
-    /// [`Action::ArmTimers`] has completed.
+    /// The leader's expiry timers have been started, as [`Action::ArmTimers`] requested.
     TimersArmed(LeadershipEpoch),
-    /// A timer deadline has moved earlier.
+    /// The deadline of an expiry timer has moved earlier, so the timers must be checked again.
     TimerDue,
-    /// The result of [`Action::CollectHealth`].
+    /// The health data for an autopilot run, as [`Action::CollectHealth`] requested.
     HealthCollected(LeadershipEpoch, Box<AutopilotInput>),
     /// ACLs are enabled, so this server must initialize them and reap expired tokens while it is the leader.
     /// Sent at most once.
@@ -52,7 +53,8 @@ pub enum Event {
     SnapshotFetchFinished(u64, bool),
     /// The consistency check found that the local state differs from that of a quorum.
     StateMismatch,
-    /// The local state has been replaced with the state of another server.
+    /// The local state, which failed the consistency check, has been replaced with the state of another
+    /// server.
     Resynced,
     /// A request to transfer leadership to the given server, or to the most up-to-date voter if `None`.
     TransferLeadership(Option<RaftId>),
@@ -72,20 +74,22 @@ impl From<Input> for Event {
 /// An output of [`crate::Server::step`]. The runtime must execute actions in order.
 #[derive(Debug)]
 pub enum Action {
-    /// A Raft output that the core neither handles itself nor maps to another action.
+    /// A Raft output that is passed unchanged to the runtime, such as a message to send or entries to append.
     Raft(Output),
-    /// Publish the role by which requests are routed from now on.
+    /// Publish this server's new role, which determines whether requests are served locally or forwarded to
+    /// the leader.
     SetRole(Role),
-    /// Complete a proposal that will not reach the apply stage on this server.
+    /// Deliver the result of a proposal that will not reach the apply stage on this server, such as a
+    /// rejected one.
     CompleteProposal(ProposalId, Result<(), ProposeError>),
-    /// Assign all reads that are waiting with this policy to this ReadIndex request. No message for the
-    /// request has been sent yet.
+    /// A ReadIndex request is starting: attach all reads that are waiting with this read policy to it. No
+    /// message for the request has been sent yet.
     ReadIndexStarted(ReadId, ReadPolicy),
     /// Complete a ReadIndex request. Its reads may be served once the index is applied; `None` means that the
     /// request failed.
     ReadIndexFinished(ReadId, Option<LogIndex>),
-    /// After the work already queued for the apply stage, call [`crate::Timers::arm`], then send
-    /// [`Event::TimersArmed`].
+    /// Start the leader's expiry timers: after the work already queued for the apply stage, call
+    /// [`crate::Timers::arm`], then send [`Event::TimersArmed`].
     ArmTimers(LeadershipEpoch),
     /// Collect an [`AutopilotInput`], then send [`Event::HealthCollected`].
     CollectHealth(LeadershipEpoch),
@@ -100,7 +104,8 @@ pub enum Action {
     Resync,
     /// Respond to [`Event::QueryHealth`].
     ReportHealth(HealthCallback, Box<ClusterHealth>),
-    /// Drop the timers of an ended leadership epoch, on a thread where that does not delay requests.
+    /// Free the expiry timers after this server has lost leadership, on a thread where that does not delay
+    /// requests.
     DropTimers(Arc<SessionManager>),
     /// Log the nodes whose health is about to change, each with its new status, without blocking the Raft
     /// thread.
@@ -119,7 +124,7 @@ pub struct StepContext<'a> {
     pub now: Duration,
     /// Whether the disk is too full to accept more entries.
     pub is_disk_full: bool,
-    /// Returns whether a client of this server is waiting on the lock queue entry with the given index.
+    /// Returns whether an API client of this server is waiting on the lock queue entry with the given index.
     pub has_local_waiter: &'a dyn Fn(u64) -> bool,
 }
 

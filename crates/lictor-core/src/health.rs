@@ -69,8 +69,8 @@ impl ClusterHealth {
 /// The data that an autopilot run needs in addition to [`ClusterHealth`].
 #[derive(Debug)]
 pub struct AutopilotInput {
-    /// The membership for which this input was collected. Autopilot ignores the input if the membership has
-    /// changed since.
+    /// The cluster membership at the time when this health data was collected. Autopilot ignores the data if
+    /// the membership has changed since.
     pub membership: Arc<ClusterMembership>,
     /// The effective autopilot settings.
     pub autopilot: Arc<AutopilotConfig>,
@@ -111,8 +111,8 @@ impl MonitoredNodes {
                 state.node(&server.name)?,
             ))
         });
-        // Skip a node that still has a TTL session: its clients have moved to this cluster and are renewing
-        // the session.
+        // Do not mark a former server's node as failed while it still has a TTL session: the session's owner
+        // has moved to this cluster and is renewing it.
         let former = former_servers(state, membership)
             .filter(|node| {
                 !state

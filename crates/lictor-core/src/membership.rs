@@ -130,8 +130,8 @@ impl ClusterMembership {
         self.removed.contains(&id.0)
     }
 
-    /// Returns the cluster version. It increases automatically once all members support a higher version, and
-    /// never decreases.
+    /// Returns the cluster version, which determines the features that the cluster may use. It increases
+    /// automatically once all members support a higher version, and never decreases.
     pub fn cluster_version(&self) -> u32 {
         self.version
     }
@@ -183,7 +183,8 @@ impl ClusterMembership {
         let mut autopilot = self.autopilot;
         let mut removed = self.removed.clone();
         let mut is_applied = true;
-        // Decoding should not fail: a context from an incompatible build is rejected before this point.
+        // Decoding the change's context should not fail: one written by an incompatible build is rejected
+        // before this point.
         if let Ok(context) = MembersContext::decode(context) {
             servers.extend(context.servers.into_iter().map(|server| (server.raft_id, server)));
             removed.extend(context.removed_by_operator);

@@ -26,7 +26,7 @@ pub(crate) struct ProposalBatcher {
     flush_deadline: Option<Duration>,
 }
 
-/// Status of the leader's earlier proposals.
+/// Status of the proposals already passed to Raft, which determines whether new ones are held for batching.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct InflightStatus {
     /// Number of proposals that have no outcome yet.
@@ -36,7 +36,7 @@ pub(crate) struct InflightStatus {
 }
 
 impl ProposalBatcher {
-    /// Adds a proposal to the batch. The first proposal starts the linger timer.
+    /// Adds a proposal to the batch. The first proposal sets the deadline for flushing the batch.
     pub(crate) fn push(&mut self, proposal: QueuedProposal, now: Duration) {
         self.flush_deadline.get_or_insert(now + BATCH_LINGER);
         self.batch.push(proposal);

@@ -14,7 +14,8 @@ use lictor_proto::RaftId;
 use lictor_raft::{AckedPositions, LogPosition};
 use parking_lot::Mutex;
 
-/// Storage for a [`ReadWatermark`]. Its writes must survive a process crash, but need not be synced.
+/// Storage for a [`ReadWatermark`], the highest log position served to readers. Its writes must survive a
+/// process crash, but need not be synced.
 pub trait WatermarkStore: fmt::Debug + Send + Sync {
     /// Stores the highest position served to readers.
     ///
@@ -31,20 +32,22 @@ pub trait WatermarkStore: fmt::Debug + Send + Sync {
     fn write_acknowledged(&self, acknowledged: &AckedPositions) -> io::Result<()>;
 }
 
-/// The highest log position that this server has served to readers. The default has no store.
+/// The highest log position that this server has served to readers. A default instance is kept only in
+/// memory.
 #[derive(Debug, Default)]
 pub struct ReadWatermark {
     store: Option<Box<dyn WatermarkStore>>,
     at_startup: Option<LogPosition>,
-    /// The position in the store. Both the apply stage and the first linearizable read may update it.
+    /// The log position last written to `store`. Both the apply stage and the first linearizable read may
+    /// update it.
     stored: Mutex<LogPosition>,
     /// The members' acknowledged log positions, and whether they have changed since they were last written.
     acknowledged: Mutex<(AckedPositions, bool)>,
 }
 
 impl ReadWatermark {
-    /// Creates a watermark from the contents of `store`. `at_startup` is `None` if this server has never
-    /// served reads.
+    /// Creates a watermark from the contents of `store`. `at_startup` is the highest log position served
+    /// before the restart, or `None` if this server has never served reads.
     pub fn new(
         store: Box<dyn WatermarkStore>,
         at_startup: Option<LogPosition>,
@@ -58,7 +61,7 @@ impl ReadWatermark {
         }
     }
 
-    /// Returns the watermark that a restart would load, without using a store. Used by the simulator.
+    /// Returns an in-memory copy of the watermark as a restarted server would load it. Used by the simulator.
     #[must_use]
     pub fn after_restart(&self) -> Self {
         let stored = *self.stored.lock();
@@ -75,8 +78,8 @@ impl ReadWatermark {
         self.acknowledged.lock().0.clone()
     }
 
-    /// Updates the acknowledged positions in memory, without disk I/O. Returns whether server `me` has just
-    /// learned that its data directory is stale.
+    /// Updates the members' acknowledged log positions in memory, without disk I/O. Returns whether they
+    /// newly show that server `me` has lost entries, which means that its data directory is stale.
     pub fn update_acknowledged(&self, acknowledged: &AckedPositions, me: RaftId) -> bool {
         let mut known = self.acknowledged.lock();
         let is_newly_stale = acknowledged.contains(me) && !known.0.contains(me);
@@ -86,7 +89,7 @@ impl ReadWatermark {
         is_newly_stale
     }
 
-    /// Writes the acknowledged positions to the store if they have changed.
+    /// Writes the members' acknowledged log positions to the store if they have changed.
     pub fn persist_acknowledged(&self) {
         let is_dirty = std::mem::take(&mut self.acknowledged.lock().1);
         if let (true, Some(store)) = (is_dirty, &self.store)
@@ -96,12 +99,14 @@ impl ReadWatermark {
         }
     }
 
-    /// Returns the watermark from before the restart, or `None` if this server has never served reads.
+    /// Returns the highest log position served before the restart, or `None` if this server has never served
+    /// reads.
     pub fn at_startup(&self) -> Option<LogPosition> {
         self.at_startup
     }
 
-    /// Raises the watermark to `position`. Must be called before the state at that position is published.
+    /// Records `position` as served to readers. Must be called before the state at that position becomes
+    /// visible to them.
     pub fn advance(&self, position: LogPosition) {
         let mut stored = self.stored.lock();
         if position <= *stored {

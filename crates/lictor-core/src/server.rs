@@ -29,8 +29,8 @@ use crate::{
 /// Delay before the leader sends followers a new commit index in a message of its own. It is longer than a
 /// client typically takes to send its next write, which carries the commit index for free.
 const COMMIT_NOTIFY_DELAY: Duration = Duration::from_micros(500);
-/// Size at which a batch of client proposals is full. A larger fsync could take long enough for the disk to
-/// appear stalled.
+/// Size at which a batch of client proposals is full. The fsync of a larger batch could take long enough for
+/// the disk to appear stalled.
 const BATCH_BYTES: usize = 4 << 20;
 /// Maximum time that a shutdown waits for in-flight proposals.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +38,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between autopilot runs.
 const AUTOPILOT_INTERVAL: Duration = Duration::from_millis(250);
-/// Delay before retrying work that is due but blocked, unless an event arrives first.
+/// Delay before the leader retries a due expiry or autopilot run that is blocked, unless an event arrives
+/// first.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time after which a leader with a full disk transfers leadership, since another server may have free space.
 /// If all disks are full, leadership rotates at this interval.
@@ -49,7 +50,7 @@ const DISK_FULL_TRANSFER_AFTER: Duration = Duration::from_secs(5);
 const INTERNAL_BYTES_MAX: usize = 4 << 20;
 /// Minimum size that each internal proposal counts against `INTERNAL_BYTES_MAX`.
 const INTERNAL_ENTRY_BYTES_MIN: usize = 4 << 10;
-/// ID shared by all internal proposals. No caller waits for their results.
+/// ID shared by all of the leader's own proposals, such as expiries. No caller waits for their results.
 const INTERNAL_PROPOSAL_ID: ProposalId = ProposalId(u64::MAX);
 
 /// The I/O-free state machine of one server in a cluster.
@@ -82,19 +83,20 @@ pub struct Server<R: LogReader> {
     actions: Vec<Action>,
 }
 
-/// Leader-only state, reset at each new leadership epoch.
+/// State that only a leader needs, reset whenever this server gains or loses leadership.
 #[derive(Debug, Default)]
 struct LeaderState {
-    /// Whether [`Action::ArmTimers`] has been emitted.
+    /// Whether [`Action::ArmTimers`] has been emitted to start the expiry timers.
     is_arm_requested: bool,
     /// The in-flight ReadIndex request that verifies leadership. `is_confirmed` is set when it succeeds.
     verify_request: Option<ReadId>,
     is_confirmed: bool,
-    /// Last index and size in bytes of each unapplied batch of internal proposals.
+    /// Last log index and size in bytes of each unapplied batch of the leader's own proposals, such as
+    /// expiries.
     internal_batches: VecDeque<(LogIndex, usize)>,
     autopilot: Autopilot,
-    /// Time of the next autopilot run, and the index that must be applied before it. `None` while a run is in
-    /// progress.
+    /// Time of the next autopilot run, and the log index that must be applied before it. `None` while a run
+    /// is in progress.
     next_autopilot_run: Option<(Duration, LogIndex)>,
     next_deadline: Option<Duration>,
 }
@@ -174,7 +176,7 @@ impl<R: LogReader> Server<R> {
             }
         }
         self.flush_proposals();
-        // Send the commit index separately only if no proposal has carried it.
+        // Send the commit index to followers in a separate message only if no appended entry has carried it.
         if self
             .commit_notify_at
             .is_some_and(|commit_notify_at| self.now >= commit_notify_at)
@@ -343,7 +345,8 @@ impl<R: LogReader> Server<R> {
         self.pins.clear(&mut self.actions);
     }
 
-    /// Starts a new leadership epoch, which clears the timers and all leader state, and publishes `role`.
+    /// Starts a new leadership epoch (one period as leader or non-leader): clears the expiry timers and all
+    /// leader state, and publishes `role`.
     fn start_new_epoch(&mut self, role: Role) {
         self.epoch.0 += 1;
         let timers = self.timers.clear_for(self.epoch);
@@ -426,8 +429,8 @@ impl<R: LogReader> Server<R> {
         let (due, next) = self.timers.due(millis, is_verified && has_capacity, context);
         let next = next.map(|next| Duration::from_millis(next.0));
         let is_due = next.is_some_and(|next| next <= self.now);
-        // Work that is blocked on ReadIndex or on the apply stage resumes when their events arrive, so do not
-        // spin.
+        // Do not spin on a deadline that has already passed: work that is blocked on ReadIndex or on the
+        // apply stage resumes when their events arrive.
         let later = |at: Duration| {
             if at <= self.now {
                 self.now + RETRY_DELAY
@@ -488,7 +491,7 @@ impl<R: LogReader> Server<R> {
             let plan = self.leader_state.autopilot.run(&health, input, self.now);
             self.propose_plan(plan, INTERNAL_PROPOSAL_ID);
         }
-        // The next run must see the effect of this run's proposals.
+        // Delay the next autopilot run until this run's proposals are applied, so that it sees their effect.
         let proposed = Some(self.raft.status().last).filter(|last| *last > health.status.last);
         self.leader_state.next_autopilot_run =
             Some((self.now + AUTOPILOT_INTERVAL, proposed.unwrap_or_default()));
@@ -561,8 +564,8 @@ impl<R: LogReader> Server<R> {
         let status = self.raft.status();
         let inflight = InflightStatus {
             in_flight: self.raft.pending_proposals(),
-            // A server without peers waits only for its own disk, and its fsyncs already batch all queued
-            // entries.
+            // Do not hold proposals for batching on a server without peers: it waits only for its own disk,
+            // and its fsyncs already batch all queued entries.
             is_committed: status.commit >= status.last || self.raft.is_only_member(),
         };
         let batch = self.batcher.take_due(inflight, self.now);

@@ -1,5 +1,5 @@
-//! Tracks the Raft snapshots that the leader has pinned for followers that are too far behind to catch up
-//! from the log. Each follower has at most one.
+//! Tracks the Raft snapshots that the leader has pinned (retained in memory) for followers that are too far
+//! behind to catch up from the log. Each follower has at most one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

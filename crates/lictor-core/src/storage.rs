@@ -7,10 +7,12 @@ use lictor_proto::LogIndex;
 use lictor_proto::v1::{BootstrapRecord, MetaRow};
 use lictor_state::{RowWrite, State};
 
-/// The changes of one applied batch, to be written to the checkpoint.
+/// The changes from one batch of applied log entries, to be written to the checkpoint (the on-disk copy of
+/// the state).
 #[derive(Debug)]
 pub struct WriteSet {
-    /// State metadata after the batch. Fields that the state machine does not track are empty.
+    /// State metadata, such as the applied index, after the batch. Fields that the state machine does not
+    /// track are empty.
     pub meta: MetaRow,
     /// The encoded [`crate::ClusterMembership`], if it changed.
     pub members: Option<Vec<u8>>,
@@ -33,7 +35,7 @@ pub enum CheckpointError {
 /// Durable storage for the state machine. The rows of a [`WriteSet`] and its applied index become durable
 /// atomically.
 pub trait Checkpoint: Send + 'static {
-    /// Writes a batch. It need not be durable until the next [`Self::flush`].
+    /// Writes a batch of row changes. It need not be durable until the next [`Self::flush`].
     ///
     /// # Errors
     ///
@@ -64,7 +66,8 @@ pub trait Checkpoint: Send + 'static {
     fn disk_space(&self) -> io::Result<(u64, u64)>;
 }
 
-/// Durable storage for the bootstrap record.
+/// Durable storage for the bootstrap record, which holds the cluster ID and the initial members that this
+/// server agreed to.
 pub trait BootstrapStore: Send + Sync + 'static {
     /// Returns the record that was saved last, if any.
     ///

@@ -17,9 +17,9 @@ const DELAYS_MAX: usize = 1024;
 /// Maximum number of lock queue entries that one command removes.
 const QUEUE_DROPS_MAX: usize = 4096;
 
-/// Holds the session manager while this server is the leader.
+/// Holds the session manager, which tracks all expiry deadlines, while this server is the leader.
 ///
-/// The server core sets its lifetime and polls it for expiries. The apply stage updates it, and request
+/// [`crate::Server`] sets its lifetime and polls it for expiries. The apply stage updates it, and request
 /// handlers use it to renew sessions and check lock-delays.
 #[derive(Debug, Default)]
 pub struct Timers(Mutex<TimersInner>);
@@ -31,8 +31,8 @@ struct TimersInner {
 }
 
 impl Timers {
-    /// Executes [`crate::Action::ArmTimers`] with the apply stage's current state. Does nothing if `epoch`
-    /// has ended.
+    /// Starts an expiry timer for every TTL and lock-delay in `state`, as [`crate::Action::ArmTimers`]
+    /// requests. Does nothing if the leadership `epoch` has ended.
     pub fn arm(&self, epoch: LeadershipEpoch, state: &State, now: MonoTime) {
         let manager = SessionManager::new(now, InitialTimers::from_state(state));
         let mut inner = self.0.lock();
@@ -49,7 +49,8 @@ impl Timers {
         self.0.lock().manager.as_mut().map(work)
     }
 
-    /// Removes and returns the session manager. Afterwards, the timers can be armed only for `epoch`.
+    /// Removes and returns the session manager. Afterwards, [`Self::arm`] accepts only the leadership `epoch`
+    /// given here.
     pub(crate) fn clear_for(&self, epoch: LeadershipEpoch) -> Option<SessionManager> {
         std::mem::replace(&mut *self.0.lock(), TimersInner { epoch, manager: None }).manager
     }
@@ -71,8 +72,8 @@ impl Timers {
             return (Vec::new(), next);
         }
         if !may_propose {
-            // Waiting for a quorum is not a stall of this server, so it must not extend the clients'
-            // deadlines.
+            // Record that this server is running. The session manager extends deadlines after a stall, and
+            // waiting for a quorum must not count as one.
             manager.record_activity(now);
             return (Vec::new(), next);
         }

@@ -210,7 +210,8 @@ impl Row for ServiceRow {
             "EnableTagOverride" => Value::Bool(self.enable_tag_override),
             "Proxy" => Value::Json(&self.proxy_json),
             "Connect" => Value::Json(&self.connect_json),
-            // `Weights` has no row type of its own, so the service row also provides its two fields.
+            // A selector such as `Weights.Passing` looks `Passing` up in the value returned here. The weights
+            // have no struct of their own, so return the service itself.
             "Weights" => Value::Row(self),
             "Passing" => Value::Number(self.weight_passing),
             "Warning" => Value::Number(self.weight_warning),

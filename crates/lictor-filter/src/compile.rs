@@ -9,14 +9,16 @@ use crate::MAX_REGEX_BYTES;
 use crate::expression::{Comparison, Expression, Operator};
 use crate::row::{Field, FieldType, Row, Value};
 
-/// A compiled expression. It is no deeper than the parsed one, so recursion over it is bounded.
+/// A compiled filter expression. The parser limits the nesting depth, so recursion over this tree cannot
+/// overflow the stack.
 #[derive(Debug, Clone)]
 pub(crate) enum Node {
     All(Vec<Node>),
     Any(Vec<Node>),
     Not(Box<Node>),
     Test(Test),
-    /// A comparison that is invalid for this row type, with the error message.
+    /// A comparison that is invalid for the fields being filtered, such as one that names an unknown field.
+    /// Holds the error message.
     Invalid(String),
 }
 
@@ -28,14 +30,14 @@ pub(crate) struct Test {
     predicate: Predicate,
 }
 
-/// One segment of a resolved selector.
+/// One segment of a selector such as `Meta.env`: a declared field or a map key.
 #[derive(Debug, Clone)]
 enum Step {
     Field(&'static Field),
     Key(String),
 }
 
-/// The test to apply to the selected value.
+/// The condition that a comparison checks on the value of the selected field.
 #[derive(Debug, Clone)]
 enum Predicate {
     IsText(String),
@@ -53,7 +55,8 @@ pub(crate) fn compile(expression: &Expression, fields: &'static [Field]) -> Node
     compile_with_budget(expression, fields, regex_budget_bytes)
 }
 
-/// Counts the regular expressions, which share one size budget.
+/// Counts the regular expressions in a filter, so that the limit on their total compiled size can be divided
+/// among them.
 fn count_regexes(expression: &Expression) -> usize {
     match expression {
         Expression::All(items) | Expression::Any(items) => items.iter().map(count_regexes).sum(),
@@ -253,7 +256,8 @@ impl Node {
     }
 }
 
-/// Returns `decisive` as soon as an item evaluates to it, and `!decisive` if none does.
+/// Evaluates the operands of `and` or `or`. Returns `decisive` (`false` for `and`, `true` for `or`) as soon
+/// as an operand evaluates to it, and `!decisive` if none does.
 fn short_circuit<'a>(items: &'a [Node], decisive: bool, row: &dyn Row) -> Result<bool, &'a str> {
     for item in items {
         if item.eval(row)? == decisive {
@@ -268,8 +272,8 @@ impl Test {
         self.eval_path(Some(Value::Row(row)), &self.steps)
     }
 
-    /// Follows `steps` from `value` and tests the result. A missing value fails the test and passes its
-    /// negation.
+    /// Follows the selector's remaining `steps` from `value` and applies the comparison. If the field or map
+    /// entry is missing, only a negated comparison such as `!=` matches.
     fn eval_path(&self, value: Option<Value<'_>>, steps: &[Step]) -> bool {
         let Some(value) = value else { return self.negated };
         let Some((step, rest)) = steps.split_first() else {
@@ -297,8 +301,8 @@ impl Test {
         }
     }
 
-    /// Evaluates the test within a field stored as raw JSON, matching names regardless of case and
-    /// underscores.
+    /// Evaluates the comparison within a field stored as raw JSON, matching field names regardless of case
+    /// and underscores.
     fn eval_json_path(&self, row: &Json, steps: &[Step]) -> bool {
         let Some((Step::Field(field), rest)) = steps.split_first() else {
             return self.negated;
@@ -309,7 +313,7 @@ impl Test {
         let rows = found.as_array().map_or(&[][..], Vec::as_slice);
         let value = match field.kind {
             FieldType::Row(_) => return self.eval_json_path(found, rest),
-            // Emptiness is the only test that applies to a list of rows as a whole.
+            // A selector that ends at a list of objects can only be used with `is empty` or `is not empty`.
             FieldType::Rows(_) if rest.is_empty() => return rows.is_empty() != self.negated,
             FieldType::Rows(_) => return rows.iter().any(|row| self.eval_json_path(row, rest)),
             FieldType::Number => Value::Number(found.as_i64().unwrap_or_default()),

@@ -43,7 +43,8 @@ pub enum FilterError {
     /// The compiled regular expressions exceed [`MAX_REGEX_BYTES`].
     #[error("{ERROR_PREFIX}{0}")]
     TooCostly(String),
-    /// With [`Validate::PerRow`], evaluation reached a comparison that is invalid for the row type.
+    /// Evaluating a row reached a comparison that is invalid for the row's fields. Occurs only with
+    /// [`Validate::PerRow`].
     #[error("{0}")]
     Evaluation(String),
 }
@@ -56,13 +57,13 @@ impl FilterError {
     }
 }
 
-/// When to report a comparison that is invalid for the row type.
+/// Selects when a filter reports an invalid comparison, such as one that names an unknown field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validate {
-    /// Before any row is evaluated, as Consul's catalog and health lists do.
+    /// Reports an invalid comparison when the filter is compiled, as Consul's catalog and health lists do.
     Always,
-    /// When evaluation of a row reaches it, as Consul's agent check list does. Without rows there is no
-    /// error.
+    /// Reports an invalid comparison only when the evaluation of a row reaches it, as Consul's agent check
+    /// list does. An empty list therefore causes no error.
     PerRow,
 }
 

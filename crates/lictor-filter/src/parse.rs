@@ -28,7 +28,7 @@ use crate::{MAX_COMPARISONS, MAX_DEPTH, MAX_REGEXES};
 /// The remaining input and the counters for the parser's limits.
 type Input<'i> = Stateful<&'i str, LimitCounters>;
 
-/// Counters for the quantities that the parser limits.
+/// Counts the nesting depth, comparisons and regular expressions during parsing, to enforce their limits.
 #[derive(Debug, Clone, Copy, Default)]
 struct LimitCounters {
     depth: usize,

@@ -60,7 +60,8 @@ pub enum Value<'a> {
 
 /// A record that filter expressions can be evaluated against.
 pub trait Row {
-    /// Returns the value of the named field. `None` is treated like a missing map entry.
+    /// Returns the value of the named field, or `None` if it is absent. Only a negated comparison such as
+    /// `!=` matches an absent field.
     fn field(&self, name: &str) -> Option<Value<'_>>;
 }
 

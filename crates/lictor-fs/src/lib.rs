@@ -10,8 +10,8 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// The suffix that [`write_atomic`] appends to the name of its temporary file. The data directory's check for
-/// foreign files relies on it.
+/// The suffix that [`write_atomic`] appends to the name of its temporary file. `lictor-store` expects this
+/// suffix when it checks that a new data directory contains only Lictor's own files.
 const TEMP_SUFFIX: &str = ".new";
 
 /// Replaces the file at `path` with `contents`. The new file has mode 0600, because it may hold credentials.

@@ -148,7 +148,7 @@ impl<'t> Reader<'t> {
                 return Err(self.cursor.depth_error());
             }
         };
-        // Block labels become nested blocks.
+        // Convert block labels to nested blocks: `service "web" { }` becomes `service { web { } }`.
         while let Some(before) = outer.pop() {
             let (name, at) = std::mem::replace(&mut last, before);
             let kind = Kind::Object(vec![Setting { name, at, value }]);

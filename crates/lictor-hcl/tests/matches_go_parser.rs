@@ -42,7 +42,8 @@ fn item(kind: &Kind) -> Value {
 
 #[test]
 fn parser_matches_hashicorp_hcl() {
-    // `make hcl` sets this variable to a much larger set of cases generated with the Go library.
+    // `make hcl` points `HCL_RECORDS` at a file with many more test cases, generated with the Go library
+    // `hashicorp/hcl`.
     let generated = std::env::var_os("HCL_RECORDS")
         .map(|file| std::fs::read_to_string(file).expect("HCL_RECORDS should name a readable file"));
     let cases: Vec<Value> = serde_json::from_str(

@@ -2,7 +2,7 @@
 
 pub(crate) mod body;
 pub(crate) mod compress;
+pub(crate) mod encoder_thread_pool;
 pub(crate) mod error;
-pub(crate) mod list;
+pub(crate) mod json_list_encoder;
 pub(crate) mod reply;
-pub(crate) mod writer_pool;

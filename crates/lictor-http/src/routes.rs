@@ -2,7 +2,7 @@
 
 pub(crate) mod acl;
 pub(crate) mod agent;
-pub(crate) mod blocking;
+pub(crate) mod blocking_query;
 pub(crate) mod catalog;
 mod catalog_acl;
 pub(crate) mod coordinate;
@@ -15,6 +15,7 @@ pub(crate) mod kv_watch;
 mod lock_queue;
 pub(crate) mod locks;
 pub(crate) mod operator;
+pub(crate) mod operator_usage;
 pub(crate) mod prepared_query;
 mod query_meta;
 pub(crate) mod raft_kv_demo;
@@ -23,7 +24,6 @@ pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod table;
 pub(crate) mod txn;
-pub(crate) mod usage;
 pub(crate) mod web_ui;
 
 /// Parses a boolean like Go's `strconv.ParseBool`.

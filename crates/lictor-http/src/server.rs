@@ -5,16 +5,16 @@
 //! immediately and in-flight requests finish. After a timeout, `Kill` closes the remaining connections.
 
 mod audit;
-mod backpressure;
-mod batched_waker;
+mod client_agent_proxy;
 pub(crate) mod conn;
-pub(crate) mod conn_limit;
+pub(crate) mod connection_limit;
+mod cross_thread_wakeups;
 mod header_validation;
-pub(crate) mod service;
+mod http2_backpressure;
+pub(crate) mod request_dispatch;
+mod request_timing;
 mod timeouts;
-mod trace;
-mod upstream;
-mod workers;
+mod worker_threads;
 
 use std::io;
 use std::net::IpAddr;
@@ -29,9 +29,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::TaskTracker;
 
-use self::conn_limit::{ConnLimiter, ConnPermit};
-use self::upstream::Upstream;
-use self::workers::Workers;
+use self::client_agent_proxy::Upstream;
+use self::connection_limit::{ConnLimiter, ConnPermit};
+use self::worker_threads::Workers;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
 use crate::request::limits::Limits;
@@ -51,9 +51,9 @@ pub enum Listener {
 
 /// The components that the HTTP API is built on.
 pub struct Api {
-    /// The local node.
+    /// Handle to the local Lictor node, through which handlers read the replicated state and propose writes.
     pub node: Node,
-    /// The local agent.
+    /// The local agent, which holds the services and health checks registered on this node.
     pub agent: Agent,
     /// The initial API options.
     pub options: Options,
@@ -150,7 +150,8 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     tasks.spawn(async move {
         tokio::select! {
             () = event::receive_events(&event_api) => {}
-            // The wait fails only if the handle was dropped, which also ends the task.
+            // Stop at shutdown. `wait_for` fails only if the server's `Handle` was dropped, in which case the
+            // task must also end.
             _ = stage_rx.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
         }
     });
@@ -163,7 +164,8 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     })
 }
 
-/// Serves tunnels from client agents until the server shuts down.
+/// Serves the HTTP API over tunnels (connections that client agents open on the server RPC port) until the
+/// server shuts down.
 async fn serve_tunnels(
     mut tunnels: mpsc::Receiver<Tunnel>,
     server: Arc<Server>,
@@ -177,7 +179,8 @@ async fn serve_tunnels(
         };
         let Some(tunnel) = tunnel else { return };
         let (server, stage) = (Arc::clone(&server), stage.clone());
-        // Serve the tunnel here rather than on a worker, because its socket is registered with this runtime.
+        // Serve the client agent's connection on this runtime rather than on a worker thread, because its
+        // socket is registered with this runtime.
         tasks.spawn(conn::serve_tunnel(tunnel, server, stage));
     }
 }
@@ -197,8 +200,8 @@ impl Handle {
     /// waits for all connections to close. Connections still open after [`Limits::drain_timeout`] are closed
     /// forcibly.
     pub async fn shutdown(self) {
-        // Set the flag before waking the queries, so that a query that registers after the wake-up sees the
-        // flag and does not block.
+        // Set the stopping flag before waking the blocking queries. A query that starts to wait after the
+        // wake-up then sees the flag and returns.
         let api = &self.server.api;
         api.stop();
         self.stage.send_replace(ShutdownStage::Drain);
@@ -364,7 +367,8 @@ fn registered<S>(stream: io::Result<S>) -> Option<S> {
         .ok()
 }
 
-/// Converts an IPv4-mapped IPv6 address to IPv4, so that each client has a single counter.
+/// Converts an IPv4-mapped IPv6 address to IPv4, so that the per-client connection limit counts both forms as
+/// one client.
 fn canonical(address: IpAddr) -> IpAddr {
     address.to_canonical()
 }

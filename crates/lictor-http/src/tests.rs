@@ -2,19 +2,19 @@
 //! blocking queries.
 
 mod blocking_queries;
-mod client;
-mod compatibility;
+mod config_options;
 mod cors;
-mod explain;
+mod documented_endpoints;
+mod http_transport;
 mod invalid_requests;
+mod kv_explain_param;
 mod kv_extensions;
-mod limits;
-mod locks;
+mod lock_endpoints;
 mod openapi;
-mod operator;
-mod options;
+mod operator_endpoints;
+mod raw_http_client;
+mod resource_limits;
 mod snapshots;
-mod sockets;
 mod streamed_lists;
 mod web_ui;
 
@@ -26,12 +26,12 @@ use lictor_node::{Identity, Node};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use self::client::Connection;
+use self::raw_http_client::Connection;
 use crate::request::context::RequestContext;
 use crate::routes::{kv, session};
 use crate::server::ShutdownStage;
-use crate::server::conn_limit::ConnPermit;
-use crate::server::service::ResponseFuture;
+use crate::server::connection_limit::ConnPermit;
+use crate::server::request_dispatch::ResponseFuture;
 use crate::{Api, Handle, Limits, Listener, Options};
 
 /// A test server listening on an ephemeral port.
@@ -120,7 +120,8 @@ fn connection_size<F>(
     size_of::<F>()
 }
 
-/// Each idle blocking query holds one boxed handler future, in addition to hyper's buffers.
+/// Bounds the memory of an idle blocking query, which holds one boxed handler future in addition to hyper's
+/// buffers.
 #[test]
 fn blocking_query_future_is_at_most_one_kilobyte() {
     let sizes = [

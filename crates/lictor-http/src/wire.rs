@@ -1,11 +1,11 @@
 //! Wire formats: Go-compatible JSON encoding and decoding, the API representations of rows, and HTTP/1
 //! request framing.
 
-pub(crate) mod agent;
-pub(crate) mod audit;
-pub(crate) mod catalog;
+pub(crate) mod agent_json;
+pub(crate) mod audit_log_json;
 pub(crate) mod catalog_decode;
-pub(crate) mod decode;
+pub(crate) mod catalog_json;
 pub(crate) mod framing;
 pub(crate) mod json;
-pub(crate) mod kv;
+pub(crate) mod json_decode;
+pub(crate) mod kv_json;

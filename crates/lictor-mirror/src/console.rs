@@ -29,8 +29,8 @@ pub trait Console {
     /// Returns the I/O error if the write fails.
     fn warn(&mut self, text: &str) -> io::Result<()>;
 
-    /// Starts to intercept shutdown requests. The mirror calls this only before it begins long-running work,
-    /// so an earlier request ends the process immediately.
+    /// Installs signal handlers and returns a future that completes on a shutdown request. The mirror calls
+    /// this just before its long-running work; until then, a signal ends the process immediately.
     ///
     /// # Errors
     ///

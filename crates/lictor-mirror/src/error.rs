@@ -1,4 +1,4 @@
-//! The errors of a mirror run and of its individual steps.
+//! The errors of a `lictor mirror` run and of its individual sync steps.
 
 use std::io;
 
@@ -8,16 +8,16 @@ use lictor_client::{ClientError, DecodeValueError, os_error};
 /// The reason a mirror run failed. Each message is a complete line for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum MirrorError {
-    /// Both addresses lead to the same cluster.
+    /// The source and target addresses lead to the same cluster.
     #[error("Error! The source and the target are the same cluster")]
     SameCluster,
-    /// An exclusion covers the whole mirrored prefix.
+    /// An excluded prefix covers the whole mirrored prefix, so there are no keys to copy.
     #[error("Error! Nothing to copy: the entire mirrored prefix is under the excluded prefix {excluded:?}")]
     NothingToCopy {
         /// The excluded prefix.
         excluded: String,
     },
-    /// Another mirror is proxying clients for the same target.
+    /// Another mirror process is already proxying API clients for the same target cluster.
     #[error(
         "Error! Another mirror is proxying clients at {address}, and starting this one would stop its \
          replication. To replace it, start this mirror with -listen, or use -force without -switch"
@@ -26,7 +26,8 @@ pub enum MirrorError {
         /// The address of the other mirror's proxy.
         address: String,
     },
-    /// The target prefix is inside the target prefix of another active mirror.
+    /// This mirror's target prefix is inside that of another active mirror, which would delete the copied
+    /// keys.
     #[error(
         "Error! A mirror of {from} writes to {outer_prefix:?} and would delete the keys under {prefix:?}. \
          Cut that mirror over with -switch first, or restart it with -exclude={exclude}"
@@ -41,40 +42,41 @@ pub enum MirrorError {
         /// The source prefix that the other mirror would have to exclude.
         exclude: String,
     },
-    /// The target has been cut over and may have newer data than the source.
+    /// The migration to the target cluster has already been completed (cut over), so the target may have
+    /// newer data than the source.
     #[error(
         "Error! The target was cut over at index {index} and is now independent. Use -force to make it a \
          copy of {from} again, which discards all writes since the cutover"
     )]
     AlreadyCutOver {
-        /// The source's index at the cutover.
+        /// The source cluster's KV index at the time of the cutover.
         index: u64,
         /// The address of the source.
         from: String,
     },
-    /// The target is a copy of another source or prefix.
+    /// The target cluster already mirrors a different source cluster or prefix.
     #[error(
         "Error! The target already mirrors {saved_from} (prefix {saved_prefix:?}). Use -force to make it a \
          copy of {from} (prefix {prefix:?}) instead"
     )]
     DifferentSource {
-        /// The source address that is saved in the target.
+        /// The source address that an earlier mirror run saved in the target cluster.
         saved_from: String,
-        /// The source prefix that is saved in the target.
+        /// The source prefix that an earlier mirror run saved in the target cluster.
         saved_prefix: String,
         /// The requested source address.
         from: String,
         /// The requested source prefix.
         prefix: String,
     },
-    /// The target has keys that no mirror wrote.
+    /// The target cluster already has keys under the target prefix that no mirror wrote.
     #[error(
         "Error! The target already has keys under the prefix, such as {key:?}, and mirroring would delete \
          those that the source lacks. Use a different -to-prefix, or -force to proceed (preview with \
          -force -dry-run)"
     )]
     TargetNotEmpty {
-        /// The first such key or key prefix.
+        /// The first key or key prefix that already exists in the target cluster.
         key: String,
     },
     /// The proxy or the metrics server failed to bind its address.
@@ -85,34 +87,34 @@ pub enum MirrorError {
         /// The I/O error.
         cause: io::Error,
     },
-    /// The proxying mirror did not acknowledge a cutover request.
+    /// The mirror process that proxies API clients (`-listen`) did not acknowledge a cutover request in time.
     #[error(
         "Error! Timed out waiting for the mirror at {address} to start the cutover. Check that it is running \
          and has finished the initial copy. If not, restart it with -listen, adding -force if it has stopped \
          replicating"
     )]
     CutoverTimeout {
-        /// The address of that mirror's proxy.
+        /// The proxy address of the unresponsive mirror.
         address: String,
     },
-    /// A request to the source or the target failed.
+    /// A request to the source or target cluster failed.
     #[error(transparent)]
     Step(#[from] StepError),
-    /// The value of a mirror's state key could not be decoded.
+    /// The value of the key in which a mirror saves its state is not valid Base64.
     #[error(transparent)]
     InvalidValue(#[from] DecodeValueError),
     /// A cutover request could not be encoded.
-    #[error("Error! {0}")]
+    #[error("Error! Failed to encode the cutover request: {0}")]
     Encode(serde_json::Error),
     /// A method of the [`Console`](crate::Console) failed.
     #[error("Error! Failed to write the output: {0}")]
     Console(#[from] io::Error),
 }
 
-/// The reason a mirror step failed.
+/// The reason one sync step of the mirror failed, classified by whether a retry can help.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// A retry may succeed.
+    /// A temporary failure, such as a timeout. A retry may succeed.
     #[error("{0}")]
     Transient(String),
     /// The error persists until an operator intervenes.

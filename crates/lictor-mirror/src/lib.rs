@@ -18,14 +18,14 @@
 //! Start reading at [`run`].
 
 mod console;
-mod diff;
 mod error;
+mod key_diff;
 mod metrics;
 mod mirror;
+mod non_kv_resources;
 mod options;
 mod proxy;
 mod remote_store;
-mod resources;
 mod txn_writer;
 mod write_tracker;
 

@@ -1,4 +1,5 @@
-//! The state of one mirror run, the safety checks before it writes to the target, and its reports.
+//! The state of one mirror run, the safety checks before it writes to the target cluster, and its progress
+//! reports.
 
 mod cutover;
 mod key_sync;
@@ -13,11 +14,11 @@ use lictor_client::Client;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::diff::{Difference, KeyDiff, LockStates};
+use crate::key_diff::{Difference, KeyDiff, LockStates};
 use crate::metrics::MirrorMetrics;
+use crate::non_kv_resources::ResourceMirror;
 use crate::proxy;
 use crate::remote_store::{RemoteStore, STATE_PREFIX};
-use crate::resources::ResourceMirror;
 use crate::txn_writer::{MirrorState, TxnWriter};
 use crate::write_tracker::WriteTracker;
 use crate::{Console, MirrorError, MirrorOptions, Mode, Outcome, StepError};
@@ -28,36 +29,38 @@ const LISTED_DIFFERENCES_MAX: u64 = 20;
 const VERIFY_LABELS: [&str; 3] = ["only in the source", "different", "only in the target"];
 const DRY_RUN_LABELS: [&str; 3] = ["to create", "to update", "to delete"];
 
-/// One run of the mirror. Its methods are grouped by subject in the submodules.
+/// One run of `lictor mirror`, which copies keys from a source cluster to a target cluster. Its methods are
+/// grouped by subject in the submodules.
 struct Mirror {
     source: RemoteStore,
     target: RemoteStore,
     writer: TxnWriter,
     bar: ProgressBar,
     metrics: Arc<MirrorMetrics>,
-    /// Values of the written and deleted counters at the last progress report.
+    /// Numbers of keys written and deleted as of the last progress report.
     reported_counts: (u64, u64),
-    /// Source index up to which all keys have been copied. 0 forces a full comparison.
+    /// The source cluster's KV index up to which all keys have been copied. 0 forces a comparison of all
+    /// keys.
     synced_index: u64,
-    /// Number of source keys at the last full comparison.
+    /// Number of keys in the source cluster when all keys were last compared.
     key_count: u64,
-    /// Lock state of the source keys that have ever been locked.
+    /// Lock holder and `LockIndex` of each source key that has ever been locked.
     locks: LockStates,
     /// Copies the non-KV resources selected with `-include`.
     resources: ResourceMirror,
-    /// IDs of the sessions imported into the target.
+    /// IDs of the sessions imported into the target cluster.
     imported_sessions: BTreeSet<String>,
-    /// Notified when a `mirror -switch` command requests the cutover.
+    /// Wakes the replication loop when a `mirror -switch` command requests the cutover to the target cluster.
     cutover_requested: Arc<Notify>,
-    /// Tracks the writes that pass through the proxy. `None` without `-listen`.
+    /// Tracks the keys that API clients write through the mirror's proxy. `None` without `-listen`.
     write_tracker: Option<Arc<WriteTracker>>,
     /// Idle connections for concurrent reads from the source.
     readers: Vec<RemoteStore>,
-    /// Time of the next scan for writes that bypassed the proxy.
+    /// Time of the next scan of the source cluster for writes that bypassed the mirror's proxy.
     next_scan_at: Instant,
     /// Whether a sync step has started and not finished, so that its transactions may still be in flight.
     step_in_progress: bool,
-    /// Whether the source had no keys at the last check.
+    /// Whether the source cluster had no keys under the mirrored prefix at the last check.
     source_is_empty: bool,
 }
 
@@ -133,7 +136,7 @@ pub async fn run(
         return mirror.cut_over_without_proxy(console).await;
     }
     tokio::select! {
-        result = mirror.follow(console) => result?,
+        result = mirror.replicate(console) => result?,
         () = shutdown => mirror.report_progress(console).await?,
     }
     Ok(Outcome::Success)
@@ -160,8 +163,8 @@ impl Mirror {
             if !options.force {
                 options.include.extend(saved_state.include);
             }
-            // `-force` can replace the exclusions. An empty list still inherits them, so that omitting
-            // `-exclude` never deletes keys.
+            // Inherit the previous run's exclusions unless `-force` comes with a new `-exclude` list.
+            // Forgetting `-exclude` must never delete the excluded keys from the target cluster.
             if !options.force || options.exclude.is_empty() {
                 options.exclude.extend(saved_state.exclude);
             }
@@ -177,8 +180,8 @@ impl Mirror {
         bar: &ProgressBar,
     ) -> Result<Self, MirrorError> {
         let (from, to) = (options.from_prefix.as_str(), options.to_prefix.as_str());
-        // Convert the exclusions to prefixes relative to the source or target prefix. The mirror's state keys
-        // are always excluded.
+        // Convert the exclusions to prefixes relative to the source or target prefix. The keys in which
+        // mirrors save their own state are always excluded.
         let excluded = options.exclude.iter().map(String::as_str).chain([STATE_PREFIX]);
         let excluded = excluded.map(|name| (name, from)).chain([(STATE_PREFIX, to)]);
         let mut excluded_prefixes = Vec::new();
@@ -231,7 +234,8 @@ impl Mirror {
         for (outer, rest) in to.char_indices().map(|(at, _)| to.split_at(at)) {
             let entry = match state_keys.entry(outer).await {
                 Ok(Some(entry)) => entry,
-                // The token may be restricted to this mirror's own prefix.
+                // Ignore a permission error, because the target cluster's token may cover only this mirror's
+                // own prefix.
                 Ok(None) | Err(StepError::Permanent(_)) => continue,
                 Err(error) => return Err(error.into()),
             };
@@ -254,7 +258,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Checks that the target prefix is safe to overwrite. Returns the saved state to resume from, if any.
+    /// Checks that the mirrored prefix in the target cluster is safe to overwrite. Returns the state that an
+    /// earlier run saved, if any.
     async fn check_target(&mut self, force: bool) -> Result<Option<MirrorState>, MirrorError> {
         let resume_state = self.writer.load_state().await?;
         if force {
@@ -286,8 +291,9 @@ impl Mirror {
         }
     }
 
-    /// Claims the target by writing the mirror's state key, which fences off any earlier mirror. Then rebases
-    /// the target's indexes.
+    /// Takes ownership of the target prefix by rewriting the key that holds the mirror's saved state, which
+    /// makes the transactions of any earlier mirror fail. Then raises the target cluster's indexes above the
+    /// source's.
     async fn claim_target(
         &mut self,
         resume_state: Option<MirrorState>,
@@ -299,7 +305,8 @@ impl Mirror {
             self.writer.state.index_above = resume_state.index_above;
         }
         if let Err(error) = self.writer.fence().await {
-            // The check-and-set may have raced with the previous mirror saving its progress, so retry once.
+            // The check-and-set on the saved mirror state may have raced with the previous mirror saving its
+            // progress, so retry once.
             if self
                 .writer
                 .load_state()
@@ -310,8 +317,9 @@ impl Mirror {
             }
             self.writer.save_state().await?;
         }
-        // If the source also has the state key that was just written, both addresses lead to the same
-        // cluster. Ignore read errors, because the source token may not cover that key.
+        // If the mirror state that was just written to the target is also visible in the source, both
+        // addresses lead to the same cluster. Ignore read errors, because the source token may not cover that
+        // key.
         let key = format!("{STATE_PREFIX}{}", self.target.full_key(""));
         let mut source = RemoteStore::new(self.source.client.with_new_connection(), "", &[]);
         if let Ok(Some(entry)) = source.entry(&key).await
@@ -376,7 +384,8 @@ impl Mirror {
         )
     }
 
-    /// Prints a progress report and saves the synced index in the mirror's state key.
+    /// Prints a progress report, and saves in the target cluster the source index up to which keys have been
+    /// copied.
     async fn report_progress(&mut self, console: &mut dyn Console) -> Result<(), MirrorError> {
         let (written, deleted) = self.unreported_counts();
         self.reported_counts = (self.reported_counts.0 + written, self.reported_counts.1 + deleted);
@@ -390,7 +399,8 @@ impl Mirror {
         if index > self.writer.state.index {
             self.writer.state.index = index;
             match self.writer.save_state().await {
-                // The next sync step saves the state again.
+                // Tolerate a transient failure to save the mirror's state: marking the step as interrupted
+                // makes the next sync step save it again.
                 Err(StepError::Transient(_)) => self.step_in_progress = true,
                 saved => saved?,
             }

@@ -9,7 +9,7 @@ pub struct MirrorOptions {
     pub mode: Mode,
     /// The prefix of the source keys to copy.
     pub from_prefix: String,
-    /// The prefix that replaces `from_prefix` in the target.
+    /// The prefix that replaces `from_prefix` in the target cluster.
     pub to_prefix: String,
     /// Source key prefixes to skip. The corresponding target keys are left unchanged.
     pub exclude: Vec<String>,
@@ -17,7 +17,8 @@ pub struct MirrorOptions {
     pub include: Vec<MirrorDataKind>,
     /// The address on which to serve Prometheus metrics.
     pub metrics_addr: Option<String>,
-    /// Whether to overwrite a target that has other keys, mirrors another source or has been cut over.
+    /// Whether to overwrite a target cluster that has other keys, mirrors another source or has already been
+    /// cut over.
     pub force: bool,
 }
 
@@ -26,13 +27,14 @@ pub struct MirrorOptions {
 pub enum Mode {
     /// Copy the data and replicate changes until a shutdown is requested.
     Replicate,
-    /// Replicate, and proxy client requests on this address.
+    /// Replicate changes, and proxy API requests on this address: to the source cluster until the cutover,
+    /// then to the target cluster.
     Proxy(String),
     /// Print the changes that a copy would make.
     DryRun,
-    /// Compare the source and the target key by key.
+    /// Compare the source and target clusters key by key.
     Verify,
-    /// Copy the remaining changes and make the target independent of the source.
+    /// Copy the remaining changes and make the target cluster independent of the source cluster.
     Cutover,
 }
 
@@ -57,8 +59,7 @@ pub enum MirrorDataKind {
 pub enum Outcome {
     /// The operation succeeded.
     Success,
-    /// The source and the target differ, or the proxying mirror failed to cut over. The details have been
-    /// printed.
+    /// The source and target clusters differ, or the requested cutover failed. The details have been printed.
     Failure,
 }
 

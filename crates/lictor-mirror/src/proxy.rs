@@ -58,20 +58,22 @@ type ProxyResponse = Response<Either<BoxBody<Bytes, hyper::Error>, Full<Bytes>>>
 pub(crate) struct Proxy {
     source: Arc<ConnPool>,
     target: Arc<ConnPool>,
-    /// Whether the cutover has completed. Each write holds the read lock until the upstream responds, and the
-    /// cutover takes the write lock.
+    /// Whether requests go to the target cluster instead of the source. Each proxied write holds the read
+    /// lock until its response arrives, so the cutover, which takes the write lock, waits for in-flight
+    /// writes.
     is_cut_over: Arc<RwLock<bool>>,
-    /// Notifies reads that are in flight on the source when the cutover completes.
+    /// Signals the completed cutover to reads that are still waiting on the source cluster, so that they are
+    /// reissued to the target cluster.
     cutover: watch::Sender<()>,
     write_tracker: Arc<WriteTracker>,
 }
 
-/// Blocks new client requests for as long as it is held.
+/// A guard that makes the proxy hold new client requests until it is dropped.
 #[derive(Debug)]
 pub(crate) struct PauseGuard(OwnedRwLockWriteGuard<bool>);
 
-/// A pool of connections to the source or the target. Clients share the pool, because servers limit the
-/// number of connections per client address.
+/// A pool of connections to the source or target cluster. All proxied clients share the pool, because servers
+/// limit the number of connections per client address.
 #[derive(Debug)]
 struct ConnPool {
     upstream: Client,
@@ -164,7 +166,8 @@ impl Proxy {
         if [Method::GET, Method::HEAD, Method::OPTIONS].contains(&head.method) {
             return self.forward_read(&head, &body).await;
         }
-        // Spawn the write so that it completes and is tracked even if the client disconnects.
+        // Forward the write in its own task, so that it completes and its keys are recorded for copying even
+        // if the client disconnects.
         let writing = tokio::spawn(async move {
             let is_cut_over = self.is_cut_over.read().await;
             let response = self.active_pool(*is_cut_over).forward(&head, &body).await;
@@ -201,7 +204,7 @@ impl Proxy {
         guard.map(PauseGuard).map_err(|_| timed_out())
     }
 
-    /// Routes all further requests to the target and unblocks the clients.
+    /// Routes all further requests to the target cluster and unblocks the paused clients.
     pub(crate) fn cut_over(&self, mut guard: PauseGuard) {
         *guard.0 = true;
         self.cutover.send_replace(());

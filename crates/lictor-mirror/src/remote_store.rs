@@ -25,11 +25,11 @@ const ENTRY_MAX_BYTES: usize = 64 << 20;
 pub(crate) struct KeyListing {
     /// Child names, relative to the mirrored prefix.
     pub(crate) names: Vec<String>,
-    /// An index at or after the last change under the listed prefix.
+    /// The listing's `X-Consul-Index`, which is at or after the last change under the listed prefix.
     pub(crate) index: u64,
 }
 
-/// The mirrored key range of the source or the target. Key names are relative to `prefix`.
+/// Read access to the mirrored keys of the source or target cluster. Key names are relative to `prefix`.
 #[derive(Debug)]
 pub(crate) struct RemoteStore {
     pub(crate) client: Client,
@@ -63,8 +63,8 @@ impl RemoteStore {
             .filter(|name| !self.is_excluded(name))
     }
 
-    /// Returns the part of the mirrored range that the full key prefix covers, as a relative prefix. Returns
-    /// `None` if the two do not overlap.
+    /// Converts a full key prefix to one relative to the mirrored prefix, or to `""` if it covers all
+    /// mirrored keys. Returns `None` if it covers no mirrored key.
     pub(crate) fn relative_prefix<'a>(&self, full: &'a str) -> Option<&'a str> {
         if self.prefix.starts_with(full) {
             return Some("");
@@ -296,7 +296,7 @@ pub(crate) struct EntryStream {
 }
 
 impl EntryStream {
-    /// Returns the next mirrored entry, or `None` at the end of the listing.
+    /// Returns the next KV entry that is not excluded from mirroring, or `None` at the end of the listing.
     pub(crate) async fn next(&mut self) -> Result<Option<KvEntry>, StepError> {
         let stream_error = |store: &RemoteStore, reason: &dyn std::fmt::Display| {
             StepError::Transient(format!(
@@ -349,8 +349,9 @@ impl EntryStream {
 pub(crate) fn is_url_safe(key: &str) -> bool {
     let mut parts = key.split('/').rev();
     let last = parts.next().unwrap_or_default();
-    // Quoting expands non-printable characters, which the length reveals. A replacement character may stand
-    // for invalid UTF-8 in the real key.
+    // Detect non-printable characters by quoting the key: escaping them makes the result longer than the
+    // quotes and backslashes account for. Also reject U+FFFD, which may stand for invalid UTF-8 in the real
+    // key.
     let is_printable =
         go_compat::quote(key.as_bytes()).len() == key.len() + 2 + key.matches(['"', '\\']).count();
     is_printable

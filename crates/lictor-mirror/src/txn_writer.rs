@@ -1,8 +1,8 @@
-//! Writes keys to the target in batched, concurrent transactions.
+//! Writes keys to the target cluster in batched, concurrent transactions.
 //!
-//! Each transaction starts with a `check-index` on the mirror's state key. Rewriting that key therefore
-//! fences off all earlier transactions that are still in flight, whether they come from another mirror or
-//! from before a connection failure.
+//! The mirror saves its progress in one key of the target cluster, the state key. Each transaction starts
+//! with a `check-index` on that key. Rewriting the key therefore fences off all earlier transactions that are
+//! still in flight, whether they come from another mirror or from before a connection failure.
 
 use std::collections::BTreeSet;
 
@@ -18,19 +18,19 @@ use tokio::time::timeout;
 use crate::remote_store::{RESPONSE_TIMEOUT, RemoteStore, is_url_safe};
 use crate::{MirrorDataKind, StepError};
 
-/// Maximum number of operations per transaction, including the fencing check. Every Consul version accepts
-/// this many.
+/// Maximum number of operations per transaction, including the leading `check-index` operation. Every Consul
+/// version accepts this many.
 const OPS_MAX: usize = 64;
 /// Size at which a batch is sent, in bytes. Half of the server's default transaction size limit.
 const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of transactions in flight.
 const INFLIGHT_TXNS_MAX: usize = 32;
 
-/// The mirror's persistent state, stored as JSON in its state key on the target.
+/// The mirror's settings and progress, saved as JSON in one key of the target cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct MirrorState {
-    /// Address of the source. `from_prefix` is the mirrored prefix on the source.
+    /// Address of the source cluster. `from_prefix` is the mirrored prefix in that cluster.
     pub(crate) from: String,
     pub(crate) from_prefix: String,
     /// The `-exclude` and `-include` settings, which later runs into the same prefix inherit.
@@ -38,22 +38,23 @@ pub(crate) struct MirrorState {
     pub(crate) exclude: BTreeSet<String>,
     #[serde(default)]
     pub(crate) include: BTreeSet<MirrorDataKind>,
-    /// Set if the source's index was ever seen to go backwards. The source then counts as a different
-    /// cluster, even after its index catches up.
+    /// The lower value to which the source cluster's KV index fell, if it ever went backwards. The source
+    /// then counts as a different cluster, even after its index catches up.
     #[serde(default, rename = "FellTo")]
     pub(crate) regressed_to_index: Option<u64>,
-    /// Source index up to which all keys have been copied.
+    /// The source cluster's KV index up to which all keys have been copied.
     pub(crate) index: u64,
-    /// Index above which the target's indexes were rebased, or 0 if they were not rebased.
+    /// Value above which the mirror raised the target cluster's indexes, so that they exceed the source's. 0
+    /// if they were not raised.
     #[serde(default)]
     pub(crate) index_above: u64,
     /// Address on which the mirror proxies clients. Empty if it runs without a proxy.
     #[serde(default, rename = "Serves")]
     pub(crate) proxy_addr: String,
-    /// Whether the cutover has completed, making the target independent of the source.
+    /// Whether the cutover has completed, making the target cluster independent of the source cluster.
     pub(crate) is_switched: bool,
-    /// Random ID of the mirror process that owns the target. `turn` counts how often that process has started
-    /// a new fencing epoch.
+    /// Random ID of the mirror process that owns the target prefix. `turn` counts how often that process has
+    /// rewritten this state to invalidate its in-flight transactions.
     pub(crate) run: String,
     pub(crate) turn: u64,
 }
@@ -78,7 +79,8 @@ struct TxnError {
 #[derive(Debug)]
 pub(crate) struct TxnWriter {
     client: Client,
-    /// Name of the mirror's state key. `modify_index` is its last known `ModifyIndex`.
+    /// The key in the target cluster that holds the mirror's saved state. `modify_index` is its last known
+    /// `ModifyIndex`.
     pub(crate) state_key: String,
     modify_index: u64,
     pub(crate) state: MirrorState,
@@ -103,7 +105,8 @@ impl TxnWriter {
         }
     }
 
-    /// Reads the state key and remembers its `ModifyIndex`. Returns `None` if the key does not exist.
+    /// Reads the mirror's saved state from the target cluster and remembers the key's `ModifyIndex`. Returns
+    /// `None` if no state is saved.
     pub(crate) async fn load_state(&mut self) -> Result<Option<MirrorState>, StepError> {
         let entry = RemoteStore::new(self.client.with_new_connection(), "", &[])
             .entry(&self.state_key)
@@ -123,8 +126,9 @@ impl TxnWriter {
         })
     }
 
-    /// Discards pending writes and rewrites the state key, which makes the target reject all earlier
-    /// in-flight transactions. Call it after [`Self::load_state`] or after a failure.
+    /// Discards pending writes and makes the target cluster reject all in-flight transactions, by rewriting
+    /// the saved-state key whose index each of them checks. Call it after [`Self::load_state`] or after a
+    /// failure.
     pub(crate) async fn fence(&mut self) -> Result<(), StepError> {
         self.in_flight = JoinSet::new();
         self.batch.clear();
@@ -141,7 +145,7 @@ impl TxnWriter {
         self.save_state().await
     }
 
-    /// Saves the mirror's state to the state key with check-and-set.
+    /// Saves the mirror's state in the target cluster with check-and-set.
     pub(crate) async fn save_state(&mut self) -> Result<(), StepError> {
         let value =
             serde_json::to_vec(&self.state).map_err(|error| StepError::Permanent(error.to_string()))?;
@@ -165,7 +169,7 @@ impl TxnWriter {
         Ok(())
     }
 
-    /// Deletes the mirror's state key.
+    /// Deletes the mirror's saved state from the target cluster.
     pub(crate) async fn delete_state(&mut self) -> Result<(), StepError> {
         self.client
             .send(ApiRequest::delete(&format!("kv/{}", self.state_key)))
@@ -198,8 +202,8 @@ impl TxnWriter {
         self.add(&op).await
     }
 
-    /// Writes a value that is too large for a transaction with a plain `PUT`. The fencing check is sent first
-    /// as a separate request, so the two are not atomic.
+    /// Writes a value that is too large for a transaction with a plain `PUT`. The check that this mirror
+    /// still owns the target prefix is sent first as a separate request, so the two are not atomic.
     async fn set_large_value(&mut self, key: &str, entry: &KvEntry) -> Result<(), StepError> {
         let value = entry
             .bytes()
@@ -225,8 +229,8 @@ impl TxnWriter {
         Ok(())
     }
 
-    /// Builds a transaction body from the fencing check and `ops`, in which each operation is preceded by a
-    /// comma.
+    /// Builds a transaction body: a `check-index` on the mirror's saved state, followed by `ops`, in which
+    /// each operation is preceded by a comma.
     fn fenced_txn_body(&self, ops: &[u8]) -> Result<Vec<u8>, StepError> {
         let check = KvTxnOp {
             verb: "check-index",
@@ -292,13 +296,14 @@ fn encode_op(body: &mut Vec<u8>, op: &KvTxnOp<'_>) -> Result<(), StepError> {
     Ok(())
 }
 
-/// Sends a transaction. Its first operation must be on the state key, because a failure of that operation is
-/// reported as a takeover.
+/// Sends a transaction to the target cluster. Its first operation must check or update the mirror's saved
+/// state, because a failure of that operation is reported as a takeover by another mirror.
 async fn send_txn(client: &mut Client, body: Vec<u8>) -> Result<ApiResponse, StepError> {
     let sent = timeout(RESPONSE_TIMEOUT, client.send(ApiRequest::put("txn", body))).await;
     match sent.map_err(|_| StepError::Transient("Transaction on the target timed out".to_owned()))? {
-        // A proxy's own 200 response would lack `Results`. Check only the start of the body, because parsing
-        // all results would cost more than the copy itself.
+        // Require `Results` in the body, to detect a 200 response that came from an intermediate proxy
+        // instead of the server. Check only the start of the body, because parsing all results would cost
+        // more than the copy itself.
         Ok(response)
             if String::from_utf8_lossy(&response.body[..response.body.len().min(32)])
                 .contains("\"Results\"") =>

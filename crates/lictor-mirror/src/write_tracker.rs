@@ -1,5 +1,5 @@
-//! Tracks the keys that clients write through the proxy, so that the mirror can copy them without scanning
-//! the source.
+//! Tracks the keys that API clients write through the mirror's proxy, so that the mirror can copy them
+//! without scanning the source cluster.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tokio::sync::Notify;
 
-/// Maximum number of tracked scopes. Beyond this limit they collapse into the empty prefix, which causes a
-/// full comparison.
+/// Maximum number of written keys and prefixes to track. Beyond this limit they are replaced by the empty
+/// prefix, which makes the mirror compare all keys.
 const SCOPES_MAX: usize = 10_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ impl WriteTracker {
         }
     }
 
-    /// Returns and clears the scopes recorded since the last call.
+    /// Returns and clears the keys and prefixes written since the last call.
     pub(crate) fn take(&self) -> BTreeSet<WriteScope> {
         std::mem::take(&mut *self.scopes.lock())
     }

@@ -17,7 +17,7 @@ const BROADCAST_BUFFER: usize = 256;
 /// buffer.
 const EVENTS_MAX: usize = 256;
 
-/// Sends and receives broadcasts.
+/// Sends and receives best-effort broadcasts, which carry user events to all servers and client agents.
 #[derive(Debug)]
 pub(crate) struct Broadcasts {
     transport: Arc<Transport>,
@@ -49,7 +49,8 @@ impl Broadcasts {
         self.subscribers.subscribe()
     }
 
-    /// Handles [`rpc_kind::BROADCAST`].
+    /// Handles [`rpc_kind::BROADCAST`]: passes another server's broadcast to local subscribers and client
+    /// agents.
     pub(crate) fn handle_broadcast(&self, body: Bytes) {
         self.record_event(body.clone());
         self.deliver(body);

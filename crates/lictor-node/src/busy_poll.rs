@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 /// Maximum time to poll. It covers a write on a typical disk plus a round trip to a client on the same
 /// machine.
 const POLL_DURATION_MAX: Duration = Duration::from_micros(500);
-/// Upper bound of the score. Polling is enabled while the score is positive. A hit adds [`HIT_SCORE`], and a
-/// miss subtracts 1.
+/// Upper bound of the score that measures how often busy polling finds work. Polling is enabled while the
+/// score is positive. A hit adds [`HIT_SCORE`], and a miss subtracts 1.
 const SCORE_MAX: u8 = 8;
 const HIT_SCORE: u8 = 2;
-/// While the score is zero, one wait in this many still polls.
+/// While busy polling is disabled, one wait in this many still polls, to detect when it pays off again.
 const PROBE_EVERY: u8 = 32;
 
 /// Tracks the success of busy polling for one kind of wait on one thread.

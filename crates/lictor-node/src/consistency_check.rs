@@ -36,7 +36,8 @@ use crate::write::Proposer;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval between consistency checks while there are no writes.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// The interval between checks is at least this multiple of the time that the last state hash took.
+/// The interval between consistency checks is at least this multiple of the time that computing the last
+/// state hash took.
 const INTERVAL_FACTOR: u32 = 100;
 /// Interval at which the leader tests whether a consistency check is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,8 +95,9 @@ impl StateHasher {
         });
     }
 
-    /// Waits until no hash is being computed and returns the latest one. The apply stage starts hashing
-    /// before it publishes the entry's index.
+    /// Waits until no state hash is being computed and returns the latest one. The apply stage starts hashing
+    /// before it reports the `ComputeStateHash` entry as applied, so a caller that waited for that entry gets
+    /// its hash.
     async fn wait_for_hash(&self) -> Option<ComputedHash> {
         let mut latest = self.0.subscribe();
         let idle = latest.wait_for(|latest| !latest.is_busy);
@@ -225,7 +227,7 @@ impl ConsistencyChecker {
             .propose_in_term(self.replica.raft_status.term(), compare)
             .await?;
         let computed = self.hasher.wait_for_hash().await;
-        // No new hash exists if an earlier one was still being computed.
+        // Fail if there is no new state hash, which happens if an earlier one was still being computed.
         let computed = computed
             .filter(|computed| Some(computed.index) > before)
             .ok_or(ProposeError::Overloaded)?;
@@ -306,7 +308,7 @@ impl ConsistencyChecker {
                 .call(server, rpc_kind::RESYNC, body, Instant::now() + CHECK_TIMEOUT)
                 .await;
             if let Err(error) = result {
-                // The next consistency check detects the mismatch again.
+                // Do not retry now: the next consistency check detects the mismatch again.
                 tracing::warn!(
                     peer = self.replica.membership().name(server),
                     peer_id = %server,
@@ -317,7 +319,7 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Handles [`rpc_kind::STATE_HASH`].
+    /// Handles [`rpc_kind::STATE_HASH`]: returns this server's state hash as of the requested log index.
     pub(crate) async fn handle_state_hash(&self, body: Bytes) -> Bytes {
         let index = LogIndex(StateHashRequest::decode(body).map_or(0, |request| request.index));
         let applied = tokio::time::timeout(CHECK_TIMEOUT, self.replica.raft_status.wait_applied(index)).await;
@@ -335,7 +337,8 @@ impl ConsistencyChecker {
         .into()
     }
 
-    /// Handles [`rpc_kind::RESYNC`].
+    /// Handles [`rpc_kind::RESYNC`]: the leader reports that this server's state hash differs from the
+    /// quorum's.
     pub(crate) fn handle_resync(&self, body: Bytes) -> Bytes {
         if let Ok(mismatch) = StateHashRequest::decode(body) {
             self.resync_on_mismatch(&mismatch);
@@ -343,8 +346,8 @@ impl ConsistencyChecker {
         Bytes::new()
     }
 
-    /// Quarantines this server and starts a resync if its state hash at the given index differs from the
-    /// quorum's.
+    /// Stops serving reads and starts to fetch another server's state if the local state hash at the given
+    /// log index differs from the quorum's.
     fn resync_on_mismatch(&self, mismatch: &StateHashRequest) {
         let last = self.hasher.last();
         let is_mismatch = last
@@ -367,7 +370,7 @@ impl ConsistencyChecker {
         paused_at: oneshot::Receiver<LogIndex>,
         deliver: impl FnOnce(Box<State>) -> bool + Send,
     ) {
-        // The sender is dropped only during shutdown.
+        // The apply stage drops the sender only during shutdown, when no resync is needed.
         let Ok(min_index) = paused_at.await else { return };
         while !self.replica.raft_status.is_stopping() {
             if let Some(state) = self.transport.fetch_state_from_any(min_index).await {
@@ -380,7 +383,8 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Sends this server's state to a server that is resyncing.
+    /// Sends this server's whole state to a server whose own state failed the consistency check or is missing
+    /// a restore.
     pub(crate) async fn send_state(self: Arc<Self>, to: RaftId, head: Bytes, stream: BulkStream) {
         let Ok(request) = StateHashRequest::decode(head) else {
             return;
@@ -514,7 +518,7 @@ mod tests {
                 .1,
             []
         );
-        // Learners do not count toward the quorum.
+        // Servers 4 and 5 agree on a hash, but they are learners and do not count toward the quorum.
         assert_eq!(
             find_mismatches(&reported_hashes(&[1, 0, 0, 2, 2]), &voters(3))
                 .unwrap()

@@ -50,7 +50,7 @@ mod transport;
 mod write;
 
 pub use busy_poll::BusyPoll;
-pub use client_agent::service::{AgentAuthorizer, AgentDenied, Tunnel};
+pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, Tunnel};
 pub use client_agent::upstream::UpstreamError;
 pub use consistency_check::ConsistencyReport;
 pub use identity::Identity;
@@ -60,7 +60,7 @@ pub use lictor_core::{
     ClusterMembership, ProposeError, ReadWatermark, WriteSet,
 };
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
-pub use lock_queue::attempt::{LockAttempt, LockRequest};
+pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};
 pub use membership::add_member::{AddMemberError, NewMember};
 pub use membership::bootstrap::{
     BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry,
@@ -76,7 +76,7 @@ pub use read::{Consistency, ReadError, ReadMeta};
 pub use replica::Status;
 pub use session::remaining_ttl::TTL_QUERY_MAX;
 pub use sim_node::SimNode;
-pub use snapshot::log_tail::{LogTail, LogUnavailable};
+pub use snapshot::backup_log_stream::{LogTail, LogUnavailable};
 pub use snapshot::restore_error::RestoreError;
-pub use snapshot::staging::SnapshotUpload;
+pub use snapshot::staging_dir::SnapshotUpload;
 pub use transport::peer_transport::PeerTransport;

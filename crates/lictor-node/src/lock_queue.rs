@@ -1,8 +1,9 @@
-//! Lock queues, as seen from one server: `attempt` follows one client's request, `waiters` counts the local
-//! clients of each queue entry, and `report` keeps the leader informed about them.
+//! Queues of API clients that wait for a lock, as seen from one server: `lock_attempt` follows one client's
+//! request, `waiters` counts this server's clients on each queue entry, and `waiter_report` reports them to
+//! the leader.
 
-pub(crate) mod attempt;
-pub(crate) mod report;
+pub(crate) mod lock_attempt;
+pub(crate) mod waiter_report;
 pub(crate) mod waiters;
 
 use std::sync::Arc;
@@ -44,8 +45,8 @@ impl LockQueues {
         })
     }
 
-    /// Removes a local waiter that leaves without the lock. The receiver yields whether the leader is
-    /// removing the queue entry, or is closed if other local clients keep the entry.
+    /// Removes an API client that stops waiting without the lock. The receiver yields whether the leader is
+    /// removing the lock queue entry, or is closed if other clients of this server still wait on it.
     pub(crate) fn leave_lock_queue(&self, index: u64) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();
         if let Some(joined) = self.waiters.remove_ungranted(index, sender) {
@@ -57,8 +58,8 @@ impl LockQueues {
         receiver
     }
 
-    /// Processes a server's waiter report. Returns the indexes of the entries to be removed, or `None` if
-    /// this server is not the leader.
+    /// Processes a server's report of its lock waiters. Returns the indexes of the lock queue entries to be
+    /// removed, or `None` if this server is not the leader.
     pub(crate) fn handle_waiter_report(&self, from: RaftId, report: &WaiterReport) -> Option<Vec<u64>> {
         let waiting = report.waiting.iter().copied();
         self.replica
@@ -71,8 +72,8 @@ impl LockQueues {
         Some(removing)
     }
 
-    /// Records that all `count` clients of `server` have left a queue entry. Returns whether the entry will
-    /// be removed, or `None` if this server is not the leader.
+    /// Records that all `count` API clients of `server` have stopped waiting on a lock queue entry. Returns
+    /// whether the entry will be removed, or `None` if this server is not the leader.
     fn record_departure(&self, server: RaftId, index: u64, count: u64) -> Option<bool> {
         let is_removing = self
             .replica

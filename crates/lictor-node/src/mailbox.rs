@@ -17,7 +17,8 @@ pub(crate) struct Mailbox<T> {
     drained: Condvar,
     /// Whether items are queued or the mailbox is closed. Allows polling without the lock.
     is_ready: AtomicBool,
-    /// Senders of weighted items block while the total queued weight exceeds this limit.
+    /// Limit on the total weight (a caller-defined size, usually bytes) of queued items. Senders of weighted
+    /// items block while it is exceeded.
     weight_limit: usize,
 }
 
@@ -69,8 +70,8 @@ impl<T> Mailbox<T> {
         self.push(item)
     }
 
-    /// Queues an item with the given weight. If the weight is nonzero, blocks while the mailbox is over its
-    /// limit.
+    /// Queues an item that counts `weight` toward the mailbox's size limit. If `weight` is nonzero, blocks
+    /// while the mailbox is over that limit.
     pub(crate) fn push_weighted(&self, item: T, weight: usize) -> Result<(), T> {
         let mut queue = self.queue.lock();
         while weight > 0 && queue.weight > self.weight_limit && !queue.closed {

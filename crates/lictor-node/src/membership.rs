@@ -163,7 +163,8 @@ impl Members {
                 let text = "the last server of a cluster cannot leave it".to_owned();
                 return Err(ProposeError::Storage(text));
             }
-            // The next leader removes this server. If the transfer fails, the caller retries.
+            // The leader cannot remove itself, so it transfers leadership and the caller retries on the next
+            // leader. If the transfer fails, the retry attempts it again.
             let _ = self.transfer_and_wait(RaftId(0)).await;
             return Err(ProposeError::NoLeader);
         }
@@ -180,7 +181,8 @@ impl Members {
                 .propose(deregister_command(&server.name))
                 .await
                 .map(drop),
-            // `NoLeader` makes the caller retry.
+            // Another membership change is in progress. Report `NoLeader`, because that error makes the
+            // caller retry.
             Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
             Err(error) => Err(error),
         }
@@ -261,8 +263,8 @@ impl Members {
         };
         let members = Arc::clone(self);
         self.transport.spawn(async move {
-            // Wait for all committed entries. Otherwise a health update could re-register a node whose removal is
-            // already committed. This fails only during shutdown.
+            // Wait until all committed entries are applied. Otherwise a health update could re-register a
+            // node whose removal is already committed. The wait fails only during shutdown.
             let raft_status = &members.replica.raft_status;
             let _ = raft_status.wait_applied(raft_status.commit_index()).await;
             let membership = members.replica.membership();
@@ -304,8 +306,8 @@ impl Members {
         self.change_members_with(changes, &context).await.map(|_| ())
     }
 
-    /// Proposes a membership change with an explicit context. The outcome is `false` if the check-and-set of
-    /// the autopilot settings failed.
+    /// Proposes a membership change whose log entry also carries `context` (server records, removals or
+    /// autopilot settings). The outcome is `false` if the check-and-set of the autopilot settings failed.
     pub(crate) async fn change_members_with(
         &self,
         changes: Vec<MemberChange>,

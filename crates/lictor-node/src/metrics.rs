@@ -12,7 +12,7 @@ use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricsEncoder, S
 
 use crate::metrics::entry_timings::EntryTimingRing;
 
-/// Upper bound (exclusive) of the command kind tags.
+/// Size of the array of per-command counters. The numeric tag of every command kind is below it.
 const COMMAND_KINDS: usize = 128;
 /// Maximum number of slow-operation warnings of each type per [`SLOW_LOG_PERIOD`].
 const SLOW_LOG_MAX: u32 = 10;

@@ -84,7 +84,7 @@ pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) ->
     ]
 }
 
-/// Encodes all metrics except the queues and the slow operations. Cancel safe.
+/// Encodes all metrics except the queue depths and the slow operation counts. Cancel safe.
 pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder) {
     let Subsystems {
         replica,

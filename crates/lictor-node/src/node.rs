@@ -25,13 +25,13 @@ use crate::client_agent::upstream::Upstream;
 use crate::clock::Clock;
 use crate::consistency_check::run_consistency_checks;
 use crate::identity::Identity;
-use crate::lock_queue::attempt::{LockAttempt, LockRequest};
-use crate::lock_queue::report::run_waiter_reporter;
+use crate::lock_queue::lock_attempt::{LockAttempt, LockRequest};
+use crate::lock_queue::waiter_report::run_waiter_reporter;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::membership::wan::run_wan_probes;
 use crate::peer_handler::PeerHandler;
 use crate::pipeline::mem_checkpoint::MemCheckpoint;
-use crate::pipeline::standby::Standby;
+use crate::pipeline::standby_raft_thread::Standby;
 use crate::pipeline::{InitialState, Pipeline, StageBacklogs, StartError};
 use crate::read::{Consistency, ReadError, ReadMeta};
 use crate::replica::{Replica, Status};
@@ -45,7 +45,7 @@ pub struct Node(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     subsystems: Arc<Subsystems>,
-    /// Wakes the standby Raft thread when the active one stalls on a disk write.
+    /// Wakes the standby Raft thread, which takes over when the active Raft thread stalls on a disk write.
     standby: Arc<Standby>,
     /// Backlogs of the pipeline stages. Set when the pipeline starts.
     backlogs: OnceLock<StageBacklogs>,
@@ -163,7 +163,7 @@ impl Node {
         checkpoint: C,
     ) -> Result<Pipeline<S, C>, StartError> {
         let pipeline = Pipeline::new(self.subsystems(), &self.0.standby, initial, log, checkpoint)?;
-        // The pipeline starts only once, so this cannot fail.
+        // Setting the backlog handles cannot fail, because the pipeline starts only once.
         let _ = self.0.backlogs.set(pipeline.backlogs());
         Ok(pipeline)
     }
@@ -217,7 +217,7 @@ impl Node {
         &self.replica().watches
     }
 
-    /// Returns the latest published state: a consistent, immutable view that later writes do not affect.
+    /// Returns the latest applied state: a consistent, immutable view that later writes do not affect.
     pub fn view(&self) -> arc_swap::Guard<Arc<State>> {
         self.replica().view()
     }
@@ -257,8 +257,8 @@ impl Node {
 
 /// Reads, writes, sessions, locks and broadcasts.
 impl Node {
-    /// Returns the read metadata if the published state already satisfies `consistency`, which is the usual
-    /// case on a leader. Returns `None` if the caller must use [`Self::read`].
+    /// Returns the read metadata if the locally applied state already satisfies `consistency`, which is the
+    /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
     pub fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
         self.subsystems().reads.try_read(consistency)
     }
@@ -268,13 +268,14 @@ impl Node {
         self.subsystems().reads.leader_contact()
     }
 
-    /// Waits until the published state satisfies `consistency`. Call [`Self::view`] afterwards to read it.
+    /// Waits until the locally applied state satisfies `consistency`. Call [`Self::view`] afterwards to read
+    /// it.
     ///
     /// # Errors
     ///
     /// Returns [`ReadError::NoLeader`] if that takes longer than the RPC hold timeout,
-    /// [`ReadError::Resyncing`] if the server is still quarantined by then, and [`ReadError::Stopping`]
-    /// during shutdown.
+    /// [`ReadError::Resyncing`] if the server is still replacing a corrupt state by then, and
+    /// [`ReadError::Stopping`] during shutdown.
     pub async fn read(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
         self.subsystems().reads.read(consistency).await
     }
@@ -347,8 +348,9 @@ impl Node {
         self.subsystems().sessions.renew_session(id).await
     }
 
-    /// Returns the remaining TTL of the requested items, as reported by the leader. Items beyond
-    /// [`TTL_QUERY_MAX`] are omitted. Returns `None` if the leader runs an older build without this RPC.
+    /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
+    /// by the leader. Only the first [`TTL_QUERY_MAX`] are looked up. Returns `None` if the leader runs an
+    /// older build without this RPC.
     ///
     /// # Errors
     ///

@@ -12,7 +12,7 @@ use lictor_raft::{Input, PeerMessage};
 use prost::Message;
 
 use crate::membership::bootstrap::Bootstrapper;
-use crate::pipeline::standby::Standby;
+use crate::pipeline::standby_raft_thread::Standby;
 use crate::replica::INBOX_MAX;
 use crate::subsystems::Subsystems;
 use crate::transport::rpc_kind;
@@ -22,7 +22,8 @@ use crate::write::pending_proposals::ResultDetail;
 #[derive(Debug)]
 pub struct PeerHandler {
     pub(crate) subsystems: Weak<Subsystems>,
-    /// Woken if the Raft thread is stalled when a message arrives.
+    /// Wakes the standby Raft thread if a message arrives while the active Raft thread is stalled on a disk
+    /// write.
     pub(crate) standby: Arc<Standby>,
     pub(crate) bootstrapper: Arc<Bootstrapper>,
 }
@@ -44,7 +45,7 @@ impl PeerHandler {
         self.standby.wake_if_stalled(|| subsystems.replica.clock.now());
     }
 
-    /// Dispatches an RPC about the set of servers.
+    /// Dispatches a discovery, bootstrap, join, leave or operator RPC.
     fn on_membership_rpc(
         &self,
         subsystems: Arc<Subsystems>,

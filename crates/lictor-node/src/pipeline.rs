@@ -1,4 +1,5 @@
-//! The write pipeline: the Raft, log and apply threads, and the checkpoint thread behind them.
+//! The write pipeline: the Raft thread, the log thread that syncs the Raft log, the apply thread, and the
+//! checkpoint thread that writes the applied state to disk.
 //!
 //! They are dedicated OS threads, because their work blocks or is CPU-bound, and a stalled request task must
 //! never delay them. Each thread owns its data. They communicate only through mailboxes and the values that
@@ -11,7 +12,7 @@ pub(crate) mod log;
 pub(crate) mod mem_checkpoint;
 pub(crate) mod raft;
 pub(crate) mod stage;
-pub(crate) mod standby;
+pub(crate) mod standby_raft_thread;
 
 use std::io;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::pipeline::checkpoint::{BACKLOG_BYTES, CheckpointThread, CheckpointWor
 use crate::pipeline::log::{LogWork, LogWorker};
 use crate::pipeline::raft::RaftThread;
 use crate::pipeline::stage::Stage;
-use crate::pipeline::standby::Standby;
+use crate::pipeline::standby_raft_thread::Standby;
 use crate::subsystems::Subsystems;
 
 /// The state from which a node starts.
@@ -94,7 +95,8 @@ pub(crate) struct StageBacklogs {
 }
 
 impl<S: LogStore, C: Checkpoint> Pipeline<S, C> {
-    /// Publishes the initial state and builds the stages, without spawning their threads.
+    /// Makes the initial state visible to readers and builds the pipeline stages, without spawning their
+    /// threads.
     pub(crate) fn new(
         subsystems: &Arc<Subsystems>,
         standby: &Arc<Standby>,
@@ -123,7 +125,7 @@ impl<S: LogStore, C: Checkpoint> Pipeline<S, C> {
         }
         let (core, writer) = lictor_raft::open(log, raft, &mark)?;
         subsystems.log_tails.source.set_reader(core.log_reader());
-        // The pipeline starts only once, so this cannot fail.
+        // Setting the read watermark cannot fail, because the pipeline starts only once.
         let _ = replica.read_watermark.set(read_watermark);
         let membership = Arc::new(membership);
         subsystems.transport.set_membership(Arc::clone(&membership));

@@ -1,4 +1,5 @@
-//! Read consistency: determines when the published state satisfies a read's consistency mode.
+//! Read consistency: determines when the locally applied state is recent enough for a read's consistency
+//! mode.
 
 pub(crate) mod read_index;
 
@@ -43,7 +44,8 @@ pub enum ReadError {
     /// No leader confirmed the read before the timeout.
     #[error("No cluster leader")]
     NoLeader,
-    /// The local state failed the consistency check, and the resync has not finished.
+    /// The local state failed the consistency check and has not yet been replaced with another server's
+    /// state.
     #[error("this server is resyncing its state after a failed consistency check; retry on another server")]
     Resyncing,
     /// The server is shutting down.
@@ -63,7 +65,7 @@ const LINEARIZABLE: ReadMeta = ReadMeta {
     last_contact_ms: 0,
 };
 
-/// Decides when the published state may be read.
+/// Decides when the locally applied state is recent enough to serve a read.
 #[derive(Debug)]
 pub(crate) struct Reads {
     replica: Arc<Replica>,
@@ -78,12 +80,12 @@ impl Reads {
         })
     }
 
-    /// Returns whether the published state is linearizable now, without a ReadIndex request.
+    /// Returns whether a read of the locally applied state is linearizable now, without a ReadIndex request.
     ///
     /// That holds on a leader with a valid lease that has applied every entry that other members, including
     /// learners, may have served. They learn of a commit only after the leader has published its commit
-    /// index. A server without peers need not wait for apply, because it acknowledges a write only after
-    /// publishing it.
+    /// index. A server without peers need not wait for apply, because it acknowledges a write only after it
+    /// is visible to readers.
     pub(crate) fn can_serve_lease_read(&self) -> bool {
         let raft_status = &self.replica.raft_status;
         raft_status.is_serving()
@@ -92,8 +94,8 @@ impl Reads {
             && raft_status.has_applied_exposed()
     }
 
-    /// Returns the read metadata if the published state already satisfies `consistency`, which is the usual
-    /// case on a leader. Returns `None` if the caller must use [`Self::read`].
+    /// Returns the read metadata if the locally applied state already satisfies `consistency`, which is the
+    /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
     pub(crate) fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
         let raft_status = &self.replica.raft_status;
         if raft_status.is_quarantined() {
@@ -124,7 +126,8 @@ impl Reads {
         }
     }
 
-    /// Waits until the published state satisfies `consistency`. Call [`Replica::view`] afterwards to read it.
+    /// Waits until the locally applied state satisfies `consistency`. Call [`Replica::view`] afterwards to
+    /// read it.
     pub(crate) async fn read(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
         if let Some(meta) = self.try_read(consistency) {
             return Ok(meta);
@@ -152,8 +155,9 @@ impl Reads {
         }
     }
 
-    /// Waits until this server has applied its read watermark from before the restart or, without one, has
-    /// caught up with the leader. Otherwise stale reads would make existing data appear deleted.
+    /// Waits until this server has applied every entry that it served before its restart or, if it never
+    /// served reads, has caught up with the leader. Otherwise stale reads would make existing data appear
+    /// deleted.
     async fn wait_for_stale_reads(&self) -> Result<(), ReadError> {
         if let Some(index) = self.replica.raft_status.stale_reads_from() {
             return Ok(self.replica.raft_status.wait_applied(index).await?);
@@ -205,11 +209,11 @@ impl Reads {
         Ok(())
     }
 
-    /// Joins the next ReadIndex request. Returns the index that must be applied before a linearizable read,
-    /// or `None` if the request failed.
+    /// Queues this read for the next ReadIndex request. Returns the log index that must be applied before a
+    /// linearizable read, or `None` if the request failed.
     async fn read_index(&self, policy: ReadPolicy) -> Option<LogIndex> {
         self.replica.metrics.read_index_reads.inc();
-        let (receiver, is_first) = self.waiters.join(policy);
+        let (receiver, is_first) = self.waiters.enqueue(policy);
         if is_first {
             self.replica.notify(Event::Read(policy));
         }

@@ -53,7 +53,7 @@ pub(crate) struct Replica {
     /// Raft ID of this server.
     pub(crate) me: RaftId,
     pub(crate) clock: Clock,
-    /// The published state, as of the last applied batch. On a server, only the apply stage writes it.
+    /// The latest applied state, which readers see. On a server, only the apply stage writes it.
     pub(crate) view: ArcSwap<State>,
     /// Membership as of the last applied membership change.
     pub(crate) membership: ArcSwap<ClusterMembership>,
@@ -102,13 +102,13 @@ impl Replica {
         let _ = self.inbox.push(event.into());
     }
 
-    /// Returns the latest published state: a consistent, immutable view that later writes do not affect.
+    /// Returns the latest applied state: a consistent, immutable view that later writes do not affect.
     pub(crate) fn view(&self) -> arc_swap::Guard<Arc<State>> {
         self.view.load()
     }
 
-    /// Advances the read watermark before the state at this position is published. Does nothing while stale
-    /// reads are not yet allowed.
+    /// Records this log position as served to readers, before the state at that position becomes visible.
+    /// Does nothing while stale reads are not yet allowed.
     pub(crate) fn advance_read_watermark(&self, (index, term): (LogIndex, Term)) {
         let is_readable = self
             .raft_status
@@ -184,7 +184,7 @@ impl Replica {
     /// Waits until [`Self::leader`] differs from `known`.
     pub(crate) async fn leader_changed(&self, known: Option<RaftId>) {
         let mut roles = self.raft_status.subscribe_role();
-        // Fails only if the node has been dropped.
+        // The wait fails only if the sender was dropped together with the `Node`.
         let _ = roles.wait_for(|_| self.leader() != known).await;
     }
 

@@ -75,8 +75,8 @@ impl Sessions {
                 Ok(true)
             }
             RenewOutcome::Expiring => {
-                // The expiry cannot be logged while the disk is full, which may last indefinitely, so fail
-                // now.
+                // The session's expiry cannot be written to the Raft log while the disk is full, which may
+                // last indefinitely, so fail now instead of waiting for it.
                 self.replica.raft_status.check_disk()?;
                 match tokio::time::timeout(RPC_HOLD_TIMEOUT, self.wait_for_expiry(id)).await {
                     Ok(ended) => ended.map(|()| false),

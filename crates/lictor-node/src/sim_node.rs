@@ -17,7 +17,7 @@ use lictor_raft::{LogStore, LogWriter as _, Status};
 use uuid::Uuid;
 
 use crate::clock::{Clock, now};
-use crate::lock_queue::report::run_waiter_reporter;
+use crate::lock_queue::waiter_report::run_waiter_reporter;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::node::{Node, NodeOptions};
 use crate::peer_handler::PeerHandler;
@@ -46,7 +46,8 @@ impl<S: LogStore, C> fmt::Debug for SimNode<S, C> {
     }
 }
 
-/// A bootstrap store that persists nothing. Simulated servers are initial members or are added explicitly.
+/// A bootstrap store that persists nothing. Simulated servers need none, because they start as initial
+/// members or are added explicitly.
 struct NullStore;
 
 impl BootstrapStore for NullStore {
@@ -76,7 +77,7 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
         let node = Node::with_clock(options, Clock::Simulated(now(), percent))?;
         let subsystems = node.subsystems();
         let bootstrapper = Bootstrapper::new(node.identity().to_member(node.raft_id()), 0, NullStore);
-        // The node is new, so this cannot fail.
+        // Setting the transport cannot fail, because the node was just created.
         let _ = subsystems.transport.link.set(transport);
         subsystems
             .transport
@@ -108,7 +109,7 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
         self.node.enable_acl_tasks(config);
     }
 
-    /// Returns the status of the Raft core.
+    /// Returns this server's Raft status.
     pub fn status(&self) -> Status {
         self.stages.raft.server.raft().status()
     }
@@ -119,7 +120,8 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
         replica.raft_status.has_lease(|| replica.clock.now())
     }
 
-    /// Returns the read watermark that this server would load after a restart.
+    /// Returns the read watermark (the highest log position served to readers) that this server would load
+    /// after a restart.
     pub fn read_watermark(&self) -> ReadWatermark {
         self.node
             .replica()
@@ -183,7 +185,7 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
         is_idle && !self.applying.is_empty()
     }
 
-    /// Finishes the apply thread's batch: applies and publishes it.
+    /// Finishes the apply thread's batch: applies its entries and makes the new state visible to readers.
     pub fn finish_apply(&mut self) {
         self.stages.apply.work(&mut self.applying);
     }
@@ -228,8 +230,8 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
         })
     }
 
-    /// Returns the ID and the encoded contents of the Raft snapshot that `to` requests, or `None` if it is no
-    /// longer pinned.
+    /// Returns the ID and the encoded contents of the Raft snapshot that follower `to` requests, or `None` if
+    /// the leader has already released it.
     pub fn encode_snapshot(&self, to: RaftId, head: &[u8]) -> Option<(u64, Vec<u8>)> {
         let (snapshot_id, state, members) = self.node.subsystems().raft_snapshots.start_transfer(to, head)?;
         let mut rows = Vec::new();
@@ -261,7 +263,8 @@ impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
                     worker.writer.append(&[task])?;
                 }
                 LogWork::Compact(to) => worker.writer.compact(to)?,
-                // A reset syncs by itself, so the crash happens before it.
+                // A log reset always syncs, so it cannot be left unsynced. Simulate the crash as happening
+                // before it.
                 LogWork::Reset(_) => break,
             }
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::broadcast::Broadcasts;
-use crate::client_agent::service::AgentService;
+use crate::client_agent::server_side::AgentService;
 use crate::consistency_check::ConsistencyChecker;
 use crate::keyring::Keyrings;
 use crate::lock_queue::LockQueues;
@@ -14,7 +14,7 @@ use crate::membership::wan::Wan;
 use crate::read::Reads;
 use crate::replica::Replica;
 use crate::session::Sessions;
-use crate::snapshot::log_tail::LogTails;
+use crate::snapshot::backup_log_stream::LogTails;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
 use crate::transport::Transport;

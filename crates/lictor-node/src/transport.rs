@@ -27,7 +27,7 @@ use crate::transport::peer_transport::PeerTransport;
 #[derive(Debug)]
 pub(crate) struct Transport {
     replica: Arc<Replica>,
-    /// Unset if the node has no server RPC port.
+    /// Sends Raft messages and RPCs to other servers. Unset if the node has no server RPC port.
     pub(crate) link: OnceLock<Arc<dyn PeerTransport>>,
     /// The concrete network behind `link`, for code that needs more than the trait offers. Unset in the
     /// simulator.

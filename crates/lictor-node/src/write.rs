@@ -201,8 +201,8 @@ impl Proposer {
     }
 
     /// Returns whether a different session holds the lock, so that applying `lock` would fail. Call it only
-    /// when the published state is linearizable. Under contention, this rejects the losing requests without a
-    /// log entry or an fsync.
+    /// when a local read is linearizable. Under contention, this rejects the losing requests without a log
+    /// entry or an fsync.
     fn is_held_by_another(&self, lock: &KvLock) -> bool {
         let view = self.replica.view();
         let holder = view.kv_get(&lock.key).and_then(KvRow::session);

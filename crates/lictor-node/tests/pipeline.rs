@@ -273,8 +273,8 @@ async fn renewal_of_expiring_session_fails_fast_on_full_disk() {
     ) {}
     let id = SessionId([1; 16]);
 
-    // A renewal postpones the expiry, so renew only after the TTL has passed. If the machine stalls, the
-    // renewal may still succeed, so retry.
+    // Wait until the session has expired before renewing, because an earlier renewal would postpone the
+    // expiry. If the machine stalls, the renewal may still succeed, so retry.
     let rejected = loop {
         tokio::time::sleep(Duration::from_millis(2100)).await;
         match node.renew_session(id).await {

@@ -37,9 +37,10 @@ pub struct CaParams<'a> {
 /// The intended use of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertUsage {
-    /// For a server, which both accepts and opens connections.
+    /// A certificate for a server, which both accepts and opens connections.
     Server,
-    /// For a client, which opens connections to servers and may accept connections from other clients.
+    /// A certificate for a client, which opens connections to servers and may accept connections from other
+    /// clients.
     Client,
 }
 

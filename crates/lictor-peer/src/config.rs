@@ -38,9 +38,10 @@ pub struct Identity {
     pub version: String,
 }
 
-/// The remote end of a connection, as it described itself in the handshake.
+/// The identity, cluster and role of the node at the other end of a connection, as established by the
+/// handshake.
 ///
-/// With certificates or a cluster key, only an authenticated peer gets far enough to send this description.
+/// With certificates or a cluster key, a peer must authenticate before it can send its identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemotePeer {
     /// The identity that the peer presented.
@@ -89,9 +90,11 @@ pub struct Config {
 pub struct Limits {
     /// Maximum size of a Raft message. Must fit the largest log entry.
     pub raft_message_max_bytes: usize,
-    /// Maximum number of queued Raft messages per peer, for each of the two Raft streams.
+    /// Maximum number of queued Raft messages per peer. Applies separately to the urgent stream (heartbeats,
+    /// votes) and the append stream.
     pub raft_queue_max_len: usize,
-    /// Maximum total size of queued Raft messages per peer, for each of the two Raft streams.
+    /// Maximum total size of queued Raft messages per peer. Applies separately to the urgent stream
+    /// (heartbeats, votes) and the append stream.
     pub raft_queue_max_bytes: usize,
     /// Maximum body size of an RPC request or response.
     pub rpc_max_bytes: usize,
@@ -100,8 +103,8 @@ pub struct Limits {
     pub inflight_rpcs_max: usize,
     /// Maximum total size of the RPC requests queued for one peer.
     pub rpc_queue_max_bytes: usize,
-    /// Maximum number of concurrent bulk streams from one peer. A client agent uses one per few thousand
-    /// in-flight requests.
+    /// Maximum number of concurrent bulk streams (dedicated connections for large transfers) from one peer. A
+    /// client agent opens one stream for every few thousand requests that it is forwarding.
     pub bulk_streams_max: usize,
     /// Maximum number of inbound connections that have not completed the handshake.
     pub pending_handshakes_max: usize,

@@ -30,7 +30,7 @@ pub enum RaftSendError {
     /// The peer is currently disconnected.
     #[error("the peer is not connected")]
     Unreachable,
-    /// The send queue has reached its limit.
+    /// The queue of outbound Raft messages for the peer is full.
     #[error("the send queue for the peer is full")]
     QueueFull,
     /// The message exceeds [`Limits::raft_message_max_bytes`](crate::Limits::raft_message_max_bytes).
@@ -59,19 +59,19 @@ pub enum NotSentReason {
     /// There is no connection to the peer. Contains the reason.
     #[error("{0}")]
     Unreachable(String),
-    /// One side rejected the handshake. Contains the reason.
+    /// This server or the peer rejected the connection handshake. Contains the reason.
     #[error("{0}")]
     Rejected(String),
-    /// The address belongs to this server.
-    #[error("the address belongs to this server")]
+    /// The dialed address is this server's own, so the server connected to itself.
+    #[error("failed to connect to peer: the dialed address is this server's own address")]
     SelfConnection,
-    /// The local queue is full, or the peer has reached its limit of concurrent RPCs.
-    #[error("too many pending RPCs")]
+    /// This server's send queue for the peer is full, or the peer has reached its limit of concurrent RPCs.
+    #[error("too many RPCs to the peer are pending")]
     Busy,
     /// The request body or stream header exceeds the size limit.
     #[error("request size of {len_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     TooLarge {
-        /// The actual size.
+        /// The size of the request body or stream header, in bytes.
         len_bytes: usize,
         /// The maximum allowed size.
         max_bytes: usize,
@@ -85,7 +85,7 @@ pub enum NotSentReason {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResponseLost {
-    /// The connection closed. Contains the reason.
+    /// The connection closed before the response arrived. Contains the reason.
     #[error("connection lost: {0}")]
     Connection(String),
     /// The deadline expired while waiting for the response.
@@ -150,7 +150,7 @@ pub(crate) enum HandshakeError {
     /// The peer rejected this server.
     #[error("rejected by peer: {0}")]
     RejectedByPeer(String),
-    #[error("the address belongs to this server")]
+    #[error("failed to connect to peer: the dialed address is this server's own address")]
     SelfConnection,
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_proto::RaftId;
 
-use crate::bulk::BulkStream;
+use crate::bulk_stream::BulkStream;
 use crate::config::RemotePeer;
 use crate::error::AdmitError;
 
@@ -32,8 +32,8 @@ pub trait Handler: Send + Sync + 'static {
     /// cancels, times out or disconnects.
     fn on_rpc(&self, from: &Arc<RemotePeer>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes>;
 
-    /// Handles a bulk stream that `from` opened with `header`. The stream counts against the peer's limit
-    /// until the future completes.
+    /// Handles a bulk stream (a dedicated connection for a large transfer) that `from` opened with `header`.
+    /// The stream counts against the peer's limit of concurrent bulk streams until the future completes.
     fn on_bulk_stream(
         &self,
         from: &Arc<RemotePeer>,

@@ -27,7 +27,7 @@ use crate::config::{ClusterId, Identity, Limits, RemotePeer, Role};
 use crate::error::HandshakeError;
 use crate::handler::Handler;
 use crate::security::{Security, SecurityMode};
-use crate::stream::{Stream, configure_socket};
+use crate::tcp_tls_stream::{Stream, configure_socket};
 use crate::wire::length_prefix;
 
 const MAGIC: [u8; 4] = *b"LICT";
@@ -53,7 +53,8 @@ pub(crate) enum StreamKind {
     Rpc = 3,
     /// One bidirectional bulk stream.
     Bulk = 4,
-    /// A single RPC. Also allowed if either side has not joined a cluster yet.
+    /// A connection that carries a single RPC. Unlike other streams within a cluster, it is allowed before
+    /// either side has joined.
     OneShotRpc = 5,
     /// A single RPC between servers of any datacenter and cluster.
     WanRpc = 6,
@@ -126,7 +127,7 @@ async fn connect(address: &str) -> std::io::Result<TcpStream> {
     Err(last_error.unwrap_or_else(|| {
         std::io::Error::new(
             std::io::ErrorKind::NotFound,
-            "the host name did not resolve to any address",
+            "failed to connect to peer: its host name did not resolve to any address",
         )
     }))
 }
@@ -160,8 +161,8 @@ async fn client_handshake(
     let mut stream = local.security.connect(socket).await?;
     let hello = build_hello(local, &preamble).encode_to_vec();
     write_message(&mut stream, &hello).await?;
-    // A rejected client certificate surfaces here, because in TLS 1.3 the client finishes its handshake
-    // before the server has verified the certificate.
+    // If the server rejected the client certificate, this read returns the error, because in TLS 1.3 the
+    // client finishes its handshake before the server has verified the certificate.
     let response: v1::PeerHelloReply = read_message(&mut stream).await.map_err(|error| match error {
         HandshakeError::Io(error) => local.security.describe_tls_error(error),
         error => error,
@@ -247,8 +248,8 @@ pub(crate) async fn accept(
     verdict.map(|()| (stream, stream_kind, remote))
 }
 
-/// Checks whether `remote` may open this kind of stream. Both sides log the error, so it refers to servers by
-/// node name.
+/// Checks whether `remote` may open this kind of stream. The error names both servers explicitly, because it
+/// is logged on both sides of the connection.
 fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) -> Result<(), String> {
     let (local_identity, remote_identity) = (&local.identity, &remote.identity);
     let requires_server_role = matches!(

@@ -18,8 +18,8 @@ use crate::config::{Limits, RemotePeer};
 use crate::error::HandshakeError;
 use crate::handshake::{StreamKind, accept};
 use crate::peers::Shared;
-use crate::stream::Stream;
-use crate::{bulk, raft_stream, rpc};
+use crate::tcp_tls_stream::Stream;
+use crate::{bulk_stream, raft_stream, rpc};
 
 /// Maximum lifetime of a connection that carries a one-shot RPC.
 const ONE_SHOT_RPC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ struct ConnectionCounts {
     last_stream_id: u64,
 }
 
-/// One unit of a connection limit, released on drop.
+/// A permit that counts against one of the inbound connection limits until it is dropped.
 struct ConnectionPermit<'a> {
     incoming: &'a InboundConnections,
     kind: LimitKind,
@@ -84,7 +84,8 @@ impl InboundConnections {
         Some(ConnectionPermit { incoming: self, kind })
     }
 
-    /// Records a rejection. Returns `true` unless the same reason was recently logged for this address.
+    /// Returns `true` if a rejected connection should be logged as a warning, and remembers it. Returns
+    /// `false` if the same reason was recently logged for this IP address.
     fn should_warn(&self, from: IpAddr, text: &str) -> bool {
         let mut recent = self.recent_warnings.lock();
         let now = Instant::now();
@@ -167,7 +168,8 @@ async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketA
                 debug!(address = %from, "closed peer connection because its cluster key was removed from the keyring");
             }
         }
-        // During discovery a server also dials its own address, so this is not worth logging.
+        // This server connected to itself. That is expected while it dials all configured addresses to
+        // discover its peers, so it is not logged.
         Err(HandshakeError::SelfConnection) => {}
         Err(error) => log_rejection(incoming, from, &error.to_string()),
     }
@@ -187,7 +189,8 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     if stream_kind == StreamKind::Bulk {
         return serve_bulk(shared, stream, &remote).await;
     }
-    // A connection from another cluster does not count as contact with a local peer.
+    // A WAN RPC may come from another cluster, so it does not update the last-contact time of a peer in this
+    // cluster.
     let peer = shared.peer(from).filter(|_| stream_kind != StreamKind::WanRpc);
     if let Some(peer) = &peer {
         peer.retry_now();
@@ -204,7 +207,7 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     )
     .then(|| shared.rpc_connections.token());
     if matches!(stream_kind, StreamKind::OneShotRpc | StreamKind::WanRpc) {
-        // The caller is not notified of this timeout; it only sees the connection close.
+        // Ignore a timeout: the connection is then closed, which fails the RPC on the calling server.
         let _ = timeout(
             ONE_SHOT_RPC_TIMEOUT,
             rpc::serve(
@@ -258,7 +261,8 @@ async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>) {
         );
         return;
     };
-    if let Ok(Ok((kind, head, stream))) = timeout(local.limits.handshake_timeout, bulk::accept(stream)).await
+    if let Ok(Ok((kind, head, stream))) =
+        timeout(local.limits.handshake_timeout, bulk_stream::accept(stream)).await
     {
         local.handler.on_bulk_stream(remote, kind, head, stream).await;
     }

@@ -34,7 +34,7 @@ use crate::security::{TlsContext, provider, server_name};
 
 /// Minimum length of a cluster key. Matches the shortest key that Consul accepts for `encrypt`.
 pub const CLUSTER_KEY_MIN_BYTES: usize = 16;
-/// Maximum number of keys in a keyring. A rotation needs two.
+/// Maximum number of keys in a keyring. A key rotation needs only two: the old key and the new one.
 pub const KEYS_MAX: usize = 16;
 /// Domain separation label for deriving the Ed25519 seed from a cluster key.
 const DERIVATION_LABEL: &[u8] = b"lictor peer transport, ed25519 seed, 1";
@@ -182,7 +182,8 @@ impl KeySet {
     }
 }
 
-/// Derives a key from each secret. Keys in `known` are reused, so they keep their cancellation tokens.
+/// Derives a TLS key pair from each secret. Keys in `known` are reused, so that removing one later still
+/// closes the connections that it authenticated.
 fn derive_keys(secrets: &[Vec<u8>], known: &[ClusterKey]) -> Result<Vec<ClusterKey>, SecurityError> {
     if secrets.is_empty() || secrets.len() > KEYS_MAX {
         return Err(SecurityError::KeyCount { max: KEYS_MAX });

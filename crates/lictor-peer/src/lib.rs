@@ -36,7 +36,7 @@
 //! # Ok(()) }
 //! ```
 
-mod bulk;
+mod bulk_stream;
 pub mod certs;
 mod config;
 mod error;
@@ -51,11 +51,13 @@ mod raft_stream;
 mod rpc;
 mod security;
 mod send_queue;
-mod skip_verify;
-mod stream;
+mod tcp_tls_stream;
+mod tls_skip_verify;
 mod wire;
 
-pub use bulk::{BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, BulkReader, BulkStream, BulkWriter, RawStream};
+pub use bulk_stream::{
+    BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, BulkReader, BulkStream, BulkWriter, RawStream,
+};
 pub use config::{ClusterId, Config, Identity, Limits, RemotePeer, Role};
 pub use error::{AdmitError, NotSentReason, RaftSendError, ResponseLost, RpcError, SecurityError};
 pub use handler::Handler;
@@ -63,4 +65,4 @@ pub use health::PeerHealth;
 pub use keyring::{CLUSTER_KEY_MIN_BYTES, KEYS_MAX};
 pub use peers::{PeerTraffic, Peers};
 pub use security::Security;
-pub use skip_verify::SkipServerVerification;
+pub use tls_skip_verify::SkipServerVerification;

@@ -21,7 +21,7 @@ use crate::error::{HandshakeError, NotSentReason};
 use crate::handshake::{LocalPeer, StreamKind, dial};
 use crate::health::HealthTracker;
 use crate::send_queue::SendQueue;
-use crate::stream::{CloseReason, Stream};
+use crate::tcp_tls_stream::{CloseReason, Stream};
 use crate::{raft_stream, rpc};
 
 /// The streams that are kept connected to each peer.
@@ -38,7 +38,7 @@ pub(crate) struct Peer {
     pub(crate) rpc_client: rpc::RpcClient,
     pub(crate) health: Arc<HealthTracker>,
     pub(crate) send_stats: SendStats,
-    /// Interrupts the reconnect backoff. Has one entry for each of [`PERSISTENT_STREAMS`].
+    /// Signals that end a stream's reconnect backoff early, one for each of [`PERSISTENT_STREAMS`].
     retry: [Notify; PERSISTENT_STREAMS.len()],
     /// The latest connection error. Cleared when the RPC stream connects.
     last_error: Mutex<Option<NotSentReason>>,
@@ -147,11 +147,13 @@ pub(crate) async fn maintain_stream(local: Arc<LocalPeer>, peer: Arc<Peer>, stre
         tokio::select! {
             ended = connect_once(&local, &peer, stream_kind, &address, &mut backoff) => {
                 if ended == Some(CloseReason::KeyChanged) {
-                    // Leave the queue open, so that new messages wait for the next connection.
+                    // The stream reconnects only because a cluster key changed. Leave its send queue open, so
+                    // that new messages wait for the next connection.
                     continue;
                 }
             }
-            // `peer` keeps the watch sender alive, so this resolves only on a real change.
+            // Drop the connection when the dial target changes. `changed` cannot return an error, because
+            // `peer` keeps the watch sender alive.
             _ = target.changed() => {}
         }
         close(&local, &peer, stream_kind);

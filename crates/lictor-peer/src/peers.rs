@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
-use crate::bulk::{self, BULK_HEADER_MAX_BYTES, BulkStream};
+use crate::bulk_stream::{self, BULK_HEADER_MAX_BYTES, BulkStream};
 use crate::config::{ClusterId, Config, Identity, RemotePeer};
 use crate::error::{HandshakeError, NotSentReason, RaftSendError, RpcError, SecurityError};
 use crate::handler::Handler;
@@ -35,11 +35,12 @@ pub struct PeerTraffic {
     pub dropped_full: u64,
     /// Total number of Raft messages dropped because the peer was disconnected.
     pub dropped_unreachable: u64,
-    /// The queue of urgent Raft messages.
+    /// The current and maximum length of the send queue for urgent Raft messages, such as heartbeats and
+    /// votes.
     pub urgent: (usize, usize),
-    /// The queue of all other Raft messages.
+    /// The current and maximum length of the send queue for non-urgent Raft messages, such as appends.
     pub append: (usize, usize),
-    /// The queue of unsent RPC requests.
+    /// The current and maximum length of the queue of unsent RPC requests.
     pub rpcs: (usize, usize),
 }
 
@@ -69,7 +70,7 @@ impl Shared {
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            // Cancellation needs no cleanup.
+            // Ignore whether `work` completed or was cancelled by shutdown: neither case needs cleanup.
             let _ = stop.run_until_cancelled_owned(work).await;
         });
     }
@@ -141,8 +142,8 @@ impl Peers {
         keyring.map_or_else(Vec::new, |keyring| keyring.current().digest())
     }
 
-    /// Returns a counter that increases each time the primary key changes. A connection opened in an earlier
-    /// epoch may have presented a different key.
+    /// Returns the key epoch: a counter that increases each time the primary cluster key changes. A
+    /// connection opened in an earlier epoch may have authenticated with a different key.
     pub fn key_epoch(&self) -> u64 {
         self.0.local.security.keys().map_or(0, Keyring::epoch)
     }
@@ -361,9 +362,9 @@ impl Peers {
             tokio::select! {
                 response = &mut call => response,
                 _ = &mut drive => {
-                    // The driver has completed every RPC that it dequeued. An RPC that is still queued was
-                    // never sent.
-                    let reason = NotSentReason::Unreachable("the connection was closed".to_owned());
+                    // The connection has closed, and `rpc::drive` has completed every RPC that it dequeued.
+                    // An RPC that is still queued was never sent, so fail it as not sent.
+                    let reason = NotSentReason::Unreachable("the connection to the peer closed before the request was written".to_owned());
                     for command in client.send_queue.close() {
                         command.fail(reason.clone());
                     }
@@ -395,7 +396,7 @@ impl Peers {
             });
         }
         let (stream, _) = dial(&self.0.local, &peer.address(), StreamKind::Bulk, Some(to)).await?;
-        let opened = bulk::open(stream, kind, header).await;
+        let opened = bulk_stream::open(stream, kind, header).await;
         opened.map_err(|error| HandshakeError::from(error).into())
     }
 

@@ -11,17 +11,17 @@ use tokio::net::TcpStream;
 
 use crate::config::Limits;
 use crate::send_queue::SendQueue;
-use crate::stream::{CloseReason, Stream, split};
+use crate::tcp_tls_stream::{CloseReason, Stream, split};
 use crate::wire::{WriteBuf, read_more, split_frame};
 
-/// The task stops dequeuing while this many bytes await writing, so that the queue's limit bounds total
-/// memory.
+/// High-water mark of the write buffer. Above it, the connection task takes no more messages from the send
+/// queue, so that the queue's limit bounds total memory.
 const WRITE_HIGH_BYTES: usize = 256 * 1024;
 /// Maximum number of buffers in one vectored write.
 const CHUNKS_MAX: usize = 64;
 
-/// Writes queued messages in batches until the connection closes. A plaintext socket is lent to the senders
-/// while there is nothing to write.
+/// Writes queued Raft messages in batches until the connection closes. While the queue of a plaintext
+/// connection is empty, senders may write directly to the socket instead of waking this task.
 pub(crate) async fn drive(stream: Stream, send_queue: &SendQueue<Bytes>) -> CloseReason {
     let ended = match stream {
         Stream::Plain(socket) => write_and_lend(Arc::new(socket), send_queue)
@@ -87,8 +87,8 @@ fn unexpected_read_error(count: usize) -> io::Error {
     io::Error::new(kind, text)
 }
 
-/// Writes queued messages to a TLS stream. Returns `Ok` if a key change requires a reconnect, once all
-/// dequeued messages are written.
+/// Writes queued Raft messages to a TLS stream. If a cluster key change requires a reconnect, finishes
+/// writing the dequeued messages and returns `Ok`.
 async fn write_all(stream: Stream, send_queue: &SendQueue<Bytes>) -> io::Result<()> {
     let key_watch = stream.key_watch();
     let key_changed = key_watch.changed();

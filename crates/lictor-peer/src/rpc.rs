@@ -10,5 +10,6 @@ use std::time::Duration;
 
 /// Interval between deadline checks while RPCs are pending. One timer serves all RPCs of a connection.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
-/// A connection takes on no more work while this many bytes await writing.
+/// High-water mark of an RPC connection's write buffer. Above it, the connection accepts no more requests or
+/// responses.
 const WRITE_HIGH_BYTES: usize = 1024 * 1024;

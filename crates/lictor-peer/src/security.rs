@@ -26,7 +26,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::config::Role;
 use crate::error::{HandshakeError, SecurityError};
 use crate::keyring::{KeySet, Keyring};
-use crate::stream::{KeyWatch, Stream};
+use crate::tcp_tls_stream::{KeyWatch, Stream};
 
 /// The authentication and encryption settings for peer connections. All servers of a cluster must use the
 /// same mode.
@@ -366,7 +366,8 @@ impl TlsContext {
     }
 }
 
-/// Returns the tokens that notify a connection when the key of either side changes.
+/// Returns the cancellation tokens that notify a connection when this server's primary key changes or the
+/// peer's key is removed.
 fn watch_keys(
     keyring: &Keyring,
     key_set: &KeySet,

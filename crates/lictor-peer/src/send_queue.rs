@@ -82,7 +82,8 @@ impl<T: ByteSize> SendQueue<T> {
 
     fn push_locked(&self, mut queue: MutexGuard<'_, QueueState<T>>, item: T) -> Result<(), PushError> {
         let size = item.size_bytes();
-        // Disable direct writes, which would overtake this item.
+        // Stop senders from writing directly to the socket, because their messages would overtake this queued
+        // item.
         queue.lent_socket = None;
         if !queue.open {
             return Err(PushError::Closed);
@@ -161,8 +162,8 @@ impl<T> QueueState<T> {
 }
 
 impl SendQueue<Bytes> {
-    /// Writes the framed message directly if the socket is lent and writable. Otherwise queues it, like
-    /// [`Self::push`].
+    /// Writes the framed message directly to the socket if the idle connection task allows that
+    /// ([`Self::lend`]) and the socket is writable. Otherwise queues the message, like [`Self::push`].
     pub(crate) fn send(&self, message: Bytes) -> Result<(), PushError> {
         let mut queue = self.queue.lock();
         let socket = queue
@@ -192,7 +193,8 @@ impl SendQueue<Bytes> {
         Ok(())
     }
 
-    /// Lends the socket to senders for direct writes, if the queue is open and empty.
+    /// Lets senders write directly to `socket`, bypassing the connection task, if the queue is open and
+    /// empty.
     pub(crate) fn lend(&self, socket: &Arc<TcpStream>) {
         let mut queue = self.queue.lock();
         if queue.open && queue.is_empty() {
@@ -200,8 +202,8 @@ impl SendQueue<Bytes> {
         }
     }
 
-    /// Takes the remainder of a partial direct write. The caller must write it verbatim, before any item from
-    /// [`Self::drain`].
+    /// Takes the rest of a frame that a sender wrote only partially to the socket. The caller must write it
+    /// verbatim, before any item from [`Self::drain`].
     pub(crate) fn take_partial_frame(&self) -> Bytes {
         std::mem::take(&mut self.queue.lock().partial_frame)
     }

@@ -19,13 +19,13 @@ use crate::v1::{Author, KvLockEnqueue, KvSetTtl, ServiceRow, ServiceTxnOp, txn_o
 pub const CLUSTER_VERSION_MAX: u32 = 2;
 /// The lowest cluster version that supports ACLs.
 pub const ACL_CLUSTER_VERSION: u32 = 2;
-/// The lowest cluster version in which commands may record their author.
+/// The lowest cluster version in which commands may record their author: the ACL token and time of the write.
 pub const AUTHOR_CLUSTER_VERSION: u32 = 2;
-/// An entry stores its required cluster version plus this offset.
+/// A Raft log entry stores its required cluster version plus this offset in its `required_version` field.
 const ENTRY_VERSION_OFFSET: u32 = 1;
 
-/// The first byte of an encoded entry: the protobuf tag of `kind`. The kind is below 128, so it fills the
-/// second byte.
+/// The first byte of an encoded Raft log entry: the protobuf tag of its `kind` field. The kind is below 128,
+/// so it fills the second byte.
 const KIND_FIELD_TAG: u8 = 1 << 3;
 
 /// The field number and name of every command in `command.proto`.
@@ -38,7 +38,8 @@ pub enum DecodeError {
     /// The entry is not a valid protobuf message: the log is corrupt or was not written by Lictor.
     #[error("failed to decode the command in a Raft log entry: {0}")]
     Malformed(#[from] prost::DecodeError),
-    /// The command was written by a newer build and must not be skipped.
+    /// The command was written by a newer build. This build cannot apply it, and skipping it would make the
+    /// state diverge.
     #[error(
         "Raft log entry of kind {kind} requires cluster version {cluster_version}, but this build supports up \
          to version {CLUSTER_VERSION_MAX}; upgrade this server"
@@ -56,7 +57,7 @@ impl Command {
     pub fn to_entry_bytes(self) -> Vec<u8> {
         let entry = crate::v1::Entry {
             kind: self.kind(),
-            // A build that does not know a command may skip it if it changes no rows.
+            // A build that does not know a command may skip it only if the command does not change the state.
             skippable: matches!(self, Self::ComputeStateHash(_)),
             required_version: ENTRY_VERSION_OFFSET + self.min_cluster_version(),
             command: Some(self),
@@ -111,7 +112,7 @@ impl Command {
         }
     }
 
-    /// Returns the author of the command, if one is recorded.
+    /// Returns the author of the command (the ACL token and time of the write), if one is recorded.
     pub fn author(&self) -> Option<&Author> {
         match self {
             Self::KvSet(set) | Self::KvSetTtl(KvSetTtl { set: Some(set), .. }) => set.author.as_ref(),
@@ -125,7 +126,8 @@ impl Command {
         }
     }
 
-    /// Records the author of the command. Has no effect on commands that cannot create or update keys.
+    /// Records the author of the command (the ACL token and time of the write). Has no effect on commands
+    /// that cannot create or update keys.
     pub fn set_author(&mut self, author: Author) {
         let slot = match self {
             Self::KvSet(set) | Self::KvSetTtl(KvSetTtl { set: Some(set), .. }) => &mut set.author,
@@ -156,13 +158,13 @@ impl Command {
         matches!(entry, [KIND_FIELD_TAG, 16 | 17 | 19 | 20, ..])
     }
 
-    /// Returns whether the encoded entry may change the index offset, as a snapshot restore or a migration
-    /// does.
+    /// Returns whether the encoded Raft log entry is a snapshot restore or a cluster migration. Both may
+    /// raise the offset between log indexes and the indexes that clients see.
     pub fn rebases_indexes(entry: &[u8]) -> bool {
         matches!(entry, [KIND_FIELD_TAG, 28 | 90, ..])
     }
 
-    /// Returns the kind of this command, which is its field number in the entry.
+    /// Returns the kind of this command, which is its field number in the protobuf `Entry` message.
     pub fn kind(&self) -> u32 {
         match self {
             Self::KvSet(_) => 16,
@@ -271,7 +273,8 @@ mod tests {
 
         command.set_author(Author::default());
 
-        // The entry holds only the kind, the required version, and a TTL around an empty write.
+        // The encoded entry holds only the kind, the required cluster version, the TTL and an empty `KvSet`,
+        // so an absent author adds no bytes.
         assert_eq!((cluster_version, bytes.len()), (0, 11));
         assert_eq!(command.min_cluster_version(), AUTHOR_CLUSTER_VERSION);
         let decoded = Command::from_entry_bytes(command.to_entry_bytes().into()).unwrap();

@@ -30,11 +30,13 @@ number! {
     RaftId
 }
 number! {
-    /// An index as clients see it (`X-Consul-Index`, `ModifyIndex`): the log index plus the index offset.
+    /// An index as clients see it (`X-Consul-Index`, `ModifyIndex`): the Raft log index plus an offset, which
+    /// a snapshot restore or a migration raises so that new indexes never go backwards.
     ConsulIndex
 }
 number! {
-    /// The sequence number of a Raft `Ready`, used to report that the `Ready` has been persisted.
+    /// The sequence number of a raft-rs `Ready` (one batch of entries and state to persist), used to report
+    /// that the batch is on disk.
     ReadyNo
 }
 

@@ -32,9 +32,9 @@ enum ScanState {
     Start,
     /// After the opening bracket, before the first object.
     ArrayOpened,
-    /// After an object.
+    /// After an object of the array; a comma or the closing bracket must follow.
     AfterObject,
-    /// After a comma.
+    /// After a comma between array elements; an object must follow.
     AfterComma,
     /// Inside an object, at the given nesting depth.
     InObject { depth: u32, text: StringState },

@@ -31,20 +31,24 @@ pub const SESSION_TTL_MULTIPLIER: u32 = 2;
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Lock-delay of a session that does not specify one.
 pub const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
-/// How long a tombstone is retained before it may be reaped (Consul: `tombstone_ttl`).
+/// How long the tombstone of a deleted key is retained before it may be reaped (Consul: `tombstone_ttl`).
 pub const TOMBSTONE_TTL: Duration = Duration::from_secs(15 * 60);
-/// Width of the expiry buckets in which tombstones are reaped.
+/// Granularity of tombstone garbage collection. Tombstones that expire within the same interval are reaped by
+/// one Raft log entry.
 pub const TOMBSTONE_BUCKET: Duration = Duration::from_secs(30);
 /// Timeout of a blocking query that has no `wait` parameter.
 pub const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 /// Maximum `wait` of a blocking query.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
-/// How long the name of a fair lock is retained after its queue becomes empty.
+/// How long an unused fair lock (etcd-style FIFO lock with a TTL) is remembered after its queue becomes
+/// empty.
 pub const FAIR_LOCK_NAME_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Width of the expiry buckets in which the names of idle fair locks are reaped.
+/// Granularity of the garbage collection of unused fair locks (etcd-style FIFO locks). Locks that expire
+/// within the same interval are removed by one Raft log entry.
 pub const FAIR_LOCK_NAME_BUCKET: Duration = Duration::from_secs(60 * 60);
-/// How long a waiting fair lock entry without a TTL is retained after a server last reported a client waiting
-/// for it.
+/// How long a waiter without a TTL stays in the queue of a fair lock (etcd-style FIFO lock) after a server
+/// last reported that its API client is still waiting.
 pub const FAIR_LOCK_WAITER_TTL: Duration = Duration::from_secs(60);
-/// How long a waiter stays in a KV lock queue after a server last reported a client waiting for it.
+/// How long a waiter stays in the queue for a KV lock after a server last reported that its API client is
+/// still waiting.
 pub const LOCK_WAITER_TTL: Duration = Duration::from_secs(10);

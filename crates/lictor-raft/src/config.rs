@@ -1,4 +1,5 @@
-//! Configuration of the Raft core.
+//! Configuration of the consensus state machine ([`Core`](crate::Core)): timeouts, size limits and log
+//! retention.
 
 use std::ops::Range;
 
@@ -14,11 +15,12 @@ pub struct Config {
     /// A number that differs at each process start, so that a ReadIndex request from before a restart is not
     /// mistaken for a current one.
     pub incarnation: u64,
-    /// An entry that this member is known to have applied before it restarted. The entry is committed even if
-    /// the persisted commit index is lower.
+    /// The position of a log entry that this member is known to have applied before it restarted. The entry
+    /// is committed even if the persisted commit index is lower.
     pub known_applied: LogPosition,
-    /// A value of [`crate::Core::acked_positions`] saved before the restart. The more recent the value, the
-    /// more log reversions are detected.
+    /// The log positions that each member had acknowledged, as saved from [`crate::Core::acked_positions`]
+    /// before the restart. Used to detect members that lost acknowledged entries; the more recent the value,
+    /// the more such losses are detected.
     pub acked_positions: AckedPositions,
     /// Tick interval, in milliseconds.
     pub tick_ms: u64,
@@ -57,18 +59,21 @@ pub struct Config {
     pub read_retry_ms: u64,
     /// Timeout for a ReadIndex request, including retries.
     pub read_timeout_ms: u64,
-    /// Size of the cache of persisted entries that followers may still need. A sole voter caches none.
+    /// Size limit of the in-memory cache of persisted log entries that followers may still need. The only
+    /// voter of a cluster caches none.
     pub cache_bytes: usize,
     /// How long a log write may stall before the leader tries to transfer leadership.
     pub max_sync_ms: u64,
-    /// Number of entries retained below the flushed index, so that a restarted member can catch up from the
-    /// log. A sole voter without learners retains none.
+    /// Number of log entries that compaction retains below the last checkpointed index, so that a restarted
+    /// member can catch up without a snapshot. A sole voter without learners retains none.
     pub trailing_entries: u64,
-    /// Maximum number of entries retained below the flushed index for a live follower that lags.
+    /// Maximum number of log entries that compaction retains below the last checkpointed index for a
+    /// responsive follower that lags.
     pub max_retained_entries: u64,
-    /// Maximum total size of retained entries. Only entries appended since the process started are counted.
+    /// Maximum total size of the log entries that compaction retains for lagging members. Only entries
+    /// appended since the process started are counted.
     pub max_retained_bytes: u64,
-    /// The leader stops retaining entries for a follower after this long without contact.
+    /// How long a follower may be silent before the leader stops retaining log entries for it.
     pub follower_timeout_ms: u64,
     /// Interval at which the leader resends `MsgSnapshot` until it receives [`crate::Input::SnapshotSent`].
     pub snapshot_retry_ms: u64,
@@ -144,11 +149,12 @@ impl Config {
         raft::Config {
             id: self.id.0,
             election_tick: range.start,
-            // Set explicitly, because the lease duration depends on it.
+            // Set the election timeout range explicitly, because the duration of the leader lease is derived
+            // from it.
             min_election_tick: timeout_range.start,
             max_election_tick: timeout_range.end,
-            // The core sends its own heartbeats, which renew the lease. The heartbeats of raft-rs cannot be
-            // disabled, so make them as rare as possible.
+            // This crate sends its own heartbeats, which renew the leader lease. The heartbeats of raft-rs
+            // cannot be disabled, so make them as rare as possible.
             heartbeat_tick: range.start.saturating_sub(1).max(1),
             applied,
             // The default of 0 would send one entry per message.
@@ -156,10 +162,11 @@ impl Config {
             max_inflight_msgs: self.max_inflight_messages,
             check_quorum: true,
             pre_vote: true,
-            // `LeaseBased` serves stale reads after a network partition.
+            // Confirm reads with a quorum. The `LeaseBased` option of raft-rs serves stale reads after a
+            // network partition.
             read_only_option: raft::ReadOnlyOption::Safe,
-            // Followers learn the commit index with the next append, or when the leader is idle. See
-            // `commit_notify`.
+            // Do not broadcast each commit. Followers learn the commit index with the next append, or when
+            // the leader is idle. See the `commit_notify` module.
             skip_bcast_commit: true,
             // Batching would merge all pending appends to a lagging follower into one message of unbounded
             // size.

@@ -46,19 +46,19 @@
 
 mod apply;
 mod commit_notify;
-mod compact;
 mod lease;
+mod log_compaction;
 mod log_reversion;
-mod peers;
+mod peer_progress;
 mod proposals;
-mod reads;
+mod read_index;
 mod ready;
 mod snapshots;
 
 #[cfg(test)]
-mod chaos;
+mod chaos_tests;
 #[cfg(test)]
-mod harness;
+mod test_cluster;
 #[cfg(test)]
 mod tests;
 
@@ -68,20 +68,20 @@ use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
-use crate::log::storage::LogView;
+use crate::log::raft_rs_storage::LogView;
 use crate::{
     Config, HardState, Input, LogPosition, LogReader, Membership, MonoTime, Output, PeerMessage,
     RecoveredLog, RoleChange, StateMetadata, Status, message, slog_bridge,
 };
 use apply::ApplyProgress;
 use commit_notify::CommitNotifier;
-use compact::LogSizeTracker;
 use lease::LeaderLease;
+use log_compaction::LogSizeTracker;
 pub use log_reversion::AckedPositions;
 use log_reversion::ReversionTracker;
-use peers::ContactTracker;
+use peer_progress::ContactTracker;
 use proposals::{PendingProposals, ProposalSource};
-use reads::PendingReads;
+use read_index::PendingReads;
 use snapshots::SnapshotTransfers;
 
 /// A member that cannot campaign considers its leader lost after this many maximum election timeouts without
@@ -93,9 +93,10 @@ pub struct Core<R: LogReader> {
     raw: RawNode<LogView<R>>,
     config: Config,
     now: MonoTime,
-    /// Ticks since startup. Times the period in which a restarted member withholds its vote.
+    /// Ticks since startup. Used to withhold votes for one election timeout after a restart.
     ticks: usize,
-    /// Whether this member may have voted or acknowledged a lease round before it restarted.
+    /// Whether this member may have voted, or acknowledged a heartbeat that renewed a leader's lease, before
+    /// it restarted.
     has_prior_state: bool,
     role: RoleChange,
     /// When this member became leader. Meaningful only while it is the leader.
@@ -113,7 +114,7 @@ pub struct Core<R: LogReader> {
     log_size: LogSizeTracker,
     /// Whether the disk has no free space for entries from the leader.
     disk_full: bool,
-    /// Index of the latest snapshot restore that is durable on this member.
+    /// Log index of the latest user-requested snapshot restore whose state is durable on this member.
     restored: LogIndex,
     /// Tasks sent to the log thread and not yet reported as persisted, oldest first.
     pending_writes: VecDeque<PendingWrite>,
@@ -125,7 +126,7 @@ pub struct Core<R: LogReader> {
     written_hard_state: HardState,
 }
 
-/// A task that the log thread has not completed yet.
+/// A Raft log write that was sent to the log thread and has not completed yet.
 struct PendingWrite {
     ready_no: ReadyNo,
     since: MonoTime,
@@ -133,14 +134,15 @@ struct PendingWrite {
     first: Option<LogIndex>,
     /// Index of the last entry in the task, if any.
     last: Option<LogIndex>,
-    /// When the core noticed that a quorum of other members had committed the task's entries.
+    /// When this member noticed that the write's entries were already committed by a quorum of other members.
     committed_at: Option<MonoTime>,
     /// Whether the task persists a new term or vote.
     changes_vote: bool,
 }
 
 impl<R: LogReader> Core<R> {
-    /// Creates a core from a log that has already been validated against the state.
+    /// Creates the consensus state machine from a Raft log that has already been validated against the
+    /// applied state.
     pub(crate) fn new(
         config: Config,
         reader: R,
@@ -272,8 +274,8 @@ impl<R: LogReader> Core<R> {
         self.is_leader() && self.forms_quorum_alone()
     }
 
-    /// Returns `true` if this member is the leader and there are no other voters or learners. It then needs
-    /// no ticks.
+    /// Returns `true` if this member is the leader and there are no other voters or learners. Such a member
+    /// needs no timer ticks, because it has no heartbeats to send.
     pub fn is_only_member(&self) -> bool {
         self.is_sole_voter() && self.raw.raft.prs().iter().nth(1).is_none()
     }
@@ -306,9 +308,8 @@ impl<R: LogReader> Core<R> {
 
     fn leader(&self) -> Option<RaftId> {
         let raft = &self.raw.raft;
-        // raft-rs forgets an unresponsive leader only by campaigning, so a member that cannot campaign needs
-        // its own timeout. One example is a learner that was promoted and removed without learning of either
-        // change.
+        // raft-rs forgets an unresponsive leader only when it starts an election. A member that cannot start
+        // one, such as a learner, would report that leader forever, so it needs its own timeout.
         let is_lost = !self.is_leader()
             && (!raft.promotable() || self.is_log_reverted())
             && raft.election_elapsed > LEADER_LOST_TIMEOUTS * self.config.election_ticks.end;
@@ -328,7 +329,7 @@ impl<R: LogReader> Core<R> {
             && self.pending_writes.is_empty()
             && !self.is_log_reverted()
         {
-            // This local message needs no quorum, so there is no error worth reporting.
+            // Ignore the result: starting an election is a local step that has no error worth reporting.
             let _ = self.raw.campaign();
         }
     }
@@ -344,8 +345,8 @@ impl<R: LogReader> Core<R> {
         self.resend_snapshot_messages(out);
         self.leave_joint();
         self.transfer_if_disk_stalled();
-        // A committed entry cannot be applied here until it is persisted, so waiting is pointless while the
-        // disk is stalled.
+        // A deposed leader normally waits to learn the outcome of its proposals. It cannot apply them until
+        // they are persisted, so with a stalled disk it reports the outcome as unknown immediately.
         let timeout_ms = if self.is_disk_stalled() {
             0
         } else {
@@ -359,8 +360,9 @@ impl<R: LogReader> Core<R> {
         if self.is_leader() {
             return true;
         }
-        // A sole voter demoted by a higher term from a non-member would win its election immediately, with
-        // entries still unpersisted. raft-rs asserts that a new leader has no such entries.
+        // A sole voter can be demoted by a message with a higher term from a non-member. Do not tick it while
+        // log writes are pending: it would win the election immediately, and raft-rs asserts that a new
+        // leader has no unpersisted entries.
         if self.forms_quorum_alone() && !self.pending_writes.is_empty() {
             return false;
         }
@@ -400,8 +402,8 @@ impl<R: LogReader> Core<R> {
         }
         let drop = match kind {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.is_withholding_votes(),
-            // The vote request was sent together with the `Persisted` report for all earlier writes. If the
-            // response overtook that report, raft-rs would become leader with unpersisted entries and panic.
+            // Drop a vote response while log writes are pending. It has overtaken their `Input::Persisted`,
+            // so raft-rs would become leader with unpersisted entries and panic.
             MessageType::MsgRequestVoteResponse => {
                 self.pending_writes.iter().any(|task| task.first.is_some())
             }
@@ -441,8 +443,8 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Returns `true` during the first election timeout after a restart. The member may have granted a lease
-    /// that it no longer remembers, so it must not vote until that lease has expired (tikv #15035).
+    /// Returns `true` during the first election timeout after a restart. The member may have acknowledged a
+    /// heartbeat that gave a leader a lease, so it must not vote until that lease has expired (tikv #15035).
     fn is_withholding_votes(&self) -> bool {
         self.has_prior_state && self.ticks < self.config.election_ticks.start
     }
@@ -492,8 +494,8 @@ impl<R: LogReader> Core<R> {
         if gained_leadership {
             self.has_committed_in_term = false;
             self.leader_since = self.now;
-            // The last entry is the no-op, because a role change is detected in the same call in which it
-            // happens.
+            // This member became leader during the current call, so the last log entry is still the no-op
+            // that raft-rs appends for a new leader.
             self.role.no_op = LogIndex(self.raw.raft.raft_log.last_index());
         } else if !is_leader {
             self.role.no_op = LogIndex(0);

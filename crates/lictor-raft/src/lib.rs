@@ -40,16 +40,16 @@
 
 mod config;
 mod core;
-mod io;
+mod input_output;
 mod log;
 mod membership;
 mod message;
-mod open;
 mod slog_bridge;
+mod startup_recovery;
 
 pub use config::Config;
 pub use core::{AckedPositions, Core};
-pub use io::{
+pub use input_output::{
     CommittedEntry, ConfChangeAck, Input, MonoTime, Output, PeerProgress, Proposal, ProposalId, ReadId,
     RejectReason, ReplicationState, RoleChange, Status,
 };
@@ -59,4 +59,4 @@ pub use log::{
 };
 pub use membership::{MemberChange, Membership};
 pub use message::PeerMessage;
-pub use open::{OpenError, StateMetadata, open};
+pub use startup_recovery::{OpenError, StateMetadata, open};

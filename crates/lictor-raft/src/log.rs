@@ -9,14 +9,14 @@
 
 mod cache;
 mod codec;
-mod mem;
+mod in_memory;
+pub(crate) mod raft_rs_storage;
 mod sim_disk;
-pub(crate) mod storage;
 #[cfg(test)]
 mod tests;
 
 pub use codec::SyncMark;
-pub use mem::{MemLog, MemReader, MemWriter};
+pub use in_memory::{MemLog, MemReader, MemWriter};
 pub use sim_disk::{SimDisk, SplitMix};
 
 use std::fmt;
@@ -100,7 +100,7 @@ pub struct HardState {
 /// One write for the log thread.
 #[derive(Debug, Clone)]
 pub struct LogTask {
-    /// The number to report in [`crate::Input::Persisted`].
+    /// The sequence number of this write, to report in [`crate::Input::Persisted`] once it completes.
     pub ready_no: ReadyNo,
     /// Contiguous entries to append. They replace any existing entries at or after the first one's index.
     pub entries: Vec<LogEntry>,
@@ -141,12 +141,13 @@ pub struct RecoveredLog {
     pub truncated: LogPosition,
     /// The position of the last entry, or `truncated` if the log is empty.
     pub last: LogPosition,
-    /// The highest index that a sync mark proves to have been durable.
+    /// The highest log index known to have been fsynced, according to the [`SyncMark`] stored with each
+    /// batch.
     pub synced_through: LogIndex,
 }
 
-/// Reads entries that the [`LogWriter`] has written. Used on the Raft thread. The core requests only entries
-/// that it knows to exist.
+/// Reads Raft log entries that the [`LogWriter`] has written. Used on the Raft thread, which requests only
+/// entries that it knows to exist.
 pub trait LogReader: Clone + Send + 'static {
     /// Returns the entries in `low..high` whose payloads fit in `max_bytes`, but always at least one.
     ///

@@ -46,16 +46,17 @@ impl PeerMessage {
 pub(crate) fn decode(message: &PeerMessage, local_id: RaftId) -> Result<Message, &'static str> {
     let decoded = Message::decode(message.bytes.as_slice()).map_err(|_| "malformed protobuf encoding")?;
     if decoded.from != message.from.0 || decoded.from == 0 || decoded.from == local_id.0 {
-        return Err("the sender ID is invalid or does not match the connection");
+        return Err("the Raft message's sender ID is invalid or does not match the connection");
     }
     if decoded.to != local_id.0 {
         return Err("the message is addressed to another Raft ID");
     }
     if MessageType::from_i32(decoded.msg_type).is_none() {
-        return Err("unknown message type");
+        return Err("unknown Raft message type");
     }
     match decoded.get_msg_type() {
-        // Proposals are forwarded by a layer above Raft, which can report their outcome.
+        // Reject the proposal forwarding of raft-rs. Lictor forwards writes to the leader by RPC, which can
+        // report their outcome.
         MessageType::MsgPropose => Err("MsgPropose is not accepted from peers"),
         MessageType::MsgHup
         | MessageType::MsgBeat
@@ -66,7 +67,7 @@ pub(crate) fn decode(message: &PeerMessage, local_id: RaftId) -> Result<Message,
             Err("the ReadIndex message does not have exactly one context entry")
         }
         MessageType::MsgReadIndex | MessageType::MsgTransferLeader => Ok(decoded),
-        _ if decoded.term == 0 => Err("the message has no term"),
+        _ if decoded.term == 0 => Err("the Raft message has no term"),
         MessageType::MsgSnapshot if !is_valid_snapshot(&decoded) => {
             Err("the snapshot has an invalid position or membership")
         }

@@ -29,7 +29,8 @@ impl Drain for TracingDrain {
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", "{text}"),
             Level::Warning => tracing::warn!(target: "raft", "{text}"),
-            // Demote the election details to debug, because the node logs role changes itself.
+            // Log the info messages of raft-rs, which are election details, at debug level. Lictor logs role
+            // changes itself.
             Level::Info => tracing::debug!(target: "raft", "{text}"),
             Level::Debug | Level::Trace => tracing::trace!(target: "raft", "{text}"),
         }

@@ -8,7 +8,8 @@ use lictor_proto::MonoTime;
 
 /// A deadline that never expires.
 pub(crate) const NEVER: MonoTime = MonoTime(u64::MAX);
-/// Maximum number of items visited per call, so that a million renewed sessions cannot block the caller.
+/// Maximum number of due timers that one call to `visit_due` processes, so that rescheduling a million
+/// renewed sessions cannot block the caller.
 const VISITS_PER_CALL_MAX: usize = 4_096;
 
 #[derive(Debug)]

@@ -1,11 +1,13 @@
-//! Groups expiry times into buckets, so that one log entry can reap everything up to an index.
+//! Groups the expiry times of tombstones and empty lock queues into time buckets, so that one Raft log entry
+//! can delete all of them up to a Consul index.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_proto::{ConsulIndex, MonoTime};
 
-/// The highest index in each bucket, keyed by the bucket's expiry time.
+/// Time buckets of pending deletions. Each bucket, keyed by its expiry time, holds the highest Consul index
+/// that may be deleted then.
 #[derive(Debug)]
 pub(crate) struct ExpiryBuckets {
     ttl_ms: u64,

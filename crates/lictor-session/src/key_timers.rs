@@ -6,8 +6,8 @@ use lictor_proto::{ConsulIndex, MonoTime};
 use crate::deadline_queue::DeadlineQueue;
 use crate::{NAMES_MAX_BYTES, PROPOSAL_RETRY_MS, round_up_deadline};
 
-/// Maps each key to the index of the write that set its timer, and to the deadline. An expired timer stays
-/// until its row is deleted.
+/// Per-key timers. Maps each key to its deadline and to the index of the write that set the timer. An expired
+/// timer stays until its lock-delay or TTL is removed from the replicated state.
 #[derive(Debug)]
 pub(crate) struct KeyTimers(DeadlineQueue<Bytes, (ConsulIndex, MonoTime)>);
 

@@ -54,13 +54,13 @@
 //!   change. Test: `entry_is_evicted_once_all_callers_have_left`.
 
 mod deadline_queue;
-mod effects;
 mod expiry_buckets;
 mod key_timers;
+mod lock_queue_leases;
 mod manager;
-mod queue_leases;
 mod session_timers;
 mod stall_detector;
+mod state_effects;
 #[cfg(test)]
 mod tests;
 
@@ -71,10 +71,11 @@ use lictor_proto::MonoTime;
 
 /// Deadlines are rounded up to a multiple of this many milliseconds.
 const DEADLINE_GRANULARITY_MS: u64 = 100;
-/// An expired item is returned again after this many milliseconds, unless its removal has been applied.
+/// Delay before an expired session, key or lock is reported for removal again, in case the first Raft
+/// proposal was lost.
 const PROPOSAL_RETRY_MS: u64 = 2_000;
-/// Limit on the total size of the keys or names in one expiry command, so that the command stays small enough
-/// to replicate. A command always takes at least one item.
+/// Limit on the total size of the keys or lock names in one expiry command, so that the command stays small
+/// enough to replicate. A command always includes at least one key or name.
 const NAMES_MAX_BYTES: usize = 1 << 20;
 
 fn round_up_deadline(at: MonoTime) -> MonoTime {

@@ -8,24 +8,27 @@ use lictor_state::QueueLease;
 
 use crate::expiry_buckets::ExpiryBuckets;
 use crate::key_timers::KeyTimers;
-use crate::queue_leases::QueueLeases;
+use crate::lock_queue_leases::QueueLeases;
 use crate::session_timers::SessionTimers;
 use crate::{RenewOutcome, SessionTtl};
 
-/// The items for which a new leader must start timers, all read from the state at one applied index.
+/// The sessions, lock-delays, key TTLs, tombstones and lock queue entries for which a new leader must start
+/// timers, all read from the state at one applied index.
 #[derive(Debug, Clone, Default)]
 pub struct InitialTimers {
     /// All sessions, with their TTLs.
     pub sessions: Vec<(SessionId, SessionTtl)>,
-    /// All lock-delay rows.
+    /// All lock-delays recorded in the state.
     pub delays: Vec<LockDelayRow>,
-    /// All key TTL rows.
+    /// The TTLs of all keys that have one.
     pub ttls: Vec<KvTtlRow>,
     /// The highest index of any unreaped tombstone.
     pub tombstone: Option<ConsulIndex>,
-    /// The leases of all fair lock entries and lock waiters.
+    /// The lease (TTL period) of every holder and waiter of a fair lock (FIFO lock with a TTL), and of every
+    /// waiter for a KV lock.
     pub queues: Vec<QueueLease>,
-    /// The highest index at which the queue of a fair lock became empty.
+    /// The highest Consul index at which the last holder or waiter left a fair lock (FIFO lock with a TTL).
+    /// Such unused locks are deleted after a delay.
     pub empty_queue: Option<ConsulIndex>,
     /// The client-visible (Consul) index at which the state was read.
     pub index: ConsulIndex,
@@ -46,7 +49,8 @@ pub struct SessionManager {
     applied_through: ConsulIndex,
 }
 
-/// A view of the remaining lifetimes of sessions, lock-delays and fair locks at one point in time.
+/// A view of the time left, at one instant, until sessions, lock-delays and held fair locks (FIFO locks with
+/// a TTL) expire.
 #[derive(Debug, Clone, Copy)]
 pub struct RemainingTtls<'a> {
     manager: &'a SessionManager,
@@ -66,8 +70,9 @@ impl RemainingTtls<'_> {
         (remaining_ms > 0).then_some(remaining_ms)
     }
 
-    /// Returns the milliseconds until a fair lock holder's lease expires unless it is renewed, or 0 if it is
-    /// overdue. Returns `None` if the entry has no TTL, is still waiting, or does not exist.
+    /// Returns the milliseconds until the holder of a fair lock (FIFO lock with a TTL) loses it unless it
+    /// renews, or 0 if it is overdue. Returns `None` if the lock queue entry `index` has no TTL, is still
+    /// waiting, or does not exist.
     pub fn fair_lock_ms(&self, index: u64) -> Option<u64> {
         self.manager.queues.holder_remaining_ms(index, self.now)
     }
@@ -142,48 +147,53 @@ impl SessionManager {
         self.tombstones.add(index, now);
     }
 
-    /// Starts or restarts the lease of a fair lock entry or lock waiter.
+    /// Starts or restarts the expiry timer of a lock queue entry: a holder or waiter of a fair lock (FIFO
+    /// lock with a TTL), or a waiter for a KV lock.
     pub fn on_queue_lease(&mut self, lease: &QueueLease, now: MonoTime) {
         self.queues.start_lease(lease, now);
     }
 
-    /// Stops the timer of a queue entry that was removed.
+    /// Stops the expiry timer of a holder or waiter that was removed from its lock queue.
     pub fn on_queue_entry_removed(&mut self, index: u64) {
         self.queues.remove(index);
     }
 
-    /// Schedules the cleanup of a fair lock whose queue became empty at `index`. The caller also uses this to
-    /// reschedule the result of [`Self::expired_empty_queues`] after a failed proposal.
+    /// Schedules the deletion of a fair lock (FIFO lock with a TTL) whose last holder or waiter left at
+    /// `index`. The caller also uses this to reschedule the result of [`Self::expired_empty_queues`] after a
+    /// failed proposal.
     pub fn schedule_empty_queue(&mut self, index: ConsulIndex, now: MonoTime) {
         self.empty_queues.add(index, now);
     }
 
-    /// Extends the leases of waiting queue entries for which a server has reported active clients.
+    /// Restarts the expiry timers of the given lock waiters, because a server has reported that their clients
+    /// are still waiting.
     pub fn renew_waiters(&mut self, indexes: impl IntoIterator<Item = u64>, now: MonoTime) {
         self.queues.renew_waiters(indexes, now);
     }
 
-    /// Records that all requests that joined a queue entry through `server`, `callers` in total, have left
-    /// without acquiring the lock.
+    /// Records that all requests that waited on lock queue entry `index` through `server`, `callers` in
+    /// total, have left without acquiring the lock.
     ///
-    /// Returns `true` if the entry is now abandoned, so that [`Self::expired_queue_entries`] returns it.
+    /// Returns `true` if no request on any server remains, so that [`Self::expired_queue_entries`] returns
+    /// the entry for eviction.
     pub fn on_callers_left(&mut self, server: RaftId, index: u64, callers: u64, now: MonoTime) -> bool {
         self.queues.record_departures(server, index, callers, now)
     }
 
-    /// Records that all effects up to the visible index `through` have been passed in.
+    /// Records that the manager has received the effects of all log entries up to `through`, a client-visible
+    /// (Consul) index.
     pub fn set_applied_through(&mut self, through: ConsulIndex) {
         self.applied_through = self.applied_through.max(through);
     }
 
-    /// Extends a session's deadline to two TTLs from `now`, as in Consul, or to one TTL if it is exact.
-    /// Submit all queued renewals before calling [`Self::expired_sessions`].
+    /// Renews a session: it now expires two TTLs from `now`, as in Consul, or one TTL if
+    /// [`SessionTtl::is_exact`] is set. Submit all queued renewals before calling [`Self::expired_sessions`].
     pub fn renew(&mut self, id: SessionId, now: MonoTime) -> RenewOutcome {
         self.sessions.renew(id, now)
     }
 
-    /// Returns the `checked_at` index that a lock command on `key` must carry, or `None` while the key is in
-    /// a lock-delay.
+    /// Returns `None` while `key` is in a lock-delay. Otherwise returns the index up to which all lock-delays
+    /// are known, which the lock command must carry as `checked_at`.
     pub fn check_lock(&self, key: &[u8], now: MonoTime) -> Option<ConsulIndex> {
         (self.delays.remaining_ms(key, now) == 0).then_some(self.applied_through)
     }
@@ -198,8 +208,8 @@ impl SessionManager {
         RemainingTtls { manager: self, now }
     }
 
-    /// Records that the caller is running although it cannot poll for expiries yet, so that the gap is not
-    /// mistaken for a stall.
+    /// Records that the process is running although the caller cannot poll for expiries yet. Otherwise the
+    /// late poll would look like a process stall and postpone expiries.
     pub fn record_activity(&mut self, now: MonoTime) {
         self.sessions.record_activity(now);
         self.queues.record_activity(now);
@@ -222,8 +232,8 @@ impl SessionManager {
             .expired(now, max, |key, set_index| LockDelayRef { key, set_index })
     }
 
-    /// Returns up to `max` queue entries that have expired or are abandoned. The caller must propose an
-    /// `EvictQueueEntries`.
+    /// Returns up to `max` lock queue entries that have expired or that all their requests have left. The
+    /// caller must propose an `EvictQueueEntries`.
     ///
     /// `has_local_waiter` reports whether a client of this server is waiting on an entry. The entries are
     /// returned again after 2 s unless [`Self::on_queue_entry_removed`] is called.
@@ -236,8 +246,8 @@ impl SessionManager {
         self.queues.expired(now, max, has_local_waiter)
     }
 
-    /// Returns the index up to which fair locks with empty queues should now be deleted. Each index is
-    /// returned only once.
+    /// Returns the Consul index up to which fair locks (FIFO locks with a TTL) that have no holder or waiter
+    /// should now be deleted. Each index is returned only once.
     pub fn expired_empty_queues(&mut self, now: MonoTime) -> Option<ConsulIndex> {
         self.empty_queues.take_expired(now)
     }

@@ -10,7 +10,8 @@ use crate::{PROPOSAL_RETRY_MS, round_up_deadline};
 /// The result of renewing a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenewOutcome {
-    /// The session now expires after two more TTLs, or one if its TTL is exact.
+    /// The session was renewed. It now expires after two TTLs, as in Consul, or after one if
+    /// [`SessionTtl::is_exact`] is set.
     Renewed,
     /// The session has no timer, because it has no TTL or does not exist. The caller can check the state to
     /// find out which.
@@ -47,7 +48,8 @@ impl SessionTtl {
 /// The timers of all sessions that have a TTL.
 #[derive(Debug)]
 pub(crate) struct SessionTimers {
-    /// The sessions by ID. Each is scheduled no later than its rounded deadline.
+    /// The timers by session ID. A renewal does not move a timer in the queue, so it may come due before the
+    /// session's real deadline.
     by_id: DeadlineQueue<SessionId, SessionTimer>,
     stall: StallDetector,
 }

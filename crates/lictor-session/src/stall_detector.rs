@@ -2,13 +2,13 @@
 
 use lictor_proto::MonoTime;
 
-/// A poll that is later than this indicates that the process stalled.
+/// How late a poll for expiries must be to count as a stall of the process.
 const STALL_THRESHOLD_MS: u64 = 500;
 /// How long expiries are suspended after a stall, so that renewals waiting in socket buffers are processed
 /// first.
 const GRACE_MS: u64 = 500;
-/// Maximum number of consecutive grace periods, except for a stall more than twice as long as the earlier
-/// ones. Without this limit, a server that is always slow would never expire anything.
+/// Maximum number of consecutive stalls after which expiries are suspended. Without this limit, a server that
+/// is always slow would never expire anything. A stall more than twice as long as the earlier ones is exempt.
 const GRACE_PERIODS_MAX: u32 = 2;
 
 /// Detects stalls from how late the caller polls for expiries.
@@ -17,7 +17,8 @@ pub(crate) struct StallDetector {
     /// When the caller last polled.
     last_poll: MonoTime,
     grace_until: MonoTime,
-    /// The number of consecutive grace periods. `longest_ms` is the longest stall among them.
+    /// The number of consecutive stalls after which expiries were suspended. `longest_ms` is the longest of
+    /// those stalls.
     grace_periods: u32,
     longest_ms: u64,
 }
@@ -50,7 +51,7 @@ impl StallDetector {
         self.last_poll = now;
     }
 
-    /// Returns the end of the grace period. No item may expire before then.
+    /// Returns the time until which expiries are suspended after a stall.
     pub(crate) fn grace_until(&self) -> MonoTime {
         self.grace_until
     }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use crate::{InitialTimers, RenewOutcome, SessionManager, SessionTtl};
 
-mod queue_leases;
+mod lock_queue_leases;
 
 const BATCH: usize = 256;
 const TTL: u64 = 10_000;
@@ -234,7 +234,8 @@ fn mass_expiry_is_batched_and_is_not_a_stall() {
         },
     );
 
-    // Each poll takes 50 ms, so the total time exceeds the stall threshold.
+    // The polls are 50 ms apart. The whole expiry takes longer than the stall threshold, but must not be
+    // mistaken for a process stall.
     let batches: Vec<_> = (0..40)
         .map(|turn| manager.expired_sessions(at(2 * TTL + turn * 50), BATCH).len())
         .collect();
@@ -416,7 +417,8 @@ fn expired_lock_delays_are_returned_until_removed() {
     assert_eq!(manager.next_deadline(), None);
 }
 
-/// A command that is too large to replicate would block all later entries.
+/// Expired keys are split over several commands, because a command that is too large to replicate would block
+/// all later Raft log entries.
 #[test]
 fn expiry_commands_have_bounded_size() {
     const KEYS: u8 = 40;

@@ -1,7 +1,7 @@
 //! Simulates cluster bootstrap while RPCs are delayed or lost and processes crash.
 //!
-//! After the faults end, exactly one cluster must exist, and each of its initial members must have started as
-//! one. Otherwise the cluster would have a voter that never votes.
+//! After the faults end, exactly one cluster must exist, and every server in its initial membership must have
+//! started as a member of it. Otherwise the cluster would have a voter that never votes.
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::server::member;
 const FAULT_DURATION: Duration = Duration::from_secs(8);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The bootstrap record, which survives a process crash.
+/// A server's simulated disk, which survives a process crash. It holds only the bootstrap record: the
+/// server's persisted decision about which cluster it belongs to.
 #[derive(Clone, Default)]
 struct Disk(Arc<Mutex<Option<BootstrapRecord>>>);
 
@@ -57,7 +58,8 @@ struct BootstrapSim {
 pub(crate) async fn simulate_bootstrap(seed: u64) -> CheckResult {
     let mut random = SplitMix(seed);
     let expect = if random.below(4) == 0 { 5 } else { 3 };
-    // Stay below twice the expected number of servers, which could legitimately form two clusters.
+    // Start fewer than twice `bootstrap_expect` servers, because that many could legitimately form two
+    // clusters.
     let count = u64::from(expect) + random.below(3);
     let machine = |id| {
         let server = ServerRow {
@@ -95,7 +97,7 @@ impl BootstrapSim {
         tokio::time::Instant::now() < self.heals_at && self.random.lock().below(one_in) == 0
     }
 
-    /// Runs one server, restarting it after each crash, until it is a member.
+    /// Runs one server, restarting it after each crash, until it has bootstrapped or joined a cluster.
     async fn run(&self, machine: &Machine) {
         let others = self
             .machines

@@ -26,13 +26,14 @@ pub(crate) struct Histories {
     pub(crate) keys: BTreeMap<Bytes, Vec<Operation>>,
     /// For each counter, the number of acknowledged increments and the number that may have been applied.
     pub(crate) counters: BTreeMap<Bytes, (u64, u64)>,
-    /// The last unique value assigned to a write.
+    /// The most recent number assigned to a write. Each write stores a new number, so that a read identifies
+    /// the write that it observed.
     pub(crate) last_value: u64,
 }
 
 /// The simulation state that a client can access.
 pub(crate) struct ClientContext<'a> {
-    /// True simulation time in milliseconds.
+    /// The current time in milliseconds on the simulator's drift-free clock.
     pub(crate) now_ms: u64,
     /// Logical time, which orders invocations and responses.
     pub(crate) sequence: u64,

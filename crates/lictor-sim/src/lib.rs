@@ -40,7 +40,7 @@ mod network;
 mod request;
 pub mod seeds;
 mod server;
-mod world;
+mod simulation;
 
 pub use server::RunStats;
-pub use world::{Failure, Report, run};
+pub use simulation::{Failure, Report, run};

@@ -13,7 +13,7 @@ use crate::server::Micros;
 pub(crate) struct Network {
     /// The (sender, receiver) pairs between which all packets are dropped.
     blocked: BTreeSet<(u64, u64)>,
-    /// Packets dropped per thousand. `duplicated_permille` is in the same unit.
+    /// Number of packets per thousand that are dropped.
     pub(crate) dropped_permille: u64,
     pub(crate) duplicated_permille: u64,
     /// Packets per thousand that are delayed by up to `max_delay`.

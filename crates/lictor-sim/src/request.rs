@@ -12,7 +12,7 @@ pub(crate) enum ReadMode {
     Consistent,
 }
 
-/// The target of a read.
+/// The key, key prefix or ACL policy that a client reads.
 #[derive(Debug, Clone)]
 pub(crate) enum Query {
     Key(Bytes),
@@ -21,14 +21,16 @@ pub(crate) enum Query {
     Policy(Bytes),
 }
 
-/// The version of a query result: its keys and their ModifyIndex values.
+/// The keys in a query result with their ModifyIndex values. A blocking query compares this list to detect a
+/// change.
 pub(crate) type ResultVersion = Vec<(Bytes, u64)>;
 
 /// A client request.
 #[derive(Debug, Clone)]
 pub(crate) enum Request {
     Read(Query, ReadMode),
-    /// A blocking query, which returns when its result differs from this version or when it times out.
+    /// A blocking query, which returns when its keys or their modify indexes differ from the given ones, or
+    /// when it times out.
     Watch(Query, ResultVersion),
     Write(Box<Command>),
     Renew(SessionId),
@@ -46,7 +48,8 @@ pub(crate) struct Row {
 #[derive(Debug, Clone)]
 pub(crate) enum Reply {
     Rows(Vec<Row>),
-    /// The result of a blocking query, with its version.
+    /// The rows that a blocking query returned, and the keys and modify indexes to pass to the next blocking
+    /// query.
     Changed(Vec<Row>, ResultVersion),
     Done(Box<Outcome>),
     Renewed(bool),
@@ -65,7 +68,7 @@ pub(crate) enum PeerMessage {
         kind: u16,
         body: Bytes,
     },
-    /// Requests the rows of a Raft snapshot.
+    /// A follower's request to download the data of the Raft snapshot that `head` identifies.
     Fetch {
         request_id: u64,
         head: Bytes,

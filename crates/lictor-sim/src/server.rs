@@ -9,7 +9,7 @@
 //! ```
 
 mod disk;
-pub(crate) mod serve;
+pub(crate) mod request_handlers;
 mod tasks;
 mod transport;
 
@@ -36,13 +36,14 @@ use disk::{LogEvent, LogEvents, RecordingLog, SimCheckpoint};
 use tasks::Tasks;
 use transport::SimTransport;
 
-/// True simulation time in microseconds.
+/// A time or duration in microseconds on the simulator's drift-free clock.
 pub(crate) type Micros = u64;
 
 /// A deadline that is never reached.
 const NEVER: Micros = u64::MAX;
-/// Maximum number of blocking queries per server. It is so low that the apply stage always wakes them itself.
-/// The watch registry's own thread, which the seed does not control, is never used.
+/// Maximum number of blocking queries per server. With so few, the simulated apply thread always wakes them
+/// directly instead of delegating to the watch registry's real thread, whose timing the seed could not
+/// control.
 const BLOCKING_QUERIES_MAX: usize = 16;
 /// Autopilot's stabilization time: how long a new server must be healthy before it is promoted.
 const STABILIZATION_TIME: Duration = Duration::from_secs(1);
@@ -54,18 +55,18 @@ pub(crate) enum ServerEvent {
     RaftStep,
     /// The log thread has finished a write.
     LogWritten,
-    /// The apply thread has finished a batch.
+    /// The apply thread has finished applying a batch of committed Raft log entries.
     Applied,
-    /// The checkpoint thread flushes the state.
+    /// The checkpoint thread flushes the applied state to the simulated disk.
     Checkpoint,
-    /// Woken tasks are polled.
+    /// The server's simulated executor polls the async tasks that have been woken.
     PollTasks,
     /// The rows of the Raft snapshot with this ID have been sent.
     SnapshotSent(u64),
     Packet {
         from: u64,
-        /// The highest cluster version that the sender supports, or `None` if the network generated this
-        /// packet to report an unreachable peer.
+        /// The highest cluster version (feature level) that the sender's build supports, or `None` if the
+        /// network generated this packet to report an unreachable peer.
         max_version: Option<u32>,
         body: PeerMessage,
     },
@@ -89,7 +90,8 @@ pub(crate) enum ServerAction {
     },
 }
 
-/// Counters of the events in a run, used to verify that the run exercised the system.
+/// Counters of the events in a simulation run. Tests check them to ensure that elections, crashes, lock
+/// handoffs and so on actually occurred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RunStats {
     /// Number of terms in which a leader was elected.
@@ -116,13 +118,14 @@ pub struct RunStats {
     pub restored: u64,
     /// Number of server upgrades and downgrades.
     pub version_changes: u64,
-    /// Number of log entries that require a cluster version above 0.
+    /// Number of Raft log entries whose command requires a cluster version (feature level) above 0, so that
+    /// older builds cannot decode it.
     pub versioned_entries: u64,
     /// Number of blocking queries that returned.
     pub blocking_queries: u64,
-    /// Number of fair locks granted to waiters.
+    /// Number of times that a fair lock (etcd-style FIFO lock with a TTL) was handed to a queued waiter.
     pub fair_lock_grants: u64,
-    /// Number of key locks granted to queued waiters.
+    /// Number of times that the lock on a KV key was handed to a session waiting in its queue.
     pub queued_lock_grants: u64,
     /// Number of keys deleted by TTL expiry.
     pub keys_expired: u64,
@@ -186,7 +189,7 @@ pub(crate) struct SimServer {
     pub(crate) incarnation: u64,
     /// Clock rate in percent; 100 means no drift.
     clock_percent: u32,
-    /// The highest cluster version that the installed build supports.
+    /// The highest cluster version (feature level) that the Lictor build on this machine supports.
     pub(crate) max_version: u32,
     /// The initial members of the cluster, or the members of the cluster that this server joins.
     peers: Vec<ServerRow>,
@@ -194,21 +197,22 @@ pub(crate) struct SimServer {
     disk: SimDisk,
     checkpoint: SimCheckpoint,
     watermark: ReadWatermark,
-    /// An earlier disk image of this machine.
+    /// A copy of this machine's disk from earlier in the run, used to simulate restoring a stale backup.
     backup: Option<Backup>,
-    /// The recent entries of this server's log, as far as they were observed.
+    /// The simulator's copy of the most recent entries in this server's Raft log, kept for the invariant
+    /// checks.
     entries: BTreeMap<LogIndex, LogEntry>,
     pub(crate) process: Option<Process>,
     /// Whether the process is stopped, as by SIGSTOP. Its events then wait in `deferred`.
     pub(crate) paused: bool,
     pub(crate) deferred: Vec<ServerEvent>,
-    /// Until this time, each disk sync takes `slow_sync`.
+    /// The time until which the disk is slow. Until then, each disk sync takes `slow_sync`.
     pub(crate) slow_until: Micros,
     pub(crate) slow_sync: Micros,
 }
 
 struct Backup {
-    /// An upper bound of the last log position in the image.
+    /// An upper bound of the last Raft log position in this copy of the disk.
     last: LogPosition,
     disk: SimDisk,
     checkpoint: SimCheckpoint,
@@ -225,11 +229,13 @@ pub(crate) struct Process {
     next_step_at: Micros,
     is_poll_scheduled: bool,
     applied: LogIndex,
-    /// The highest indexes that clients could observe on this server.
+    /// The applied index, the KV table index and the index of one key prefix at the last check. None of them
+    /// may decrease.
     seen: [u64; 3],
 }
 
-/// Returns the membership row of server `id`, which supports cluster versions up to `max_version`.
+/// Returns the cluster membership record of server `id`, whose build supports cluster versions (feature
+/// levels) up to `max_version`.
 pub(crate) fn member(id: u64, max_version: u32) -> ServerRow {
     ServerRow {
         max_cluster_version: max_version,
@@ -375,7 +381,7 @@ impl SimServer {
             return Ok(());
         };
         match event {
-            // An earlier step has rescheduled the next one, so this event is obsolete.
+            // The next Raft step was rescheduled after this event was queued, so ignore this event.
             ServerEvent::RaftStep if context.now < process.next_step_at => return Ok(()),
             ServerEvent::RaftStep => {
                 process.next_step_at = NEVER;
@@ -474,7 +480,8 @@ impl SimServer {
         Ok(())
     }
 
-    /// Checks the entries that were appended to the log since the last step.
+    /// Checks the Raft log entries appended since the last simulation step: they must satisfy log matching,
+    /// and this server's build must be able to decode them.
     fn check_log(&mut self, context: &mut SimContext<'_>) -> CheckResult {
         let Some(process) = &self.process else {
             return Ok(());
@@ -513,7 +520,8 @@ impl SimServer {
         Ok(())
     }
 
-    /// Checks the published state if the applied index has changed.
+    /// Checks the invariants of the server's latest applied state, which readers see, if the applied index
+    /// has changed.
     fn check_state(&mut self, context: &mut SimContext<'_>) -> CheckResult {
         let Some(process) = &mut self.process else {
             return Ok(());
@@ -529,7 +537,8 @@ impl SimServer {
         Ok(())
     }
 
-    /// Takes a disk image if the machine has none yet. Returns the last log position in the image.
+    /// Saves a copy of the machine's disk for a later [`Self::restore`], unless a copy exists. Returns the
+    /// last Raft log position in the copy.
     pub(crate) fn back_up(&mut self) -> Option<LogPosition> {
         if let (None, Some(status)) = (&self.backup, self.status()) {
             self.backup = Some(Backup {
@@ -545,7 +554,8 @@ impl SimServer {
         self.backup.as_ref().map(|backup| backup.last)
     }
 
-    /// Replaces the machine's disk contents with its image.
+    /// Replaces the machine's disk with the copy that [`Self::back_up`] saved, as if an operator restored a
+    /// stale backup.
     pub(crate) fn restore(&mut self) {
         if let Some(backup) = self.backup.take() {
             Backup {
@@ -558,7 +568,8 @@ impl SimServer {
         }
     }
 
-    /// Returns whether this server has persisted that `member` acknowledged a log position beyond `than`.
+    /// Returns whether this server has a durable record that server `member` acknowledged a Raft log position
+    /// beyond `than`.
     pub(crate) fn has_seen_ack_beyond(&self, member: u64, than: LogPosition) -> bool {
         self.watermark
             .acknowledged()
@@ -570,13 +581,14 @@ impl SimServer {
         self.process.as_ref().map(|process| process.sim_node.status())
     }
 
-    /// Returns the published state, or `None` if the process is not running.
+    /// Returns the server's latest applied state, which readers see, or `None` if the process is not running.
     pub(crate) fn state(&self) -> Option<Arc<State>> {
         let process = self.process.as_ref()?;
         Some(Arc::clone(&process.node().view()))
     }
 
-    /// Returns whether this server could serve a lease read now.
+    /// Returns whether this server holds a leader lease, which lets it serve reads without contacting a
+    /// quorum.
     pub(crate) fn has_lease(&self) -> bool {
         self.process
             .as_ref()
@@ -626,13 +638,14 @@ impl Process {
         self.sim_node.node()
     }
 
-    /// Submits a join request for `server` to this leader. If it fails, the operator retries later.
+    /// Submits a join request for `server` to this leader. If it fails, the simulated operator retries later.
     pub(crate) fn add_member(&mut self, server: ServerRow) {
         let joined = self.sim_node.handle_join(server);
         self.tasks.add(joined);
     }
 
-    /// Removes a server as an operator would. If this fails, the operator retries later.
+    /// Removes a server from the cluster as an operator would. If this fails, the simulated operator retries
+    /// later.
     pub(crate) fn remove_member(&mut self, id: u64) {
         let node = self.sim_node.node().clone();
         self.tasks.add(Box::pin(async move {
@@ -640,7 +653,8 @@ impl Process {
         }));
     }
 
-    /// Registers a service with a negative port, which cluster version 0 cannot decode.
+    /// Proposes a command that older builds (cluster version 0) cannot decode: a service registration with a
+    /// negative port. It must not reach the Raft log until all servers are upgraded.
     pub(crate) fn register_negative_port(&mut self) {
         let node = self.sim_node.node().clone();
         let register = Command::Register(Register {
@@ -659,7 +673,8 @@ impl Process {
             ..Register::default()
         });
         self.tasks.add(Box::pin(async move {
-            // The proposal is rejected until all servers support the required cluster version.
+            // Ignore the result: the leader rejects this proposal until all servers run a build that can
+            // decode it.
             let _ = node.propose(register).await;
         }));
     }
@@ -709,14 +724,16 @@ impl Process {
             _ => context.random.below(300),
         };
         let at = context.micros(at).max(context.now);
-        // Keep the scheduled step unless it is more than 300 microseconds too late.
+        // If a Raft step is already scheduled, keep it unless it would run more than 300 microseconds after
+        // the time at which the server needs it.
         if self.next_step_at == NEVER || at + 300 < self.next_step_at {
             self.next_step_at = at + late;
             context.schedule(ServerEvent::RaftStep, self.next_step_at - context.now);
         }
     }
 
-    /// Checks that the indexes visible to clients never decrease while the process runs.
+    /// Checks that the applied index and the `X-Consul-Index` values of KV reads never decrease while the
+    /// process runs.
     fn check_monotonic_indexes(&mut self, id: u64, state: &State) -> CheckResult {
         let now = [
             state.applied().0.0,
@@ -726,7 +743,9 @@ impl Process {
         let seen = std::mem::replace(&mut self.seen, now);
         let grown = now.iter().zip(seen).all(|(now, seen)| *now >= seen);
         ensure(grown, || {
-            format!("indexes on server {id} decreased from {seen:?} to {now:?}")
+            format!(
+                "the applied, KV table or key prefix index on server {id} decreased from {seen:?} to {now:?}"
+            )
         })
     }
 }

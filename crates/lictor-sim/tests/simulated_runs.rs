@@ -38,7 +38,10 @@ fn invariants_hold_under_faults() {
         && stats.keys_expired > RUNS
         && stats.tokens_reaped > RUNS
         && stats.requests_completed > 100 * RUNS;
-    assert!(enough, "the runs exercised too few events: {stats:?}");
+    assert!(
+        enough,
+        "the simulation runs produced too few elections, crashes, reads or other events: {stats:?}"
+    );
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The ACL tables and their read methods: tokens, policies, roles, auth methods and binding rules. IDs,
-//! secrets and timestamps are chosen by the proposer of a command, not by the state machine.
+//! secrets and timestamps are chosen by the server that proposes a command, so that the state machine stays
+//! deterministic.
 
 use std::sync::Arc;
 
@@ -52,8 +53,8 @@ impl AclTables {
 }
 
 impl State {
-    /// Returns whether any ACL object exists. Builds that only support cluster versions below 2 cannot read
-    /// ACL objects.
+    /// Returns whether any ACL object exists. If so, older builds (cluster version below 2) cannot read this
+    /// state.
     pub fn has_acl(&self) -> bool {
         !self.acl.is_empty()
     }

@@ -2,14 +2,14 @@
 
 mod acl;
 mod catalog;
+mod cluster_migration;
 mod fair_lock;
+mod key_ttl;
 mod kv;
 mod lock;
 mod lock_queue;
-mod migration;
 mod prepared_query;
 mod session;
-mod ttl;
 mod txn;
 
 use std::collections::BTreeSet;
@@ -25,13 +25,13 @@ use crate::{
 
 pub(crate) use txn::{txn_first_oversized_read, txn_read};
 
-/// The context for applying one command: the state, the index assigned to all of the command's writes, and
-/// the output for its effects.
+/// The context for applying one command: the state, the Consul index assigned to all of the command's writes,
+/// and the buffer that collects its side effects.
 pub(crate) struct Apply<'a> {
     state: &'a mut State,
     index: u64,
     effects: &'a mut Effects,
-    /// The author to record on written keys, if the command has one.
+    /// The ACL token and time to record on written keys, if the command has them.
     author: Option<Author>,
     /// The non-KV rows that changed. Each is reported to watchers once, at the end of the command.
     dirty_rows: BTreeSet<(WatchScope, Bytes)>,
@@ -40,7 +40,8 @@ pub(crate) struct Apply<'a> {
     released_keys: BTreeSet<Bytes>,
 }
 
-/// The lengths to which the effect lists are truncated when a command is rolled back.
+/// The lengths of the lists in [`Effects`] before a command ran. A rollback truncates the lists to these
+/// lengths.
 struct Savepoint {
     events: usize,
     dirty: usize,
@@ -145,7 +146,8 @@ impl<'a> Apply<'a> {
         result.map_or_else(Outcome::Failed, Outcome::Bool)
     }
 
-    /// Runs a queue command. Queue commands never fail; they report their result as a [`QueueOutcome`].
+    /// Runs a command on a lock's wait queue. Such commands never fail; they report their result as a
+    /// [`QueueOutcome`].
     fn run_queue_command(mut self, work: impl FnOnce(&mut Self) -> QueueOutcome) -> Outcome {
         let outcome = work(&mut self);
         self.finish();
@@ -178,17 +180,17 @@ impl<'a> Apply<'a> {
         self.released_keys.clear();
     }
 
-    /// Records a row to be written to the checkpoint.
+    /// Records a row to be written to the on-disk checkpoint of the state.
     fn record_put(&mut self, row: TableRow) {
         self.effects.writes.push(RowWrite::Put(row));
     }
 
-    /// Records the deletion of a row from the checkpoint.
+    /// Records that a row must be deleted from the on-disk checkpoint of the state.
     fn record_delete(&mut self, table: Table, key: impl Into<Bytes>) {
         self.effects.writes.push(RowWrite::Delete(table, key.into()));
     }
 
-    /// Records the deletion of all rows under a prefix from the checkpoint.
+    /// Records that all rows under a prefix must be deleted from the on-disk checkpoint of the state.
     fn record_delete_prefix(&mut self, table: Table, prefix: &Bytes) {
         self.effects
             .writes
@@ -207,8 +209,8 @@ impl<'a> Apply<'a> {
         self.mark_dirty(scope, fold_name(name));
     }
 
-    /// Finishes the command: grants released locks to their waiters, updates the per-service and per-node
-    /// indexes, and reports the changed non-KV rows.
+    /// Finishes the command: grants released locks to their waiters, updates the blocking-query index of each
+    /// changed service and node, and reports the changed non-KV rows to watchers.
     fn finish(&mut self) {
         for key in std::mem::take(&mut self.released_keys) {
             self.grant_next(&key);

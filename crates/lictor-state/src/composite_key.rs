@@ -85,25 +85,26 @@ impl std::ops::Deref for Key {
     }
 }
 
-/// Returns the key of a queue entry: the name of the lock, followed by the index at which the entry was
-/// added.
+/// Returns the table key of a lock queue entry: the name of the lock, followed by the index at which the
+/// entry was added.
 pub(crate) fn queue_entry_key(name: &[u8], index: u64) -> Key {
     Key::exact(name).and_bytes(&index.to_be_bytes())
 }
 
-/// The kind of tombstone that an entry in the reap index refers to.
+/// Whether a tombstone records the deletion of one key or of a whole prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TombstoneKind {
     Key = 0,
     Prefix = 1,
 }
 
-/// Returns a key of the reap index. It sorts tombstones by index, so reaping is a range scan.
+/// Returns a tombstone's key in the reap index, which orders all tombstones by deletion index so that garbage
+/// collection is a range scan.
 pub(crate) fn reap_key(index: u64, kind: TombstoneKind, key: &[u8]) -> Key {
     Key::index(index).and_bytes(&[kind as u8]).and_bytes(key)
 }
 
-/// Splits a key of the reap index into the tombstone's kind and its KV key.
+/// Splits a key built by [`reap_key`] into the tombstone's kind and the deleted key or prefix.
 pub(crate) fn split_reap_key(key: &[u8]) -> (TombstoneKind, &[u8]) {
     let (header, rest) = key.split_at(9);
     (

@@ -23,8 +23,8 @@ pub(crate) trait Keyed: Message + Clone + Default {
     /// Returns the primary key of the row.
     fn key(&self) -> Key;
 
-    /// Calls `each` with the position in [`Self::Indexes`] and the key for every secondary index that
-    /// contains this row. Keys must be unique within an index.
+    /// Calls `each` once for every secondary index that contains this row, passing the position of that index
+    /// in [`Self::Indexes`] and the row's key in it. Keys must be unique within an index.
     fn index_keys(&self, each: &mut dyn FnMut(usize, Key));
 }
 

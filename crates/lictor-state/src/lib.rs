@@ -34,27 +34,26 @@
 //! A command that changes no data only advances the applied index.
 
 mod acl;
-mod changes;
 mod cmd;
-mod codec;
 mod composite_key;
-mod explain;
 mod indexed_table;
+mod kv_and_catalog_tables;
+mod kv_changes;
+mod kv_write_details;
 mod loader;
 mod lock_queue;
 mod outcome;
 mod restore;
 mod row;
+mod row_codec;
 mod schema;
 pub mod snapshot;
 mod state_hash;
-mod table_groups;
 mod tree;
 
-pub use changes::{KeySelector, KvChange};
-pub use codec::CodecError;
 pub use composite_key::fold_name;
-pub use explain::{KvWriteDetails, RefusalReason};
+pub use kv_changes::{KeySelector, KvChange};
+pub use kv_write_details::{KvWriteDetails, RefusalReason};
 pub use loader::{IndexMismatch, KvPartition, LoadError, Loader};
 pub use lock_queue::{QueueLease, QueueOutcome};
 pub use outcome::{
@@ -62,6 +61,7 @@ pub use outcome::{
 };
 pub use restore::{InvalidRestoreState, RESTORE_INDEX_MAX};
 pub use row::{Author, IndexedKey, KvFields, KvRow};
+pub use row_codec::CodecError;
 pub use schema::{Table, TableRow};
 pub use tree::prefix_end;
 
@@ -79,9 +79,9 @@ use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId, Term, v1};
 use acl::AclTables;
 use composite_key::Key;
 use indexed_table::IndexedTable;
+use kv_and_catalog_tables::{Catalog, KvTables};
 use lock_queue::FairLockTables;
 use schema::SESSIONS_BY_NODE;
-use table_groups::{Catalog, KvTables};
 use tree::Row;
 
 /// The entire replicated state at one applied index. Cloning is cheap and yields a consistent snapshot.
@@ -89,7 +89,8 @@ use tree::Row;
 pub struct State {
     applied: (LogIndex, Term),
     index_offset: u64,
-    /// The log index at which the entire state was last replaced; 0 if not since the process started.
+    /// The log index at which a snapshot last replaced the entire state; 0 if that has not happened since the
+    /// process started.
     replaced_at: LogIndex,
     /// The Consul index of the last snapshot restore; 0 if there was none. Indexes from before the restore do
     /// not describe the current rows.
@@ -132,7 +133,9 @@ impl State {
         self.applied
     }
 
-    /// Returns a meta row with the fields that the state tracks. The other fields have their default values.
+    /// Returns the metadata that is stored with checkpoints and snapshots: the applied index, the table
+    /// indexes and the replicated settings. Fields that the state does not track, such as the membership,
+    /// have their default values.
     pub fn meta(&self) -> MetaRow {
         MetaRow {
             applied_index: self.applied.0.0,
@@ -238,14 +241,15 @@ impl State {
 
     /// Returns the `X-Consul-Index` for a listing of `prefix`.
     ///
-    /// This is the highest index among the rows and tombstones under the prefix, the prefix tombstones of its
-    /// ancestors, and the tombstone horizon. It includes keys that a separator hides from the listing.
-    /// Ancestors count so that a recursive delete wakes blocking queries on longer prefixes. The empty
-    /// prefix, and a prefix with no rows or tombstones, use the table index.
+    /// This is the highest index among the rows and tombstones under the prefix, the recursive deletes of
+    /// shorter prefixes that cover it, and all reaped tombstones. It includes keys that a separator hides
+    /// from the listing. Shorter prefixes count so that a recursive delete wakes blocking queries on longer
+    /// prefixes. The empty prefix, and a prefix with no rows or tombstones, use the index of the whole KV
+    /// table.
     ///
-    /// The index never decreases. Reaping raises the horizon to the reaped tombstones, a recursive delete
-    /// leaves a newer prefix tombstone, and any later write under an unused prefix exceeds the current table
-    /// index.
+    /// The index never decreases: reaped tombstones still count through [`Self::tombstone_horizon`], a
+    /// recursive delete leaves a newer tombstone for its prefix, and any later write under an unused prefix
+    /// exceeds the current table index.
     pub fn kv_list_index(&self, prefix: &[u8]) -> ConsulIndex {
         let table = self.kv_table_index();
         if prefix.is_empty() {
@@ -257,8 +261,8 @@ impl State {
         }
     }
 
-    /// Returns the highest index among the rows and tombstones under `prefix` and the prefix tombstones of
-    /// its ancestors, or 0 if there are none.
+    /// Returns the highest index among the rows and tombstones under `prefix` and the recursive deletes of
+    /// shorter prefixes that cover it, or 0 if there are none.
     fn max_index_for_prefix(&self, prefix: &[u8]) -> u64 {
         let kv = &self.kv;
         let rows = kv
@@ -269,8 +273,8 @@ impl State {
             .max(self.ancestor_tombstone_index(prefix))
     }
 
-    /// Returns the highest index of a recursive delete of `prefix` or of any of its ancestors, or 0 if there
-    /// is none.
+    /// Returns the highest index of a recursive delete of `prefix` or of a shorter prefix that covers it, or
+    /// 0 if there is none.
     fn ancestor_tombstone_index(&self, prefix: &[u8]) -> u64 {
         let (mut best, mut key) = (0, prefix);
         while let Some(tombstone) = self.kv.prefix_tombstones.floor(key) {
@@ -280,8 +284,8 @@ impl State {
                 .take_while(|(a, b)| a == b)
                 .count();
             if shared < tombstone.key().len() {
-                // Any remaining ancestor of `key` is at most as long as its common prefix with this
-                // tombstone.
+                // This tombstone is not a prefix of `key`. An earlier tombstone that is a prefix of `key`
+                // cannot be longer than the bytes that the two share, so continue the search there.
                 key = &key[..shared];
             } else {
                 best = best.max(tombstone.index());
@@ -337,8 +341,9 @@ impl State {
         cmd::txn_read(self, txn)
     }
 
-    /// Returns the position of the operation at which the read results would exceed `max_bytes` when encoded
-    /// for another server, or `None` if they fit. The transaction's own writes are not taken into account.
+    /// Returns the position of the first transaction operation at which the read results would exceed
+    /// `max_bytes` when encoded for another server, or `None` if they fit. The transaction's own writes are
+    /// not taken into account.
     pub fn txn_first_oversized_read(&self, txn: &v1::Txn, max_bytes: usize) -> Option<usize> {
         cmd::txn_first_oversized_read(self, txn, max_bytes)
     }
@@ -369,7 +374,7 @@ impl State {
         }
     }
 
-    /// Returns the index of the session table, at least 1.
+    /// Returns the index of the last change to any session, at least 1.
     pub fn sessions_index(&self) -> ConsulIndex {
         at_least_one(self.indexes.sessions)
     }
@@ -443,8 +448,9 @@ impl State {
         Box::new(self.catalog.checks_of_service(node, id))
     }
 
-    /// Returns the index of the last change to a watch scope, at least 1. A scope that covers a single row
-    /// uses the index of its whole table, because the indexes of deleted rows are not retained.
+    /// Returns the blocking-query index for `scope`: the index of its last change, at least 1. A scope that
+    /// covers a single row uses the index of its whole table, because the indexes of deleted rows are not
+    /// retained.
     pub fn scope_index(&self, scope: WatchScope) -> ConsulIndex {
         let all = &self.indexes;
         at_least_one(match scope {

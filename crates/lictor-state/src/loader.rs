@@ -3,9 +3,9 @@
 use lictor_proto::v1::MetaRow;
 use lictor_proto::{LogIndex, SessionId, Term};
 
-use crate::codec::Stored as _;
 use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvRow};
+use crate::row_codec::Stored as _;
 use crate::tree::{Builder, Row, Tree};
 use crate::{CodecError, State, Table, TableRow};
 
@@ -22,7 +22,8 @@ pub enum LoadError {
 }
 
 /// Builds a [`State`] from rows. The rows of each table must arrive in key order, but the tables may arrive
-/// in any order. Secondary indexes and subtree maxima are not stored, so the loader rebuilds them.
+/// in any order. Secondary indexes and the highest `ModifyIndex` of each B+tree subtree are not stored, so
+/// the loader recomputes them.
 #[derive(Default)]
 pub struct Loader {
     pub(crate) state: State,
@@ -133,7 +134,7 @@ impl Loader {
         self.state.fair_locks.idle.insert(row).is_none()
     }
 
-    /// Builds the derived indexes and returns the state.
+    /// Builds the secondary indexes and returns the loaded state.
     pub fn finish(self) -> State {
         let mut state = self.state;
         state.kv.rows = self.kv.rows.finish();
@@ -152,7 +153,7 @@ impl Loader {
 pub struct IndexMismatch(pub &'static str);
 
 impl State {
-    /// Checks the derived indexes by rebuilding them from the rows. This is slow.
+    /// Checks that the secondary indexes are consistent by rebuilding them from the rows. This is slow.
     ///
     /// # Errors
     ///

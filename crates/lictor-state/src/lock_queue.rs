@@ -1,7 +1,8 @@
-//! The tables and read methods for fair lock queues and KV lock queues.
+//! The tables and read methods for the wait queues of both kinds of lock.
 //!
-//! A fair lock is held by the first entry in its queue until that entry's lease expires. A KV lock is held by
-//! a session, which leaves the queue when it is granted the lock.
+//! A fair lock is an etcd-style FIFO lock: the first entry in its queue holds it until that entry's lease
+//! (its TTL period) expires. A KV lock is Consul's lock on a key: it is held by a session, which leaves the
+//! queue when it is granted the lock.
 
 use std::sync::Arc;
 
@@ -17,7 +18,8 @@ use crate::row::IndexedKey;
 use crate::schema::{ENTRIES_BY_VALUE, QUEUE_ROWS_BY_REQUEST, WAITERS_BY_SESSION};
 use crate::tree::{Row, Tree};
 
-/// A row in a queue. Its key is the name of the lock followed by the index at which the row was added.
+/// A row in the wait queue of a lock. Its key is the name of the lock followed by the index at which the row
+/// was added.
 pub(crate) trait QueueRow: Keyed {}
 
 impl QueueRow for FairLockEntryRow {}
@@ -28,22 +30,22 @@ impl<T: QueueRow> IndexedTable<T> {
         self.get(&queue_entry_key(name, index))
     }
 
-    /// Returns the entry that the given request created.
+    /// Returns the lock queue entry that the request with this ID created.
     pub(crate) fn by_request(&self, name: &[u8], request_id: &[u8]) -> Option<&Arc<T>> {
         self.get_by_index(QUEUE_ROWS_BY_REQUEST, &Key::exact(name).and_bytes(request_id))
     }
 
-    /// Returns the queue of one lock, in grant order.
+    /// Returns the queue entries of one lock, in the order in which they get the lock.
     pub(crate) fn queue<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = &'a Arc<T>> + use<'a, T> {
         self.scan_prefix(Key::exact(name))
     }
 }
 
-/// The tables for fair locks.
+/// The tables for fair locks (etcd-style FIFO locks with a TTL).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FairLockTables {
     pub(crate) entries: IndexedTable<FairLockEntryRow>,
-    /// Maps each fair lock whose queue is empty to the index at which it became idle.
+    /// Maps the name of each lock whose queue is empty to the index at which the queue became empty.
     pub(crate) idle: Tree<IndexedKey>,
 }
 
@@ -64,7 +66,8 @@ impl FairLockTables {
 }
 
 impl IndexedTable<LockWaiterRow> {
-    /// Returns the waiters of a session in queue order, either for one key or for all keys.
+    /// Returns the lock queue entries in which a session waits, in queue order, either for one key or for all
+    /// keys.
     pub(crate) fn by_session(&self, session: SessionId, key: Option<&[u8]>) -> Vec<Arc<LockWaiterRow>> {
         if self.is_empty() {
             return Vec::new();
@@ -84,55 +87,58 @@ impl IndexedTable<LockWaiterRow> {
     }
 }
 
-/// The outcome of a command on a fair lock queue or KV lock queue.
+/// The outcome of a command on the wait queue of a KV lock or of a fair lock (etcd-style FIFO lock with a
+/// TTL).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueueOutcome {
     /// The lock was granted to this request.
     Granted {
-        /// The index of the queue entry.
+        /// The Consul index at which the lock queue entry was added, which identifies the entry.
         index: u64,
     },
-    /// An entry with the same value already held the lock, and its lease was renewed.
+    /// A queue entry with the same value as the request already held the lock, and its TTL was restarted.
     AlreadyHeld {
-        /// The index of the queue entry.
+        /// The Consul index at which the lock queue entry was added, which identifies the entry.
         index: u64,
     },
     /// The request is waiting in the queue.
     Waiting {
-        /// The index of the queue entry.
+        /// The Consul index at which the lock queue entry was added, which identifies the entry.
         index: u64,
     },
     /// The lock is not available and the request did not want to wait, so no entry was added.
     Busy,
     /// The renewal, release or eviction succeeded.
     Done,
-    /// The lock exists, but the entry does not.
+    /// The lock exists, but its queue has no entry with the requested index or value.
     EntryNotFound,
-    /// The lock has never been used, or has been idle for so long that its name was reaped.
+    /// The lock has never been used, or has been unused for so long that it was garbage collected.
     LockNotFound,
-    /// Another entry in the queue already has this value.
+    /// The renewal was refused because another entry in the lock's queue already has the requested value.
     ValueTaken,
 }
 
-/// The lease of a queue entry, reported when the entry is added, joined, renewed or granted the lock.
+/// The lease (current TTL period) of a lock queue entry, from which the leader sets the entry's expiry timer.
+/// It is reported when the entry is added, shared by another request, renewed or granted the lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueLease {
-    /// The name of the fair lock, or the KV key.
+    /// The name of the lock: the key for a KV lock, or the name of a fair lock (etcd-style FIFO lock).
     pub name: Bytes,
-    /// The index of the queue entry.
+    /// The Consul index at which the lock queue entry was added, which identifies the entry.
     pub index: u64,
-    /// The lease number, which increases with every grant and renewal.
+    /// The sequence number of this TTL period. It increases whenever the entry is granted the lock or
+    /// renewed, so that the expiry of an earlier period is ignored.
     pub lease: u64,
-    /// The number of requests that have used the entry, to wait for the lock or to renew it.
+    /// The number of API requests that have used the lock queue entry, to wait for the lock or to renew it.
     pub request_count: u64,
-    /// The lease duration in milliseconds. If 0, the entry never expires once it holds the lock.
+    /// The TTL in milliseconds. If 0, the queue entry never expires once it holds the lock.
     pub ttl_ms: u64,
     /// Whether the entry holds the lock.
     pub is_holder: bool,
 }
 
 impl QueueLease {
-    /// Returns the lease of a fair lock entry.
+    /// Returns the lease (current TTL period) of an entry in the queue of a fair lock (etcd-style FIFO lock).
     pub fn new(row: &FairLockEntryRow) -> Self {
         Self {
             name: row.name.clone(),
@@ -144,8 +150,8 @@ impl QueueLease {
         }
     }
 
-    /// Returns the lease of a waiter in a KV lock queue. A waiter has exactly one request, lasts while that
-    /// request waits, and never holds the lock.
+    /// Returns the lease (TTL period) of a waiter in the queue for a KV lock. A waiter belongs to exactly one
+    /// request, lasts while that request waits, and leaves the queue when it gets the lock.
     pub fn from_waiter(row: &LockWaiterRow) -> Self {
         Self {
             name: row.key.clone(),
@@ -159,8 +165,8 @@ impl QueueLease {
 }
 
 impl State {
-    /// Returns the index of the entry that a request created or joined, in either a fair lock queue or a KV
-    /// lock queue.
+    /// Returns the index of the lock queue entry that a request created or shares. Searches the queues of
+    /// both KV locks and fair locks (etcd-style FIFO locks).
     pub fn queue_entry_index(&self, name: &[u8], request_id: &Bytes) -> Option<u64> {
         let mut entries = self.fair_locks.entries.queue(name);
         match entries.find(|row| row.request_id == request_id || row.joined_request_ids.contains(request_id))
@@ -174,28 +180,30 @@ impl State {
         }
     }
 
-    /// Returns the entry that holds a fair lock.
+    /// Returns the queue entry that holds a fair lock (etcd-style FIFO lock with a TTL).
     pub fn fair_lock_holder(&self, name: &[u8]) -> Option<&Arc<FairLockEntryRow>> {
         self.fair_locks.holder(name)
     }
 
-    /// Returns the entry with the given index in the queue of a fair lock.
+    /// Returns the entry that was added at `index` to the queue of a fair lock (etcd-style FIFO lock).
     pub fn fair_lock_entry(&self, name: &[u8], index: u64) -> Option<&Arc<FairLockEntryRow>> {
         self.fair_locks.entries.entry_at(name, index)
     }
 
-    /// Returns whether a fair lock is held, or was held recently enough that its name has not been reaped.
+    /// Returns whether a fair lock (etcd-style FIFO lock) is held, or was held so recently that it has not
+    /// been garbage collected yet.
     pub fn is_fair_lock_known(&self, name: &[u8]) -> bool {
         self.fair_locks.is_known(name)
     }
 
-    /// Returns the entries of all fair locks, ordered by name and index. The first entry for each name holds
-    /// the lock.
+    /// Returns the queue entries of all fair locks (etcd-style FIFO locks), ordered by lock name and index.
+    /// The first entry for each name holds the lock.
     pub fn fair_lock_entries(&self) -> impl Iterator<Item = &Arc<FairLockEntryRow>> {
         self.fair_locks.entries.iter()
     }
 
-    /// Returns the highest index at which a fair lock that is still idle became idle.
+    /// Returns the highest index at which the queue of a fair lock (etcd-style FIFO lock) became empty, among
+    /// the queues that are still empty.
     pub fn newest_idle_fair_lock(&self) -> Option<ConsulIndex> {
         self.fair_locks.idle.iter().map(Row::index).max().map(ConsulIndex)
     }

@@ -1,6 +1,6 @@
 //! The outcome of applying a command, and the side effects that the node must carry out.
 
-mod wire;
+mod protobuf;
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ pub enum Outcome {
     Bool(bool),
     /// The results or errors of a transaction.
     Txn(TxnOutcome),
-    /// The outcome of a command on a fair lock queue or KV lock queue.
+    /// The outcome of a command on the wait queue of a KV lock or of a fair lock (etcd-style FIFO lock).
     Queue(QueueOutcome),
     /// The command failed and left the state unchanged.
     Failed(ApplyError),
@@ -63,8 +63,8 @@ pub struct TxnOutcome {
 /// One row in the results of a transaction.
 #[derive(Debug, Clone)]
 pub enum TxnResult {
-    /// A KV row. Only the get operations include the value. For `get-or-empty` on a missing key, the row
-    /// echoes the operation.
+    /// The result of a KV operation. Only the get operations include the value. For `get-or-empty` on a
+    /// missing key, the row is built from the fields of the operation.
     Kv {
         /// The row as it was after the operation.
         row: KvRow,
@@ -92,11 +92,11 @@ pub struct TxnError {
 /// reuses this buffer.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// Events for the leader's timers, in log order.
+    /// Events that start or cancel the leader's expiry timers, in log order.
     pub events: Vec<Effect>,
-    /// Change notifications for the watch registry.
+    /// Change notifications that wake blocking queries.
     pub dirty: Vec<Dirty>,
-    /// Row writes for the checkpoint, in order.
+    /// Row writes for the on-disk checkpoint of the state, in order.
     pub writes: Vec<RowWrite>,
 }
 
@@ -118,7 +118,7 @@ pub enum Effect {
         id: SessionId,
         /// The session TTL in milliseconds; 0 if the session does not expire.
         ttl_ms: u64,
-        /// Whether the session expires one TTL after its last renewal instead of two.
+        /// If true, the session expires after one TTL without a renewal, instead of Consul's two TTLs.
         ttl_exact: bool,
     },
     /// A session expired, was destroyed or was invalidated.
@@ -163,25 +163,27 @@ pub enum Effect {
         /// The Consul index of the tombstone.
         index: u64,
     },
-    /// The lease of a queue entry started or restarted.
+    /// The TTL of a lock queue entry started or restarted.
     QueueLease(QueueLease),
-    /// An entry was removed from a fair lock queue or KV lock queue.
+    /// An entry was removed from the wait queue of a KV lock or of a fair lock (etcd-style FIFO lock).
     QueueEntryRemoved {
-        /// The index of the removed entry.
+        /// The Consul index at which the removed lock queue entry had been added, which identifies it.
         index: u64,
     },
-    /// A KV lock was granted to a request that was willing to wait for it.
+    /// A KV lock was granted to a request that asked to be queued if the lock was held.
     LockGranted {
         /// The ID of the request.
         request_id: Bytes,
-        /// The index of the request's waiter; `None` if the lock was granted immediately.
+        /// The index that identifies the request's entry in the lock queue; `None` if the lock was granted
+        /// without queueing.
         waiter_index: Option<u64>,
-        /// The key's indexes after the grant.
+        /// The key's `ModifyIndex` and `LockIndex` after the lock was acquired.
         details: KvWriteDetails,
     },
-    /// The queue of a fair lock became empty.
+    /// The queue of a fair lock (etcd-style FIFO lock) became empty, so the lock may be garbage collected
+    /// later.
     FairLockIdle {
-        /// The Consul index at which the lock became idle.
+        /// The Consul index at which the lock's queue became empty.
         index: u64,
     },
 }
@@ -208,10 +210,10 @@ pub enum WatchScope {
     Checks,
     /// All prepared queries.
     PreparedQueries,
-    /// One fair lock entry or KV lock waiter, keyed by its index as 8 big-endian bytes. It changes when the
-    /// entry is granted the lock or removed.
+    /// One entry in the wait queue of a lock, keyed by the entry's index as 8 big-endian bytes. Its watchers
+    /// wake when the entry is granted the lock or removed.
     QueueEntry,
-    /// All fair lock queues.
+    /// The queues of all fair locks (etcd-style FIFO locks with a TTL).
     FairLocks,
     /// All KV lock queues and lock-delays.
     LockQueues,
@@ -223,13 +225,13 @@ pub enum WatchScope {
     AclMethods,
 }
 
-/// A change notification for the watch registry.
+/// A change notification that wakes the affected blocking queries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Dirty {
     /// One key changed. Wakes the watchers of the key and of all its prefixes.
     Key(Bytes),
-    /// All keys under a prefix changed. Wakes the watchers of keys and prefixes under it, and of its
-    /// ancestors.
+    /// All keys under a prefix changed. Wakes the watchers of keys and prefixes under it, and of shorter
+    /// prefixes that cover it.
     Tree(Bytes),
     /// A non-KV object changed. The key is empty for scopes that cover a whole table.
     Row(WatchScope, Bytes),
@@ -237,7 +239,7 @@ pub enum Dirty {
     All,
 }
 
-/// A write to the checkpoint.
+/// A write to the on-disk checkpoint of the state.
 #[derive(Debug, Clone)]
 pub enum RowWrite {
     /// Inserts or replaces a row.

@@ -55,7 +55,8 @@ impl State {
         state.index_offset = self.index_offset.max(ahead);
         let set_index = state.consul_index(log_index).0;
         state.restored_at = set_index;
-        // This is a setting of the current cluster, so it is not restored from the snapshot.
+        // The minimum session TTL is a setting of the current cluster, so it is not restored from the
+        // snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
         let mut delays = IndexedTable::default();
         for delay in state.kv.lock_delays.iter() {
@@ -66,8 +67,8 @@ impl State {
             }));
         }
         state.kv.lock_delays = delays;
-        // Clear the lock queues. The clients of the snapshot's waiters are gone, and current waiters were
-        // waiting for keys that have been replaced.
+        // Clear the KV lock queues. The API clients that were waiting when the snapshot was saved are gone,
+        // and those waiting now queued for keys that the restore has replaced.
         state.kv.lock_waiters = IndexedTable::default();
         state
     }

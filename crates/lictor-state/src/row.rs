@@ -27,14 +27,14 @@ pub struct KvRow(ThinArc<u64, u8>);
 const HEADER_BYTES: usize = 4;
 /// Maximum total size of the fixed-length fields.
 const FIXED_MAX_BYTES: usize = HEADER_BYTES + 8 + 16 + Author::BYTES + 1;
-/// The presence bits in the row header, in field order.
+/// The bits in the row header that mark which optional fields are present, in field order.
 const HAS_CREATE_INDEX: u32 = 1;
 const HAS_LOCK_INDEX_OR_FLAGS: u32 = 2;
 const HAS_AUTHOR: u32 = 4;
 const HAS_SESSION: u32 = 8;
 const KEY_SHIFT: u32 = 4;
 
-/// The token and time of the last write to a row.
+/// The ACL token and time of the last write to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Author {
     /// The accessor ID of the token; all zeros if the request had no token.
@@ -86,7 +86,7 @@ pub struct KvFields<'a> {
     pub modify_index: u64,
     /// The number of times that the lock went from free to held.
     pub lock_index: u64,
-    /// The author of the last write, if recorded.
+    /// The ACL token and time of the last write, if recorded.
     pub author: Option<Author>,
 }
 
@@ -160,7 +160,7 @@ impl KvRow {
     pub fn lock_index(&self) -> u64 {
         self.read_u64(HAS_LOCK_INDEX_OR_FLAGS, 0).unwrap_or(0)
     }
-    /// Returns the author of the last write, if recorded.
+    /// Returns the ACL token and time of the last write, if recorded.
     pub fn author(&self) -> Option<Author> {
         self.optional_field(HAS_AUTHOR)?
             .first_chunk()
@@ -230,8 +230,8 @@ impl Row for KvRow {
     }
 }
 
-/// A key paired with an index, used for tombstones, prefix tombstones and derived indexes. Cloning only
-/// increments a reference count.
+/// A key paired with a Consul index, used for tombstones and secondary indexes. Cloning only increments a
+/// reference count.
 #[derive(Debug, Clone)]
 pub struct IndexedKey(ThinArc<u64, u8>);
 
@@ -331,8 +331,8 @@ mod tests {
     fn plain_row_has_28_bytes_of_overhead() {
         let row = KvRow::new(&KvFields::default());
 
-        // Includes the reference count. This overhead determines the memory usage of a store with many small
-        // keys.
+        // The 28 bytes of per-row overhead include the reference count. This overhead determines the memory
+        // usage of a store with many small keys.
         assert_eq!(
             size_of::<usize>() + size_of_val(&row.0.header) + row.0.slice.len(),
             28

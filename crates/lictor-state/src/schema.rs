@@ -12,10 +12,10 @@ use lictor_proto::v1::{
     KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow, ServiceRow, SessionRow,
 };
 
-use crate::codec::{Stored, corrupt_row};
 use crate::composite_key::{Key, fold_name, queue_entry_key};
 use crate::indexed_table::{Keyed, SecondaryIndex};
 use crate::row::{IndexedKey, KvRow};
+use crate::row_codec::{Stored, corrupt_row};
 use crate::snapshot::BASELINE_FORMAT;
 use crate::{CodecError, Loader, State};
 
@@ -33,7 +33,8 @@ macro_rules! tables {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Table {
             $($(#[doc = $doc])+ $table,)+
-            /// The table with the single `MetaRow`, which the checkpoint store writes.
+            /// The metadata table. Its single `MetaRow` holds the applied index and the membership, and is
+            /// written by `lictor-store`.
             Meta,
         }
 
@@ -76,9 +77,9 @@ macro_rules! tables {
                 }
             }
 
-            /// Returns whether the table exists in cluster version 0. Other tables are created on disk only
-            /// when their first row is written, so that older builds can open a data directory that does not
-            /// use them.
+            /// Returns whether every build knows this table, including the oldest (cluster version 0). Other
+            /// tables are created on disk only when their first row is written, so that older builds can open
+            /// a data directory that does not use them.
             pub fn is_baseline(self) -> bool {
                 self.format() <= BASELINE_FORMAT
             }
@@ -158,9 +159,10 @@ tables! {
     Service(Arc<ServiceRow>): 7, "service", 1, catalog.services;
     /// Health checks, keyed by node and check ID.
     Check(Arc<CheckRow>): 8, "check", 1, catalog.checks;
-    /// The entries of fair lock queues.
+    /// The queue entries of fair locks (etcd-style FIFO locks with a TTL).
     Queue(Arc<FairLockEntryRow>): 10, "queue", 2, fair_locks.entries;
-    /// Idle fair locks: the lock name and the index at which its queue became empty.
+    /// Fair locks (etcd-style FIFO locks) with an empty queue: the lock name and the index at which it
+    /// emptied.
     QueueFree(IndexedKey): 11, "queue_free", 2, fair_locks.idle, Loader::add_idle_fair_lock;
     /// The TTLs of KV entries.
     KvTtl(Arc<KvTtlRow>): 12, "kv_ttl", 2, kv.ttls;
@@ -212,7 +214,7 @@ impl Keyed for SessionRow {
 
     fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
         each(SESSIONS_BY_NODE, Key::name(&self.node).and_bytes(&self.id));
-        for check in crate::table_groups::bound_checks(self) {
+        for check in crate::kv_and_catalog_tables::bound_checks(self) {
             each(
                 SESSIONS_BY_CHECK,
                 Key::name(&self.node).and_name(check).and_bytes(&self.id),

@@ -43,8 +43,8 @@ pub(crate) const BASELINE_FORMAT: u32 = 3;
 /// The magic bytes at the start of a snapshot stream.
 pub const MAGIC: &[u8; 16] = b"LICTOR-SNAPSHOT\n";
 
-/// A frame is finished once it reaches this size, which is large enough to compress well and small enough to
-/// keep latency low.
+/// The target size of a snapshot frame. It is large enough to compress well and small enough to keep latency
+/// low.
 const FRAME_BYTES: usize = 256 * 1024;
 /// Maximum uncompressed size of a frame. It leaves space for the largest possible row.
 const FRAME_MAX_BYTES: usize = 8 * 1024 * 1024;

@@ -22,7 +22,7 @@
 mod iter;
 mod leaf;
 mod node;
-mod separators;
+mod separator_keys;
 #[cfg(test)]
 mod tests;
 
@@ -30,13 +30,14 @@ use smallvec::SmallVec;
 
 use leaf::Leaf;
 use node::{Child, FAN_OUT, Inner, LEAF_ROWS, Node, Split};
-use separators::{Separators, shortest_separator};
+use separator_keys::{Separators, shortest_separator};
 
 /// A row of a [`Tree`]. Cloning must be cheap and share the underlying data.
 pub(crate) trait Row: Clone {
     /// Returns the key by which the row is ordered and looked up.
     fn key(&self) -> &[u8];
-    /// Returns the index that contributes to the subtree maxima, or 0 if the tree does not use them.
+    /// Returns the Consul index of the row's last change, or 0 if the table does not need it. The tree tracks
+    /// the highest such index in each subtree.
     fn index(&self) -> u64;
 }
 
@@ -136,7 +137,8 @@ impl<R: Row> Tree<R> {
         removed
     }
 
-    /// Returns the highest index among the rows whose key starts with `prefix`, or 0 if there are none.
+    /// Returns the highest Consul index among the rows whose key starts with `prefix`, or 0 if there are
+    /// none.
     pub(crate) fn max_index_under(&self, prefix: &[u8]) -> u64 {
         let Some(root) = &self.root else { return 0 };
         root.max_index_in(prefix, prefix_end(prefix).as_deref(), 0)

@@ -1,4 +1,5 @@
-//! Tests for fair locks: individual rules, and random commands compared with a list-based reference model.
+//! Tests for fair locks (etcd-style FIFO locks with a TTL): individual rules, and random commands compared
+//! with a list-based reference model.
 
 mod common;
 
@@ -61,7 +62,7 @@ fn holder(harness: &Harness, name: &str) -> Option<u64> {
         .map(|row| row.index)
 }
 
-/// Returns the entries that the most recent command granted the lock to or removed.
+/// Returns the indexes of the lock queue entries that the most recent command removed or granted the lock to.
 fn woken(harness: &Harness) -> Vec<u64> {
     let woken = harness.effects.dirty.iter().filter_map(|dirty| match dirty {
         Dirty::Row(WatchScope::QueueEntry, index) => Some(u64::from_be_bytes(index[..].try_into().ok()?)),
@@ -70,7 +71,8 @@ fn woken(harness: &Harness) -> Vec<u64> {
     woken.collect()
 }
 
-/// Creates a fair lock with `count` entries. Request IDs start at 0, and entry indexes start at 1.
+/// Creates a fair lock (etcd-style FIFO lock) with `count` queue entries. Request IDs start at 0, and entry
+/// indexes start at 1.
 fn lock_with_entries(name: &str, count: u16) -> Harness {
     let mut harness = Harness::default();
     for request in 0..count {
@@ -114,7 +116,8 @@ fn release_wakes_only_the_holder_and_the_next_entry() {
     assert_eq!(woken(&harness), [1, 2]);
 }
 
-/// The lock module of etcd 0.4 let a waiter proceed on any change to an earlier entry.
+/// Guards against a bug in the lock module of etcd 0.4, which gave the lock to a waiter on any change to an
+/// earlier queue entry.
 #[test]
 fn renewal_or_waiter_removal_does_not_grant_the_lock() {
     let mut harness = lock_with_entries("n", 4);
@@ -171,7 +174,8 @@ fn same_value_joins_the_entry_and_renews_only_the_holder() {
     );
 }
 
-/// The lock module of etcd 0.4 confused the value `-` with its placeholder for an entry without a value.
+/// Guards against a bug in the lock module of etcd 0.4, which confused the lock value `-` with its
+/// placeholder for "no value".
 #[test]
 fn dash_is_an_ordinary_value() {
     let mut harness = Harness::default();
@@ -288,8 +292,8 @@ fn joined_entry_is_not_evicted_as_abandoned() {
     assert!(harness.state.fair_lock_entry(b"n", 2).is_none());
 }
 
-/// The client that created the entry has left, but another client has renewed it and knows that it holds the
-/// lock.
+/// A held lock must not be evicted as abandoned when the client that requested it has left, if another client
+/// has renewed it and so knows that it holds the lock.
 #[test]
 fn renewed_lock_is_not_evicted_as_abandoned() {
     for renewal in [acquire("n", Some("a"), 2, false), renew("n", Some(1), None)] {
@@ -402,7 +406,8 @@ struct Entry {
     index: u64,
     value: Option<String>,
     request: u16,
-    /// The IDs of the most recent requests that joined the entry.
+    /// The IDs of the most recent acquire requests that shared this queue entry because they had the same
+    /// value.
     joined: Vec<u16>,
     lease: u64,
     request_count: u64,
@@ -424,8 +429,8 @@ enum Operation {
     Acquire(String, Option<String>, u16, bool),
     Renew(String, Option<usize>, Option<String>),
     Release(String, Option<usize>, Option<String>),
-    /// Evicts the entries at these queue positions. The flag selects current or stale lease numbers and
-    /// request counts.
+    /// Evicts the entries at these positions in a lock's queue. The flag selects whether the command carries
+    /// each entry's current lease number and request count, or outdated ones that must prevent the eviction.
     Evict(String, Vec<usize>, bool),
     Reap(u64),
 }
@@ -567,7 +572,8 @@ impl Model {
             if no_wait {
                 return QueueOutcome::Busy;
             }
-            // The state machine remembers only the last 8 joined requests.
+            // Like the state machine, the model deduplicates only against the last 8 requests that shared the
+            // queue entry.
             if !same.joined.contains(&request) {
                 same.joined.push(request);
                 same.joined.reverse();
@@ -697,7 +703,8 @@ proptest! {
             checkpoint.apply_writes(&harness.effects);
             prop_assert_eq!(checkpoint.rows(), rows(&harness.state), "the row writes do not reproduce the state");
             prop_assert_eq!(harness.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);
-            // Exactly the entries that were granted the lock or removed must be woken.
+            // The command must wake the watchers of exactly those queue entries that it removed or granted
+            // the lock to.
             let after: BTreeMap<u64, bool> =
                 model.queues.values().flatten().map(|entry| (entry.index, entry.is_holder)).collect();
             let changed: Vec<u64> = before

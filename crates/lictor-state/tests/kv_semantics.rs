@@ -590,7 +590,7 @@ fn transaction_reads_its_own_writes_and_uses_one_index() {
     );
 }
 
-/// As observed in Consul, the result echoes the fields of the operation.
+/// For a missing key, `get-or-empty` returns a row built from the fields of the operation, as Consul does.
 #[test]
 fn get_or_empty_echoes_the_operation_for_a_missing_key() {
     let mut harness = Harness::default();
@@ -797,7 +797,8 @@ fn transaction_exceeding_the_byte_limit_is_rolled_back() {
 
     let rejected = harness.txn(ops.clone());
 
-    // The byte limit allows at most 113 reads of nine 512 KiB values.
+    // The size limit on transaction results allows 113 `get-tree` reads of nine 512 KiB values, so the 114th
+    // read fails.
     assert_eq!((rejected.errors.len(), rejected.errors[0].op_index), (1, 114));
     assert!(harness.state.kv_get(b"k").is_none() && harness.had_no_effects());
     ops.truncate(114);

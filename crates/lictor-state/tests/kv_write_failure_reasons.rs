@@ -1,4 +1,4 @@
-//! Tests for the detailed results of KV writes.
+//! Tests for the detailed results of KV writes that the `?explain` query parameter returns.
 
 mod common;
 

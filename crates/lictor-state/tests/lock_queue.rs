@@ -87,8 +87,8 @@ fn free_lock_is_granted_immediately_and_waiters_follow_in_log_order() {
     assert_eq!(waiters(&harness), [(second, 3)]);
 }
 
-/// A lock with waiters can only be free during its lock-delay. The command in this test treats that
-/// lock-delay as expired.
+/// A direct acquire must not overtake queued sessions. A lock with waiters is only free during its
+/// lock-delay, so the test uses an acquire command that treats the lock-delay as expired.
 #[test]
 fn acquire_cannot_bypass_the_queue() {
     let (mut harness, sessions) = lock_with_waiters(2, 15_000);

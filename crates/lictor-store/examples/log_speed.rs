@@ -19,7 +19,8 @@ use lictor_store::log::{LogOptions, RocksLog};
 const ENTRY_BYTES: usize = 140;
 /// The number of unsynced entries to write so that RocksDB starts recycling WAL files.
 const WARM_UP: u64 = 500_000;
-/// The number of entries between log compactions, which simulates periodic checkpoint flushes.
+/// The number of entries between Raft log compactions. A real server compacts its log periodically, after it
+/// has flushed its state to disk.
 const COMPACT_EVERY: u64 = 50_000;
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -128,17 +128,19 @@ impl DataDir {
         self.path.join("raft")
     }
 
-    /// Returns the file that stores the bootstrap record.
+    /// Returns the file that stores the bootstrap record, which names this server's cluster and its initial
+    /// members.
     pub fn bootstrap_file(&self) -> BootstrapFile {
         BootstrapFile(self.path.join("CLUSTER"))
     }
 
-    /// Returns the file that stores the cluster keys.
+    /// Returns the file that stores the keyring: the shared keys that secure traffic within the cluster.
     pub fn keyring(&self) -> KeyringFile {
         KeyringFile(self.path.join("KEYRING"))
     }
 
-    /// Returns the path of the read watermark file.
+    /// Returns the path of the file that records the highest log position served to readers (the read
+    /// watermark).
     pub fn read_watermark_path(&self) -> PathBuf {
         self.path.join("SHOWN")
     }
@@ -154,8 +156,8 @@ impl DataDir {
     }
 }
 
-/// The file that stores the bootstrap record. It is replaced atomically, so a crash leaves either the old or
-/// the new record.
+/// The file that stores the bootstrap record, which names this server's cluster and its initial members. It
+/// is replaced atomically, so a crash leaves either the old or the new record.
 #[derive(Debug)]
 pub struct BootstrapFile(PathBuf);
 
@@ -184,12 +186,14 @@ impl BootstrapStore for BootstrapFile {
     }
 }
 
-/// The file that stores the cluster keys. It is readable only by its owner and is replaced atomically.
+/// The file that stores the keyring: the shared keys that secure traffic within the cluster. It is readable
+/// only by its owner and is replaced atomically.
 #[derive(Debug)]
 pub struct KeyringFile(PathBuf);
 
 impl KeyringFile {
-    /// Returns the keys, primary key first, or `None` if they have never been changed.
+    /// Returns the stored keyring, primary key first, or `None` if it has never been changed and so was never
+    /// saved.
     ///
     /// # Errors
     ///

@@ -17,18 +17,18 @@ mod error;
 #[cfg(feature = "rocksdb")]
 pub mod log;
 #[cfg(feature = "rocksdb")]
-mod recover;
+mod quorum_recovery;
+mod read_watermark_file;
 #[cfg(feature = "rocksdb")]
 mod version_check;
-mod watermark_file;
 
 #[cfg(feature = "rocksdb")]
 pub use checkpoint::{OpenedState, StateStore};
 pub use data_dir::{BootstrapFile, DataDir, DirIdentity, FORMAT, KeyringFile};
 pub use error::StoreError;
 #[cfg(feature = "rocksdb")]
-pub use recover::{RecoverError, SurvivingServer};
-pub use watermark_file::WatermarkFile;
+pub use quorum_recovery::{RecoverError, SurvivingServer};
+pub use read_watermark_file::WatermarkFile;
 
 /// The increment in which RocksDB preallocates its manifest file.
 #[cfg(feature = "rocksdb")]

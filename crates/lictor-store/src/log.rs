@@ -76,8 +76,8 @@ pub struct LogOptions {
     /// lagging follower.
     pub block_cache_bytes: usize,
     /// The size to which the first WAL files are preallocated; later files are recycled. Syncing a growing
-    /// file also commits its new length, which doubles the cost for the device. Preallocation is skipped
-    /// unless twice the required space is free.
+    /// file also commits its new length, which doubles the disk I/O. Preallocation is skipped unless twice
+    /// the required space is free.
     pub preallocated_bytes: usize,
 }
 
@@ -216,8 +216,8 @@ fn open_verified(
     let options = database_options(LogOptions::default());
     let db = DB::open_for_read_only(&options, path, false)
         .map_err(|error| log_error("failed to open the database read-only", error))?;
-    // RocksDB creates the next WAL file before it deletes the previous one, so one must exist. RocksDB itself
-    // does not detect that all are missing.
+    // Treat a used database without WAL files as corrupt. RocksDB creates the next WAL file before it deletes
+    // the previous one, so one must exist, but RocksDB itself does not detect that all are missing.
     if db.latest_sequence_number() > 0 && wal::files(path).is_ok_and(|files| files.is_empty()) {
         return Err(LogError::Corrupt(format!(
             "the *.log files in {} are missing. They hold the newest Raft log entries, not log \
@@ -242,8 +242,9 @@ fn has_free_space(path: &Path, bytes: usize) -> Result<bool, LogError> {
 /// Preallocates WAL files of `bytes` bytes each for RocksDB to recycle. Each flush retires one file, and the
 /// second flush reuses the first file. The filler is log-only data, which replay skips.
 fn preallocate_wal_files(db: &DB, bytes: usize) -> Result<(), LogError> {
-    /// The write size determines the folio size in the page cache, and a sync writes back a whole folio even
-    /// if only a few bytes changed. Writing one page at a time keeps the folios small.
+    /// The size of each filler write: one page. The write size determines the folio size in the page cache,
+    /// and a sync writes back a whole folio even if only a few bytes changed, so small writes keep later
+    /// syncs cheap.
     const CHUNK_BYTES: usize = 4 << 10;
     if bytes == 0 {
         return Ok(());
@@ -266,8 +267,9 @@ fn preallocate_wal_files(db: &DB, bytes: usize) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Reads the recovered log state. Raises its synced index to the highest one in the sync markers past the
-/// point where replay stopped.
+/// Reads the log's metadata after RocksDB has replayed its WAL. Each write batch records the highest index
+/// that was already synced (a sync marker). Markers past the point where replay stopped also count, so that
+/// the caller can detect lost entries.
 fn recover_with_markers(db: &DB, sync_markers: &[wal::WalMarker]) -> Result<RecoveredLog, LogError> {
     let mut recovered = recover(db)?;
     let replayed = db.latest_sequence_number();
@@ -378,8 +380,8 @@ impl LogWriter for RocksWriter {
                 hard_state,
                 synced_through: self.synced,
             };
-            // The sync marker goes first in the batch, so that the WAL scan finds it without reading the
-            // whole record.
+            // The sync marker (the hard state and the highest synced index) goes first in the batch, so that
+            // the corruption check at startup finds it in the WAL without reading the whole record.
             batch.put(meta_key(b'm'), self.mark.encode());
         }
         for entry in tasks.iter().flat_map(|task| &task.entries) {

@@ -23,8 +23,8 @@ impl DataDir {
         let opened = StateStore::open(&self.checkpoint_path())
             .map_err(|error| self.attribute_to_newer_version(error))?;
         if parse_version(&self.recorded_version()) < parse_version(VERSION) {
-            // The file only improves the error messages of older builds, so ignore failures such as a full
-            // disk.
+            // Record this version in the `RELEASE` file. The file only improves the error messages of older
+            // builds, so ignore failures such as a full disk.
             let _ = write_atomic(&self.path().join("RELEASE"), format!("{VERSION}\n").as_bytes());
         }
         Ok(opened)

@@ -215,8 +215,8 @@ impl MetricsEncoder {
                     SeriesValue::Number(value) => {
                         let each = i32::from(*value > 0.0);
                         let sample = Sample {
-                            // Truncate even a counter of seconds, because clients decode `Count` as an
-                            // integer.
+                            // Truncate `Count` even if the counter measures fractional seconds, because API
+                            // clients decode it as an integer.
                             count: number(value.trunc()),
                             sum: *value,
                             extent: (each.into(), each.into()),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// A reason for which a request waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Waiting for the rest of the request body.
+    /// Waiting for the client to send the rest of the HTTP request body.
     Body,
     /// Waiting for a leader that accepts the write.
     Leader,
@@ -22,7 +22,8 @@ pub enum Stage {
     Forward,
     /// Waiting for confirmation that a read is linearizable.
     ReadIndex,
-    /// Waiting for a change, as the client requested. This does not count as server latency.
+    /// Waiting in a blocking query for the data to change. The client requested this wait, so it does not
+    /// count as server latency.
     BlockingQuery,
 }
 
@@ -57,8 +58,8 @@ pub fn enter<T>(trace: &mut RequestTrace, poll: impl FnOnce() -> T) -> T {
     output
 }
 
-/// Runs a request's `work` in another task under a new trace. Returns the output and that trace, which the
-/// caller passes to [`join`].
+/// Records the wait times of `work`, a part of a request that runs in another task, in a new trace. Returns
+/// the output and that trace, which the caller merges into the request's trace with [`join`].
 pub async fn with_new_trace<F: Future>(work: F) -> (F::Output, RequestTrace) {
     let mut trace = RequestTrace::default();
     let mut work = pin!(work);

@@ -36,10 +36,10 @@
 //! drop the task that owns a waiter, which locks the table.
 
 mod notifier;
-mod slot;
-mod table;
 #[cfg(test)]
 mod tests;
+mod waiter_signal;
+mod waiter_table;
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
@@ -53,8 +53,8 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use self::notifier::Notifier;
-use self::slot::Slot;
-use self::table::{Registration, Span, WaiterTable, Wakers};
+use self::waiter_signal::Slot;
+use self::waiter_table::{Registration, Span, WaiterTable, Wakers};
 
 /// The data that a blocking query watches.
 #[derive(Debug, Clone, Copy)]
@@ -63,7 +63,7 @@ pub enum Topic<'a> {
     Key(&'a [u8]),
     /// All KV keys that start with a prefix.
     Prefix(&'a [u8]),
-    /// A non-KV row, or all rows of its kind if the key is empty.
+    /// A non-KV record, such as a node or session, or all records of that kind if the key is empty.
     Row(WatchScope, &'a [u8]),
 }
 
@@ -90,15 +90,16 @@ pub struct Waiter {
 /// Maximum number of waiters that one call to [`Registry::wake`] wakes inline. The watch thread wakes the
 /// rest, because each wake-up takes about a microsecond and would delay the next batch of writes.
 const INLINE_WAITERS_MAX: usize = 16;
-/// Number of separately locked tables for single-key waiters. Chosen to exceed the number of threads that
-/// register.
+/// Number of separately locked tables for waiters on a single key. Exceeds the number of threads that
+/// register waiters, to keep lock contention low.
 const KEY_SHARDS: usize = 32;
 
 const PREFIXES: TableId = TableId(0);
 const ROWS: TableId = TableId(1);
 const FIRST_KEY_SHARD: usize = 2;
 
-/// Identifies a table: the prefix table, the row table, or one shard of the key table.
+/// Identifies one table of waiters: the table for prefixes, the table for non-KV records, or one shard of the
+/// table for single keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct TableId(usize);
 
@@ -191,14 +192,14 @@ impl Registry {
             match *topic {
                 Topic::Key(key) => waiter.add_to_table(TableId::for_key(key), key),
                 Topic::Prefix(prefix) => waiter.add_to_table(PREFIXES, prefix),
-                Topic::Row(area, key) => waiter.add_to_table(ROWS, &row_key(area, key)),
+                Topic::Row(scope, key) => waiter.add_to_table(ROWS, &row_key(scope, key)),
             }
         }
         Ok(waiter)
     }
 
-    /// Wakes the waiters that watch any of these changes. Call it only after publishing the state that
-    /// contains them.
+    /// Wakes the blocking queries that watch any of these changes. Call it only after the state that contains
+    /// the changes is visible to readers.
     pub fn wake(&self, dirty: &[Dirty]) {
         let mut budget = INLINE_WAITERS_MAX;
         for change in dirty {
@@ -214,8 +215,8 @@ impl Registry {
                     self.notify_span(PREFIXES, Span::Prefix(prefix.clone()), &mut budget);
                     self.notify_prefixes(prefix, &mut budget);
                 }
-                Dirty::Row(area, key) => {
-                    let key = Bytes::copy_from_slice(&row_key(*area, key));
+                Dirty::Row(scope, key) => {
+                    let key = Bytes::copy_from_slice(&row_key(*scope, key));
                     self.notify_span(ROWS, Span::Exact(key), &mut budget);
                 }
                 Dirty::All => {
@@ -252,8 +253,8 @@ impl Registry {
         self.shared.woken.load(Ordering::Relaxed)
     }
 
-    /// Wakes the waiters of `span` inline if they fit in `budget`. Otherwise defers the span to the watch
-    /// thread.
+    /// Wakes the waiters on the key or key range `span` on the calling thread if their number fits in
+    /// `budget`. Otherwise leaves them to the watch thread.
     fn notify_span(&self, id: TableId, span: Span, budget: &mut usize) {
         let mut table = self.shared.table(id).lock();
         let waiters = table.count(&span, *budget + 1);
@@ -280,16 +281,18 @@ impl Registry {
     }
 }
 
-/// Returns a row's key in the shared row table: a tag byte for its kind, followed by `key`.
-fn row_key(area: WatchScope, key: &[u8]) -> SmallVec<[u8; 64]> {
+/// Returns the key under which waiters on a non-KV record are stored: a tag byte for the kind of record,
+/// followed by `key`.
+fn row_key(scope: WatchScope, key: &[u8]) -> SmallVec<[u8; 64]> {
     let mut tagged = SmallVec::with_capacity(1 + key.len());
-    tagged.push(area as u8);
+    tagged.push(scope as u8);
     tagged.extend_from_slice(key);
     tagged
 }
 
 impl Waiter {
-    /// Waits until a topic has changed since registration, or since this method last completed.
+    /// Waits until any watched key, prefix or record has changed since registration, or since this method
+    /// last completed.
     ///
     /// Cancel safe: only the poll that returns `Ready` consumes the change.
     pub async fn changed(&mut self) {

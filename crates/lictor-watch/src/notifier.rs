@@ -1,7 +1,9 @@
-//! The watch thread, which wakes the waiters of spans that have too many for the apply thread to wake inline.
+//! The watch thread, which wakes blocking queries when a change affects too many for the apply thread to wake
+//! them itself.
 //!
-//! Pending spans are kept in a set, so repeated changes to one key coalesce into one scan. The set is
-//! bounded. When it is full, the caller scans the span itself, which applies backpressure to writes.
+//! Each changed key or key range (a span) is queued in a set, so repeated changes to one key coalesce into
+//! one scan. The set is bounded. When it is full, the caller scans the span itself, which applies
+//! backpressure to writes.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,12 +12,13 @@ use std::thread::{self, JoinHandle};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::table::Span;
+use super::waiter_table::Span;
 use super::{Shared, TableId};
 
-/// Maximum number of spans queued for the watch thread.
+/// Maximum number of changed keys or key ranges queued for the watch thread.
 const PENDING_SPANS_MAX: usize = 4096;
-/// Number of waiter positions scanned before the table lock is released.
+/// Maximum number of waiters that a scan visits before it releases the table lock, so that it does not block
+/// registrations.
 const POSITIONS_PER_LOCK: usize = 512;
 
 /// Owns the watch thread and its work queue.
@@ -71,8 +74,8 @@ impl Drop for Notifier {
     fn drop(&mut self) {
         self.queue.work.lock().stop = true;
         self.queue.work_available.notify_one();
-        // The watch thread cannot join itself. It runs this code if dropping a waker drops a task that was
-        // the last owner of the registry.
+        // Skip the join if this code runs on the watch thread, which cannot join itself. That happens if the
+        // thread drops a waker whose task was the last owner of the registry.
         let thread = self
             .thread
             .take()
@@ -84,8 +87,8 @@ impl Drop for Notifier {
     }
 }
 
-/// Runs the watch thread. Each iteration takes the whole queue, so that a span that is queued repeatedly
-/// cannot starve the others.
+/// Runs the watch thread. Each iteration takes the whole queue, so that a key that changes constantly cannot
+/// starve the waiters on other keys.
 fn run(shared: &Shared, queue: &WorkQueue) {
     loop {
         let spans = {

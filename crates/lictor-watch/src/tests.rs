@@ -323,7 +323,8 @@ fn spans_beyond_the_queue_limit_are_still_woken() {
 
 #[test]
 fn long_key_matches_despite_worst_case_prefixes() {
-    // Each prefix differs from the key one byte later than the previous one, so the search cannot skip any.
+    // Build the worst case for the prefix search: each watched prefix differs from the key one byte later
+    // than the previous one, so none can be skipped.
     let registry = registry();
     let long = vec![b'm'; 2_000];
     let prefixes: Vec<Vec<u8>> = (0..long.len())
@@ -347,7 +348,8 @@ fn long_key_matches_despite_worst_case_prefixes() {
 fn no_change_between_read_and_wait_is_lost() {
     const READERS: usize = 4;
     const ROUNDS: usize = 3_000;
-    // Register enough idle prefix waiters that the prefix readers are woken by the watch thread.
+    // Register extra waiters on the prefix, so that there are too many to wake inline and the watch thread
+    // wakes the readers.
     let registry = Arc::new(registry());
     let _idle_waiters: Vec<_> = (0..40)
         .map(|_| registry.register(&[Topic::Prefix(b"k/")]).unwrap())
@@ -410,8 +412,8 @@ fn no_change_between_read_and_wait_is_lost() {
 
 #[test]
 fn idle_waiter_uses_little_memory() {
-    // Sum a reference-counted slot, a reference-counted 40-byte key, two words each for the key and list in
-    // the B-tree, and the waiter.
+    // Estimate the memory of one blocking query: its reference-counted change flag and 40-byte key, its
+    // B-tree entry (two words each for the key and the waiter list), and the `Waiter` itself.
     let slot = 16 + size_of::<super::Slot>();
     let key = 16 + 40;
     let entry = (16 + 16) * 3 / 2;

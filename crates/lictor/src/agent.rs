@@ -1,14 +1,14 @@
 //! The agent that `lictor agent` runs.
 
-mod backend;
-mod cluster;
+mod cluster_setup;
 mod listeners;
 mod raft_kv_demo;
 mod reload;
 mod run;
 mod startup;
+mod storage_backend;
 
-#[cfg(not(feature = "durable"))]
-pub(crate) use backend::reject_non_durable_build;
 pub(crate) use run::DEFINITION_VALIDATORS;
 pub(crate) use startup::{run, run_demo};
+#[cfg(not(feature = "durable"))]
+pub(crate) use storage_backend::reject_non_durable_build;

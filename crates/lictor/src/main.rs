@@ -10,7 +10,7 @@ mod agent;
 mod lifecycle;
 #[cfg(feature = "durable")]
 mod recover;
-/// Stub for builds without the `durable` feature, which have no data to recover.
+/// A stub of `lictor recover` for builds without the `durable` feature, which store no data on disk.
 #[cfg(not(feature = "durable"))]
 mod recover {
     pub(crate) fn run(_: &lictor_cli::RecoverArgs, _: &mut dyn std::io::Write) -> anyhow::Result<()> {
@@ -23,8 +23,8 @@ use std::process::ExitCode;
 
 use lictor_cli::Invocation;
 
-/// A server with thousands of blocking queries holds many long-lived small buffers of different sizes.
-/// jemalloc keeps their fragmentation low.
+/// The global allocator. A server with thousands of blocking queries holds many long-lived small buffers of
+/// different sizes, and jemalloc keeps their fragmentation low.
 #[cfg(feature = "durable")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

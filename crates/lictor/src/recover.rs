@@ -102,7 +102,8 @@ fn recover_from(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow:
     Ok(())
 }
 
-/// Reports which data is or may be lost if the cluster is recovered from `newest`.
+/// Prints which writes and sessions are or may be lost if the cluster is recovered from `newest`, the server
+/// with the most up-to-date log.
 fn report_data_loss(
     newest: &SurvivingServer<'_>,
     survivors: &[SurvivingServer<'_>],
@@ -156,7 +157,8 @@ fn names<'a>(servers: impl Iterator<Item = &'a ServerRow>) -> String {
         .join(", ")
 }
 
-/// Performs the same recovery at server startup if `raft/peers.json` exists, as Consul does.
+/// If `raft/peers.json` exists at server startup, makes this server the only member of a new cluster, as
+/// `lictor recover` does. Consul uses the same file for outage recovery.
 pub(crate) fn recover_from_peers_json(dir: &DataDir) -> anyhow::Result<()> {
     let path = dir.raft_log_path().join("peers.json");
     let text = match fs::read(&path) {

@@ -1,5 +1,5 @@
-//! Parsing and evaluating a `?filter` expression must not panic. Eager and lazy validation must give the same
-//! result for every expression that both accept.
+//! Parsing and evaluating a `?filter` expression must not panic. Validating the expression up front and
+//! validating it per row must give the same result for every expression that both modes accept.
 
 #![no_main]
 

@@ -1,7 +1,9 @@
-//! The HTTP/1 framing layer and hyper must agree on where each request begins.
+//! Lictor's HTTP/1 framing layer, which tracks request boundaries in the bytes that hyper reads, must agree
+//! with hyper on where each request begins.
 //!
-//! The target feeds the input to hyper through the framing layer, once byte by byte and once in larger reads.
-//! hyper must parse the same requests both times, and the framing layer must never lose track of the stream.
+//! The fuzz target feeds the input to hyper through the framing layer, once byte by byte and once in larger
+//! reads. hyper must parse the same requests both times, and the framing layer must never lose track of the
+//! stream.
 
 #![no_main]
 
@@ -16,7 +18,8 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-// The module is private to its crate, and depends on nothing else in it.
+// Include the source file by path, because the module is private to `lictor-http`. It depends on nothing else
+// in that crate.
 #[path = "../../../crates/lictor-http/src/wire/framing.rs"]
 mod framing;
 
@@ -37,7 +40,7 @@ fn parse_requests(input: &[u8], read_len: usize) -> Vec<(String, Bytes)> {
         framing.on_request_start(length.map_or(BodyLength::Chunked, BodyLength::Exact));
         assert!(
             framing.has_buffered() || !framing.is_within_head(),
-            "framing lost track of the stream"
+            "the HTTP framing layer lost track of the request boundaries"
         );
         let requests = &requests;
         async move {

@@ -6,8 +6,12 @@
 use bytes::{Buf as _, Bytes, BytesMut};
 use lictor_proto::Command;
 
-// The module is private to its crate, and depends on nothing else in it.
-#[expect(dead_code, reason = "the target does not read from sockets")]
+// Include the source file by path, because the module is private to `lictor-peer`. It depends on nothing else
+// in that crate.
+#[expect(
+    dead_code,
+    reason = "the fuzz target does not use the functions that read from sockets"
+)]
 #[path = "../../../crates/lictor-peer/src/wire.rs"]
 mod wire;
 
@@ -29,12 +33,14 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// Checks the body of a request as a log entry, which is how a follower forwards a write.
+/// Checks that a peer request body survives a round trip as a Raft log entry. Followers forward writes to the
+/// leader in that encoding.
 fn check_entry(body: Bytes) {
     if let Ok(Some(command)) = Command::from_entry_bytes(body) {
         let encoded = Bytes::from(command.clone().to_entry_bytes());
         let decoded = Command::from_entry_bytes(encoded.clone()).ok().flatten();
-        // Compares bytes, because a command can contain a NaN.
+        // Compare the encoded bytes instead of the commands, because a command can contain a NaN, which is
+        // not equal to itself.
         assert_eq!(
             decoded.map(Command::to_entry_bytes).as_deref(),
             Some(&encoded[..])

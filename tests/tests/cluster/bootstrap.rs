@@ -228,8 +228,8 @@ fn servers_move_to_new_ports_one_at_a_time() -> Result<()> {
             cluster.server_mut(moved).relaunch_with_config(node_config)?;
             cluster.await_ready()?;
             cluster.await_leader(&[0, 1, 2])?;
-            // Wait until every server knows the new address. Until then only servers contacted directly know
-            // it, and one of those restarts next.
+            // Wait until every server knows the moved server's new address. At first only the servers that it
+            // contacted directly know it, and one of those may be the next to restart.
             for number in cluster.all() {
                 await_address(cluster.server(number), cluster.server(moved))?;
             }

@@ -104,8 +104,8 @@ fn server_catches_up_after_missing_many_writes() -> Result<()> {
     })
 }
 
-/// The follower's log is intact, but the other servers keep only the last two of the snapshot files that the
-/// log refers to.
+/// A follower that missed three snapshot restores must catch up, although it cannot replay them all: each
+/// restore's Raft log entry refers to a snapshot file, and the other servers keep only the last two files.
 #[test]
 fn server_paused_during_three_restores_catches_up() -> Result<()> {
     with_cluster(3, |cluster| {
@@ -139,7 +139,8 @@ fn server_paused_during_three_restores_catches_up() -> Result<()> {
     })
 }
 
-/// The missed entries exceed the limit on bytes in flight to one follower.
+/// A paused follower must catch up without an election, even if the Raft log entries that it missed exceed
+/// the limit on bytes in flight to one follower.
 #[test]
 fn paused_follower_catches_up_with_large_values_without_election() -> Result<()> {
     with_cluster(3, |cluster| {
@@ -147,7 +148,8 @@ fn paused_follower_catches_up_with_large_values_without_election() -> Result<()>
     })
 }
 
-/// Returns whether the term stayed the same. If it did, no write may have failed.
+/// Pauses a follower, writes large values, and checks that it catches up. Returns whether the Raft term
+/// stayed the same, in which case it also checks that no write failed.
 fn catch_up_with_large_values(cluster: &Cluster, load: &str) -> Result<bool> {
     const VALUES: usize = 300;
     let value = |n: usize| format!("{n:4}").repeat(125 << 10);

@@ -74,7 +74,8 @@ fn stalled_readers_do_not_block_other_clients() -> Result<()> {
         let mut stalled = stalled.collect::<Result<Vec<_>>>()?;
         let mut before = 0;
         wait_until("the readers to stall", TIMEOUT, || {
-            // The metrics response counts as sent bytes too, so allow some growth.
+            // Treat slight growth as stalled, because the metrics response itself adds to the sent-bytes
+            // counter.
             let now = sent_bytes(&agent)?;
             let is_stalled = now - before < 1_000_000;
             before = now;
@@ -118,7 +119,8 @@ fn raise_fd_limit(count: u64) -> bool {
 
 #[test]
 fn client_agent_forwards_thousands_of_blocking_queries() -> Result<()> {
-    // More than one connection to a server can carry.
+    // Number of blocking queries to open: more than one connection from the client agent to a server can
+    // multiplex.
     const QUERIES: usize = 4500;
     if !raise_fd_limit(2 * QUERIES as u64) {
         return skip("needs a higher open file limit; raise `ulimit -Hn`");
@@ -190,11 +192,12 @@ fn client_agent_at_capacity_rejects_large_requests_and_serves_small_ones() -> Re
             Ok(stream)
         };
 
-        // Exceed the limit slightly, because a probe request may take a slot before all uploads have one.
+        // Start slightly more uploads than the limit on streamed bodies, because the test's own probe request
+        // may briefly take a slot and get an upload rejected.
         let uploads = (0..MAX_STREAMED_BODIES + 50)
             .map(start_upload)
             .collect::<Result<Vec<_>>>()?;
-        // A request body may stall for 30 s before it times out.
+        // The uploads hold their slots for 30 s, until their stalled request bodies time out.
         wait_until(
             "the client agent to reject large requests with 429",
             Duration::from_secs(25),
@@ -215,7 +218,8 @@ fn client_agent_at_capacity_rejects_large_requests_and_serves_small_ones() -> Re
     })
 }
 
-/// The server is paused, as on an overloaded machine, and resumes after the client has timed out.
+/// A write that a client agent forwards to a paused server, as on an overloaded machine, must not be applied
+/// if the API client times out before the server resumes.
 #[test]
 fn write_abandoned_by_client_is_not_applied_later() -> Result<()> {
     with_cluster(1, |cluster| {

@@ -118,7 +118,8 @@ fn truncated_body_gets_same_error_from_client_agent_and_server() -> Result<()> {
     })
 }
 
-/// Each server is killed once, so the client agent's upstream server is among them.
+/// A client agent must fail over when the server that it forwards requests to dies. The test kills each
+/// server once, so that it is sure to hit that server.
 #[test]
 fn client_agent_fails_over_when_upstream_server_dies() -> Result<()> {
     with_cluster(3, |cluster| {

@@ -53,7 +53,8 @@ fn acknowledged_writes_survive_crash_of_all_servers() -> Result<()> {
     })
 }
 
-/// A client that uses stale reads must not mistake entries that are not yet replayed for deletions.
+/// After a crash, stale reads must not return an older state while the server replays its Raft log. A client
+/// would mistake the missing keys for deletions.
 #[test]
 fn stale_reads_do_not_go_backwards_after_crash_without_leader() -> Result<()> {
     with_cluster(3, |cluster| {
@@ -203,7 +204,8 @@ fn rolling_restart_under_load_fails_no_requests() -> Result<()> {
 #[test]
 fn leadership_transfer_under_load_fails_no_requests() -> Result<()> {
     with_cluster(3, |cluster| {
-        // Include the leader's clients: the old leader responds to writes that its successor commits.
+        // Write through the leader too. Those writes must also succeed, because the old leader responds to
+        // them once its successor commits them.
         let load = Load::start_batching("load", &cluster.http_addrs(&[0, 1, 2]));
         let mut timeouts = 0;
         for _ in 0..5 {
@@ -215,7 +217,8 @@ fn leadership_transfer_under_load_fails_no_requests() -> Result<()> {
                 &[],
                 b"",
             )?;
-            // A target that is starved of CPU may miss the transfer. Tolerate one timeout.
+            // The target server of a leadership transfer may not take over before the timeout if it is
+            // starved of CPU. Tolerate one timeout.
             let timed_out = response.text() == "leadership transfer timeout";
             timeouts += usize::from(timed_out);
             ensure!(
@@ -233,7 +236,8 @@ fn leadership_transfer_under_load_fails_no_requests() -> Result<()> {
     })
 }
 
-/// A request sent to a paused server, which finds it in its socket on resuming. The response is read later.
+/// A connection whose request was sent to a paused server. The server receives the request when it resumes,
+/// and the test reads the response later.
 struct PendingRequest(TcpStream);
 
 impl PendingRequest {
@@ -253,7 +257,8 @@ impl PendingRequest {
     }
 }
 
-/// The old leader's lease has expired, even if it still considers itself the leader right after resuming.
+/// A leader that was paused during an election must not serve stale reads or grant locks on resuming. It may
+/// still consider itself the leader, but its leader lease has expired.
 #[test]
 fn resumed_old_leader_serves_no_stale_reads_and_grants_no_locks() -> Result<()> {
     with_cluster(3, |cluster| {

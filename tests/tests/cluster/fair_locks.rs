@@ -1,4 +1,5 @@
-//! Fair locks in a cluster: the holder, the waiters and their order survive the failure of any server.
+//! Fair locks (etcd-style FIFO locks with a TTL) in a cluster: the holder, the waiters and their order
+//! survive the failure of any server.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -52,7 +53,7 @@ fn join_request(pending: thread::JoinHandle<Result<Response>>) -> Result<Respons
         .map_err(|_| anyhow!("the client thread panicked"))?
 }
 
-/// Returns the values of the holder and the waiters, in queue order.
+/// Returns the `value` with which the fair lock's holder and each waiter identified itself, in queue order.
 fn lock_queue(server: &Server) -> Result<Vec<String>> {
     let entries = server.get("/v1/fair-locks")?.json()?;
     let entries = entries
@@ -139,7 +140,8 @@ fn waiter_is_removed_when_client_disconnects_from_follower() -> Result<()> {
     })
 }
 
-/// The follower keeps reporting its waiters to the current leader, which keeps them alive beyond their TTL.
+/// Lock waiters connected to a follower outlive their TTL and a leader change, because the follower keeps
+/// reporting them as alive to the current leader.
 #[test]
 fn waiters_on_follower_outlive_their_ttl_and_the_leader() -> Result<()> {
     with_fair_lock_cluster(|cluster| {
@@ -180,7 +182,8 @@ fn waiters_on_follower_outlive_their_ttl_and_the_leader() -> Result<()> {
     })
 }
 
-/// An acknowledged renewal survives a leader change. A lease that is not renewed expires, but never early.
+/// An acknowledged renewal of a fair lock survives a leader change. A lock that is not renewed expires, but
+/// never before its TTL.
 #[test]
 fn lock_survives_leader_crash_and_does_not_expire_early() -> Result<()> {
     const TTL: Duration = Duration::from_secs(3);
@@ -205,7 +208,8 @@ fn lock_survives_leader_crash_and_does_not_expire_early() -> Result<()> {
     })
 }
 
-/// A client that reconnects with the same value keeps its position. The other waiters expire.
+/// When a server crashes, its lock waiters stay queued for their TTL. A client that reconnects with the same
+/// `value` keeps its position, and the other waiters expire.
 #[test]
 fn waiters_of_crashed_server_are_kept_for_their_ttl() -> Result<()> {
     with_fair_lock_cluster(|cluster| {
@@ -244,20 +248,21 @@ fn waiters_of_crashed_server_are_kept_for_their_ttl() -> Result<()> {
 
 const CLIENTS: usize = 1000;
 
-/// Observations shared by all client threads.
+/// Lock holders and acquisition order as observed by all client threads, for checking mutual exclusion and
+/// FIFO order.
 #[derive(Default)]
 struct Observations {
     holders: AtomicUsize,
     overlaps: AtomicUsize,
     done: AtomicUsize,
-    /// Lock index and client number of each holder, in grant order.
+    /// Fair lock index and client number of each holder, in the order in which they acquired the lock.
     order: Mutex<Vec<(u64, usize)>>,
     attempts: AtomicU64,
 }
 
 impl Observations {
-    /// Acquires the lock, records the grant and releases the lock. Retries on the next server after a
-    /// failure.
+    /// Acquires the lock, records this client as its holder and releases the lock. Retries on the next server
+    /// after a failure.
     fn acquire_and_release(&self, number: usize, servers: &[SocketAddr], deadline: Instant) -> Result<()> {
         let mut at = number;
         let mut send = |method: &str, path: String| loop {
@@ -265,7 +270,8 @@ impl Observations {
             let target = format!("/mod/v2/lock/{path}");
             match client(servers[at % servers.len()]).request(method, &target, &[], b"") {
                 Ok(response) if response.status != 500 => return Ok(response),
-                // The server is down, or the cluster has not yet elected a new leader.
+                // The request failed because the server is down or there is no leader yet. Retry until the
+                // deadline.
                 failed if Instant::now() >= deadline => return failed,
                 _ => {
                     at += 1;
@@ -375,7 +381,8 @@ fn check_grant_order(observations: &Observations, waiters: &[Value]) -> Result<(
     Ok(())
 }
 
-/// By the time a leader exists again, the client may rely on a lease that it has requested since.
+/// An acquire request that timed out while there was no leader must not be applied later. Its shorter TTL
+/// would replace the TTL that the lock holder relies on.
 #[test]
 fn request_abandoned_without_leader_does_not_shorten_lease() -> Result<()> {
     with_fair_lock_cluster(|cluster| {
@@ -405,7 +412,8 @@ fn request_abandoned_without_leader_does_not_shorten_lease() -> Result<()> {
     })
 }
 
-/// A waiter with `ttl=0` whose client is gone would otherwise hold the lock forever.
+/// An acquire request that failed during a quorum loss but is committed afterwards must be removed from the
+/// lock queue. With `ttl=0` (no expiry) and no client, it would otherwise hold the lock forever.
 #[test]
 fn failed_request_committed_after_long_outage_is_removed_from_queue() -> Result<()> {
     with_fair_lock_cluster(|cluster| {

@@ -61,8 +61,8 @@ struct Observations {
 }
 
 impl Observations {
-    /// Acquires the lock, records the grant and releases the lock. Retries on the next server after a
-    /// failure.
+    /// Acquires the lock, records this session as its holder and releases the lock. Retries on the next
+    /// server after a failure.
     fn acquire_and_release(
         &self,
         number: usize,
@@ -75,7 +75,8 @@ impl Observations {
             let target = format!("/v1/kv/l?{query}");
             match client(servers[at % servers.len()]).put(&target, session) {
                 Ok(response) if response.status == 200 => return Ok(response),
-                // The server is down, or the cluster has not yet elected a new leader.
+                // The request failed because the server is down or there is no leader yet. Retry until the
+                // deadline.
                 failed if Instant::now() >= deadline => return failed,
                 _ => {
                     at += 1;

@@ -9,24 +9,24 @@ mod catch_up;
 mod client_agent_acl;
 mod client_agent_isolation;
 mod client_agents;
+mod crash_and_disk_faults;
 mod failover;
 mod fair_locks;
-mod faults;
+mod fault_injection_shim;
 mod keyring;
 mod lock_queues;
-mod maintenance;
 mod membership;
 mod metrics;
 mod mutual_tls;
 mod partitions;
-mod preload_shim;
 mod quick_start;
 mod recovery;
 mod request_forwarding;
 mod rpc_port;
 mod security_guide;
+mod server_maintenance;
 mod sessions;
-mod stalls;
+mod thread_and_clock_stalls;
 mod upgrade;
 mod wan_membership;
 
@@ -55,8 +55,8 @@ fn with_cluster(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> 
         })
 }
 
-/// Waits for the servers to converge, checks each worker's history against the stored keys, and prints
-/// statistics.
+/// Waits for the servers to converge, checks each write worker's recorded writes against the stored keys, and
+/// prints statistics.
 fn verify_histories(cluster: &Cluster, among: &[usize], histories: &[WriteHistory]) -> Result<()> {
     let stored = cluster.await_convergence(among)?;
     for history in histories {
@@ -85,7 +85,7 @@ fn term(cluster: &Cluster, number: usize) -> Result<u64> {
     Ok(term.parse()?)
 }
 
-/// Checks that no write of a load failed or had an unknown outcome.
+/// Checks that no write recorded in `histories` failed or had an unknown outcome.
 fn ensure_no_failed_writes(histories: &[WriteHistory], when: &str) -> Result<()> {
     let failed: u64 = histories.iter().map(|history| history.indeterminate).sum();
     let last = histories.iter().map(|history| history.last_error.as_str());

@@ -15,7 +15,8 @@ fn await_peer_count(cluster: &Cluster, at: usize, count: usize) -> Result<()> {
     })
 }
 
-/// The wiped server has a new Raft ID. It replaces its old entry once the leader considers that entry dead.
+/// A server whose data directory was wiped rejoins with a new Raft ID. It replaces the old member of the same
+/// name once the leader considers that member dead.
 #[test]
 fn wiped_server_rejoins_under_same_name() -> Result<()> {
     with_cluster(3, |cluster| {

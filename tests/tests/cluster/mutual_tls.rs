@@ -115,8 +115,9 @@ fn servers_accept_only_certificates_from_their_ca() -> Result<()> {
     })
 }
 
-/// Rotation has three steps: trust both CAs, present certificates from the new CA, and remove the old CA. A
-/// server that restarts afterwards can reach the others only if they have reloaded each step.
+/// CA rotation has three steps: trust both CAs, present certificates from the new CA, and remove the old CA.
+/// To verify that running servers reloaded each step, the test restarts one server, which must still reach
+/// them.
 #[test]
 fn ca_can_be_rotated_without_restart() -> Result<()> {
     if lictor_tests::is_consul()? {

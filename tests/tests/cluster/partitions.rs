@@ -17,7 +17,7 @@ const SUBNET_SIZE: u8 = 64;
 /// A router namespace with a link to each server and one to the test. Deleted on drop.
 struct Network {
     tag: String,
-    /// The second and third octets of every address, and the first value of the fourth.
+    /// The test network's base IPv4 address: its second, third and fourth octets.
     base: (u8, u8, u8),
     servers: u8,
 }
@@ -227,7 +227,8 @@ fn partitioned_follower_does_not_disrupt_the_leader() -> Result<()> {
     with_network(|network, cluster| without_election(|load| partition_follower(network, cluster, load)))
 }
 
-/// Returns whether the term stayed the same. If it did, no write may have failed.
+/// Partitions a follower under write load. Returns whether the Raft term stayed the same, in which case it
+/// also checks that no write failed.
 fn partition_follower(network: &Network, cluster: &Cluster, load: &str) -> Result<bool> {
     let leader = cluster.await_leader(&[0, 1, 2])?;
     let term = crate::term(cluster, leader)?;

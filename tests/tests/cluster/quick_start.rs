@@ -19,7 +19,8 @@ struct Network(String);
 impl Network {
     /// Creates the namespace. Returns `None` if network namespaces are not permitted.
     fn new() -> Option<Self> {
-        // Concurrent tests in one process each need a unique name.
+        // Counter that gives each network namespace a unique name, because tests in one process run
+        // concurrently.
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let network = Self(format!("ltdocs{:x}-{number}", std::process::id()));
@@ -211,7 +212,7 @@ fn quick_start_cluster_survives_crash_of_any_server() -> Result<()> {
     kill_each_server(&shell).inspect_err(|_| {
         for number in 0..3 {
             let log = fs::read_to_string(shell.log(number)).unwrap_or_default();
-            // Ignore errors, because the test is already failing.
+            // Print the server's log for diagnosis. Ignore write errors, because the test is already failing.
             let _ = writeln!(std::io::stderr(), "server {number}:\n{log}");
         }
     })

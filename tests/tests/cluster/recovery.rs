@@ -1,4 +1,5 @@
-//! Recovery from permanent quorum loss, and detection of stale data directories (log reversion).
+//! Recovery from permanent quorum loss, and detection of stale data directories, such as one restored from an
+//! old backup.
 
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use lictor_tests::{Cluster, Load, run_binary, wait_until, wipe_data_dir};
 
-use crate::maintenance::{
+use crate::server_maintenance::{
     acquire_health_checked_lock, await_log_text, await_release, await_voters, voters, with_expanded_cluster,
 };
 use crate::{TIMEOUT, verify_histories, with_cluster};
@@ -77,7 +78,8 @@ fn recovery_from_one_survivor_keeps_its_whole_log() -> Result<()> {
     })
 }
 
-/// The checkpoint lags up to 30 s behind the log, so only the log has the new members.
+/// `lictor recover` must take recently joined servers into account. Only the Raft log lists them, because the
+/// on-disk state checkpoint lags up to 30 s behind it.
 #[test]
 fn recovery_accounts_for_recently_joined_servers() -> Result<()> {
     with_expanded_cluster(|cluster| {
@@ -118,7 +120,7 @@ fn recovery_from_two_of_three_directories_loses_no_writes() -> Result<()> {
     })
 }
 
-/// Consul's manual recovery procedure.
+/// Consul's manual recovery procedure, a `peers.json` file, works for a single surviving server.
 #[test]
 fn peers_json_recovers_a_single_server() -> Result<()> {
     with_cluster(3, |cluster| {
@@ -171,12 +173,13 @@ fn copy_data_dir(cluster: &mut Cluster, number: usize) -> Result<()> {
     cluster.await_ready()
 }
 
-/// Copies a server's data directory, then writes until every server knows that it has acknowledged later
-/// entries.
+/// Copies a server's data directory, then makes the copy stale: writes until all servers know that this
+/// server has acknowledged Raft log entries that the copy lacks.
 fn make_stale_copy(cluster: &mut Cluster, number: usize) -> Result<()> {
     copy_data_dir(cluster, number)?;
     write(cluster, number, "later")?;
-    // Acknowledged positions spread with the heartbeats. No API shows when they have arrived, so sleep.
+    // Heartbeats carry the log position that each server has acknowledged to the other servers. No API shows
+    // when it has arrived, so sleep between writes.
     for _ in 0..10 {
         std::thread::sleep(Duration::from_millis(100));
         wait_until("a write to succeed", TIMEOUT, || {
@@ -288,8 +291,8 @@ fn last_running_follower_serves_its_first_stale_read() -> Result<()> {
     })
 }
 
-/// According to the copy, the server is the only voter. It could elect itself and grant the same locks as the
-/// real leader.
+/// A server restored from an old copy of its data directory, in which it is the only voter, must not elect
+/// itself. It could otherwise grant the same locks as the real leader.
 #[test]
 fn stale_single_node_data_dir_does_not_cause_split_brain() -> Result<()> {
     with_cluster(1, |cluster| {
@@ -324,7 +327,8 @@ fn stale_single_node_data_dir_does_not_cause_split_brain() -> Result<()> {
     })
 }
 
-/// The server's checkpoint still lists it as the only member.
+/// The server that bootstrapped the cluster must wait for the members that joined recently when it restarts,
+/// although its on-disk state checkpoint still lists it as the only member.
 #[test]
 fn first_server_waits_for_recently_joined_members() -> Result<()> {
     with_expanded_cluster(|cluster| {
@@ -352,8 +356,8 @@ fn recovery_accepts_data_dir_known_to_be_stale() -> Result<()> {
             cluster.server_mut(number).relaunch()?;
         }
         await_log_text(cluster, 2, "data directory is stale")?;
-        // The read returns after the wait for a leader times out. By then the server has persisted the log
-        // reversion.
+        // Use a read as a delay: it returns once its wait for a leader times out. By then the server has
+        // recorded on disk that its data directory is stale.
         wait_until("the server to respond", TIMEOUT, || {
             cluster.server(2).get("/v1/kv/k").map(Some)
         })?;

@@ -302,7 +302,8 @@ fn without_quorum_writes_fail_and_stale_reads_succeed() -> Result<()> {
     })
 }
 
-/// Some response bodies repeat the query metadata of the headers.
+/// Some responses report `KnownLeader` in the body as well as in the `X-Consul-KnownLeader` header. The two
+/// must agree.
 #[test]
 fn known_leader_in_body_matches_header() -> Result<()> {
     with_cluster(2, |cluster| {

@@ -94,8 +94,8 @@ fn invalid_connections_are_closed_and_leak_no_resources() -> Result<()> {
     with_cluster(3, |cluster| {
         cluster.await_leader(&[0, 1, 2])?;
         let baseline = open_fds(cluster)?;
-        // There are no writes, so any growth comes from the connections. The first round is a warm-up that
-        // allocates long-lived buffers and threads.
+        // Run one warm-up round before measuring memory, so that long-lived buffers and threads are
+        // allocated. There are no writes, so any later growth comes from the invalid connections.
         flood_ports(cluster, || Ok(()))?;
         let memory = resident_kib(cluster)?;
 
@@ -128,7 +128,8 @@ fn invalid_connections_do_not_disrupt_writes() -> Result<()> {
     })
 }
 
-/// Returns whether the term stayed the same. If it did, no write may have failed.
+/// Floods the ports with invalid connections under write load. Returns whether the Raft term stayed the same,
+/// in which case it also checks that no write failed.
 fn flood_ports_under_load(cluster: &Cluster, load: &str) -> Result<bool> {
     let leader = cluster.await_leader(&[0, 1, 2])?;
     let term = crate::term(cluster, leader)?;

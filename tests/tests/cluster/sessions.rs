@@ -106,7 +106,8 @@ impl Renewals {
 #[test]
 fn renewed_session_survives_successive_failovers() -> Result<()> {
     with_short_ttl_cluster(|cluster| {
-        // Use no node checks, because a killed server is marked as failed before it restarts.
+        // Create the session without node checks. A killed server is marked as failed before it restarts,
+        // which would invalidate a session that depends on its check.
         let session = cluster
             .server(0)
             .create_session(r#"{"TTL":"3s","NodeChecks":[]}"#)?;
@@ -141,7 +142,8 @@ fn remaining_ms(server: &Server, query: &str, kind: &str, name: &str) -> Result<
     remaining.with_context(|| format!("no remaining time for {name} in {kind}: {}", response.text()))
 }
 
-/// Only the leader knows the deadlines, so the other agents forward the request to it.
+/// Every agent must report the time until sessions and locks expire. Only the leader knows the deadlines, so
+/// the other agents forward the request to it.
 #[test]
 fn every_agent_reports_remaining_session_and_lock_times() -> Result<()> {
     with_short_ttl_cluster(|cluster| {
@@ -274,8 +276,8 @@ fn server_failure_invalidates_only_its_own_sessions() -> Result<()> {
     })
 }
 
-/// On resuming, the old leader has not heard from any server for the whole failure timeout. It must step down
-/// before it marks them as failed.
+/// A leader that resumes after a long pause has not heard from any server for the whole failure timeout. It
+/// must step down instead of marking them as failed.
 #[test]
 fn resumed_old_leader_does_not_mark_servers_as_failed() -> Result<()> {
     with_short_ttl_cluster(|cluster| {
@@ -319,7 +321,8 @@ fn resumed_old_leader_does_not_mark_servers_as_failed() -> Result<()> {
     })
 }
 
-/// Session expiry has reserved proposal capacity, so client writes cannot starve it.
+/// Sessions must expire on time under write overload. The leader reserves Raft proposal capacity for expiry,
+/// so client writes cannot starve it.
 #[test]
 fn session_expires_on_time_under_write_overload() -> Result<()> {
     const WRITERS: usize = 110;

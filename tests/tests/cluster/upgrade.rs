@@ -7,10 +7,11 @@ use anyhow::{Result, ensure};
 use lictor_tests::{Cluster, Load, Server, ServerOptions, run_binary, skip, wait_until};
 use rustix::process::Signal;
 
-use crate::maintenance::{await_healthy, await_log_text};
+use crate::server_maintenance::{await_healthy, await_log_text};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories};
 
-/// Returns the binary of the upgrade baseline, if `$LICTOR_BASELINE` names one.
+/// Returns the binary of the older build to upgrade from (the upgrade baseline), if `$LICTOR_BASELINE` names
+/// one.
 fn baseline_binary() -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os("LICTOR_BASELINE")?);
     path.exists().then_some(path)
@@ -71,7 +72,8 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
             load.await_more(100)?;
             verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
 
-            // Rollback is no longer possible. The baseline logs the rejection that the other servers send.
+            // Once the cluster version has increased, rollback is no longer possible. The other servers
+            // reject a server that runs the older build, and it logs their reason.
             cluster.server_mut(0).kill()?;
             cluster.server_mut(0).relaunch_as(Some(baseline))?;
             await_log_text(cluster, 0, "upgrade that server")
@@ -111,7 +113,7 @@ fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
 }
 
 /// Writes `row` to a server of this build and saves a snapshot. Checks that restoring it fails in a cluster
-/// that still includes the upgrade baseline.
+/// in which a server still runs the older build (the upgrade baseline).
 fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
@@ -127,7 +129,7 @@ fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> 
     let snapshot = newer.temp_dir().join("archive").display().to_string();
     std::fs::write(&snapshot, newer.get("/v1/snapshot?token=root")?.body)?;
     // Server 0 is the only voter, so it stays the leader.
-    crate::stalls::voter_and_learner()?.run_test(|cluster| {
+    crate::thread_and_clock_stalls::voter_and_learner()?.run_test(|cluster| {
         for number in [0, 1] {
             cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
         }

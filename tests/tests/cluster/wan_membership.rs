@@ -73,7 +73,8 @@ fn wan_join_shares_membership_but_does_not_forward_requests() -> Result<()> {
                 let all = [("far.dc2", 1), ("server-0.dc1", 1), ("server-1.dc1", 1)];
                 await_members(local, &all)?;
                 await_members(other.server(0), &all)?;
-                // These agents learn about the remote server only from the server that it joined.
+                // The second server and the client agent learn about the other datacenter's server only
+                // indirectly, from the local server that it joined.
                 await_members(cluster.server(1), &all)?;
                 await_members(&agent, &all)?;
                 let remote_members = members(local, "&filter=Tags.dc+==+dc2")?;

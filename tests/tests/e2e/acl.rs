@@ -428,7 +428,8 @@ fn acl_explain_for_another_token_requires_acl_read() -> Result<()> {
     Ok(())
 }
 
-/// Returns a request target and body that are valid enough to reach the endpoint's ACL check.
+/// Returns a request path with query string, and a body, that are valid enough to reach the endpoint's ACL
+/// check.
 fn sample_request(path: &str, method: &str, session: &str, query: &str) -> (String, &'static str) {
     let id = "11111111-2222-4333-8444-555555555555";
     let id_paths = ["acl/binding-rule/", "acl/policy/", "acl/role/", "acl/token/"];

@@ -23,9 +23,9 @@ const RULES: &str = r#"
 struct AclFixture {
     acl_server: AclServer,
     token: String,
-    /// A session on the secret node. It holds `secret/lock`.
+    /// ID of a session on the node named `secret`. The session holds the lock on the key `secret/lock`.
     session: String,
-    /// ID of the secret prepared query.
+    /// ID of the prepared query that the restricted token may not read.
     query: String,
 }
 
@@ -74,7 +74,7 @@ impl AclFixture {
             acl_server.admin_request("PUT", "/v1/acl/role", &role)?;
             ids = vec![session, query];
         }
-        // Also register an open service on the secret node.
+        // Also register a service that the restricted token may read, on the node that it may not read.
         let open_on_secret_node = json!({"Node": SECRET, "Address": "192.0.2.1", "Service": {"Service": "open", "Meta": {"of": SECRET}}});
         acl_server.admin_request("PUT", "/v1/catalog/register", &open_on_secret_node)?;
         let (token, _) = acl_server.create_token("of-the-guest", RULES)?;
@@ -97,8 +97,8 @@ fn reveals_secret(target: &str, response: &Response) -> bool {
         .map(|(name, value)| format!("{name}: {value}\n"));
     let mut text = headers.chain([response.text()]).collect::<String>();
     if target.ends_with("/execute") {
-        // As in Consul, any client that knows a query can execute it and learn its service name. Only the
-        // resulting nodes are filtered.
+        // As in Consul, any client that knows a prepared query's name or ID can execute it and learn its
+        // service name. ACLs filter only the resulting nodes, so check only those.
         text = response.json().map_or(text, |found| found["Nodes"].to_string());
     }
     text.contains(SECRET) || text.contains(SECRET_BASE64)
@@ -140,7 +140,8 @@ fn paths(fixture: &AclFixture) -> Vec<String> {
     paths
 }
 
-/// Reads whose query parameters select other forms of keys, locks and lists.
+/// Additional read requests to check for leaks. Their query parameters select other response formats for
+/// keys, locks and lists.
 const PARAMETERIZED_READS: [&str; 27] = [
     "/v1/kv/secret?raw",
     "/v1/kv/secret?explain",
@@ -201,7 +202,8 @@ fn no_endpoint_reveals_unreadable_data() -> Result<()> {
         revealing += usize::from(privileged.status == 200 && reveals_secret(&target, &privileged));
         for token in [&*token, ""] {
             let response = fixture.acl_server.request(token, method, &target, body)?;
-            // Check only successful responses, because an error repeats the requested name.
+            // Check only successful responses for leaks, because an error message repeats the secret name
+            // that the request itself supplied.
             if response.status == 200 && reveals_secret(&target, &response) {
                 leaks.push(format!("{method} {target} {body}: {}", response.text()));
             }
@@ -306,8 +308,8 @@ fn event_stream_is_filtered_like_a_list() -> Result<()> {
     Ok(())
 }
 
-/// Writes that the restricted token must be denied. `OWN` is replaced by its own session, `HELD` by the
-/// secret session, and `QUERY` by the secret query.
+/// Writes that the restricted token must be denied. The placeholder `OWN` stands for the token's own session,
+/// `HELD` for the session that it may not access, and `QUERY` for the prepared query that it may not access.
 const WRITES: [(&str, &str, &str); 31] = [
     ("PUT", "/v1/kv/secret", "x"),
     ("PUT", "/v1/kv/secret?cas=0", "x"),
@@ -453,7 +455,8 @@ fn no_endpoint_modifies_unwritable_data() -> Result<()> {
     Ok(())
 }
 
-/// A `?match` request stops after scanning 100,000 keys and returns a cursor, which is a key name.
+/// The pagination cursor (`X-Lictor-Next`) must not reveal a key that the token may not read. The cursor is a
+/// key name, returned when a `?match` request stops after scanning 100,000 keys.
 #[test]
 fn pagination_cursor_does_not_reveal_hidden_keys() -> Result<()> {
     if lictor_tests::is_consul()? {

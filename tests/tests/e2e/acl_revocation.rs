@@ -75,7 +75,8 @@ fn deleted_initial_management_token_is_not_recreated() -> Result<()> {
             .request(&admin, "DELETE", &format!("/v1/acl/token/{accessor}"), "")?
             .is_true()
     );
-    // The leader runs ACL initialization and token reaping once per second, so wait for several runs.
+    // The leader's once-per-second ACL maintenance (initialization and token reaping) could recreate the
+    // deleted token, so wait for several runs.
     let expires = json!({"ExpirationTTL": "1m", "Description": "passes by"}).to_string();
     let start = std::time::Instant::now();
     wait_until("the leader to run its periodic ACL maintenance", TIMEOUT, || {

@@ -221,7 +221,8 @@ fn full_disk_drops_records_or_fails_requests_per_delivery_guarantee() -> Result<
         ensure!(client.put("/v1/kv/before", "x")?.is_true());
 
         fill_disk(&disk.path("ballast"), 0)?;
-        // A few more records still fit in the file's last page.
+        // The disk is full, but a few more audit records fit in the log file's last page, so keep sending
+        // requests until logging fails.
         wait_until("audit log writes to start failing", TIMEOUT, || {
             client.put("/v1/kv/filler", "x")?;
             Ok(server.log().contains("failed to write audit log").then_some(()))

@@ -1,6 +1,6 @@
 //! ACL auth methods (JWT, Kubernetes and OIDC): only a verified identity can log in and get a token.
 
-mod issuer;
+mod stub_identity_provider;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Client, Response, binary, free_port, is_consul, skip, wait_until};
 use serde_json::{Value, json};
 
-use self::issuer::{JwtSigner, StubServer, now};
+use self::stub_identity_provider::{JwtSigner, StubServer, now};
 use crate::acl::{AclServer, MANAGEMENT_TOKEN, TIMEOUT};
 
 /// Returns the `SecretID` of a token.
@@ -139,8 +139,8 @@ fn login_with_invalid_jwt_is_rejected() -> Result<()> {
     let unsigned = |head: &Value| {
         format!(
             "{}.{}.",
-            issuer::encode(head.to_string()),
-            issuer::encode(valid_claims.to_string())
+            stub_identity_provider::encode(head.to_string()),
+            stub_identity_provider::encode(valid_claims.to_string())
         )
     };
 
@@ -521,7 +521,8 @@ fn oidc_login_works_with_stub_provider() -> Result<()> {
     Ok(())
 }
 
-/// Uses a real OIDC provider. Install it with `scripts/install-deps browser`.
+/// Tests OIDC login against a real provider instead of a stub. Install the provider with
+/// `scripts/install-deps browser`.
 #[test]
 fn oidc_login_works_with_real_provider() -> Result<()> {
     let dir = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;

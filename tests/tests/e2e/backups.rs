@@ -83,7 +83,7 @@ fn file_names(dir: &Path, suffix: &str) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// Returns `Some` if a backed-up log file in `dir` contains `text`.
+/// Returns `Some` if a Raft log file that the snapshot agent backed up to `dir` contains `text`.
 fn is_logged(dir: &Path, text: &str) -> Result<Option<()>> {
     for name in file_names(dir, ".log")? {
         let log = fs::read(dir.join(name))?;
@@ -94,7 +94,8 @@ fn is_logged(dir: &Path, text: &str) -> Result<Option<()>> {
     Ok(None)
 }
 
-/// Writes the test key, waits until the backed-up log contains the value, and returns the key's index.
+/// Writes the test key, waits until the snapshot agent's backup of the Raft log contains the value, and
+/// returns the key's `ModifyIndex`.
 fn write_logged(server: &Server, dir: &Path, value: &str) -> Result<u64> {
     let index = write(server, value)?;
     wait_until("the write to appear in the backed-up log", TIMEOUT, || {
@@ -151,11 +152,13 @@ fn snapshot_agent_does_not_wait_for_its_own_lock_after_outage() -> Result<()> {
     server.relaunch()?;
     server.await_ready()?;
 
-    // The timeout is shorter than the 45 s that the old session and its lock-delay would last.
+    // The snapshot agent must regain its lock without waiting for its old session and lock-delay to expire.
+    // That would take 45 s, longer than this timeout.
     wait_until("the next snapshot to be saved", TIMEOUT / 2, || has_snapshots(2))
 }
 
-/// The thread that saves snapshots also writes to stdout, so a full pipe stalls it like a slow disk.
+/// The snapshot agent must keep its lock while saving a snapshot stalls. The test simulates a slow disk with
+/// a full stdout pipe, which blocks the thread that saves snapshots.
 #[test]
 fn stalled_snapshot_agent_keeps_its_lock() -> Result<()> {
     let server = Server::start()?;

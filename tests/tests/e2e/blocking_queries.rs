@@ -157,8 +157,8 @@ fn timed_out_query_returns_same_index() -> Result<()> {
     Ok(())
 }
 
-/// A query may block only if the client's index is above the tombstone GC horizon. Below it, the client may
-/// have missed a delete.
+/// A blocking query returns immediately if its `?index` is not above the index up to which tombstones have
+/// been garbage-collected, because the client may have missed a delete.
 #[test]
 fn index_1_on_missing_key_returns_immediately() -> Result<()> {
     let server = Server::start()?;
@@ -246,8 +246,8 @@ fn write_wakes_hundreds_of_queries_on_one_key() -> Result<()> {
     Ok(())
 }
 
-/// Spring Cloud Consul clients poll their prefixes one after another, and rely on a response for prefixes
-/// that have no keys.
+/// A blocking query on a prefix without keys must return when other keys change. Spring Cloud Consul clients
+/// poll their prefixes one after another, and would otherwise be stuck on the empty one.
 #[test]
 fn query_on_empty_prefix_wakes_on_other_writes() -> Result<()> {
     let server = Server::start()?;

@@ -15,10 +15,10 @@ use serde_json::json;
 const KEYS: usize = 60_000;
 const READERS: usize = 12;
 const HOLDERS: usize = 4;
-/// Number of renewals per session holder, with a pause after each.
+/// Number of times that each client renews its session, with a pause after each renewal.
 const RENEWALS: usize = 60;
-/// Maximum renewal latency. A debug build on a loaded machine can approach it, whereas renewals that queue
-/// behind list responses take many seconds.
+/// Maximum allowed latency of a session renewal. A debug build on a loaded machine can approach it, whereas
+/// renewals that queue behind large list responses take many seconds.
 const MAX_RENEWAL_LATENCY: Duration = Duration::from_millis(1500);
 
 fn fill(server: &Server) -> Result<()> {
@@ -127,7 +127,8 @@ fn stalled_readers_use_little_memory_and_block_no_requests() -> Result<()> {
     Ok(())
 }
 
-/// Python's standard HTTP client writes the headers and the body separately.
+/// A session renewal must succeed if its body arrives after its headers, as with Python's standard HTTP
+/// client.
 #[test]
 fn renewal_body_may_arrive_in_a_separate_packet() -> Result<()> {
     let server = Server::start()?;

@@ -1,7 +1,7 @@
 //! CLI commands against a running server. Scenarios run with Lictor's CLI and, if available, with Consul's.
 //! Both must produce the same output and exit codes.
 
-mod basic;
+mod consul_subcommands;
 mod demo;
 mod lock;
 mod mirror;

@@ -248,7 +248,7 @@ fn snapshot_migrates_from_consul_and_back() -> Result<()> {
 
     assert_same(&visible_state(&new)?, &before)?;
 
-    // The export warns about features that Consul does not support.
+    // Exporting a snapshot for Consul warns about features that Consul does not support, such as key TTLs.
     send(&new, "/v1/kv/short?ttl=1h", &"x".into())?;
     let template = json!({"SecretID": secret(5), "TemplatedPolicies":
         [{"TemplateName": "builtin/service", "TemplateVariables": {"Name": "db"}}]});
@@ -289,7 +289,7 @@ fn snapshot_migrates_from_consul_and_back() -> Result<()> {
     run(&consul, &["snapshot", "restore", snapshot_path], &second_consul)?;
 
     let (mut after, mut before) = (visible_state(&second_consul)?, before);
-    // In the export, a token's templated policy becomes a regular policy.
+    // In a snapshot exported for Consul, a token's templated policy becomes a regular policy.
     for state in [&mut after, &mut before] {
         let tokens = state[5][1]
             .as_array_mut()

@@ -89,7 +89,7 @@ fn data_files_are_accessible_only_to_the_owner() -> Result<()> {
     let open = accessible_to_others(server.data_dir())?;
     assert!(open.is_empty(), "{open:?}");
 
-    // Simulate the permissions that an older build left.
+    // Simulate a data directory written by an older build, which left its files accessible to other users.
     server.kill()?;
     let data = server.data_dir().to_owned();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
@@ -222,11 +222,11 @@ fn unknown_format_version_is_rejected_without_changes() -> Result<()> {
     Ok(())
 }
 
-/// Adds a column family to the checkpoint, as a newer version might, by appending a record to RocksDB's
-/// manifest.
+/// Adds an unknown column family to the state checkpoint (a RocksDB database), as a newer Lictor version
+/// might, by appending a record to its manifest.
 fn add_column_family(state: &Path) -> Result<()> {
-    // A full record (type 1), with tags for the comparator (1), log number (2), column family ID (200) and
-    // column family name (201).
+    // A RocksDB manifest record of type 1 (unfragmented), with tags for the comparator (1), log number (2),
+    // column family ID (200) and column family name (201).
     let record = b"\x01\x01\x1aleveldb.BytewiseComparator\x02\x00\xc8\x01\x63\xc9\x01\x08tomorrow";
     let masked_sum = crc32c::crc32c(record).rotate_right(15).wrapping_add(0xa282_ead8);
     let manifest = state.join(fs::read_to_string(state.join("CURRENT"))?.trim_end());
@@ -418,7 +418,8 @@ fn data_dir_is_usable_immediately_after_sigkill() -> Result<()> {
     )
 }
 
-/// A log cleanup job might delete the write-ahead log files, because they end in `.log`.
+/// The server must reject a data directory whose write-ahead log files are missing. A log cleanup job might
+/// delete them, because they end in `.log`.
 #[test]
 fn data_dir_with_deleted_wal_files_is_rejected() -> Result<()> {
     let dir = populated_data_dir()?;

@@ -132,7 +132,7 @@ fn repeated_restarts_preserve_state() -> Result<()> {
     Ok(())
 }
 
-/// A restart counts as a renewal: each session gets two TTLs again, and then expires.
+/// A server restart counts as a session renewal: each session expires twice its TTL after the restart.
 #[test]
 fn restart_resets_session_ttls() -> Result<()> {
     let mut server = Server::start()?;

@@ -1,5 +1,5 @@
-//! `/mod/v2/lock` and `/mod/v2/leader`: fair locks and leader election, following the API of etcd's former
-//! modules.
+//! `/mod/v2/lock` and `/mod/v2/leader`: fair locks (FIFO locks with a TTL) and leader election, following the
+//! API of etcd's former lock and leader modules.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -35,7 +35,7 @@ fn acquire(server: &Server, path: &str, form: &str) -> Result<Response> {
     mod_request(server, "POST", &format!("lock/{path}"), form)
 }
 
-/// Returns the lock index from a successful acquire response.
+/// Returns the index that identifies the fair lock's new holder, from a successful acquire response.
 fn granted_index(response: &Response) -> Result<u64> {
     ensure!(response.status == 200, "{} {}", response.status, response.text());
     let index = response
@@ -238,8 +238,8 @@ fn lock_is_granted_in_fifo_order_to_one_waiter_at_a_time() -> Result<()> {
     })
 }
 
-/// The applied index shows how many log entries the release wrote, and the readable sockets show how many
-/// waiters it woke.
+/// Releasing a fair lock with 1,000 waiters must write one Raft log entry and wake one waiter. The test
+/// counts entries with the applied index, and woken waiters by their readable sockets.
 #[test]
 fn release_wakes_one_of_thousand_waiters_with_one_log_entry() -> Result<()> {
     const CLIENTS: usize = 1000;
@@ -472,7 +472,8 @@ fn lock_expires_after_ttl_and_next_holder_gets_full_ttl() -> Result<()> {
     })
 }
 
-/// etcd's implementation passed the lock on at any event on the preceding entry, including a renewal.
+/// Renewing a fair lock must not pass it to the next waiter. etcd's lock module did so, because it treated
+/// any event on the preceding queue entry as a release.
 #[test]
 fn renewal_does_not_grant_lock_to_next_waiter() -> Result<()> {
     with_server(|server| {
@@ -494,7 +495,8 @@ fn renewal_does_not_grant_lock_to_next_waiter() -> Result<()> {
     })
 }
 
-/// etcd's implementation refreshed the directory instead of the entry, and turned a 1 s TTL into a busy loop.
+/// A connected waiter must stay queued beyond its TTL without any Raft log writes. etcd's lock module
+/// refreshed the lock's directory instead of the waiter's key, and turned a 1 s TTL into a busy loop.
 #[test]
 fn waiter_outlives_its_ttl_without_log_writes() -> Result<()> {
     with_server(|server| {
@@ -763,7 +765,8 @@ fn holder_waiters_and_order_survive_crash() -> Result<()> {
         }
         assert_eq!(entries(server)?, before);
         assert_eq!(holder(server, "l?field=index")?, first.to_string());
-        // Each client gets its old position back, regardless of the order in which they reconnect.
+        // Each client gets its old position in the lock queue back, regardless of the order in which the
+        // clients reconnect.
         let again = ["d", "b", "c"]
             .map(|value| PendingRequest::spawn(server, "POST", "lock/l?ttl=600", &format!("value={value}")));
         for value in ["a", "b", "c"] {
@@ -799,7 +802,8 @@ fn abandoned_waiter_expires_after_restart() -> Result<()> {
     })
 }
 
-/// A graceful shutdown must not cost a waiter its position.
+/// A graceful shutdown fails pending acquire requests, but their waiters must keep their positions in the
+/// lock queue.
 #[test]
 fn shutdown_fails_pending_requests_but_keeps_waiters() -> Result<()> {
     with_server(|server| {

@@ -65,8 +65,8 @@ fn empty_prefix_returns_404_except_for_root_key_list() -> Result<()> {
     Ok(())
 }
 
-/// A list's index covers the keys that the separator collapses, so that a blocking query notices changes to
-/// them.
+/// The `X-Consul-Index` of a key list covers the keys that `?separator` collapses, so that a blocking query
+/// notices changes to them.
 #[test]
 fn list_index_covers_keys_collapsed_by_separator() -> Result<()> {
     let server = Server::start()?;
@@ -105,8 +105,9 @@ fn delete_raises_index_of_enclosing_prefix() -> Result<()> {
     Ok(())
 }
 
-/// A prefix's index includes the prefix tombstones of all its ancestors. Otherwise a blocking query on a
-/// longer prefix would miss a recursive delete, as it does in Consul when that prefix has an older tombstone.
+/// A recursive delete must raise the blocking-query index of every longer prefix under the deleted one.
+/// Otherwise a blocking query on such a prefix would miss the delete, as it does in Consul when that prefix
+/// has an older tombstone.
 #[test]
 fn recursive_delete_raises_index_of_longer_prefixes() -> Result<()> {
     if lictor_tests::is_consul()? {

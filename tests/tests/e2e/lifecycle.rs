@@ -62,7 +62,7 @@ fn abandoned_blocking_queries_release_their_connections() -> Result<()> {
         )?;
         polls.push(stream);
     }
-    // Allow for earlier connections that close in the meantime.
+    // Expect slightly fewer connections than were opened, because earlier ones may close in the meantime.
     wait_until(
         "the server to accept the connections",
         Duration::from_secs(10),

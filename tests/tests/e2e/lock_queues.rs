@@ -297,7 +297,7 @@ fn lock_queue_survives_crash_for_sessions_that_retry() -> Result<()> {
         server.put(&format!("/v1/kv/l?release={first}"), "")?;
         assert!(again.join()?.is_true());
         assert_eq!(server.get("/v1/kv/l")?.value()?, b"again");
-        // The third session's client does not reconnect, so its waiter expires.
+        // The third session's client does not reconnect, so its place in the lock queue expires.
         await_lock_queue(server, &[])?;
         Ok(())
     })

@@ -393,7 +393,8 @@ fn slow_operations_are_logged_with_rate_limit() -> Result<()> {
     ] {
         assert!(logged.contains(part), "{part}: {logged}");
     }
-    // The limit is 10 lines per kind in 10 s. A slow machine may need several intervals.
+    // The slow operation log is limited to 10 lines per kind in 10 s. Allow up to 100, because a slow machine
+    // may need several intervals.
     assert!((1..=100).contains(&requests.len()), "{}", requests.len());
     assert!(!slow("slow fsync of the Raft log").is_empty());
     assert!(!slow("slow apply of committed Raft entries").is_empty());

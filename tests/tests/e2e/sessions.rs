@@ -192,7 +192,7 @@ fn unrenewed_session_expires_and_wakes_queries() -> Result<()> {
     while !watch.is_finished() {
         let response = client.put(&format!("/v1/session/renew/{renewed}"), "")?;
         assert_eq!(response.status, 200);
-        // This interval is well within the 10 s TTL.
+        // Renew at an interval well within the session's 10 s TTL.
         std::thread::park_timeout(Duration::from_millis(200));
     }
 

@@ -112,7 +112,7 @@ fn method(request: &HttpRequest) -> &str {
 /// Returns the method in title case (`Get`), as Go's HTTP client writes it in error messages.
 pub(super) fn go_method_name(request: &HttpRequest) -> String {
     let mut chars = method(request).chars();
-    // The method comes from the check definition and can contain any character.
+    // Split by character, not by byte: the method comes from the check definition and may be non-ASCII.
     let first = chars.next().map(|first| first.to_ascii_uppercase());
     let rest = chars.map(|c| c.to_ascii_lowercase());
     first.into_iter().chain(rest).collect()

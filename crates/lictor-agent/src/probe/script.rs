@@ -102,7 +102,7 @@ impl ProcessGroupGuard {
 impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // The process group may have exited already.
+            // Ignore the error: the process group may have exited already.
             let _ = kill_process_group(group, Signal::KILL);
         }
     }

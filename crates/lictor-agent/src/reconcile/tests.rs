@@ -5,7 +5,7 @@ use lictor_state::{Effects, Outcome};
 
 use super::*;
 use crate::definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
-use crate::local::{ScriptPolicy, Source};
+use crate::local_state::{ScriptPolicy, Source};
 
 /// An in-memory catalog that applies the computed commands.
 #[derive(Default)]

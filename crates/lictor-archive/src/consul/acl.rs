@@ -7,7 +7,7 @@ use lictor_proto::v1::{
     PreparedQueryRow,
 };
 
-use super::fields::{Codec, FieldValue, FieldVisitor, Message};
+use super::field_mapping::{Codec, FieldValue, FieldVisitor, Message};
 use crate::msgpack::Value;
 
 /// Seconds from January 1 of year 1 (Go's zero time) to the Unix epoch.
@@ -70,7 +70,8 @@ impl Message for AclPolicyRow {
         fields.field("Description", &mut self.description)?;
         fields.field("Rules", &mut self.rules)?;
         fields.field("Datacenters", &mut self.datacenters)?;
-        // Consul uses the hash as the key of its cache of parsed rules.
+        // Exported policies need a `Hash` field, because Consul uses it as the key of its cache of parsed
+        // rules.
         fields.add_hash();
         fields.field("CreateIndex", &mut self.create_index)?;
         fields.field("ModifyIndex", &mut self.modify_index)

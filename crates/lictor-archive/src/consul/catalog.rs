@@ -10,7 +10,7 @@ use lictor_state::{State, TableRow, fold_name};
 
 use serde_json::Value as Json;
 
-use super::fields::{Codec, FieldValue, FieldVisitor, Message};
+use super::field_mapping::{Codec, FieldValue, FieldVisitor, Message};
 use crate::msgpack::Value;
 
 /// Catalog rows collected during an import. Nodes are deduplicated by name, because every `Register` record

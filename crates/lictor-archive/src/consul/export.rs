@@ -12,7 +12,7 @@ use lictor_proto::Sha256;
 use lictor_proto::v1::{AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow};
 use lictor_state::{IndexedKey, KvRow, State, TableRow};
 
-use super::fields::FieldValue;
+use super::field_mapping::FieldValue;
 use super::{
     AUTH_METHOD, BINDING_RULE, BOOTSTRAP_INDEX, INDEX, KVS, POLICY, QUERY, REGISTER, ROLE, SESSION,
     TABLE_INDEXES, TOKEN, TOMBSTONE, catalog,
@@ -207,7 +207,8 @@ impl ConsulExport {
         Ok(())
     }
 
-    /// Returns key tombstones and prefix tombstones in one map, because Consul does not distinguish them.
+    /// Returns the index of each deletion, by key. Tombstones of single keys and of recursively deleted
+    /// prefixes are merged, because Consul does not distinguish them.
     fn tombstones(&self) -> BTreeMap<Vec<u8>, u64> {
         let mut all = BTreeMap::new();
         let mut add = |tombstone: &IndexedKey| {

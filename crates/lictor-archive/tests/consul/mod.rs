@@ -70,7 +70,8 @@ fn imports_tokens_policies_and_roles() {
     let by_role = token(2);
     let day_ns = 24 * 60 * 60 * 1_000_000_000;
     assert!(by_role.local && by_role.expires_ns == by_role.created_ns + day_ns);
-    // The fixture was saved on this day since the Unix epoch.
+    // The token's creation time must be the day on which the test snapshot was saved, in days since the Unix
+    // epoch.
     assert_eq!(by_role.created_ns / day_ns, 20_807);
     let role = state.acl_role(&by_role.roles[0]).unwrap();
     assert_eq!(
@@ -216,7 +217,7 @@ fn export_preserves_everything_imported_from_consul() {
     }
 }
 
-/// Loads the ACL fixture and applies `commands` to its state.
+/// Loads the test snapshot that contains ACL objects, and applies `commands` to its state.
 fn fixture_after(commands: impl IntoIterator<Item = Command>) -> SnapshotContents {
     let mut contents = read(WITH_ACL).unwrap();
     let mut out = Effects::default();

@@ -33,7 +33,7 @@ fn decode_message(cause: &DecodeError) -> String {
     }
 }
 
-/// A binding rule that could never bind.
+/// The reason why a binding rule is invalid, so that it could never grant permissions to a login.
 #[derive(Debug, thiserror::Error)]
 pub enum BindingRuleError {
     /// The selector is not a valid filter expression for the auth method's identities.
@@ -71,7 +71,7 @@ pub enum LoginError {
     /// The bearer token could not be verified within the login timeout.
     #[error("context deadline exceeded")]
     TimedOut,
-    /// A browser login named an auth method of another type than `oidc`.
+    /// A browser login was attempted with an auth method whose type is not `oidc`.
     #[error("browser login requires an auth method of type \"oidc\"")]
     NotOidc,
     /// A browser login has no redirect URI.

@@ -8,7 +8,7 @@ use lictor_proto::v1::{AclBindingRuleRow, AclIdentity, AclTemplate, AclTokenRow}
 use lictor_state::State;
 
 use super::error::BindingRuleError;
-use crate::names::{is_valid_identity_name, is_valid_policy_name, is_valid_role_name};
+use crate::name_validation::{is_valid_identity_name, is_valid_policy_name, is_valid_role_name};
 
 /// Fields that binding rule selectors can use with a JWT or OIDC identity.
 pub(super) const CLAIMS: &[Field] = &[
@@ -37,7 +37,8 @@ impl Row for Identity {
         match name {
             "value" => Some(Value::Map(&self.values)),
             "list" => Some(Value::ListMap(&self.lists)),
-            // The service account's fields are stored in `values`, so the identity doubles as the nested row.
+            // A selector such as `serviceaccount.name` looks `name` up in the value returned here. The
+            // service account's fields are stored in `values`, so return the identity itself.
             "serviceaccount" => Some(Value::Row(self)),
             _ => self.values.get(name).map(|text| Value::Text(text)),
         }
@@ -80,7 +81,8 @@ pub(super) fn interpolate(text: &str, variables: &Variables) -> Result<String, S
     Ok(interpolated)
 }
 
-/// The target of a binding rule after interpolation.
+/// The service, node, role, policy or template that a binding rule grants, after its `${...}` variables have
+/// been replaced.
 struct BindTarget {
     name: String,
     /// The `Name` variable of a templated policy.
@@ -100,7 +102,8 @@ fn bind_target(rule: &AclBindingRuleRow, variables: &Variables) -> Result<(BindT
     Ok((BindTarget { name, variable }, is_valid))
 }
 
-/// Validates a binding rule, rejecting a rule that could never bind.
+/// Validates a binding rule's selector, bind type and bind name, using placeholder values for the variables
+/// in `names`.
 ///
 /// # Errors
 ///
@@ -131,7 +134,7 @@ pub(super) fn check(
     }
 }
 
-/// Appends `new` unless it is already present: two rules may bind the same target.
+/// Appends `new` unless it is already present: two binding rules may grant the same role, policy or identity.
 fn push_unique<T: PartialEq>(to: &mut Vec<T>, new: Option<T>) {
     to.extend(new.filter(|new| !to.contains(new)));
 }
@@ -153,7 +156,8 @@ pub(super) fn bind(
     let mut token = AclTokenRow::default();
     for rule in state.acl_binding_rules_by_method(method) {
         let selector = Filter::new(&rule.selector, fields, Validate::Always);
-        // An invalid selector, which an import can introduce, matches no identity.
+        // A binding rule imported from another cluster may have an invalid selector. Such a rule matches no
+        // identity.
         if !selector.is_ok_and(|selector| selector.matches(identity).unwrap_or(false)) {
             continue;
         }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::error::ConfigError;
 use super::identity::{Identity, Variables};
-use super::keys::{self, Key, KeySource};
+use super::signing_keys::{self, Key, KeySource};
 use crate::token::now_ns;
 
 /// Default for `ExpirationLeeway` and `NotBeforeLeeway`, in seconds. These leeways bound the validity of a
@@ -78,8 +78,8 @@ fn list(object: &mut Object, name: &str) -> Result<Vec<String>, DecodeError> {
     }
 }
 
-/// Decodes a leeway in whole seconds. An absent or zero value selects `default`; a negative value means no
-/// leeway.
+/// Decodes a leeway setting (a tolerance for a JWT's time claims) into whole seconds. An absent or zero value
+/// selects `default`; a negative value means no leeway.
 fn leeway(object: &mut Object, name: &str, default: i64) -> Result<i64, DecodeError> {
     Ok(match object.duration(name)? {
         0 => default,
@@ -87,7 +87,7 @@ fn leeway(object: &mut Object, name: &str, default: i64) -> Result<i64, DecodeEr
     })
 }
 
-/// Rejects mappings in which two claims map to the same name.
+/// Rejects claim mappings in which two JWT claims map to the same identity attribute.
 fn check_names(mappings: &BTreeMap<String, String>, field: &str) -> Result<(), ConfigError> {
     let mut names: Vec<_> = mappings.values().collect();
     names.sort();
@@ -100,7 +100,7 @@ fn check_names(mappings: &BTreeMap<String, String>, field: &str) -> Result<(), C
     }
 }
 
-/// The unvalidated key settings of an auth method.
+/// An auth method's unvalidated settings for the public keys that verify JWT signatures.
 #[derive(Default)]
 struct KeyConfig {
     pem: Vec<String>,
@@ -220,7 +220,7 @@ impl JwtConfig {
             client.check().map_err(ConfigError::Invalid)?;
         }
         for name in &algorithms {
-            let found = keys::algorithm(name)
+            let found = signing_keys::algorithm(name)
                 .ok_or_else(|| ConfigError::Invalid(format!("Invalid supported algorithm: {name}")))?;
             settings.algorithms.push(found);
         }
@@ -241,7 +241,7 @@ impl JwtConfig {
         names.map(|name| (format!("value.{name}"), value(name))).collect()
     }
 
-    /// Fails if the signing keys come from a URL and cannot be fetched now.
+    /// Checks that the JWT signing keys can be fetched now, if they come from a URL.
     pub(super) async fn check(&self) -> Result<(), ConfigError> {
         let VerificationKeys::Source(source) = &self.keys else {
             return Ok(());
@@ -257,7 +257,8 @@ impl JwtConfig {
             .map_err(|cause| ConfigError::KeysUnavailable { setting, cause })
     }
 
-    /// Returns the remote key source, if any. An `oidc` auth method always has one.
+    /// Returns the URL from which signing keys are fetched, or `None` if they are configured directly. An
+    /// `oidc` auth method always has such a URL.
     pub(super) fn source(&self) -> Option<&KeySource> {
         match &self.keys {
             VerificationKeys::Source(source) => Some(source),
@@ -277,10 +278,10 @@ impl JwtConfig {
 
     /// Verifies a JWT's signature and current validity, and returns its claims.
     pub(super) async fn claims(&self, token: &str) -> Result<Value, String> {
-        // RFC 7519 requires `sub` to be a string. Another type could convert to the subject of a different
-        // user.
+        // RFC 7519 requires `sub` to be a string. Reject other types, because after conversion to a string
+        // (5.5 becomes "5") the value could equal another user's subject.
         let is_valid = |claims: &Value| claims["sub"].is_null() || claims["sub"].is_string();
-        let verify = |keys: &[Key]| keys::claims(token, keys, &self.algorithms).filter(is_valid);
+        let verify = |keys: &[Key]| signing_keys::claims(token, keys, &self.algorithms).filter(is_valid);
         let source = match &self.keys {
             VerificationKeys::Keys(keys) => {
                 let claims = verify(keys)

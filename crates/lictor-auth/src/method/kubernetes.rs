@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::error::ConfigError;
 use super::identity::{Identity, Variables};
-use super::provider;
+use super::provider_http;
 
 /// Service account annotation that overrides the name of the service.
 const SERVICE_NAME: &str = "consul.hashicorp.com/service-name";
@@ -138,7 +138,7 @@ impl KubernetesConfig {
         let mut request = HttpRequest {
             // Following a redirect would send this server's token to an arbitrary host.
             disable_redirects: true,
-            ..provider::get(format!("{}{path}", self.host.trim_end_matches('/')))
+            ..provider_http::get(format!("{}{path}", self.host.trim_end_matches('/')))
         };
         let mut header = |name: &str, value: String| request.header.insert(name.to_owned(), vec![value]);
         header("Authorization", format!("Bearer {}", self.token));
@@ -147,7 +147,7 @@ impl KubernetesConfig {
             "POST".clone_into(&mut request.method);
             request.body = body.to_string();
         }
-        let (status, response) = provider::send(&request, &self.ca_certs).await?;
+        let (status, response) = provider_http::send(&request, &self.ca_certs).await?;
         let response: Value = serde_json::from_slice(&response).unwrap_or_default();
         if status.is_success() {
             return Ok(response);

@@ -21,8 +21,8 @@ use uuid::Uuid;
 use super::error::LoginError;
 use super::identity::Identity;
 use super::jwt::{JwtConfig, OidcClient, now};
-use super::keys::{DiscoveryDocument, KeySource};
-use super::{Authenticator, Config, LOGIN_TIMEOUT, provider};
+use super::signing_keys::{DiscoveryDocument, KeySource};
+use super::{Authenticator, Config, LOGIN_TIMEOUT, provider_http};
 
 /// Time allowed for logging in at the provider, in seconds.
 const STATE_TTL_SECS: i64 = 600;
@@ -41,7 +41,7 @@ struct LoginState {
     redirect: String,
     /// Nonce that the provider copies into the ID token, which ties that token to this login.
     nonce: String,
-    /// SHA-256 hash of the `ClientNonce`, which only the client knows.
+    /// SHA-256 hash of the `ClientNonce`, which only the API client that started the login knows.
     client: String,
     until: i64,
     meta: BTreeMap<String, String>,
@@ -225,7 +225,7 @@ async fn exchange(
     code: &str,
 ) -> Result<Value, String> {
     let found = source.find(|_| true).await?;
-    let response: Value = provider::json(
+    let response: Value = provider_http::json(
         &token_request(&found.issuer, client, state, code),
         &source.ca_certs,
     )
@@ -243,12 +243,12 @@ async fn exchange(
         found.issuer.userinfo_endpoint.is_empty(),
         response["access_token"].as_str(),
     ) {
-        let mut request = provider::get(found.issuer.userinfo_endpoint.clone());
+        let mut request = provider_http::get(found.issuer.userinfo_endpoint.clone());
         request.disable_redirects = true;
         request
             .header
             .insert("Authorization".to_owned(), vec![format!("Bearer {access}")]);
-        let userinfo: Result<Value, _> = provider::json(&request, &source.ca_certs).await;
+        let userinfo: Result<Value, _> = provider_http::json(&request, &source.ca_certs).await;
         if let (Ok(Value::Object(userinfo)), Value::Object(merged)) = (userinfo, &mut claims)
             && userinfo.get("sub") == merged.get("sub")
         {
@@ -280,7 +280,7 @@ fn token_request(
     let mut request = HttpRequest {
         method: "POST".to_owned(),
         disable_redirects: true,
-        ..provider::get(issuer.token_endpoint.clone())
+        ..provider_http::get(issuer.token_endpoint.clone())
     };
     let mut header = |name: &str, value: String| request.header.insert(name.to_owned(), vec![value]);
     header("Content-Type", "application/x-www-form-urlencoded".to_owned());

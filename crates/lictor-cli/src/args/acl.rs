@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::OutputFormat;
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 mod auth_methods;
 
@@ -456,7 +456,8 @@ pub(crate) struct AppendArgs {
 }
 
 impl AppendArgs {
-    /// Converts the `-append-*` flags into the corresponding flags without the prefix.
+    /// Converts the `-append-*` flags into the argument types of their plain counterparts, such as
+    /// `-policy-id` and `-role-id`.
     pub(crate) fn into_parts(self) -> (GrantArgs, RolesArgs) {
         let grants = GrantArgs {
             policy_id: self.policy_id,

@@ -296,7 +296,8 @@ mod tests {
         let argv: Vec<_> = CONSUL_FLAGS
             .iter()
             .filter(|(flag, _)| !["config-dir", "config-file", "config-format", "node-id"].contains(flag))
-            // These flags are rejected, because ignoring them would weaken security.
+            // Leave out the `*-allowed-cidrs` flags: Lictor rejects them, because silently ignoring them
+            // would weaken security.
             .filter(|(flag, _)| !flag.ends_with("allowed-cidrs"))
             .map(|(flag, value)| match *value {
                 "" => format!("-{flag}"),

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CatalogCommand {

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct MembersArgs {

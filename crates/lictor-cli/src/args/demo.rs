@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 use super::lock::{SignedDuration, parse_signed_duration};
 
 #[derive(Debug, Args)]

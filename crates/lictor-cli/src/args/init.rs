@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::OutputFormat;
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 use lictor_proto::go_compat;
 
 #[derive(Debug, Args)]

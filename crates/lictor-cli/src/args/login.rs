@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct LoginArgs {

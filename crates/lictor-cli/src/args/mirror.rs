@@ -5,26 +5,29 @@ use std::path::PathBuf;
 use clap::Args;
 use lictor_mirror::MirrorDataKind;
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct MirrorArgs {
-    /// Address of the source Consul or Lictor agent. The flags under "Connection" specify the target.
+    /// Address of the Consul or Lictor agent to copy from (the source). The flags under "Connection" specify
+    /// the cluster to copy to (the target).
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) from: String,
-    /// ACL token for the source. It needs read access to all keys to copy.
+    /// ACL token for the source cluster. It needs read access to all keys to copy.
     #[arg(long, value_name = "TOKEN")]
     pub(crate) from_token: Option<String>,
-    /// File containing the ACL token for the source.
+    /// File containing the ACL token for the source cluster.
     #[arg(long, value_name = "FILE")]
     pub(crate) from_token_file: Option<PathBuf>,
-    /// PEM file of CA certificates for verifying the source. Default: the CA certificates of the target.
+    /// PEM file of CA certificates for verifying the source cluster's agent. Default: the CA certificates
+    /// used for the target cluster.
     #[arg(long, value_name = "FILE")]
     pub(crate) from_ca_file: Option<PathBuf>,
-    /// Copy only the keys with this prefix. In the target, the prefix is replaced with -to-prefix.
+    /// Copy only the source keys with this prefix. In the target cluster, the prefix is replaced with
+    /// -to-prefix.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PREFIX")]
     pub(crate) from_prefix: String,
-    /// Prefix under which the copied keys are stored in the target.
+    /// Prefix under which the copied keys are stored in the target cluster.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PREFIX")]
     pub(crate) to_prefix: String,
     /// Skip source keys with this prefix, and leave the corresponding target keys unchanged; may be repeated.
@@ -34,25 +37,25 @@ pub(crate) struct MirrorArgs {
     /// and target.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "KINDS")]
     pub(crate) include: Vec<MirrorDataKind>,
-    /// Proxy client requests on this address over plain HTTP: to the source until cutover, then to the
-    /// target. No proxied write is lost during cutover.
+    /// Proxy API requests on this address over plain HTTP: to the source cluster until the cutover (-switch),
+    /// then to the target cluster. No proxied write is lost during the cutover.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<String>,
     /// Serve Prometheus metrics on this address over plain HTTP.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) metrics_addr: Option<String>,
-    /// Print the writes and deletions that would be made, without changing the target.
+    /// Print the writes and deletions that would be made, without changing the target cluster.
     #[arg(long)]
     pub(crate) dry_run: Option<bool>,
-    /// Compare source and target key by key. Exits with code 1 if they differ.
+    /// Compare the source and target clusters key by key. Exits with code 1 if they differ.
     #[arg(long)]
     pub(crate) verify: Option<bool>,
-    /// Cut over: copy the remaining changes and stop mirroring permanently. Other mirrors to the same target
-    /// also stop, and none can start again.
+    /// Cut over to the target cluster: copy the remaining changes and stop mirroring permanently. Other
+    /// mirrors to the same target also stop, and none can start again.
     #[arg(long)]
     pub(crate) switch: Option<bool>,
-    /// Copy even if the target already has keys under the prefix, and delete the keys that the source does
-    /// not have.
+    /// Copy even if the target cluster already has keys under the prefix, and delete the keys that the source
+    /// cluster does not have.
     #[arg(long)]
     pub(crate) force: Option<bool>,
     #[command(flatten)]

@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use lictor_config::parse_duration;
 
 use super::OutputFormat;
-use super::client::ClientArgs;
-use super::node::ClientOnlyArgs;
+use super::agent_admin::ConnectionOnlyArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperatorCommand {
@@ -20,14 +20,15 @@ pub(crate) enum OperatorCommand {
     /// Show the number of registered nodes and services.
     #[command(subcommand)]
     Usage(UsageCommand),
-    /// Show the version of each server and the cluster version that all of them support.
-    Version(ClientOnlyArgs),
+    /// Show the version of each server, and the cluster version: the highest feature level that all servers
+    /// support.
+    Version(ConnectionOnlyArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AutopilotCommand {
     /// Show the autopilot configuration.
-    GetConfig(ClientOnlyArgs),
+    GetConfig(ConnectionOnlyArgs),
     /// Update the autopilot configuration.
     SetConfig(SetConfigArgs),
     /// Show the health of all servers, as seen by autopilot.
@@ -77,7 +78,7 @@ pub(crate) struct StateArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum RaftCommand {
     /// List the servers in the Raft configuration.
-    ListPeers(ClientOnlyArgs),
+    ListPeers(ConnectionOnlyArgs),
     /// Remove a permanently failed server from the Raft configuration.
     RemovePeer(RemovePeerArgs),
     /// Transfer leadership to another server.
@@ -140,7 +141,8 @@ pub(crate) struct KeyringArgs {
     /// List only the keys of the local datacenter.
     #[arg(long)]
     pub(crate) local_only: Option<bool>,
-    /// Accepted for compatibility with Consul (0 to 5). Has no effect, because responses are not relayed.
+    /// Accepted for compatibility with Consul (0 to 5). Has no effect, because Lictor does not relay keyring
+    /// responses through other nodes.
     #[arg(long, value_name = "COUNT", default_value_t = 0, hide_default_value = true)]
     pub(crate) relay_factor: i64,
     /// Remove an encryption key from all servers. The primary key cannot be removed.

@@ -1,4 +1,5 @@
-//! Flags of the `raft-kv-demo` command, and their translation into an agent configuration.
+//! Flags of the `raft-kv-demo` command, and their translation into an agent configuration. The command
+//! emulates Raft-KV-Demo, a separate Raft key-value server with its own flags and HTTP API.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -45,7 +46,8 @@ pub struct RaftKvDemoArgs {
 }
 
 impl RaftKvDemoArgs {
-    /// Converts the flags into agent configuration sources and the settings specific to Raft-KV-Demo.
+    /// Converts the flags into agent configuration sources, plus the settings of the Raft-KV-Demo
+    /// compatibility API.
     ///
     /// # Errors
     ///

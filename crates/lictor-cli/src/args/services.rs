@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 use super::catalog::parse_key_value;
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServicesCommand {

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::OutputFormat;
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SessionCommand {

@@ -8,7 +8,7 @@ use lictor_config::parse_duration;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 use super::s3::{BucketArgs, StoreArgs};
 
 #[derive(Debug, Subcommand)]

@@ -3,7 +3,7 @@
 use clap::Args;
 use lictor_client::watch::{HandlerCommand, WatchParams};
 
-use super::client::ClientArgs;
+use super::connection::ClientArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {

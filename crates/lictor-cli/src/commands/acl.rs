@@ -2,10 +2,10 @@
 //!
 //! Objects are handled as raw JSON, so that an update preserves fields that this client does not know.
 
+mod attachments;
 mod auth_method;
 mod binding_rule;
 mod explain;
-mod grants;
 mod output;
 mod policy;
 mod role;
@@ -188,8 +188,8 @@ impl AclObjectKind {
         }
     }
 
-    /// Fetches the object whose `key_field` (`ID` or `name`) equals `key`. A lookup by name adds `name/` to
-    /// the path, unless the name is the object's ID.
+    /// Fetches the ACL object whose `key_field` (`ID` or `name`) equals `key`. A lookup by name uses
+    /// `acl/KIND/name/KEY`, except for auth methods, which are identified by name and use `acl/KIND/KEY`.
     async fn fetch(
         &self,
         key_field: &str,

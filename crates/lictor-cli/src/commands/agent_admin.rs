@@ -6,7 +6,7 @@ use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
-use crate::args::node::ClientOnlyArgs;
+use crate::args::agent_admin::ConnectionOnlyArgs;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -15,7 +15,7 @@ struct AgentSelf {
     stats: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-pub(crate) async fn info(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+pub(crate) async fn info(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let agent_info: Result<AgentSelf, _> = ui
         .client(&args.client)?
         .fetch(ApiRequest::get("agent/self"))
@@ -30,7 +30,7 @@ pub(crate) async fn info(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResul
     Ok(())
 }
 
-pub(crate) async fn reload(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+pub(crate) async fn reload(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let reloaded = client.send(ApiRequest::put("agent/reload", "")).await;
     reloaded.map_err(|error| CommandError(format!("Error reloading: {error}")))?;

@@ -142,7 +142,7 @@ async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> CommandResult {
         }
         rows.push(row);
     }
-    // The lines are not trimmed: the name of a service without tags keeps its padding.
+    // Print the lines untrimmed, so that a service without tags keeps the trailing padding after its name.
     for line in align_columns(&rows, WIDE_GAP) {
         ui.line(line)?;
     }

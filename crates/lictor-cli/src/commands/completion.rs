@@ -16,7 +16,7 @@ pub(crate) fn run(args: &CompletionArgs, ui: &mut Ui<'_>) -> CommandResult {
     let name = PROGRAM_NAMES
         .into_iter()
         .find(|name| invoked_as.is_some_and(|invoked| invoked == *name));
-    let mut command = crate::args::argv::with_go_flag_syntax(Cli::command());
+    let mut command = crate::args::go_flag_syntax::with_go_flag_syntax(Cli::command());
     // Generate into a buffer, because `clap_complete` panics on write errors.
     let mut script = Vec::new();
     clap_complete::generate(

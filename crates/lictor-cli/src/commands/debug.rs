@@ -23,13 +23,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, Ui, query_failed};
-use crate::args::node::DebugArgs;
+use crate::args::agent_admin::DebugArgs;
 use bundle::Bundle;
 
 const DURATION_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MIN: Duration = Duration::from_secs(5);
 
-/// Capture targets. A target that is captured with a single request also has its API path.
+/// The kinds of data that `-capture` can select, each with its API path if a single request fetches it.
 const TARGETS: [(&str, Option<&str>); 6] = [
     ("metrics", None),
     ("logs", None),
@@ -38,7 +38,8 @@ const TARGETS: [(&str, Option<&str>); 6] = [
     ("members", Some("agent/members")),
     ("raft", Some("operator/raft/configuration")),
 ];
-/// Consul's target for Go runtime profiles. Accepted for compatibility and ignored.
+/// The `-capture` value with which Consul collects Go runtime profiles. Accepted for compatibility and
+/// ignored.
 const PPROF: &str = "pprof";
 
 #[derive(Debug, Deserialize)]
@@ -102,7 +103,7 @@ pub(crate) async fn run(args: DebugArgs, ui: &mut Ui<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Validates the flags and returns the selected targets.
+/// Validates the flags and returns the kinds of data that `-capture` selects.
 fn validate_args(args: &DebugArgs) -> Result<Vec<&'static str>, String> {
     if !args.rest.is_empty() {
         return Err("debug: Too many arguments provided, expected 0".to_owned());
@@ -175,7 +176,8 @@ async fn capture_static(
     Ok(())
 }
 
-/// Prints a warning and records a failed target in the bundle, so that the rest of the capture can continue.
+/// Prints a warning and records in the debug bundle that `name` could not be captured, so that the rest of
+/// the capture can continue.
 fn report_capture_failure(
     name: &str,
     error: &ClientError,
@@ -187,7 +189,7 @@ fn report_capture_failure(
     Ok(())
 }
 
-/// Settings for capturing the targets that change over time: metrics and logs.
+/// Settings for capturing the data that changes over time: metrics and logs.
 struct DynamicCapture {
     metrics: bool,
     logs: bool,

@@ -4,7 +4,7 @@
 //! check that the server is unused ─> set up ─> one step per second, until a signal or the deadline ─> clean up
 //! ```
 
-mod shop;
+mod shop_scenario;
 
 use std::time::Duration;
 
@@ -14,11 +14,12 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::demo::DemoArgs;
-use shop::Shop;
+use shop_scenario::Shop;
 
-/// Interval between demo steps.
+/// Interval between updates of the demo's sample data.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for one step. Signals are handled only between steps, so that no write can follow the cleanup.
+/// Timeout for one update of the sample data. Shutdown signals are handled only between updates, so that no
+/// write can arrive after the demo has removed its data.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(args: &DemoArgs, ui: &mut Ui<'_>) -> CommandResult {
@@ -48,7 +49,7 @@ pub(crate) async fn run(args: &DemoArgs, ui: &mut Ui<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Runs one step per second until `duration` elapses or a shutdown signal arrives.
+/// Updates the sample data once per second until `duration` elapses or a shutdown signal arrives.
 async fn run_steps(
     shop: &mut Shop,
     duration: Option<Duration>,
@@ -82,7 +83,8 @@ async fn with_timeout<T>(step: impl Future<Output = T>) -> Result<T, CommandErro
 /// Prints a description of the demo and example commands that can be run as printed.
 fn print_introduction(address: &Address, flag: Option<&str>, ui: &mut Ui<'_>) -> CommandResult {
     let program = crate::stdout::program_name();
-    // Repeat only an explicit flag. An address set in the environment applies to the example commands too.
+    // Add `-http-addr` to the example commands only if it was passed as a flag. An address set in the
+    // environment already applies to them.
     let address_flag = flag.map(|flag| format!(" -http-addr={flag}")).unwrap_or_default();
     ui.line(
         "Simulating a small shop until you press Ctrl-C: configuration keys, an order counter, a lock \
@@ -94,11 +96,11 @@ fn print_introduction(address: &Address, flag: Option<&str>, ui: &mut Ui<'_>) ->
     }
     ui.line(format_args!(
         "    {program} watch{address_flag} -type=key -key={} cat",
-        shop::ORDERS
+        shop_scenario::ORDERS
     ))?;
     ui.line(format_args!(
         "    {program} kv get{address_flag} -detailed {}",
-        shop::LOCK
+        shop_scenario::LOCK
     ))?;
     ui.flush_line(format_args!(
         "    {program} watch{address_flag} -type=checks -state=critical cat"

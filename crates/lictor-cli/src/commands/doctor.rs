@@ -1,8 +1,8 @@
 //! Implements `doctor`, which checks a running cluster or a set of configuration files for insecure settings,
 //! expiring credentials and availability risks. Findings are printed in order of severity.
 
-mod cluster;
-mod config_files;
+mod cluster_checks;
+mod config_file_checks;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -71,9 +71,9 @@ pub(crate) async fn run(args: DoctorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     let Findings(mut findings) = if args.paths.is_empty() {
-        cluster::run_checks(ui.client(&args.client)?, now).await?
+        cluster_checks::run_checks(ui.client(&args.client)?, now).await?
     } else {
-        config_files::run_checks(args.paths, ui.definitions, now)
+        config_file_checks::run_checks(args.paths, ui.definitions, now)
     };
     findings.sort_by_key(|finding| finding.severity);
     if args.format == OutputFormat::Json {

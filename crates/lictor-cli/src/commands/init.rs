@@ -69,7 +69,8 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
     };
     let mut files: Vec<PlannedFile> = vec![
         ("ca.pem".into(), cluster.ca.certificate.clone(), 0o644),
-        // These are the file names that `tls cert create` uses by default.
+        // Name the CA files as `tls cert create` expects by default, so that it can issue more certificates
+        // from this directory.
         (
             "authority/lictor-agent-ca.pem".into(),
             cluster.ca.certificate.clone(),

@@ -104,7 +104,8 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     match acquired {
         Ok(true) => {}
         Ok(false) => {
-            // The cancelled request may already have acquired the lock.
+            // Release the lock even though acquisition was cancelled, because the cancelled request may
+            // already have succeeded on the server.
             release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
             return Err(CommandError(
                 "Shutdown triggered or timeout during lock acquisition".to_owned(),
@@ -198,7 +199,8 @@ impl LockOptions {
 enum ChildOutcome {
     Succeeded,
     Failed,
-    /// This process terminated the child, so the exit status does not indicate a failure of the child.
+    /// The `lock` command terminated the child because the lock was lost or a shutdown signal arrived, so its
+    /// exit status does not count as a failure.
     Terminated,
 }
 
@@ -250,7 +252,7 @@ async fn run_child(
     }
 }
 
-/// A mutex held by this process, for use by other commands.
+/// A single-holder KV lock that this process holds, for other commands such as `snapshot agent`.
 #[derive(Debug)]
 pub(in crate::commands) struct HeldLock {
     client: Client,
@@ -266,7 +268,8 @@ impl HeldLock {
         key: &str,
         name: &str,
     ) -> Result<Self, CommandError> {
-        /// Same as the default of `lock -monitor-retry`.
+        /// Number of transient errors tolerated while monitoring the lock, as with the default
+        /// `lock -monitor-retry`.
         const RETRIES: u32 = 3;
         let mut client = client.with_new_connection();
         let session = Session::create(&mut client, name, false)
@@ -287,7 +290,7 @@ impl HeldLock {
         wait_for_loss(&mut self.monitor, &self.session).await;
     }
 
-    /// Waits until a server that has a leader responds.
+    /// Waits until the cluster responds to requests again, which requires a reachable server and a leader.
     pub(in crate::commands) async fn wait_for_server(&mut self) {
         self.session.wait_for_server(&mut self.client).await;
     }
@@ -307,13 +310,14 @@ impl HeldLock {
 /// Waits until the lock or its session is lost.
 async fn wait_for_loss(monitor: &mut LossMonitor, session: &Session) {
     tokio::select! {
-        // The sender is dropped when the monitor task ends for any reason.
+        // `changed` returns when the task that monitors the lock ends for any reason and drops its sender.
         _ = monitor.alive.changed() => {}
         () = session.lost() => {}
     }
 }
 
-/// A background task that runs until a lock or session is lost. Dropping this handle aborts the task.
+/// A handle on a background task that ends when a lock or session is lost. Dropping the handle aborts the
+/// task.
 #[derive(Debug)]
 struct LossMonitor {
     alive: watch::Receiver<()>,

@@ -131,7 +131,8 @@ async fn login_with_oidc(
         let callback = timeout(CALLBACK_READ_TIMEOUT, read_callback(&mut browser)).await;
         match callback.ok().flatten() {
             Some(params) => break (browser, params),
-            // Browsers also request favicons and open speculative connections.
+            // Reject any other request and keep waiting for the OIDC callback: browsers also request favicons
+            // and open speculative connections.
             None => send_response(&mut browser, "404 Not Found", "Not found.").await,
         }
     };

@@ -6,7 +6,7 @@ use lictor_client::{ApiRequest, Client};
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui, query_failed};
-use crate::args::node::MaintArgs;
+use crate::args::agent_admin::MaintArgs;
 
 /// ID of the check that marks a node as being in maintenance mode.
 const NODE_CHECK: &str = "_node_maintenance";

@@ -7,7 +7,8 @@ use crate::args::{Cli, ManArgs};
 
 /// Writes one man page for the binary and one for each subcommand into an existing directory.
 pub(crate) fn run(args: &ManArgs) -> CommandResult {
-    let command = crate::args::argv::with_go_flag_syntax(Cli::command()).disable_help_subcommand(true);
+    let command =
+        crate::args::go_flag_syntax::with_go_flag_syntax(Cli::command()).disable_help_subcommand(true);
     clap_mangen::generate_to(command, &args.dir).map_err(|error| {
         let dir = args.dir.display();
         CommandError::error(format_args!("Failed to write man pages to {dir}: {error}"))

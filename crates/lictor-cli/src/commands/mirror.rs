@@ -9,7 +9,7 @@ use lictor_mirror::{Console, MirrorOptions, Mode, Outcome, Shutdown};
 use super::kv::progress_bar;
 use super::signals::ShutdownSignals;
 use super::{CommandError, ExitCodeResult, Ui};
-use crate::args::client::ClientArgs;
+use crate::args::connection::ClientArgs;
 use crate::args::mirror::MirrorArgs;
 
 pub(crate) async fn run(args: MirrorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
@@ -66,8 +66,8 @@ fn mode(args: &MirrorArgs) -> Result<Mode, CommandError> {
     }
 }
 
-/// Resolves the connection settings for the source. The target's token, basic auth and TLS server name from
-/// the environment are not used for the source.
+/// Resolves the connection settings for the cluster to copy from. The token, basic auth and TLS server name
+/// in the environment belong to the target cluster and are not used.
 fn source_endpoint(args: &MirrorArgs, ui: &Ui<'_>) -> Result<Endpoint, CommandError> {
     let target_only_suffixes = ["_TOKEN", "_TOKEN_FILE", "_AUTH", "_TLS_SERVER_NAME"];
     let env = |name: &str| -> Option<OsString> {

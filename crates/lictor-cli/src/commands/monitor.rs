@@ -6,7 +6,7 @@ use lictor_client::ApiRequest;
 
 use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, Ui};
-use crate::args::node::MonitorArgs;
+use crate::args::agent_admin::MonitorArgs;
 
 pub(crate) async fn run(args: &MonitorArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;

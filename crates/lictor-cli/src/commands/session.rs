@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::table::print_table;
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::OutputFormat;
-use crate::args::client::ClientArgs;
+use crate::args::connection::ClientArgs;
 use crate::args::session::{CreateArgs, SessionCommand};
 
 pub(crate) async fn run(command: SessionCommand, ui: &mut Ui<'_>) -> CommandResult {

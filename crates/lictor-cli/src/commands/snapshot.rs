@@ -90,7 +90,8 @@ async fn download(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(TempS
             .map_err(|error| write_failed(&error))?;
         bar.inc(chunk.len() as u64);
         if chunk_tx.send(chunk).await.is_err() {
-            // The verifier has stopped on an error, which is returned below.
+            // The thread that verifies the snapshot has failed and closed the channel. Its error is returned
+            // below.
             break;
         }
     }

@@ -117,7 +117,8 @@ fn file_names(name: &str) -> [String; 2] {
 /// owner.
 fn save(dir: &Path, name: &str, pair: &CertKeyPair, ui: &mut Ui<'_>) -> CommandResult {
     let [certificate, key] = file_names(name);
-    // Check both files first, so that a conflict does not leave one of them written.
+    // Check that neither the certificate nor the key exists before writing, so that a conflict does not leave
+    // only one of them written.
     if let Some(existing) = [&certificate, &key]
         .into_iter()
         .find(|file| dir.join(file).exists())

@@ -3,7 +3,7 @@
 use lictor_config::ConfigSources;
 
 use super::{CommandError, CommandResult, Ui};
-use crate::args::node::ValidateArgs;
+use crate::args::agent_admin::ValidateArgs;
 
 pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> CommandResult {
     if args.paths.is_empty() {

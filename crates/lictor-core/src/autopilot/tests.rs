@@ -8,7 +8,8 @@ use lictor_raft::{ReplicationState, Status};
 use super::*;
 use crate::MonitoredNodes;
 
-/// Returns the leader's view when servers 2, 3 and 4 were last heard from the given numbers of seconds ago.
+/// Returns the leader's view of cluster health, in which servers 2, 3 and 4 were last heard from `silences`
+/// seconds ago.
 fn cluster_health(silences: [u64; 3]) -> ClusterHealth {
     let (now, index) = (1_000_000, LogIndex(7));
     let peer = |(id, silence): (u64, u64)| PeerProgress {

@@ -1,4 +1,5 @@
-//! Tests with a leader and a follower. Actions are executed immediately unless a test holds them back.
+//! Tests of the consensus state machine with a leader and a follower. The actions that it emits are executed
+//! immediately unless a test holds them back.
 
 use lictor_proto::v1::{MembersContext, NodeRow, Register, ServerRow, SessionCreate, SessionRow};
 use lictor_proto::{SessionId, Term};
@@ -14,7 +15,7 @@ struct Pair {
     servers: [(Server<MemReader>, MemWriter); 2],
     now: Duration,
     is_disk_full: bool,
-    /// State from which the leader arms its timers. No entries are applied to it.
+    /// State from which the leader builds its expiry timers. No log entries are applied to it.
     state: State,
     should_hold: fn(&Action) -> bool,
     held: Vec<Action>,
@@ -261,7 +262,8 @@ fn expiry_under_lease_needs_no_read_index() {
     assert_eq!(pair.count("SessionsExpired(1)"), 1);
 }
 
-/// If a slow ReadIndex request counted as a stall, a loaded server would expire sessions late.
+/// A leader without a lease expires a session as soon as ReadIndex confirms its leadership. If that wait
+/// counted as a stall, which extends TTLs, a loaded server would expire sessions late.
 #[test]
 fn expiry_without_lease_waits_for_read_index() {
     let mut pair = Pair::elected(1, hold_nothing);
@@ -338,7 +340,8 @@ fn reads_are_batched_at_in_flight_limit_of_their_policy() {
     );
 }
 
-/// Proposing a member's new address would add the member back if it had just been removed.
+/// Autopilot must ignore health data collected before a membership change. Otherwise, proposing a member's
+/// new address could add back a member that was just removed.
 #[test]
 fn autopilot_ignores_input_for_outdated_membership() {
     let mut pair = Pair::elected(0, hold_nothing);
@@ -370,7 +373,8 @@ fn snapshot_is_unpinned_on_replacement_timeout_or_leader_change() {
     assert_eq!(pair.count("UnpinSnapshot(3)"), 1);
 }
 
-/// Autopilot runs are far apart in this test, but not far enough to count as a stall.
+/// Autopilot runs about every 2 s in this test, just often enough that the leader does not consider itself
+/// stalled.
 #[test]
 fn leader_with_full_disk_proposes_nothing_and_transfers_leadership() {
     let mut pair = Pair::elected(1, hold_nothing);

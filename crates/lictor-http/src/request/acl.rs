@@ -24,19 +24,21 @@ mod key_filter;
 
 pub(crate) use key_filter::SortedKeyFilter;
 
-/// The permission that a route requires. Handlers perform the check themselves, because the resource name
+/// The ACL permission that a route requires. Handlers perform the check themselves, because the resource name
 /// comes from the request. [`RequestAuthorizer::finish_route`] verifies that they did.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RequiredPermission {
     /// No permission. The route returns public information or describes the caller's own token.
     Public,
-    /// Reads are filtered to the rows that the token may read. Writes require a permission check.
+    /// The route returns only the results that the token may read. A write on this route requires a
+    /// permission check.
     Filtered,
-    /// A permission on this kind of resource.
+    /// The route requires an ACL permission on this kind of resource.
     Requires(Kind),
-    /// Permissions that depend on the request body or on the rows that it refers to.
+    /// The required permissions depend on the request body or on the stored objects that it refers to.
     Dynamic,
-    /// The permissions of each operation in the request, which may contain no operations.
+    /// Each operation in the request (such as a transaction) is authorized separately. A request without
+    /// operations needs no permission.
     PerOp,
 }
 
@@ -57,7 +59,7 @@ pub(crate) enum Resource<'a> {
     Session(&'a str),
     Node(&'a str),
     Service(&'a str),
-    /// The agent of the named node.
+    /// The agent endpoints of the named node (Consul's `agent` ACL resource).
     Agent(&'a str),
     Event(&'a str),
     /// The prepared queries with this name.
@@ -145,8 +147,9 @@ impl Acl {
         self.0.is_some()
     }
 
-    /// Returns `true` if a cached token allows reading `key` in `state`. This fast path avoids creating a
-    /// [`RequestAuthorizer`] for the most common request. `false` means that the full check must decide.
+    /// Returns `true` if the request's ACL token is in the token cache and allows reading `key` in `state`.
+    /// This fast path avoids creating a [`RequestAuthorizer`] for single-key reads. `false` means that the
+    /// full ACL check must decide.
     pub(crate) fn allows_cached_key_read(
         &self,
         state: &State,
@@ -179,8 +182,8 @@ impl Acl {
     }
 }
 
-/// Authorizes one request on behalf of its token. Every row of a list is checked here before it is returned.
-/// Clones share their state.
+/// Authorizes one request with the request's ACL token. Every item of a list response is checked here before
+/// it is returned. Clones share their state.
 #[derive(Clone, Default)]
 pub(crate) struct RequestAuthorizer(Option<Arc<AuthzState>>);
 
@@ -188,9 +191,10 @@ struct AuthzState {
     resolver: Arc<TokenResolver>,
     /// The secret that the client sent, or else the agent's default token. Empty if there is neither.
     secret: Secret,
-    /// Resolved on first use, and again each time a blocking query wakes up.
+    /// The token and its permissions, resolved from `secret` on first use and again each time a blocking
+    /// query wakes up.
     resolved: RwLock<Option<Result<Arc<ResolvedToken>, TokenError>>>,
-    /// Whether any row was filtered from the response.
+    /// Whether any result was omitted from the response because the token may not read it.
     has_filtered: AtomicBool,
     /// Bit set of the resource kinds for which the handler has checked a permission.
     checked_kinds: AtomicU32,
@@ -234,8 +238,8 @@ impl Permission<'_> {
 }
 
 impl fmt::Debug for RequestAuthorizer {
-    /// Formats a key that differs between tokens that may see different rows. The response caches depend on
-    /// this. Never includes the secret.
+    /// Formats a cache key, which differs between tokens that may read different results. The response caches
+    /// rely on it to keep such tokens' responses apart. Never includes the token's secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some(inner) = &self.0 else {
             return f.write_str("unrestricted");
@@ -269,7 +273,8 @@ impl AuthzState {
         let resolved = self.resolve().map_err(|error| ApiError::from(&error))?;
         let (authorizer, name) = (resolved.authorizer(), &*permission.name);
         let (level, is_allowed) = match (permission.is_prefix, permission.access) {
-            // Without the key list policy, listing needs no permission; rows are filtered individually.
+            // Unless `enable_key_list_policy` is set, listing a prefix needs no permission; each key is
+            // checked individually instead.
             (true, Access::Read) if !self.resolver.settings().enable_key_list_policy => return Ok(()),
             (true, Access::Read) => (Level::List, authorizer.key_list(name)),
             (true, Access::Write) => (Level::Write, authorizer.key_write_prefix(name)),
@@ -311,7 +316,8 @@ impl RequestAuthorizer {
         Self(acl.0.as_ref().map(inner))
     }
 
-    /// On a client agent, resolves the token through a server. Must complete before any permission check.
+    /// On a client agent, asks a server to resolve the request's ACL token. Must complete before any
+    /// permission check.
     pub(crate) async fn prefetch(&self) {
         if let Some(inner) = &self.0
             && inner.resolver.node().is_client()
@@ -350,7 +356,8 @@ impl RequestAuthorizer {
         Ok(())
     }
 
-    /// Creates a fresh read authorizer for the same token.
+    /// Creates a new read authorizer for the same ACL token, with no resolved token or recorded permission
+    /// checks.
     pub(crate) fn fork_for_read(&self) -> Self {
         let fork =
             |inner: &Arc<AuthzState>| AuthzState::new(&inner.resolver, inner.secret.clone(), Access::Read);
@@ -472,7 +479,8 @@ impl RequestAuthorizer {
         let Some(inner) = &self.0 else { return true };
         let (kind, name) = (resource.kind(), resource.name());
         let is_readable = inner.resolve().is_ok_and(|resolved| match resource {
-            // A change to a whole prefix is visible to any token that may read at least part of it.
+            // An event for a whole key prefix, such as a recursive delete, is visible to any token that may
+            // read at least part of the prefix.
             Resource::KeyPrefix(_) => {
                 resolved.authorizer().allows_prefix(kind, Level::Read, name) != Some(false)
             }
@@ -518,7 +526,7 @@ impl RequestAuthorizer {
         is_readable
     }
 
-    /// Returns `true` if any row has been filtered from the response so far.
+    /// Returns `true` if ACLs have caused any result to be omitted from the response so far.
     fn has_filtered_rows(&self) -> bool {
         self.0
             .as_ref()
@@ -552,8 +560,8 @@ impl RequestAuthorizer {
         self.finish(reply)
     }
 
-    /// Finalizes a reply. Returns an error if the token could not be resolved, and otherwise adds the
-    /// filtered-by-ACLs header if necessary.
+    /// Finalizes a reply. Returns an error if the ACL token could not be resolved, and otherwise adds
+    /// `X-Consul-Results-Filtered-By-ACLs` if results were omitted.
     pub(crate) fn finish(&self, reply: Reply) -> Result<Reply, ApiError> {
         let Some(inner) = &self.0 else { return Ok(reply) };
         match &*inner.resolved.read() {
@@ -562,7 +570,8 @@ impl RequestAuthorizer {
         }
     }
 
-    /// Adds the filtered-by-ACLs header if rows were filtered. Requests without a token never get the header.
+    /// Adds `X-Consul-Results-Filtered-By-ACLs` if ACLs caused results to be omitted. Requests without a
+    /// token never get the header.
     pub(crate) fn mark_if_filtered(&self, reply: Reply) -> Reply {
         let needs_header = self.has_filtered_rows() && !self.secret().is_empty();
         if needs_header {

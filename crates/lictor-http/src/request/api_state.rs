@@ -13,17 +13,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::acl::Acl;
 use super::audit::Audit;
-use super::coordinates::Coordinates;
 use super::limits::Limits;
 use super::metrics::Metrics;
+use super::network_coordinates::Coordinates;
 use super::options::Options;
 use super::rate_limit::RateLimiter;
 use super::response_cache::ResponseCache;
+use crate::response::encoder_thread_pool::WriterPool;
 use crate::response::error::ApiError;
 use crate::response::reply::AclPolicyHeader;
-use crate::response::writer_pool::WriterPool;
 
-/// Maximum number of concurrent event streams on this server.
+/// Maximum number of concurrent server-sent event streams on this server.
 const STREAMS_MAX: usize = 10_000;
 
 /// State shared by all requests.
@@ -76,8 +76,8 @@ impl ApiState {
         })
     }
 
-    /// Watch topic for tasks that must end at shutdown. No node has this name, so only a shutdown or a
-    /// snapshot restore fires it.
+    /// Watch topic that wakes background tasks at shutdown. It watches a node named `\0`, which cannot exist,
+    /// so it fires only when all watches do: at shutdown or on a snapshot restore.
     pub(crate) const SHUTDOWN_TOPIC: Topic<'static> = Topic::Row(WatchScope::Node, b"\0");
 
     /// Returns the current API options.
@@ -122,7 +122,7 @@ impl ApiState {
     }
 }
 
-/// Limits the number of concurrent event streams.
+/// Limits the number of concurrent server-sent event streams.
 #[derive(Debug)]
 pub(crate) struct EventStreamLimiter(Arc<Semaphore>);
 

@@ -19,8 +19,8 @@ use tokio::time::timeout;
 
 /// Maximum size of the buffered lines. Lines that do not fit are dropped and counted as lost.
 const BUFFER_MAX_BYTES: usize = 8 << 20;
-/// How long a request waits for its line to be written, so that a stalled disk or stdout reader cannot block
-/// it indefinitely.
+/// How long a request waits for its audit log line to be written. The limit keeps a stalled disk or stdout
+/// reader from blocking the request indefinitely.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Callback that writes a batch of complete lines to the audit sink.
@@ -32,7 +32,8 @@ pub struct AuditSettings {
     pub write: AuditSink,
     /// Whether a request fails if its audit line cannot be written.
     pub is_enforced: bool,
-    /// Whether permitted reads are logged too.
+    /// Whether read requests that ACLs allow are also written to the audit log. Writes and denied requests
+    /// always are.
     pub log_reads: bool,
 }
 
@@ -41,7 +42,8 @@ pub struct Audit {
     queue: Arc<LineQueue>,
     /// Whether a request fails if its audit line cannot be written.
     pub(crate) is_enforced: bool,
-    /// Whether permitted reads are logged too.
+    /// Whether read requests that ACLs allow are also written to the audit log. Writes and denied requests
+    /// always are.
     pub(crate) log_reads: bool,
 }
 
@@ -56,7 +58,8 @@ struct LineQueue {
 struct Batch {
     text: Vec<u8>,
     lines: u64,
-    /// Notifies the requests that wait for this batch. The senders are dropped if the write fails.
+    /// Channels that notify the waiting requests once this batch of audit lines is written. They are dropped
+    /// if the write fails.
     senders: Vec<oneshot::Sender<()>>,
     is_closed: bool,
 }
@@ -151,7 +154,8 @@ impl LineQueue {
     }
 
     fn write_to(&self, mut write: AuditSink) {
-        // Value of the lost-line counter at the start of the current run of failures.
+        // Value of the lost-line counter when writes to the audit sink began to fail. `None` while they
+        // succeed.
         let mut lost_before = None;
         while let Some(batch) = self.next_batch() {
             if let Err(error) = write(&batch.text) {
@@ -163,7 +167,7 @@ impl LineQueue {
                 continue;
             }
             for sender in batch.senders {
-                // The request may have been cancelled or timed out.
+                // Ignore send errors: the waiting request may have been cancelled or timed out.
                 let _ = sender.send(());
             }
             if batch.lines > 0

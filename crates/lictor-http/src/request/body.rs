@@ -17,14 +17,15 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::response::error::ApiError;
 
-/// Time allowance earned per received byte. Sets a minimum upload rate of 500 bytes per second.
+/// Time by which each received byte extends the deadline for reading a request body. This sets a minimum
+/// upload rate of 500 bytes per second.
 const TIME_PER_BYTE: Duration = Duration::from_millis(2);
 
 /// Returns the error that Consul sends on `route` when the request body ends prematurely.
 pub(crate) fn unexpected_eof(route: &str) -> ApiError {
     const MESSAGE: &str = "unexpected EOF";
     match route {
-        // These routes take the body as raw bytes.
+        // These routes read the body as raw bytes, so the error has no JSON decoding prefix.
         "/v1/kv/" | "/v1/event/fire/" => ApiError::internal(MESSAGE),
         "/v1/snapshot" => ApiError::internal(format!("failed to decompress snapshot: {MESSAGE}")),
         "/v1/txn" => ApiError::bad_request(format!("Failed to parse body: {MESSAGE}")),
@@ -41,7 +42,8 @@ pub(crate) fn unexpected_eof(route: &str) -> ApiError {
 #[derive(Debug)]
 pub(crate) struct UnreadBody {
     body: Option<Incoming>,
-    /// The client sent `Expect` and is waiting for `100 Continue`, which draining would trigger.
+    /// Whether the client sent `Expect` and is waiting for `100 Continue`. Such a body is not drained,
+    /// because reading it would make the client start the upload.
     expects_continue: bool,
 }
 
@@ -151,7 +153,8 @@ where
     if declared_len > limit_bytes {
         return Err(too_large(declared_len, limit_bytes));
     }
-    // The timer is registered only if no frame is ready.
+    // `timeout_at` registers a timer only if no frame is ready, so a body that has already arrived needs
+    // none.
     while let Some(frame) = timeout_at(deadline, body.frame())
         .await
         .map_err(|_| timed_out())?
@@ -283,7 +286,8 @@ mod tests {
     async fn large_body_on_slow_link_does_not_time_out() {
         // 1000 bytes per second for almost nine minutes.
         assert_eq!(read_chunks([(10, 10_000); 52]).await, Ok(520_000));
-        // Almost everything at once, then a pause that the received bytes have earned.
+        // The first 100,000 bytes extend the deadline by 200 s, so a 220 s pause before the last byte does
+        // not time out.
         assert_eq!(read_chunks([(0, 100_000), (220, 1)]).await, Ok(100_001));
     }
 

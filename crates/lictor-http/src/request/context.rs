@@ -15,8 +15,8 @@ use smallvec::SmallVec;
 use crate::request::acl::{Access, Acl, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body::{self, UnreadBody};
-use crate::request::enterprise::{EnterpriseCheck, EnterpriseHeaders};
-use crate::request::form;
+use crate::request::enterprise_params::{EnterpriseCheck, EnterpriseHeaders};
+use crate::request::form_body;
 use crate::request::limits::Limits;
 use crate::request::query::Query;
 use crate::request::response_cache::ResponseCacheKey;
@@ -30,7 +30,8 @@ const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 const X_FROM_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-lictor-explain");
 
-/// Maximum idle time of an event stream. Heartbeats let both sides detect a dead connection.
+/// Maximum time that a server-sent event stream stays idle before a heartbeat is sent. Heartbeats let both
+/// sides detect a dead connection.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// The HTTP methods that endpoints support.
@@ -64,8 +65,8 @@ impl Verb {
     }
 }
 
-/// Number of times that a request polls for the initial management token to be created. The next constant is
-/// the polling interval.
+/// Maximum number of times that a request checks whether the leader has created the initial ACL management
+/// token. The checks are [`INITIAL_TOKEN_POLL_INTERVAL`] apart.
 const INITIAL_TOKEN_POLLS: usize = 100;
 const INITIAL_TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Path prefixes that a server handles locally, even when the cluster has no leader.
@@ -126,12 +127,15 @@ impl ReadOptions {
     }
 }
 
-/// How an event stream invokes a read handler.
+/// The mode in which a server-sent event stream calls a read handler. The stream calls the handler repeatedly
+/// to produce its events.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum StreamRead {
-    /// Respond immediately. The client has seen the state at this index.
+    /// The stream's first read, which does not block. Holds the blocking-query index that the client has
+    /// already seen.
     Initial(u64),
-    /// Block until there is a change after this index, or until the heartbeat interval elapses.
+    /// A later read, which blocks until the result changes after this blocking-query index or the heartbeat
+    /// interval elapses.
     NextChange(u64),
 }
 
@@ -143,7 +147,7 @@ pub(crate) struct RequestContext {
     pub(crate) verb: Verb,
     /// Whether the response to a write should explain its outcome (`?explain`).
     pub(crate) explain: bool,
-    /// Set if an event stream is running this read.
+    /// The read mode if a server-sent event stream is calling the handler. `None` for an ordinary request.
     stream_read: Option<StreamRead>,
     parsed_headers: ParsedHeaders,
     /// Offset in `target` at which the path parameter ends and the query starts.
@@ -155,8 +159,9 @@ pub(crate) struct RequestContext {
     /// Node name of the client agent that forwarded the request, if any.
     agent: Option<Arc<str>>,
     /// The form encoding of the body, if it is a form.
-    form: Option<form::Encoding>,
-    /// Result of the read barrier that [`Self::sync_for_acl`] has already performed.
+    form: Option<form_body::Encoding>,
+    /// Leader status from the read barrier (the wait for the requested consistency) that
+    /// [`Self::sync_for_acl`] performed, saved so that the handler need not wait again.
     read_meta: Option<Box<ReadMeta>>,
 }
 
@@ -191,7 +196,7 @@ impl RequestContext {
             agent: None,
             // Read requests have no meaningful body.
             form: (verb != Verb::Get)
-                .then(|| form::Encoding::from_headers(headers))
+                .then(|| form_body::Encoding::from_headers(headers))
                 .flatten(),
             read_meta: None,
             api,
@@ -210,7 +215,7 @@ impl RequestContext {
         self.agent.as_deref().unwrap_or(&self.api.node.identity().node)
     }
 
-    /// Returns a copy of the request, without its body, for one iteration of an event stream.
+    /// Returns a copy of the request, without its body, for one handler call by a server-sent event stream.
     pub(crate) fn for_stream(&self, stream_read: StreamRead) -> Self {
         Self {
             api: Arc::clone(&self.api),
@@ -229,18 +234,21 @@ impl RequestContext {
         }
     }
 
-    /// Returns `true` if an event stream is waiting for a change and needs no reply body without one.
+    /// Returns `true` if a server-sent event stream is waiting for a change. If nothing changes, the handler
+    /// need not build a response body.
     pub(crate) fn stream_awaits_change(&self) -> bool {
         matches!(self.stream_read, Some(StreamRead::NextChange(_)))
     }
 
-    /// Returns the last index that the event stream's client has seen.
+    /// Returns the last blocking-query index that the client of a server-sent event stream has seen, or
+    /// `None` for an ordinary request.
     pub(crate) fn stream_index(&self) -> Option<u64> {
         self.stream_read
             .map(|(StreamRead::Initial(index) | StreamRead::NextChange(index))| index)
     }
 
-    /// Returns the last index that the client has seen, from the event stream or from `?index`.
+    /// Returns the last blocking-query index that the client has seen, from its server-sent event stream or
+    /// from `?index`.
     pub(crate) fn client_index(&self, options: ReadOptions) -> u64 {
         self.stream_index().unwrap_or(options.min_index)
     }
@@ -279,7 +287,8 @@ impl RequestContext {
 
     pub(crate) fn body_format(&self) -> BodyFormat {
         if self.stream_read.is_some() {
-            // The data of a server-sent event must not contain line breaks.
+            // Use compact, uncompressed JSON, because the data of a server-sent event must not contain line
+            // breaks.
             return BodyFormat::default();
         }
         body_format(self.query(), self.parsed_headers, &self.api)
@@ -297,7 +306,7 @@ impl RequestContext {
         if !self.api.acl.is_enabled() || self.api.node.is_client() {
             return Ok(());
         }
-        // Invalid read options are reported later by the handler.
+        // If the read options are invalid, assume a stale read here; the handler reports the error later.
         let requested = self
             .read_options()
             .map_or(Consistency::Stale, |options| options.consistency);
@@ -351,7 +360,8 @@ impl RequestContext {
 
     /// Adds the token's accessor ID and the current time to the command, if author recording is enabled.
     pub(crate) fn with_author(&self, mut command: Command) -> Command {
-        // During a rolling upgrade, older servers cannot decode the author field.
+        // Record the author only if the cluster version supports it: during a rolling upgrade, older servers
+        // cannot decode the field.
         if self.api.options().record_authors
             && self.api.node.membership().cluster_version() >= AUTHOR_CLUSTER_VERSION
         {
@@ -387,7 +397,7 @@ impl RequestContext {
         Ok(self.apply_stream_options(options))
     }
 
-    /// Overrides the blocking parameters if an event stream is running this read.
+    /// Overrides `?index` and `?wait` if a server-sent event stream is calling the handler.
     fn apply_stream_options(&self, mut options: ReadOptions) -> ReadOptions {
         match self.stream_read {
             None => {}
@@ -426,7 +436,7 @@ impl RequestContext {
     }
 
     /// Returns the form encoding that `Content-Type` declares, if any.
-    pub(crate) fn form(&self) -> Option<form::Encoding> {
+    pub(crate) fn form(&self) -> Option<form_body::Encoding> {
         self.form
     }
 
@@ -474,7 +484,8 @@ pub(crate) fn check_datacenter(query: Query<'_>, api: &ApiState) -> Result<(), A
     }
 }
 
-/// Like [`RequestContext::read_options`], for a route that rejects both namespaces and partitions.
+/// Parses the consistency mode, `?index` and `?wait` like [`RequestContext::read_options`], but without a
+/// request context. Rejects Consul Enterprise namespaces and partitions.
 pub(crate) fn read_options(
     query: Query<'_>,
     parsed_headers: ParsedHeaders,

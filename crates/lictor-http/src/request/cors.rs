@@ -11,7 +11,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue =
     HeaderValue::from_static("accept, content-type, x-consul-token, authorization, if-none-match");
-/// Response headers that cross-origin pages can read. Blocking queries need them.
+/// Response headers that scripts on other origins may read. They need these to make blocking queries.
 const EXPOSED: HeaderValue =
     HeaderValue::from_static("X-Consul-Index, X-Consul-KnownLeader, X-Consul-LastContact, X-Etcd-Index");
 /// How long a browser may cache a preflight response.
@@ -78,7 +78,7 @@ fn headers_for_origin(origin: &HeaderValue) -> HeaderMap {
     .collect()
 }
 
-/// The additional header of a preflight response.
+/// The `Access-Control-Max-Age` header, which is added only to CORS preflight responses.
 pub(crate) const PREFLIGHT: (HeaderName, HeaderValue) = (header::ACCESS_CONTROL_MAX_AGE, MAX_AGE_SECONDS);
 
 /// Adds CORS headers to a response. They override operator-configured headers, except that `Vary` is

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lictor_proto::go_compat;
 use lictor_proto::limits::{KV_TTL_MAX, KV_TTL_MIN};
 
-use crate::request::glob::Glob;
+use crate::request::key_glob::Glob;
 use crate::request::query::Query;
 use crate::response::error::ApiError;
 
@@ -22,7 +22,7 @@ const LIMIT_MAX: usize = 1_000_000;
     reason = "each field is an independent query parameter"
 )]
 pub(crate) struct KvExtensions<'a> {
-    /// `?limit=`: maximum number of entries per page.
+    /// `?limit=`: maximum number of KV entries per page of results.
     pub(crate) limit: Option<usize>,
     /// `?after=`: the page starts after this key.
     pub(crate) after: Option<Cow<'a, [u8]>>,
@@ -36,9 +36,9 @@ pub(crate) struct KvExtensions<'a> {
     pub(crate) is_count: bool,
     /// `?changed`: return the changes since `?index`, including deletes.
     pub(crate) is_changed: bool,
-    /// `?explain`: include the author of each entry.
+    /// `?explain`: include the author of each KV entry (the ACL token and time of its last write).
     pub(crate) explain: bool,
-    /// `?export`: return all entries in the format that `?import` accepts.
+    /// `?export`: return all matching KV entries in the format that a write with `?import` accepts.
     pub(crate) is_export: bool,
 }
 

@@ -14,7 +14,7 @@ pub struct Limits {
     pub connections_max: u32,
     /// Request rate limits across all clients.
     pub requests: RequestLimits,
-    /// Maximum number of concurrent streamed responses. Further ones get 429.
+    /// Maximum number of large responses that are streamed concurrently. Further requests for one get 429.
     pub streamed_responses_max: usize,
     /// Maximum bytes of streamed responses buffered for slow clients. Above it, new streamed responses
     /// get 429.

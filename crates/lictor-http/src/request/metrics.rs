@@ -20,9 +20,9 @@ const SHARDS: usize = 8;
 /// Label values for the status classes.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "other"];
-/// Sampling interval for timing requests that have no query string. These take a few microseconds, so two
-/// clock reads would be a large overhead. Untimed requests are recorded with the last duration sampled on
-/// their thread.
+/// One in this many requests without a query string is timed. Such requests take a few microseconds, so two
+/// clock reads would be a large overhead. The others are recorded with the last duration measured on their
+/// thread.
 const SAMPLE_INTERVAL: u32 = 16;
 /// Maximum number of slow-request, and separately of failed-request, log lines per [`LOG_RATE_WINDOW`].
 const LOG_RATE_MAX_LINES: u32 = 10;
@@ -45,9 +45,9 @@ pub(crate) struct Metrics {
     /// Streamed responses rejected because a limit was reached.
     pub(crate) responses_refused: Counter,
     pub(crate) streams_refused: Counter,
-    /// Requests that this client agent is currently forwarding to a server. The next field counts those
-    /// rejected because the connection pool was full.
+    /// Number of requests that this client agent is currently forwarding to a server.
     pub(crate) forwarded: AtomicUsize,
+    /// Number of requests that this client agent did not forward because its connection pool was full.
     pub(crate) forwards_refused: Counter,
     pub(crate) slow: Counter,
     pub(crate) slow_log_limiter: LogLimiter,
@@ -106,8 +106,8 @@ thread_local! {
     static SAMPLER: ThreadCell<(u32, Duration)> = const { ThreadCell::new((0, Duration::ZERO)) };
 }
 
-/// Returns the start time if this request is to be timed. Requests with `is_sampled` set are timed only once
-/// per sampling interval.
+/// Returns the start time if this request is to be timed. If `is_sampled` is set, only one in
+/// [`SAMPLE_INTERVAL`] requests is timed.
 pub(crate) fn start_timer(is_sampled: bool) -> Option<Instant> {
     if !is_sampled {
         return Some(Instant::now());
@@ -149,7 +149,8 @@ impl Metrics {
 
     /// Returns the number of open connections.
     pub(crate) fn connections(&self) -> u64 {
-        // Read `closed` first, so that the difference is never negative.
+        // Read `closed` before `opened`, so that a connection that opens and closes between the two reads
+        // cannot make the difference negative.
         let closed = self.closed.get();
         self.opened.get().saturating_sub(closed)
     }
@@ -164,7 +165,8 @@ impl Metrics {
         self.sent[shard(SHARDS)].0.add(bytes as u64);
     }
 
-    /// Records a completed request. `duration` is `None` if it would not reflect this server's latency.
+    /// Records a completed request. `duration` is `None` if it would not reflect this server's latency, as
+    /// for a forwarded blocking query.
     pub(crate) fn record_request(
         &self,
         request: RequestLabels,

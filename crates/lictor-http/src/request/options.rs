@@ -1,4 +1,4 @@
-//! The settings of the API that can be replaced while it runs.
+//! HTTP API settings that can be replaced at run time, on a configuration reload.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -48,14 +48,15 @@ pub struct Options {
     pub ui_content_path: Option<String>,
     /// Whether paths may contain unprintable characters (Consul's `disable_http_unprintable_char_filter`).
     pub allow_unprintable_paths: bool,
-    /// Whether to also serve the Raft-KV-Demo endpoints.
+    /// Whether to also serve the compatibility API for clients of Raft-KV-Demo, another Raft-based KV store.
     pub raft_kv_demo: bool,
     /// Source of log lines for `/v1/agent/monitor`. If `None`, that endpoint returns an error.
     pub monitor: Option<Monitor>,
 }
 
 impl Options {
-    /// Returns `true` if the path is blocked or could reach blocked keys.
+    /// Returns `true` if `http_config.block_endpoints` blocks the path, or if the request could reach keys
+    /// under a blocked KV prefix.
     pub(crate) fn is_blocked(&self, path: &[u8], query: Query<'_>) -> bool {
         let is_blocked = |prefix: &String| {
             let prefix = prefix.as_bytes();

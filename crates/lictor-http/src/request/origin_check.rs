@@ -65,7 +65,8 @@ pub(crate) fn check<B>(
         ));
     }
     match request.headers().get(header::ORIGIN) {
-        // Preflight requests pass; the response's CORS headers give the browser the verdict.
+        // CORS preflight (`OPTIONS`) requests are not rejected here: the CORS headers of the response show
+        // the browser whether its origin is allowed.
         Some(origin) if request.method() != Method::OPTIONS && !cors.allows(origin) => {
             let origin = origin.to_str().unwrap_or_default();
             let origin_authority = origin

@@ -47,7 +47,7 @@ pub(crate) struct RateLimiter {
 #[derive(Debug)]
 struct TokenBucket {
     started: Instant,
-    /// Cost of one request, in nanoseconds of refill time.
+    /// Time that the token bucket needs to refill one request's token, in nanoseconds.
     cost_ns: u64,
     /// Time at which the bucket will be full again, in nanoseconds since `started`.
     full_at_ns: AtomicU64,

@@ -10,7 +10,8 @@ use crate::response::reply::{BodyFormat, Reply};
 /// The most recent responses to blocking queries.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseCache {
-    /// Ordered from oldest to newest. Locked only to compare keys and to clone or insert an entry.
+    /// The cached responses, oldest first. The lock is held only to look up or insert one, not while a
+    /// response is encoded.
     entries: Mutex<Vec<(ResponseCacheKey, Reply)>>,
 }
 
@@ -21,9 +22,10 @@ pub(crate) struct ResponseCacheKey {
     /// The path parameter and raw query.
     pub(crate) target: Arc<[u8]>,
     pub(crate) format: BodyFormat,
-    /// Identifies the token's permissions. `None` when ACLs are disabled.
+    /// Identifies the ACL token and its policies, so that tokens with different permissions do not share a
+    /// response. `None` when ACLs are disabled.
     pub(crate) permissions: Option<String>,
-    /// For an event stream, the last index that its client has seen.
+    /// For a server-sent event stream, the last blocking-query index that its client has seen.
     pub(crate) stream_index: Option<u64>,
     pub(crate) index: u64,
 }
@@ -32,7 +34,7 @@ impl ResponseCache {
     /// Maximum number of cached responses. A few are enough, because the queries woken by one change arrive
     /// together.
     const ENTRIES_MAX: usize = 8;
-    /// Larger responses are not cached.
+    /// Maximum body size of a cached response.
     const BODY_MAX_BYTES: usize = 1024 * 1024;
 
     /// Returns the cached reply for `key`, or else renders, formats and caches a new one.

@@ -13,15 +13,16 @@ use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::list::ListEncoder;
+use super::encoder_thread_pool::WriterPool;
+use super::json_list_encoder::ListEncoder;
 use super::reply::BodyFormat;
-use super::writer_pool::WriterPool;
 
 /// The body type of all responses.
 pub(crate) enum Body {
     /// A complete in-memory body, sent with `Content-Length`.
     Buffered(Full<Bytes>),
-    /// A large list that has not been handed to the writer pool yet. See [`Self::start_streaming`].
+    /// A large JSON list whose encoding has not yet been handed to the thread pool for streamed responses.
+    /// See [`Self::start_streaming`].
     PendingList(Box<ListEncoder>, BodyFormat),
     /// A finite body that is produced chunk by chunk as the client reads it.
     Chunked(ChunkReceiver),
@@ -49,8 +50,8 @@ impl ChunkReceiver {
 }
 
 impl Body {
-    /// Starts streaming a pending list on the writer pool; other bodies are returned unchanged. The stream is
-    /// aborted if the client reads nothing for `stall_timeout`.
+    /// If the body is a large JSON list, starts encoding and streaming it on the `writers` thread pool; other
+    /// bodies are returned unchanged. The stream is aborted if the client reads nothing for `stall_timeout`.
     pub(crate) fn start_streaming(self, writers: &WriterPool, stall_timeout: Duration) -> Self {
         match self {
             Self::PendingList(list, format) => {

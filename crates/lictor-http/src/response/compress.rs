@@ -97,7 +97,8 @@ impl ChunkEncoder {
         out
     }
 
-    /// Advances the indentation and CRC state past a non-final chunk that was served from the cache.
+    /// Updates the indentation and CRC state for a chunk without compressing it, because its encoded form was
+    /// taken from the [`ChunkCache`]. The chunk must not be the last.
     pub(crate) fn skip(&mut self, text: Vec<u8>) {
         self.is_started = true;
         let text = self.apply_indent(text, false);
@@ -122,7 +123,7 @@ impl ChunkEncoder {
 /// Bounded cache of recently encoded chunks of streamed lists.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkCache {
-    /// Locked only for lookups and inserts.
+    /// The cached chunks. The lock is held only for lookups and inserts, not while a chunk is encoded.
     inner: Mutex<ChunkCacheInner>,
 }
 

@@ -132,8 +132,8 @@ impl From<ApplyError> for ApiError {
 }
 
 impl From<FilterError> for ApiError {
-    /// Maps an invalid expression to 500, as Consul does. Exceeding the regex size budget, which Consul does
-    /// not have, maps to 400.
+    /// Maps an invalid `?filter` expression to 500, as Consul does. An expression whose regular expressions
+    /// exceed Lictor's size limit, which Consul does not have, maps to 400.
     fn from(error: FilterError) -> Self {
         match error {
             FilterError::TooCostly(_) => Self::bad_request(error.to_string()),

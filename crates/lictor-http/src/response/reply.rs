@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 
 use super::body::{Body, ChunkReceiver};
 use super::compress;
-use super::list::ListEncoder;
+use super::json_list_encoder::ListEncoder;
 use crate::wire::json;
 
 /// Bodies smaller than this are never compressed, as in Consul.
 const GZIP_MIN_BYTES: usize = 1400;
-/// Bodies larger than this are compressed chunk by chunk on the writer pool instead of on the request's
-/// thread.
+/// Largest body that is compressed on the request's thread. Larger bodies are compressed chunk by chunk on
+/// the thread pool for streamed responses.
 const GZIP_INLINE_MAX_BYTES: usize = 64 * 1024;
 
 const X_INDEX: HeaderName = HeaderName::from_static("x-consul-index");
@@ -113,7 +113,8 @@ pub(crate) struct Reply {
     extra: Vec<(HeaderName, HeaderValue)>,
     /// Whether indentation and compression have been applied or must be skipped.
     is_formatted: bool,
-    /// Whether compression was deferred to the writer pool because the body is large.
+    /// Whether the body is too large to compress on the request's thread and will be compressed while it is
+    /// streamed.
     is_gzip_deferred: bool,
 }
 
@@ -157,8 +158,8 @@ impl Reply {
         Self::new(StatusCode::OK, Payload::List(list, BodyFormat::default()))
     }
 
-    /// Sets the chunk cache key of a streamed list, so that concurrent responses with the same key share
-    /// their encoded chunks.
+    /// Sets the key under which the encoded chunks of a streamed list are cached, so that concurrent
+    /// responses with the same key share them.
     pub(crate) fn with_cache_key(self, key: impl FnOnce() -> String) -> Self {
         if let Payload::List(list, _) = &self.payload
             && let Some(list) = &mut *list.lock()
@@ -199,7 +200,8 @@ impl Reply {
         Self::new(status, Payload::Empty)
     }
 
-    /// Creates the placeholder reply that signals to an event stream that its wait ended without a change.
+    /// Creates a 304 reply, which a handler returns to a server-sent event stream when its blocking query
+    /// ended without a change.
     pub(crate) fn unchanged() -> Self {
         Self::empty(StatusCode::NOT_MODIFIED)
     }
@@ -208,7 +210,7 @@ impl Reply {
         self.status == StatusCode::NOT_MODIFIED
     }
 
-    /// Returns `true` for a completed read: status 200 or 404.
+    /// Returns `true` if the status is 200 or 404, the two statuses of a read that did not fail.
     pub(crate) fn is_completed_read(&self) -> bool {
         matches!(self.status, StatusCode::OK | StatusCode::NOT_FOUND)
     }
@@ -496,7 +498,7 @@ mod tests {
     }
 
     impl Reply {
-        /// Returns the streamed list, or the buffered JSON body as the error.
+        /// Returns the encoder of a streamed list as `Ok`, or a fully buffered JSON body as `Err`.
         pub(crate) fn into_list(self) -> Result<ListEncoder, Bytes> {
             match self.payload {
                 Payload::List(list, _) => Ok(list.lock().take().unwrap()),
@@ -513,7 +515,7 @@ mod tests {
 
         /// Returns the complete JSON body as a string.
         pub(crate) fn body_text(self) -> String {
-            use crate::response::list::ListStep;
+            use crate::response::json_list_encoder::ListStep;
 
             let text = self.into_list().map_or_else(
                 |buffered| buffered.to_vec(),

@@ -20,27 +20,27 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking::{self, FnView};
-use crate::wire::decode;
+use crate::routes::blocking_query::{self, FnView};
+use crate::wire::json_decode;
 
 mod auth_methods;
-mod authorize;
+mod batch_authorize;
 mod binding_rules;
-mod explain;
+mod explain_permission;
 mod login;
 mod policies;
 mod roles;
-mod templates;
+mod templated_policies;
 mod tokens;
 
 pub(crate) use auth_methods::{auth_method, create_auth_method, list_auth_methods};
-pub(crate) use authorize::{authorize, replication};
+pub(crate) use batch_authorize::{authorize, replication};
 pub(crate) use binding_rules::{binding_rule, create_binding_rule, list_binding_rules};
-pub(crate) use explain::explain;
+pub(crate) use explain_permission::explain;
 pub(crate) use login::{login, logout, oidc_auth_url, oidc_callback};
 pub(crate) use policies::{create_policy, policies, policy, policy_by_name};
 pub(crate) use roles::{create_role, role, role_by_name, roles};
-pub(crate) use templates::{preview, template, templates};
+pub(crate) use templated_policies::{preview, template, templates};
 pub(crate) use tokens::{bootstrap, create_token, token, token_self, tokens};
 
 /// Maximum request body size, chosen to fit a policy's rules, the largest field of any ACL request.
@@ -58,7 +58,7 @@ fn check_enabled(ctx: &RequestContext) -> Result<(), ApiError> {
 /// Reads the request body as a JSON object. `kind` names the object type in error messages.
 async fn body(ctx: &mut RequestContext, kind: &str) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = decode::value(&decode::text(&body)).map_err(|cause| decode_error(kind, &cause))?;
+    let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| decode_error(kind, &cause))?;
     Object::new(value, kind).map_err(|cause| decode_error(kind, &cause))
 }
 
@@ -122,7 +122,7 @@ async fn read<T: Serialize>(
             find(state).map_or_else(|| missing().into_reply(), |found| Reply::json(&found))
         },
     };
-    blocking::read(ctx, options, &[Topic::Row(area, b"")], &view).await
+    blocking_query::read(ctx, options, &[Topic::Row(area, b"")], &view).await
 }
 
 /// Parses a UUID into its 16 bytes. `kind` names the object type in the error message.
@@ -133,8 +133,8 @@ fn parse_id(text: &str, kind: &str) -> Result<Bytes, ApiError> {
     Ok(Bytes::copy_from_slice(id.as_bytes()))
 }
 
-/// Returns whether a write creates an object: either it has no ID, or it has `?create` and the ID does not
-/// exist yet.
+/// Returns whether a write creates an ACL object instead of updating one: either the request gives no ID, or
+/// it has `?create` and the ID does not exist yet.
 fn is_create(ctx: &RequestContext, id: Option<&Bytes>, is_known: impl Fn(&[u8]) -> bool) -> bool {
     id.is_none_or(|id| ctx.query().has("create") && !is_known(id))
 }
@@ -171,7 +171,8 @@ struct Link {
     name: String,
 }
 
-/// Converts IDs to links, omitting policies or roles that no longer exist.
+/// Converts policy or role IDs to the ID and name pairs that the API returns, omitting policies or roles that
+/// no longer exist.
 fn to_links<'a>(ids: &[Bytes], name: impl Fn(&[u8]) -> Option<&'a str>) -> Vec<Link> {
     let link = |id: &Bytes| {
         let (id, name) = (format_id(id), name(id)?.to_owned());
@@ -180,15 +181,15 @@ fn to_links<'a>(ids: &[Bytes], name: impl Fn(&[u8]) -> Option<&'a str>) -> Vec<L
     ids.iter().filter_map(link).collect()
 }
 
-/// The policies, roles, identities and templated policies that a request attaches to a token or role. Links
-/// are unresolved (ID, name) pairs.
+/// The policies, roles, identities and templated policies that a request attaches to a token or role.
+/// Policies and roles are (ID, name) pairs as the client sent them, not yet looked up.
 #[derive(Debug, Default)]
 struct Attachments {
     policies: Vec<(String, String)>,
     roles: Vec<(String, String)>,
     services: Vec<AclIdentity>,
     nodes: Vec<AclIdentity>,
-    templates: Vec<AclTemplate>,
+    templated_policies: Vec<AclTemplate>,
 }
 
 impl Attachments {
@@ -215,7 +216,7 @@ impl Attachments {
         for mut template in object.objects("TemplatedPolicies")? {
             let variables = template.take("TemplateVariables").unwrap_or_default();
             let mut variables = Object::new(variables, "TemplateVariables")?;
-            attachments.templates.push(AclTemplate {
+            attachments.templated_policies.push(AclTemplate {
                 template: template.string("TemplateName")?,
                 name: variables.string("Name")?,
                 datacenters: template.strings("Datacenters")?.unwrap_or_default(),
@@ -260,7 +261,7 @@ impl Attachments {
                 ));
             }
         }
-        for template in &self.templates {
+        for template in &self.templated_policies {
             let Some(builtin) = lictor_acl::Template::from_name(&template.template) else {
                 return invalid(format!(
                     "no such ACL templated policy with Name {:?}",
@@ -278,7 +279,7 @@ impl Attachments {
     }
 }
 
-/// Decodes a list of links of the form `[{"ID": ..., "Name": ...}]`.
+/// Decodes a list of references to policies or roles, of the form `[{"ID": ..., "Name": ...}]`.
 fn links(object: &mut Object, field: &str) -> Result<Vec<(String, String)>, DecodeError> {
     let link = |mut link: Object| {
         let found = (link.string("ID")?, link.string("Name")?);
@@ -288,7 +289,7 @@ fn links(object: &mut Object, field: &str) -> Result<Vec<(String, String)>, Deco
     object.objects(field)?.into_iter().map(link).collect()
 }
 
-/// Resolves links by ID or by name, and returns the IDs without duplicates.
+/// Looks up each referenced policy or role by ID or by name, and returns the IDs without duplicates.
 fn resolve<'a>(
     links: &[(String, String)],
     kind: &str,
@@ -366,13 +367,13 @@ fn to_node_identities(nodes: &[AclIdentity]) -> Vec<NodeIdentity> {
     nodes.iter().map(convert).collect()
 }
 
-fn to_templated_policies(templates: &[AclTemplate]) -> Vec<TemplatedPolicy> {
+fn to_templated_policies(templated_policies: &[AclTemplate]) -> Vec<TemplatedPolicy> {
     let convert = |template: &AclTemplate| TemplatedPolicy {
         template_name: template.template.clone(),
         template_variables: TemplateVariables::from_name(&template.name),
         datacenters: template.datacenters.clone(),
     };
-    templates.iter().map(convert).collect()
+    templated_policies.iter().map(convert).collect()
 }
 
 /// Computes the `Hash` field of an ACL object. Clients only compare it with an earlier value to detect

@@ -28,7 +28,7 @@ use lictor_agent::{DefinitionError, Error, LocalError, Secret};
 
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
-use crate::wire::decode;
+use crate::wire::json_decode;
 
 /// Maximum body size of a service or check registration.
 const BODY_MAX_BYTES: usize = 512 * 1024;
@@ -67,7 +67,7 @@ impl From<DefinitionError> for ApiError {
 /// Reads the request body as JSON.
 async fn json_body(ctx: &mut RequestContext) -> Result<serde_json::Value, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))
+    json_decode::value(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))
 }
 
 /// Returns the token that a client agent uses to sync this registration to the catalog. It is empty on a

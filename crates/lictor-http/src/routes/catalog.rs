@@ -15,12 +15,12 @@ use serde::Serialize;
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
-use crate::response::list::{self, ListWriter};
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
-use crate::routes::blocking::{self, FnView};
+use crate::routes::blocking_query::{self, FnView};
 use crate::routes::catalog_acl;
 use crate::wire;
-use crate::wire::catalog::{CatalogService, Service};
+use crate::wire::catalog_json::{CatalogService, Service};
 use crate::wire::json;
 
 mod request;
@@ -55,14 +55,14 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.scope_index(WatchScope::Nodes).0,
         render: |state: &Arc<State>| {
             let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
-            list::json_array(async move |mut out: ListWriter| {
+            json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for near in selector.passes() {
                     for node in state.nodes() {
                         let is_included = selector.is_in_pass(near, node)
                             && selector.includes_node(node)
                             && selector.matches(&**node);
                         out.row(is_included, |text| {
-                            json::push(text, &wire::catalog::Node::from_row(node));
+                            json::push(text, &wire::catalog_json::Node::from_row(node));
                         })
                         .await;
                     }
@@ -81,7 +81,7 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.scope_index(WatchScope::Services).0,
         render: |state: &Arc<State>| {
             let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
-            list::embedded_json_array("{", "}", async move |mut out: ListWriter| {
+            json_list_encoder::embedded_json_array("{", "}", async move |mut out: ListWriter| {
                 let mut names: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
                 for service in state.services() {
                     if let Some(node) = state.node(&service.node)
@@ -114,7 +114,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.service_index(&name).0,
         render: |state: &Arc<State>| {
             let (state, selector, name) = (Arc::clone(state), Arc::clone(&params.selector), name.clone());
-            list::json_array(async move |mut out: ListWriter| {
+            json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for near in selector.passes() {
                     for service in state.services_named(&name) {
                         let node = selector
@@ -155,11 +155,12 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
             };
             let head = node_prefix(node, b'{');
             let (state, selector, node) = (Arc::clone(state), Arc::clone(&params.selector), Arc::clone(node));
-            list::embedded_json_array(head, "}}", async move |mut out: ListWriter| {
+            json_list_encoder::embedded_json_array(head, "}}", async move |mut out: ListWriter| {
                 let mut services: Vec<_> = state.services_of_node(&node.node).collect();
                 services.sort_by(|a, b| a.id.cmp(&b.id));
                 for service in services {
-                    // As in Consul, this endpoint also checks the ACL against the service ID.
+                    // As in Consul, this endpoint requires `service:read` on the service's ID as well as on
+                    // its name.
                     let is_readable = selector.reader.can_read(Resource::Service(&service.id));
                     out.row(is_readable && selector.includes_service(service), |text| {
                         push_member(text, &service.id, &Service::for_list(service));
@@ -198,7 +199,7 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
             }
             let head = node_prefix(node, b'[');
             let (state, selector, node) = (Arc::clone(state), Arc::clone(&params.selector), Arc::clone(node));
-            list::embedded_json_array(head, "]}", async move |mut out: ListWriter| {
+            json_list_encoder::embedded_json_array(head, "]}", async move |mut out: ListWriter| {
                 for service in state.services_of_node(&node.node) {
                     let is_included = selector.includes_service(service);
                     out.row(is_included, |text| json::push(text, &Service::for_list(service)))
@@ -225,7 +226,8 @@ pub(crate) async fn connect_service(ctx: RequestContext) -> Result<Reply, ApiErr
     empty_mesh_list(&ctx, &params).await
 }
 
-/// Serves an empty list with the index of the services table.
+/// Serves the empty list that service mesh endpoints return, with the services table's index as
+/// `X-Consul-Index`.
 pub(super) async fn empty_mesh_list(ctx: &RequestContext, params: &ListParams) -> Result<Reply, ApiError> {
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Services).0,
@@ -298,7 +300,8 @@ fn changes_node(existing: Option<&Arc<NodeRow>>, requested: &NodeRow) -> bool {
     })
 }
 
-/// Handles `PUT /v1/catalog/deregister`. Responds with `true` even if the target does not exist.
+/// Handles `PUT /v1/catalog/deregister`. Responds with `true` even if the node, service or check does not
+/// exist.
 pub(crate) async fn deregister(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
@@ -362,8 +365,8 @@ impl ListParams {
         Self::parse(ctx, fields, ApiError::with_failed_read_headers)
     }
 
-    /// Like [`Self::new`], but errors carry no query metadata headers. Consul serves `/v1/health/service`
-    /// that way.
+    /// Like [`Self::new`], but error responses omit query metadata headers such as `X-Consul-KnownLeader`, as
+    /// Consul's `/v1/health/service` does.
     ///
     /// # Errors
     ///
@@ -426,9 +429,9 @@ impl ListParams {
         &self,
         ctx: &RequestContext,
         topic: Topic<'_>,
-        view: &impl blocking::View,
+        view: &impl blocking_query::View,
     ) -> Result<Reply, ApiError> {
-        let reply = blocking::read(ctx, self.options, &[topic], view).await?;
+        let reply = blocking_query::read(ctx, self.options, &[topic], view).await?;
         Ok(reply.with_effective_consistency(self.options.effective_consistency()))
     }
 
@@ -441,7 +444,7 @@ impl ListParams {
         &self,
         ctx: &RequestContext,
         topic: Topic<'_>,
-        view: &impl blocking::View,
+        view: &impl blocking_query::View,
     ) -> Result<Reply, ApiError> {
         Ok(with_cache_headers(ctx, self.read(ctx, topic, view).await?))
     }
@@ -478,8 +481,9 @@ impl CatalogFilter {
         state.node(&service.node).filter(|node| self.includes_node(node))
     }
 
-    /// Returns the passes to make over the list. Lictor has no network coordinates, so `?near` only sorts the
-    /// named node first: one pass emits that node's rows, and a second pass emits the rest.
+    /// Returns one item for each iteration over the rows that `?near` ordering needs. Lictor has no network
+    /// coordinates, so `?near` only moves the named node first: `Some(true)` selects that node's rows and
+    /// `Some(false)` the rest. Without `?near`, a single `None` selects all rows.
     pub(super) fn passes(&self) -> impl Iterator<Item = Option<bool>> + Send + use<> {
         let passes = match self.near {
             Some(_) => [Some(true), Some(false)],
@@ -488,7 +492,8 @@ impl CatalogFilter {
         passes.into_iter().take(1 + usize::from(self.near.is_some()))
     }
 
-    /// Returns whether the rows of `node` belong to this pass.
+    /// Returns whether the rows of `node` are written in `pass`, one of the iterations from [`Self::passes`]
+    /// that put the `?near` node first.
     pub(super) fn is_in_pass(&self, pass: Option<bool>, node: &NodeRow) -> bool {
         pass.is_none_or(|is_near| {
             let near = self.near.as_deref().unwrap_or_default();
@@ -500,7 +505,7 @@ impl CatalogFilter {
 /// Encodes the start of a node response, up to and including the bracket that opens `Services`.
 fn node_prefix(node: &NodeRow, bracket: u8) -> Vec<u8> {
     let mut head = b"{\"Node\":".to_vec();
-    json::push(&mut head, &wire::catalog::Node::from_row(node));
+    json::push(&mut head, &wire::catalog_json::Node::from_row(node));
     head.extend_from_slice(b",\"Services\":");
     head.push(bracket);
     head
@@ -528,7 +533,8 @@ fn find_node<'a>(ctx: &RequestContext, state: &'a State, name: &str) -> Option<&
 pub(super) fn required_name(ctx: &RequestContext, missing: &'static str) -> Result<String, ApiError> {
     match ctx.param_text() {
         name if name.is_empty() => {
-            // Invalid read options take precedence over the missing name.
+            // Validate the query parameters first, so that their errors take precedence over the error for
+            // the missing name.
             ctx.reject_enterprise_params()?;
             ctx.read_options()?;
             Err(ApiError::bad_request(missing))

@@ -10,7 +10,8 @@ use crate::response::error::ApiError;
 pub(super) fn authorize_node(ctx: &RequestContext, name: &str, id: &str) -> Result<(), ApiError> {
     let view = ctx.api.node.view();
     let authorize = |name| ctx.authorize(Resource::Node(name), Access::Write);
-    // ACL rules are case-sensitive but node names are not, so check the stored spelling.
+    // ACL rules are case-sensitive but node names are not, so authorize against the name as the catalog
+    // spells it.
     authorize(view.node(name).map_or(name, |existing| &existing.node))?;
     match view.node_by_id(id).filter(|_| !id.is_empty()) {
         Some(other) => authorize(&other.node),

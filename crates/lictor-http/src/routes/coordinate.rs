@@ -15,9 +15,9 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking;
-use crate::routes::blocking::FnView;
-use crate::wire::decode;
+use crate::routes::blocking_query;
+use crate::routes::blocking_query::FnView;
+use crate::wire::json_decode;
 
 /// Maximum body size of a coordinate update.
 const BODY_MAX_BYTES: usize = 64 * 1024;
@@ -36,7 +36,7 @@ fn node_coordinate(ctx: &RequestContext, node: &str) -> Value {
 /// Handles `PUT /v1/coordinate/update`.
 pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let body = decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let body = json_decode::value(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     let (node, coordinate) = decode_update(body).map_err(|cause| ApiError::decode(&cause))?;
     ctx.reject_enterprise_params()?;
     ctx.check_datacenter()?;
@@ -49,7 +49,8 @@ pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     Ok(Reply::empty_json())
 }
 
-/// Decodes an update into the node name and the coordinate in its response form.
+/// Decodes the body of a coordinate update. Returns the node name and the coordinate, as the JSON that reads
+/// will return.
 fn decode_update(body: Value) -> Result<(String, Value), String> {
     let text = |error: DecodeError| error.to_string();
     let mut entry = Object::new(body, "CoordinateUpdateRequest").map_err(text)?;
@@ -58,12 +59,12 @@ fn decode_update(body: Value) -> Result<(String, Value), String> {
     let numbers = match coordinate.take("Vec").unwrap_or_default() {
         Value::Array(numbers) if numbers.iter().all(Value::is_number) => numbers,
         Value::Null => Vec::new(),
-        other => return Err(decode::type_error(&other, "Vec", "[]float64")),
+        other => return Err(json_decode::type_error(&other, "Vec", "[]float64")),
     };
     let mut number = |name| match coordinate.take(name) {
         None => Ok(Value::from(0)),
         Some(number) if number.is_number() => Ok(number),
-        Some(other) => Err(decode::type_error(&other, name, "float64")),
+        Some(other) => Err(json_decode::type_error(&other, name, "float64")),
     };
     let (error, adjustment, height) = (number("Error")?, number("Adjustment")?, number("Height")?);
     coordinate.finish().map_err(text)?;
@@ -98,7 +99,7 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
             )
         },
     };
-    blocking::read(&ctx, options, &[Topic::Row(WatchScope::Nodes, b"")], &view).await
+    blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::Nodes, b"")], &view).await
 }
 
 /// Handles `GET /v1/coordinate/node/:node`. Responds with 404 for an unknown node.
@@ -124,7 +125,7 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
             )
         },
     };
-    blocking::read(
+    blocking_query::read(
         &ctx,
         options,
         &[Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes())],

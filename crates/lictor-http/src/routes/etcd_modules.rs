@@ -1,12 +1,12 @@
-//! Handlers for `/mod/v2`: the lock and leader election modules of etcd 0.4, implemented with Lictor's fair
-//! locks.
+//! Handlers for `/mod/v2`: the lock and leader election modules of etcd 0.4. Both use fair locks: FIFO locks
+//! whose holder and waiters each have a TTL, independent of Consul sessions.
 //!
 //! These endpoints follow etcd's API: parameters come from the query or a form, responses are plain text, and
 //! errors are JSON with an error code. `/v1/fair-locks`, which lists all fair locks, is a Lictor extension
 //! and behaves like other `/v1` reads.
 
-pub(crate) mod leader;
-pub(crate) mod list;
+pub(crate) mod leader_election;
+pub(crate) mod list_fair_locks;
 pub(crate) mod lock;
 
 use std::borrow::Cow;
@@ -17,7 +17,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use lictor_node::ProposeError;
 
 use crate::request::context::RequestContext;
-use crate::request::form::{self, Form};
+use crate::request::form_body::{self, Form};
 use crate::request::query::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -131,7 +131,8 @@ impl EtcdErrorCode {
 struct EtcdError {
     code: EtcdErrorCode,
     cause: Cow<'static, str>,
-    /// The store's index if the request reached the store, otherwise 0.
+    /// The `index` field of etcd's error body: the state store's current index, or 0 if the request failed
+    /// before it reached the store.
     index: u64,
 }
 
@@ -210,8 +211,8 @@ fn into_api_result(result: Result<Reply, ModuleError>) -> Result<Reply, ApiError
     }
 }
 
-/// Builds a plain-text response with `nosniff`, because the text may come from another client and be opened
-/// in a browser.
+/// Builds a plain-text response with `X-Content-Type-Options: nosniff`. The text may be a lock value that
+/// another client wrote, so a browser must not interpret it as HTML.
 fn plain_text(text: impl Into<Bytes>) -> Reply {
     Reply::text(StatusCode::OK, text).with_header(
         header::X_CONTENT_TYPE_OPTIONS,
@@ -226,7 +227,10 @@ mod tests {
     fn params(query: &'static str, form: &'static str) -> Params<'static> {
         Params {
             query: Query::new(query.as_bytes()),
-            form: Form::new(form::Encoding::UrlEncoded, Bytes::from_static(form.as_bytes())),
+            form: Form::new(
+                form_body::Encoding::UrlEncoded,
+                Bytes::from_static(form.as_bytes()),
+            ),
         }
     }
 

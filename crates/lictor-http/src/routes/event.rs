@@ -15,7 +15,7 @@ use crate::request::api_state::ApiState;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking;
+use crate::routes::blocking_query;
 
 /// Maximum combined size of an event's name and payload, in bytes. Matches Serf's `UserEventSizeLimit` in
 /// Consul.
@@ -149,14 +149,15 @@ fn from_message(message: Bytes) -> Option<(Event, EventFilters)> {
     Some((event, filters))
 }
 
-/// Handles `GET /v1/event/list`. Blocks while the index of the newest event equals `?index`.
+/// Handles `GET /v1/event/list`. Blocks until the list's `X-Consul-Index`, which identifies the newest event,
+/// differs from `?index`.
 pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.wait_options()?;
     let query = ctx.query();
     ctx.authz().check_token()?;
     let name = query.text("name").unwrap_or_default();
     let mut changed = ctx.api.agent.events().watch();
-    let mut deadline = blocking::WaitDeadline::new(&ctx, options.wait);
+    let mut deadline = blocking_query::WaitDeadline::new(&ctx, options.wait);
     loop {
         changed.borrow_and_update();
         let events = ctx.api.agent.events().list(&name);

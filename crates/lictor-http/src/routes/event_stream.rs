@@ -24,7 +24,7 @@ use crate::request::kv_extensions;
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, JsonBody, Reply};
-use crate::routes::kv::changes;
+use crate::routes::kv::changes_since_index;
 use crate::routes::table::Route;
 
 /// Maximum number of body chunks queued for the connection.
@@ -85,7 +85,7 @@ pub(crate) async fn serve(
     let Some(index) = meta.index else {
         return Ok(first);
     };
-    let is_full = first.has_header(&changes::X_FULL);
+    let is_full = first.has_header(&changes_since_index::X_FULL);
     let text = first.into_json_body().ok_or_else(|| {
         ApiError::bad_request("Invalid Accept: only JSON responses can be sent as text/event-stream\n")
     })?;
@@ -118,13 +118,14 @@ struct EventStream {
     _slot: OwnedSemaphorePermit,
 }
 
-/// The position of an event stream.
+/// The blocking-query indexes that record which changes an event stream has already sent.
 #[derive(Debug, Clone, Copy)]
 struct StreamPosition {
-    /// The index of the last event sent.
+    /// The blocking-query index of the last event sent, which is also that event's ID.
     last_sent: u64,
-    /// The client has all changes up to this index. It advances even while the watched keys do not change, so
-    /// that reaping older tombstones does not force a full resend.
+    /// The index up to which the client has received all changes. It advances even while the watched keys do
+    /// not change; otherwise it would fall behind the retained tombstones, and all keys would have to be
+    /// resent.
     synced_through: u64,
 }
 
@@ -138,13 +139,14 @@ impl StreamPosition {
     }
 }
 
-/// Returns the current applied index. Any read that starts later includes all changes up to it.
+/// Returns the index of the last change applied to the state. Any read that starts later includes all changes
+/// up to it.
 fn applied(ctx: &RequestContext) -> u64 {
     let state = ctx.api.node.view();
     state.consul_index(state.applied().0).0
 }
 
-/// The client has disconnected or stopped reading.
+/// Error returned when the client of an event stream has disconnected or stopped reading.
 struct ClientGone;
 
 impl EventStream {
@@ -183,9 +185,10 @@ impl EventStream {
                 .meta()
                 .filter(|_| reply.is_completed_read())
                 .and_then(|meta| meta.index);
-            let is_full = reply.has_header(&changes::X_FULL);
+            let is_full = reply.has_header(&changes_since_index::X_FULL);
             let (Some(now), Some(text)) = (now, reply.into_json_body()) else {
-                // The client gets the details of the error when it reconnects.
+                // Send an error event without details and end the stream. The client reconnects, and that
+                // request fails with the ordinary HTTP error.
                 return self
                     .send(Bytes::from_static(b"event: error\ndata: null\n\n"))
                     .await;

@@ -11,9 +11,9 @@ use super::catalog::{ListParams, empty_mesh_list, required_name};
 use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
-use crate::response::list::{self, ListWriter};
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
-use crate::routes::blocking::FnView;
+use crate::routes::blocking_query::FnView;
 use crate::wire;
 use crate::wire::json;
 
@@ -97,7 +97,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
                 return Reply::json_bytes(&b"[]"[..]);
             }
             let (state, selector, name) = (Arc::clone(state), Arc::clone(&params.selector), name.clone());
-            list::json_array(async move |mut out: ListWriter| {
+            json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for near in selector.passes() {
                     for service in state.services_named(&name) {
                         let node = selector
@@ -171,12 +171,12 @@ fn instance_and_node_checks(state: &State, service: &ServiceRow) -> Vec<Arc<Chec
 }
 
 fn push_instance(out: &mut Vec<u8>, node: &NodeRow, service: &ServiceRow, checks: &[Arc<CheckRow>]) {
-    let instance = wire::catalog::ServiceHealth {
-        node: wire::catalog::Node::from_row(node),
-        service: wire::catalog::Service::for_list(service),
+    let instance = wire::catalog_json::ServiceHealth {
+        node: wire::catalog_json::Node::from_row(node),
+        service: wire::catalog_json::Service::for_list(service),
         checks: checks
             .iter()
-            .map(|check| wire::catalog::Check::for_list(check))
+            .map(|check| wire::catalog_json::Check::for_list(check))
             .collect(),
     };
     json::push(out, &instance);
@@ -190,7 +190,7 @@ where
     R: for<'a> Fn(&'a State) -> Checks<'a> + Send + 'static,
 {
     let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
-    list::json_array(async move |mut out: ListWriter| {
+    json_list_encoder::json_array(async move |mut out: ListWriter| {
         for near in selector.passes() {
             for check in rows(&state) {
                 let is_included = selector.matches(&**check)
@@ -201,7 +201,7 @@ where
                         .node(&check.node)
                         .is_some_and(|node| selector.meta_matches(node) && selector.is_in_pass(near, node));
                 out.row(is_included, |text| {
-                    json::push(text, &wire::catalog::Check::for_list(check));
+                    json::push(text, &wire::catalog_json::Check::for_list(check));
                 })
                 .await;
             }

@@ -20,14 +20,14 @@ use crate::request::kv_extensions::{self, KvExtensions};
 use crate::request::query::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
-use crate::routes::blocking::{self, View};
+use crate::routes::blocking_query::{self, View};
 use crate::routes::lock_queue;
 use crate::routes::table::HandlerFuture;
-use crate::wire::kv::{push_row, push_row_with, row_len_bound};
+use crate::wire::kv_json::{push_row, push_row_with, row_len_bound};
 use lictor_proto::go_compat;
 
-pub(crate) mod changes;
-mod explain;
+pub(crate) mod changes_since_index;
+mod explain_param;
 mod export;
 mod import;
 mod list;
@@ -42,9 +42,10 @@ const CHUNKED_SLACK_BYTES: usize = 64 * 1024;
 /// Serves a KV read synchronously, or returns `None` if it has to wait, for example for a change or for the
 /// leader. This is the server's hottest path.
 pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
-    let facts = ParsedHeaders::parse(headers);
-    let planned = context::read_options(query, facts, &api.limits).and_then(|options| {
-        // The token is resolved below, and only if this function serves the request.
+    let parsed_headers = ParsedHeaders::parse(headers);
+    let planned = context::read_options(query, parsed_headers, &api.limits).and_then(|options| {
+        // Use a placeholder authorizer for now. The token is resolved further down, once it is certain that
+        // the read can be served without waiting.
         let view = plan(key, query, options.min_index, RequestAuthorizer::default())?;
         context::check_datacenter(query, api)?;
         Ok((options, view))
@@ -53,13 +54,13 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
         Ok(planned) => planned,
         Err(error) => return Some(error.into_reply()),
     };
-    if options.min_index != 0 || view.extras.is_some() && kv_extensions::is_expensive_read(query) {
+    if options.min_index != 0 || view.extensions.is_some() && kv_extensions::is_expensive_read(query) {
         return None;
     }
     let read_meta = api.node.try_read(options.consistency)?;
     let state = api.node.view();
     let token = || context::token(query, headers);
-    let is_plain = matches!(view.mode, ReadMode::Single { .. }) && view.extras.is_none();
+    let is_plain = matches!(view.mode, ReadMode::Single { .. }) && view.extensions.is_none();
     if !(is_plain && api.acl.allows_cached_key_read(&state, key, token)) {
         view.reader = RequestAuthorizer::new(&api.acl, token);
         if let Err(denied) = view.reader.authorize(view.resource(), Access::Read) {
@@ -70,7 +71,7 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
         .render(&state)
         .with_meta(QueryHeaders::new(view.index(&state), read_meta));
     let reply = view.reader.finish(reply).unwrap_or_else(ApiError::into_reply);
-    Some(reply.formatted(context::body_format(query, facts, api)))
+    Some(reply.formatted(context::body_format(query, parsed_headers, api)))
 }
 
 /// Dispatches a KV request by method. Each future is boxed separately, so that the many long-lived blocking
@@ -98,7 +99,7 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
         ReadMode::Single { .. } => Topic::Key(view.key),
         _ => Topic::Prefix(view.watched_prefix(&ctx.api.node.view())),
     };
-    blocking::read(&ctx, options, &[topic], &view).await
+    blocking_query::read(&ctx, options, &[topic], &view).await
 }
 
 /// A KV read: the keys to select and the response format.
@@ -106,8 +107,8 @@ struct KvView<'a> {
     key: &'a [u8],
     mode: ReadMode<'a>,
     /// Lictor's extensions to the KV API. Boxed because they are rarely used.
-    extras: Option<Box<KvExtensions<'a>>>,
-    /// The last index that the client has seen.
+    extensions: Option<Box<KvExtensions<'a>>>,
+    /// The last blocking-query index that the client has seen. `?changed` returns the changes after it.
     since: u64,
     reader: RequestAuthorizer,
 }
@@ -125,13 +126,13 @@ fn plan<'a>(
     since: u64,
     reader: RequestAuthorizer,
 ) -> Result<KvView<'a>, ApiError> {
-    let extras = KvExtensions::parse(query)?;
+    let extensions = KvExtensions::parse(query)?;
     let mode = if query.has("keys") {
         let separator = query.get("separator").filter(|s| !s.is_empty());
         // Consul still accepts the misspelled `seperator`; the correct spelling takes precedence.
         let separator = separator.or_else(|| query.get("seperator")).unwrap_or_default();
         ReadMode::Keys { separator }
-    } else if query.has("recurse") || extras.as_ref().is_some_and(|extras| extras.is_export) {
+    } else if query.has("recurse") || extensions.as_ref().is_some_and(|extensions| extensions.is_export) {
         ReadMode::Recurse
     } else if key.is_empty() {
         return Err(ApiError::bad_request("Missing key name"));
@@ -140,13 +141,13 @@ fn plan<'a>(
             raw: query.has("raw"),
         }
     };
-    if let Some(extras) = &extras {
-        extras.check_mode(&mode)?;
+    if let Some(extensions) = &extensions {
+        extensions.check_mode(&mode)?;
     }
     Ok(KvView {
         key,
         mode,
-        extras,
+        extensions,
         since,
         reader,
     })
@@ -178,7 +179,7 @@ impl KvView<'_> {
     /// sibling keys, and clients depend on that: Spring Cloud Consul blocks on each of its prefixes in turn,
     /// including ones that do not exist.
     fn watched_prefix(&self, state: &State) -> &[u8] {
-        if self.extras.is_some() || state.kv_list(self.key).next().is_some() {
+        if self.extensions.is_some() || state.kv_list(self.key).next().is_some() {
             return self.key;
         }
         let name = self.key.strip_suffix(b"/").unwrap_or(self.key);
@@ -210,14 +211,17 @@ impl View for KvView<'_> {
     }
 
     fn render(&self, state: &Arc<State>) -> Reply {
-        let reply = match &self.extras {
-            Some(extras) => self.render_extras(state, extras),
+        let reply = match &self.extensions {
+            Some(extensions) => self.render_with_extensions(state, extensions),
             None => self.render_plain(state),
         };
         reply.with_cache_key(|| {
-            let changes_query = self.extras.as_ref().filter(|extras| extras.is_changed);
+            let changes_query = self
+                .extensions
+                .as_ref()
+                .filter(|extensions| extensions.is_changed);
             let since = changes_query.map(|_| self.since);
-            let cache_key = (self.key, &self.mode, &self.extras, since, &self.reader);
+            let cache_key = (self.key, &self.mode, &self.extensions, since, &self.reader);
             format!("{cache_key:?} {:?}", state.applied())
         })
     }
@@ -246,28 +250,29 @@ impl KvView<'_> {
         }
     }
 
-    fn render_extras(&self, state: &Arc<State>, extras: &KvExtensions<'_>) -> Reply {
+    fn render_with_extensions(&self, state: &Arc<State>, extensions: &KvExtensions<'_>) -> Reply {
         match &self.mode {
-            // A raw value cannot carry `?explain` fields.
-            ReadMode::Single { raw: true } if !extras.no_value => self.render_plain(state),
+            // `?raw` returns only the value's bytes, so there is no JSON object to which `?explain` could add
+            // the key's author.
+            ReadMode::Single { raw: true } if !extensions.no_value => self.render_plain(state),
             ReadMode::Single { .. } => match state.kv_get(self.key) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
                 Some(row) => {
                     let mut out = vec![b'['];
-                    push_row_with(&mut out, row, !extras.no_value);
-                    if extras.explain {
-                        explain::push_author(&mut out, row, state, &self.reader);
+                    push_row_with(&mut out, row, !extensions.no_value);
+                    if extensions.explain {
+                        explain_param::push_author(&mut out, row, state, &self.reader);
                     }
                     out.push(b']');
                     Reply::json_bytes(out)
                 }
             },
-            ReadMode::Recurse if extras.is_changed => {
+            ReadMode::Recurse if extensions.is_changed => {
                 let spans = [KeySelector::Prefix(self.key)];
-                changes::reply(state, &spans, self.since, !extras.no_value, &self.reader)
+                changes_since_index::reply(state, &spans, self.since, !extensions.no_value, &self.reader)
             }
-            ReadMode::Recurse if extras.is_export => export::reply(state, self.key, self.reader.clone()),
-            _ if extras.is_count => self.list().count(state),
+            ReadMode::Recurse if extensions.is_export => export::reply(state, self.key, self.reader.clone()),
+            _ if extensions.is_count => self.list().count(state),
             _ => self.list().page(state),
         }
     }
@@ -277,14 +282,19 @@ impl KvView<'_> {
             ReadMode::Keys { separator } => Some(separator.to_vec()),
             _ => None,
         };
-        list(self.key, separator, self.extras.as_deref(), self.reader.clone())
+        list(
+            self.key,
+            separator,
+            self.extensions.as_deref(),
+            self.reader.clone(),
+        )
     }
 }
 
 fn list(
     prefix: &[u8],
     separator: Option<Vec<u8>>,
-    extras: Option<&KvExtensions<'_>>,
+    extensions: Option<&KvExtensions<'_>>,
     reader: RequestAuthorizer,
 ) -> list::KvList {
     let list = list::KvList {
@@ -293,14 +303,14 @@ fn list(
         reader,
         ..list::KvList::default()
     };
-    let Some(extras) = extras else { return list };
+    let Some(extensions) = extensions else { return list };
     list::KvList {
-        after: extras.after.as_ref().map(|after| after.to_vec()),
-        limit: extras.limit,
-        matching: extras.matching.clone(),
-        is_reverse: extras.is_reverse,
-        no_value: extras.no_value,
-        is_explained: extras.explain,
+        after: extensions.after.as_ref().map(|after| after.to_vec()),
+        limit: extensions.limit,
+        matching: extensions.matching.clone(),
+        is_reverse: extensions.is_reverse,
+        no_value: extensions.no_value,
+        is_explained: extensions.explain,
         ..list
     }
 }
@@ -332,13 +342,15 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
     let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
-    // Reading the body may have been slow, so check the token again.
+    // The token may have been deleted or lost its permission while the body was being read, so authorize the
+    // write again.
     ctx.authz().refresh()?;
     ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
     let key = Bytes::copy_from_slice(ctx.param());
     let is_queued = options.is_queued;
     match ctx.with_author(options.command(key, value)) {
-        // Boxed, so that the large future of a queued acquire does not enlarge the future of every write.
+        // Box the large future of an acquire that waits in the lock queue (`?queue`), so that it does not
+        // enlarge the future of every other write.
         Command::KvLock(lock) if is_queued => Box::pin(acquire_queued(&ctx, lock, wait)).await,
         command => write(&ctx, command).await,
     }
@@ -465,7 +477,7 @@ async fn acquire_queued(ctx: &RequestContext, lock: v1::KvLock, wait: Duration) 
 fn write_response(ctx: &RequestContext, outcome: Outcome) -> Result<Reply, ApiError> {
     match outcome {
         Outcome::Bool(done) => Ok(Reply::bool(done)),
-        Outcome::Explained(explained) if ctx.explain => Ok(explain::reply(&explained)),
+        Outcome::Explained(explained) if ctx.explain => Ok(explain_param::reply(&explained)),
         Outcome::Explained(explained) => Ok(Reply::bool(explained.done)),
         Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         outcome => {
@@ -483,8 +495,8 @@ fn number(query: Query<'_>, name: &str) -> Result<Option<u64>, ApiError> {
         .transpose()
 }
 
-/// Builds Consul's 400 error, which quotes the whole query, sorted by name and encoded like Go's
-/// `url.Values`.
+/// Builds Consul's 400 error for a write that combines `cas`, `acquire` or `release`. The text quotes the
+/// whole query, sorted by name and encoded like Go's `url.Values`.
 fn conflicting_flags(query: Query<'_>) -> ApiError {
     let mut pairs: Vec<_> = query.pairs().collect();
     pairs.sort_by(|a, b| a.0.cmp(&b.0));

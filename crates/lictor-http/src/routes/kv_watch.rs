@@ -7,13 +7,13 @@ use std::sync::Arc;
 use lictor_node::Topic;
 use lictor_state::{KeySelector, State};
 
-use super::kv::changes;
+use super::kv::changes_since_index;
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::context::RequestContext;
 use crate::request::kv_extensions::KvExtensions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking::{self, View};
+use crate::routes::blocking_query::{self, View};
 
 /// Maximum number of keys and prefixes in one query.
 const SPANS_MAX: usize = 64;
@@ -44,7 +44,7 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
         with_value: !extras.no_value,
         reader: ctx.authz().clone(),
     };
-    blocking::read(&ctx, options, &topics, &view).await
+    blocking_query::read(&ctx, options, &topics, &view).await
 }
 
 /// A key or prefix to watch. The flag is true for a key.
@@ -70,7 +70,8 @@ fn parse_targets(ctx: &RequestContext) -> Result<Vec<WatchTarget<'_>>, ApiError>
     Ok(targets)
 }
 
-/// Sorts the targets by key, and drops duplicates and targets that a prefix already covers.
+/// Sorts the watched keys and prefixes, and drops duplicates and those that another watched prefix already
+/// covers.
 fn disjoint<'a>(targets: &'a [WatchTarget<'_>]) -> Vec<KeySelector<'a>> {
     let mut sorted: Vec<_> = targets.iter().map(|(is_key, name)| (&**name, *is_key)).collect();
     // A prefix sorts before every key that it covers.
@@ -111,8 +112,10 @@ impl View for WatchView<'_> {
 
     fn render(&self, state: &Arc<State>) -> Reply {
         match self.since {
-            Some(since) => changes::reply(state, self.spans, since, self.with_value, &self.reader),
-            None => changes::rows(state, self.spans, self.with_value, &self.reader),
+            Some(since) => {
+                changes_since_index::reply(state, self.spans, since, self.with_value, &self.reader)
+            }
+            None => changes_since_index::rows(state, self.spans, self.with_value, &self.reader),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Holds a request open while it waits in the queue of a KV lock or a fair lock.
+//! Holds a request open while it waits in a lock's FIFO queue: for a KV acquire with `?queue`, or for an
+//! etcd-style `/mod/v2` lock.
 
 use lictor_node::{LockAttempt, ProposeError, TooManyWaiters, Topic, Waiter};
 use lictor_state::{Outcome, WatchScope};
@@ -26,7 +27,8 @@ where
         ctx.authz().refresh()?;
         ctx.authorize(Resource::Key(ctx.param()), Access::Write)
     };
-    // The ACL watch does not report changes made before it was registered, so check once now.
+    // The token may have lost write permission before the watch on ACL changes was registered, so check it
+    // once now.
     if let Err(error) = reauthorize() {
         attempt.leave().await?;
         return Err(error.into());

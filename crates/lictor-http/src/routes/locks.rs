@@ -9,9 +9,9 @@ use std::sync::Arc;
 use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
-use crate::response::list::{self, ListWriter};
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
-use crate::routes::blocking::{self, FnView};
+use crate::routes::blocking_query::{self, FnView};
 use crate::wire::json;
 
 /// Handles `GET /v1/locks`. Lists the held keys, ordered by session, and then the keys in a lock-delay. A
@@ -27,7 +27,7 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
         },
         render: |state: &Arc<State>| {
             let (state, reader) = (Arc::clone(state), ctx.authz().clone());
-            list::json_array(async move |mut out: ListWriter| {
+            json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for row in state.kv_held() {
                     let is_readable = reader.can_read(Resource::Key(row.key()));
                     out.row(is_readable, |text| LockInfo::from_row(row).push(text, &state))
@@ -48,7 +48,7 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
         },
     };
     let topics = [Topic::Prefix(b""), Topic::Row(WatchScope::LockQueues, b"")];
-    blocking::read(&ctx, options, &topics, &view).await
+    blocking_query::read(&ctx, options, &topics, &view).await
 }
 
 /// One entry in the list of locks.

@@ -18,7 +18,7 @@ use lictor_proto::v1::{ClusterHealthReport, ServerHealthReport, ServerRow};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 
-/// The cluster membership, combined with the leader's health report.
+/// The cluster membership, combined with the health of each server as the leader reports it.
 struct ClusterView {
     membership: Arc<ClusterMembership>,
     health_report: ClusterHealthReport,

@@ -21,8 +21,8 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::{ReadOptions, RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking::{self, FnView};
-use crate::wire::decode;
+use crate::routes::blocking_query::{self, FnView};
+use crate::wire::json_decode;
 
 use definition::{Definition, PreparedQueryRequest, PreparedQueryResponse};
 
@@ -107,7 +107,7 @@ async fn delete(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
 
 async fn read_body(ctx: &mut RequestContext) -> Result<PreparedQueryRequest, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = decode::value(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     PreparedQueryRequest::read(value).map_err(|error| ApiError::decode(&error.to_string()))
 }
 
@@ -226,7 +226,7 @@ async fn read(
         index: |state: &State| state.scope_index(WatchScope::PreparedQueries).0,
         render,
     };
-    let reply = blocking::read(
+    let reply = blocking_query::read(
         ctx,
         options,
         &[Topic::Row(WatchScope::PreparedQueries, b"")],

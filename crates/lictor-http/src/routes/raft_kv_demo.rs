@@ -1,5 +1,6 @@
-//! The Raft-KV-Demo API: `/key`, `/join` and `/remove`. It exposes the same keys and cluster members as
-//! `/v1`, but redirects clients to the leader instead of forwarding requests.
+//! Compatibility API for clients of Raft-KV-Demo, a separate Raft key-value server: `/key`, `/join` and
+//! `/remove`. It exposes the same keys and cluster members as `/v1`, but redirects clients to the leader
+//! instead of forwarding requests.
 //!
 //! ```text
 //! request ──parameters──> is this server the leader? ──no──> 307 to the leader's HTTP address, or 503 without a leader
@@ -8,7 +9,7 @@
 //! ```
 //! Only a successful read has a response body. The reason for a failure is in the `X-Lictor-Reason` header.
 
-mod entry;
+mod write_body;
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use lictor_proto::{Command, HostPort, RaftId, v1};
 use lictor_state::Outcome;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use self::entry::Entry;
+use self::write_body::Entry;
 use crate::request::acl::{Access, RequiredPermission, Resource};
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post};
@@ -32,20 +33,22 @@ use crate::routes::table::{FIRST_DEMO_NUMBER, HandlerFuture, Route};
 
 /// Timeout for finding a leader, and separately for the read or write itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Retry interval while the leader is known but its HTTP address is not.
+/// Interval between attempts to look up the leader's HTTP address for a redirect, while the leader is known
+/// but its address is not.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// HTTP port assumed for a server that has not advertised an HTTP address. Raft-KV-Demo hard-codes this port.
+/// HTTP port assumed for a server that has not advertised an HTTP address. Raft-KV-Demo, the server whose API
+/// this module emulates, hard-codes this port.
 const HTTP_PORT: u16 = 8079;
 /// Maximum length of a node name, in bytes.
 const NAME_MAX_BYTES: usize = 512;
-/// Maximum size of one byte after JSON escaping (`\u0041`).
+/// Maximum number of bytes that one byte of a key or value occupies after JSON escaping (`\u0041`).
 const JSON_ESCAPE_BYTES: usize = 6;
 
 /// Response header that gives the reason for a failure.
 const X_REASON: HeaderName = HeaderName::from_static("x-lictor-reason");
 
-/// The Raft-KV-Demo routes. A trailing slash matches only that exact path. `/join` and `/remove` accept any
-/// method, regardless of their `verbs`.
+/// The routes of the Raft-KV-Demo compatibility API. Unlike in `/v1`, a path with a trailing slash does not
+/// match a subtree. `/join` and `/remove` accept any method, regardless of their `verbs`.
 static ROUTES: [Route; ROUTES_LEN] = [
     route(0, "/key", key),
     route(1, "/key/", key),
@@ -53,7 +56,7 @@ static ROUTES: [Route; ROUTES_LEN] = [
     route(3, REMOVE, |ctx| Box::pin(remove(ctx))),
 ];
 
-/// Number of Raft-KV-Demo routes.
+/// Number of routes in the Raft-KV-Demo compatibility API.
 pub(crate) const ROUTES_LEN: usize = 4;
 
 const JOIN: &str = "/join";
@@ -79,7 +82,8 @@ pub(crate) fn label(number: usize) -> &'static str {
     ROUTES.get(number).map_or("other", |route| route.path)
 }
 
-/// Maps an HTTP method to a verb. Returns `None` if the route does not support the method.
+/// Converts an HTTP method to the router's `Verb` enum. Returns `None` if the route does not support the
+/// method.
 pub(crate) fn verb(route: &Route, method: &Method) -> Option<Verb> {
     let accepts_any_method = [JOIN, REMOVE].contains(&route.path) && *method != Method::OPTIONS;
     if accepts_any_method || *method == Method::HEAD {
@@ -380,7 +384,7 @@ fn http_address(node: &Node, id: RaftId) -> Option<String> {
 /// path and query.
 fn redirect(ctx: &RequestContext, to: &str) -> Reply {
     let mut target = format!("http://{to}{}", ctx.route).into_bytes();
-    // These routes have no path parameter, so the target holds only the query.
+    // These routes have no path parameter, so the stored part of the request URL is only the query string.
     let (query, _) = ctx.shared_target();
     if !query.is_empty() {
         target.push(b'?');

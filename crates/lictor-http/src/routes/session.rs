@@ -10,15 +10,15 @@ use lictor_state::{Outcome, State, WatchScope};
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
-use crate::response::list::{self, ListWriter};
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
-use crate::routes::blocking::{self, FnView, View};
+use crate::routes::blocking_query::{self, FnView, View};
 use crate::wire::json;
 
-mod adopt;
+mod adopt_from_cluster;
 mod request;
 
-pub(crate) use adopt::adopt;
+pub(crate) use adopt_from_cluster::adopt;
 
 /// Maximum body size of a create request. A session with 100 checks needs a few KiB.
 const BODY_MAX_BYTES: usize = 512 * 1024;
@@ -37,7 +37,8 @@ pub(crate) async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     let row = request.into_row().map_err(ApiError::internal)?;
     {
-        // ACL rules are case-sensitive but node names are not, so check the stored spelling.
+        // ACL rules are case-sensitive but node names are not, so authorize against the name as the catalog
+        // spells it.
         let view = ctx.api.node.view();
         let node = view
             .node(&row.node)
@@ -92,10 +93,11 @@ pub(crate) async fn info(ctx: RequestContext) -> Result<Reply, ApiError> {
     let id = SessionId::parse(&session_param(&ctx)?);
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
-    // A malformed ID can never match a session, so the query watches a topic that never changes.
+    // A malformed ID can never match a session, so a blocking query watches the empty ID, which no session
+    // has.
     let topic = id.as_ref().map_or(&[][..], |id| &id.0[..]);
     let view = SessionInfoView { ctx: &ctx, id };
-    blocking::read(&ctx, options, &[Topic::Row(WatchScope::Session, topic)], &view).await
+    blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::Session, topic)], &view).await
 }
 
 struct SessionInfoView<'a> {
@@ -114,8 +116,8 @@ impl View for SessionInfoView<'_> {
         state.sessions_index().0
     }
 
-    /// A session is immutable, so its modify index is its last change. The deletion index of a missing
-    /// session is unknown, so that case uses the table's index.
+    /// Returns the index of the session's last change, which is its modify index. The index at which a
+    /// missing session was deleted is unknown, so that case returns the session table's index.
     fn changed_at(&self, state: &State) -> u64 {
         self.row(state)
             .map_or_else(|| self.index(state), |row| row.modify_index)
@@ -147,7 +149,7 @@ pub(crate) async fn list_by_node(ctx: RequestContext) -> Result<Reply, ApiError>
             render_list(&ctx, state, move |state| state.sessions_of_node(&node))
         },
     };
-    blocking::read(
+    blocking_query::read(
         &ctx,
         options,
         &[Topic::Row(WatchScope::SessionsOfNode, topic.as_bytes())],
@@ -165,7 +167,7 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.sessions_index().0,
         render: |state: &Arc<State>| render_list(&ctx, state, State::sessions),
     };
-    blocking::read(&ctx, options, &[Topic::Row(WatchScope::Sessions, b"")], &view).await
+    blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::Sessions, b"")], &view).await
 }
 
 type Sessions<'a> = Box<dyn Iterator<Item = &'a Arc<SessionRow>> + Send + 'a>;
@@ -176,7 +178,7 @@ where
     R: for<'a> Fn(&'a State) -> Sessions<'a> + Send + 'static,
 {
     let (state, reader) = (Arc::clone(state), ctx.authz().clone());
-    list::json_array(async move |mut out: ListWriter| {
+    json_list_encoder::json_array(async move |mut out: ListWriter| {
         for row in rows(&state) {
             let is_readable = reader.can_read(Resource::Session(&row.node));
             out.row(is_readable, |text| push_row(text, row)).await;

@@ -20,7 +20,8 @@ use crate::response::reply::{QueryHeaders, Reply};
 /// Maximum number of body chunks queued for writing to disk.
 const CHUNKS_MAX: usize = 8;
 
-/// Handles `GET` and `PUT /v1/snapshot`. With `?log`, streams the log entries that follow a snapshot.
+/// Handles `GET` and `PUT /v1/snapshot`. With `?log`, streams committed Raft log entries instead, so that a
+/// backup can be continued past its snapshot.
 pub(crate) async fn serve(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     // A snapshot contains the secrets of all tokens, so it requires `acl:write`.

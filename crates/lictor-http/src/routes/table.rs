@@ -19,7 +19,7 @@ use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::{
     acl, agent, catalog, coordinate, etcd_modules, event, health, kv, kv_watch, locks, operator,
-    prepared_query, raft_kv_demo, session, snapshot, status, txn, usage,
+    operator_usage, prepared_query, raft_kv_demo, session, snapshot, status, txn,
 };
 
 /// The future that a handler returns. Each is boxed separately, so a waiting request uses only as much memory
@@ -44,8 +44,8 @@ impl Route {
     /// Resolves the request's token, then runs the handler.
     pub(crate) async fn handle(self, mut ctx: RequestContext) -> Result<Reply, ApiError> {
         ctx.sync_for_acl().await?;
-        // Filtered lists check the token only per row, so reject an unknown token here in case the list is
-        // empty.
+        // List endpoints that filter their results by ACL check the token only for each result. Reject an
+        // unknown token here, because an empty list would never check it.
         if matches!(self.permission, RequiredPermission::Filtered) {
             ctx.authz()
                 .check_token()
@@ -121,13 +121,14 @@ macro_rules! to {
 
 const KV_NUMBER: u16 = 1;
 const FIRST_LISTED_NUMBER: u16 = 2;
-/// The number of the first Raft-KV-Demo route.
+/// Route number (the index into the per-route metrics) of the first route of the Raft-KV-Demo compatibility
+/// API.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "there are only a few hundred routes"
 )]
 pub(crate) const FIRST_DEMO_NUMBER: u16 = FIRST_LISTED_NUMBER + LISTED.len() as u16;
-/// The total count of route numbers.
+/// Total number of routes, including those of the Raft-KV-Demo compatibility API.
 const ROUTE_COUNT: usize = FIRST_DEMO_NUMBER as usize + raft_kv_demo::ROUTES_LEN;
 
 /// Returns the metric label of every route, indexed by route number.
@@ -148,7 +149,7 @@ pub(crate) fn label(number: usize) -> &'static str {
     }
 }
 
-/// Returns the listed routes with their numbers assigned.
+/// Returns the routes of the table, each with its number, which indexes the per-route metrics.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "there are only a few hundred routes"
@@ -231,7 +232,7 @@ const LISTED: &[Route] = &[
     route("/v1/status/leader", &[Get], Public, to!(status::leader)),
     route("/v1/status/peers", &[Get], Public, to!(status::peers)),
     route("/v1/snapshot", &[Get, Put], Requires(Acl), to!(snapshot::serve)),
-    // Fair locks and leader election.
+    // etcd-compatible FIFO locks and leader election.
     route(
         "/mod/v2/lock/",
         &[Get, Put, Post, Delete],
@@ -242,10 +243,15 @@ const LISTED: &[Route] = &[
         "/mod/v2/leader/",
         &[Get, Put, Delete],
         Requires(Key),
-        etcd_modules::leader::serve,
+        etcd_modules::leader_election::serve,
     ),
-    route("/v1/fair-locks", &[Get], Filtered, to!(etcd_modules::list::list)),
-    // Lictor extension.
+    route(
+        "/v1/fair-locks",
+        &[Get],
+        Filtered,
+        to!(etcd_modules::list_fair_locks::list),
+    ),
+    // Lictor extension: one blocking query on several keys and prefixes.
     route("/v1/kv-watch", &[Get], Requires(Key), to!(kv_watch::get)),
     // Agent.
     route("/v1/agent/token/", &[Put], Requires(Agent), to!(agent::set_token)),
@@ -548,7 +554,7 @@ const LISTED: &[Route] = &[
         "/v1/operator/usage",
         &[Get],
         Requires(Operator),
-        to!(usage::usage),
+        to!(operator_usage::usage),
     ),
     route(
         "/v1/operator/version",
@@ -679,7 +685,7 @@ mod tests {
 
     #[test]
     fn enterprise_parameter_rules_name_existing_routes() {
-        let source = include_str!("../request/enterprise.rs");
+        let source = include_str!("../request/enterprise_params.rs");
         let named = source
             .split('"')
             .filter(|text| text.starts_with("/v1/") && text.len() > 4);

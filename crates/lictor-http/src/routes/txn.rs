@@ -12,7 +12,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::body;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
-use crate::response::list::{self, ListWriter};
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::catalog_acl;
 use crate::wire;
@@ -43,8 +43,8 @@ pub(crate) async fn apply(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     }
 }
 
-/// Builds Consul's error for too many operations. Mentions the setting only if the limit differs from
-/// Consul's fixed one.
+/// Builds Consul's error for a transaction with too many operations. Names the Lictor setting for the limit
+/// only if its value differs from Consul's fixed limit.
 fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
     let text = format!("Transaction contains too many operations ({count} > {ops_max})");
     let setting = if ops_max == TXN_OPS_MAX {
@@ -75,7 +75,8 @@ async fn read(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<
         let is_filtered = filter(ctx, &mut outcome.results);
         return Ok(read_reply(outcome, 1, meta, is_filtered));
     }
-    // A tree read can return many rows. Run it off the HTTP thread, so that it does not delay small requests.
+    // A `get-tree` operation can return many keys. Run the transaction off the HTTP thread, so that it does
+    // not delay small requests.
     let read = ctx
         .api
         .writer_pool
@@ -176,7 +177,8 @@ fn permission_errors(ctx: &RequestContext, txn: &v1::Txn) -> Result<Vec<TxnError
                     // A check without a service ID is a node check, regardless of its service name.
                     ("", _) => "",
                     (_, Some(service)) => &*service.service,
-                    // The same transaction may create the service.
+                    // The service is not in the catalog, but the same transaction may create it, so authorize
+                    // against the service name in the request.
                     (_, None) => &*row.service_name,
                 };
                 catalog_acl::authorize_check(ctx, &row.node, &row.check_id, name)
@@ -243,12 +245,12 @@ fn read_reply(outcome: TxnOutcome, index: u64, meta: ReadMeta, is_filtered: bool
     reply(outcome, &out).with_meta(meta)
 }
 
-/// Renders the results or the errors, followed by the bytes in `end`.
+/// Renders a transaction's results or its errors as JSON, followed by the closing bytes in `end`.
 fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
     if outcome.errors.is_empty() {
         let head = b"{\"Results\":[".to_vec();
         let tail = [&b"],\"Errors\":null"[..], end].concat();
-        return list::embedded_json_array(head, tail, async move |mut out: ListWriter| {
+        return json_list_encoder::embedded_json_array(head, tail, async move |mut out: ListWriter| {
             for result in &outcome.results {
                 out.entry(|text| push_result(text, result)).await;
             }
@@ -276,19 +278,19 @@ fn push_result(out: &mut Vec<u8>, result: &TxnResult) {
     match result {
         TxnResult::Kv { row, with_value } => {
             out.extend_from_slice(b"{\"KV\":");
-            wire::kv::push_row_with(out, row, *with_value);
+            wire::kv_json::push_row_with(out, row, *with_value);
         }
         TxnResult::Node(row) => {
             out.extend_from_slice(b"{\"Node\":");
-            json::push(out, &wire::catalog::Node::from_row(row));
+            json::push(out, &wire::catalog_json::Node::from_row(row));
         }
         TxnResult::Service(row) => {
             out.extend_from_slice(b"{\"Service\":");
-            json::push(out, &wire::catalog::Service::from_row(row));
+            json::push(out, &wire::catalog_json::Service::from_row(row));
         }
         TxnResult::Check(row) => {
             out.extend_from_slice(b"{\"Check\":");
-            json::push(out, &wire::catalog::Check::from_row(row));
+            json::push(out, &wire::catalog_json::Check::from_row(row));
         }
     }
     out.push(b'}');

@@ -18,7 +18,7 @@ use crate::response::reply::Reply;
 
 /// Consul's default path for the web UI.
 const DEFAULT_UI_PATH: &str = "/ui/";
-/// The path of etcd's dashboard.
+/// The path at which etcd 0.4 served its dashboard. Lictor also serves its web UI there.
 const DASHBOARD_PATH: &str = "/mod/dashboard/";
 /// The contents of `index.html`, with links relative to [`DEFAULT_UI_PATH`].
 const INDEX_HTML: &str = include_str!("../../../../ui/dist/index.html");
@@ -36,8 +36,8 @@ struct StaticFile {
     content_type: HeaderValue,
     body: Bytes,
     gzipped: Bytes,
-    /// A prefix of the content's hash. It is the `ETag`, and the UI passes it as the query string when it
-    /// requests the file.
+    /// The file's version: a prefix of the hash of its content. It is the `ETag`, and the UI passes it as the
+    /// query string when it requests the file.
     version: String,
 }
 

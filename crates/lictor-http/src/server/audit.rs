@@ -1,8 +1,9 @@
 //! Builds audit log entries. Every write, every denied request and every read that can return token secrets
 //! is logged. Other reads are logged if configured.
 //!
-//! In enforced mode, an audited request produces two entries. The request is not executed until the first is
-//! written, and its response is not sent until the second is written.
+//! If auditing is enforced (a request fails unless it can be logged), an audited request produces two
+//! entries. The request is not executed until the first is written, and its response is not sent until the
+//! second is written.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use super::Server;
-use super::service::{self, Caller, ResponseFuture};
-use super::trace::WriteIndex;
+use super::request_dispatch::{self, Caller, ResponseFuture};
+use super::request_timing::WriteIndex;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
@@ -28,7 +29,7 @@ use crate::request::path;
 use crate::request::query::Query;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
-use crate::wire::audit as wire;
+use crate::wire::audit_log_json as wire;
 
 /// Status logged when the client disconnects before the response, following the convention of proxies such as
 /// nginx.
@@ -65,16 +66,17 @@ pub(super) fn call(
         return ResponseFuture::Audited(Box::pin(async move {
             if record.begin().await {
                 record
-                    .end(service::call_unaudited(&server, request, &caller))
+                    .end(request_dispatch::call_unaudited(&server, request, &caller))
                     .await
             } else {
                 record.error_response("request was not executed: failed to write the audit log")
             }
         }));
     }
-    // Capture the token before executing the request, which might modify or delete it.
+    // Look up the ACL token for the audit entry before executing the request, which might modify or delete
+    // that token.
     let mandatory_record = must_log.then(|| record(true));
-    let future = service::call_unaudited(server, request, caller);
+    let future = request_dispatch::call_unaudited(server, request, caller);
     if mandatory_record.is_none()
         && let ResponseFuture::Ready(Some(response)) = &future
         && !is_denied(response.status())
@@ -115,7 +117,7 @@ impl RequestSummary {
     }
 }
 
-/// The audit state of one request. If it is dropped before the response, it logs that the client
+/// The audit log data of one request. If it is dropped before the response is ready, it logs that the client
 /// disconnected.
 struct AuditRecord {
     audit: Arc<Audit>,

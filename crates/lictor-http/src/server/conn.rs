@@ -17,13 +17,13 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::backpressure::Backpressure;
-use super::batched_waker::{self, BatchedWaker};
-use super::conn_limit::ConnPermit;
+use super::connection_limit::ConnPermit;
+use super::cross_thread_wakeups::{self, BatchedWaker};
 use super::header_validation;
-use super::service::{self, Caller, ResponseFuture};
+use super::http2_backpressure::Backpressure;
+use super::request_dispatch::{self, Caller, ResponseFuture};
 use super::timeouts::{HeadTracker, RequestProgress, TimeoutStream};
-use super::workers::{self, WorkerEvent};
+use super::worker_threads::{self, WorkerEvent};
 use super::{Server, ShutdownStage};
 use crate::request::api_state::ApiState;
 use crate::response::body::Body;
@@ -88,7 +88,7 @@ pub(crate) async fn serve_h2<S>(
     drop(permit);
 }
 
-/// Serves HTTP/2 to a client agent, over a tunnel that it opened on the server RPC port.
+/// Serves HTTP/2 to a client agent over a tunnel, a connection that the agent opened on the server RPC port.
 pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: watch::Receiver<ShutdownStage>) {
     let Tunnel { agent, stream, open } = tunnel;
     let mut http2 = http2::Builder::new(TokioExecutor::new());
@@ -136,7 +136,7 @@ async fn h2<S>(
             if !is_agent && !tracker.has_capacity() {
                 tracker.wait_for_capacity().await;
             }
-            let response = service::call(&server, request, &caller).await;
+            let response = request_dispatch::call(&server, request, &caller).await;
             Ok::<_, Infallible>(tracker.track(response))
         }
     });
@@ -242,7 +242,7 @@ impl Service<Request<Incoming>> for H1Service {
         }
         let future = match header_validation::reject_invalid(&request) {
             Some(rejection) => ResponseFuture::Ready(Some(rejection)),
-            None => service::call(&self.server, request, &self.caller),
+            None => request_dispatch::call(&self.server, request, &self.caller),
         };
         H1ResponseFuture {
             future,
@@ -255,7 +255,8 @@ impl Service<Request<Incoming>> for H1Service {
 struct H1ResponseFuture {
     future: ResponseFuture,
     progress: Arc<RequestProgress>,
-    /// The batching waker with which the handler was last polled.
+    /// The waker with which the handler was last polled, kept for reuse. It batches wake-ups from other
+    /// threads.
     waker: Option<Arc<BatchedWaker>>,
 }
 
@@ -267,12 +268,12 @@ impl Future for H1ResponseFuture {
         let response = match &this.future {
             ResponseFuture::Ready(_) | ResponseFuture::Forwarded(..) => Pin::new(&mut this.future).poll(cx),
             ResponseFuture::Handler(..) | ResponseFuture::Audited(_) => {
-                let waker = batched_waker::wrap(cx.waker(), &mut this.waker);
+                let waker = cross_thread_wakeups::wrap(cx.waker(), &mut this.waker);
                 let waker = waker.as_ref().unwrap_or(cx.waker());
                 Pin::new(&mut this.future).poll(&mut Context::from_waker(waker))
             }
         };
-        workers::record_event(if response.is_ready() {
+        worker_threads::record_event(if response.is_ready() {
             WorkerEvent::Responded
         } else {
             WorkerEvent::RequestPending
@@ -284,7 +285,7 @@ impl Future for H1ResponseFuture {
     }
 }
 
-/// Returns `true` if a request might block, waiting for a change or in a lock queue.
+/// Returns `true` if the request might be a blocking query or might wait in a queue for a lock.
 pub(crate) fn is_potentially_blocking(uri: &Uri) -> bool {
     const NAMES: [&str; 4] = ["index=", "wait=", "hash=", "queue"];
     let mut fields = uri.query().unwrap_or_default().split('&');

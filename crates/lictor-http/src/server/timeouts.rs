@@ -67,13 +67,14 @@ impl RequestProgress {
     }
 }
 
-/// Tracks the data to which the header timeout applies.
+/// Tracks whether an HTTP/1 request head or the HTTP/2 connection preface is partly received. The header
+/// timeout runs during that time.
 #[derive(Debug)]
 pub(crate) enum HeadTracker {
-    /// The complete request head, timed from its first byte.
+    /// On HTTP/1, the header timeout runs from the first to the last byte of each request head.
     ///
-    /// hyper's own `header_read_timeout` (1.12) also runs while a keep-alive connection is idle, so it would
-    /// close the pooled connections of Consul clients.
+    /// hyper's own `header_read_timeout` (1.12) is not used: it also runs while a keep-alive connection is
+    /// idle, so it would close the pooled connections of Consul clients.
     Http1 {
         progress: Arc<RequestProgress>,
         /// Number of requests that had started at the previous read.
@@ -82,8 +83,9 @@ pub(crate) enum HeadTracker {
         partial: bool,
         framing: Framing,
     },
-    /// The connection preface, of which `missing` bytes are outstanding. Keep-alive pings cover the rest: a
-    /// client that stalls within a header frame cannot acknowledge them.
+    /// On HTTP/2, the header timeout covers only the connection preface, of which `missing` bytes are
+    /// outstanding. Keep-alive pings detect later stalls, because a client that stops within a header frame
+    /// cannot acknowledge them.
     Http2 { missing: usize },
 }
 
@@ -151,7 +153,8 @@ impl HeadTracker {
     }
 }
 
-/// A socket with header and write timeouts. It also counts bytes and applies HTTP/1 [`Framing`].
+/// A socket with header and write timeouts. It also counts transferred bytes and passes HTTP/1 input through
+/// [`Framing`], which tracks request boundaries.
 pub(crate) struct TimeoutStream<S> {
     io: S,
     head: HeadTracker,
@@ -234,7 +237,8 @@ impl<S: AsyncRead + Unpin> TimeoutStream<S> {
             Poll::Pending => false,
             Poll::Ready(Ok(())) if !buf.filled().is_empty() => {
                 framing.buffer(Bytes::copy_from_slice(buf.filled()));
-                // Wake the task, because hyper may be waiting for this byte.
+                // Wake the connection's task, because hyper may be waiting for the byte that this disconnect
+                // check has just read and buffered.
                 cx.waker().wake_by_ref();
                 false
             }
@@ -274,9 +278,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
         self.apply_write_timeout(cx, result)
     }
 
-    /// Also checks for a disconnected client. hyper (1.12) flushes whenever it has no other work, including
-    /// while it waits for a response. On its own, hyper either drops every half-closed connection or detects
-    /// none.
+    /// Flushes the socket and checks whether the client of a blocking request has disconnected. The check is
+    /// here because hyper (1.12) flushes whenever it has no other work, including while it waits for a
+    /// response. hyper's own setting either drops every half-closed connection or none.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.is_disconnected(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));

@@ -7,7 +7,7 @@ use super::{TestServer, wait_until};
 /// Waits until exactly `count` queries are blocking.
 async fn wait_for_blocked(server: &TestServer, count: usize) {
     wait_until("the expected number of queries is blocking", || {
-        // One extra waiter is the agent's watch for snapshot restores.
+        // Add one for the watch that the agent always holds to detect snapshot restores.
         server.node.watches().waiters() == count + 1
     })
     .await;

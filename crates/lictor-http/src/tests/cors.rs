@@ -3,7 +3,7 @@
 use hyper::header::HeaderValue;
 
 use super::TestServer;
-use super::client::RawResponse;
+use super::raw_http_client::RawResponse;
 use crate::{Cors, Limits, Options};
 
 const ORIGIN: &str = "http://dash.example:4001";

@@ -2,9 +2,10 @@
 //! on Consul.
 
 use super::TestServer;
-use super::client::Connection;
+use super::raw_http_client::Connection;
 
-/// Covers routes that reject both namespaces and partitions, only partitions, and neither.
+/// Checks which routes reject Consul Enterprise namespaces and partitions. In the expected strings, `n` and
+/// `p` mean that the query parameter is rejected, and `N` and `P` the header.
 #[tokio::test]
 async fn namespaces_and_partitions_are_rejected_on_same_routes_as_consul() {
     let server = TestServer::start().await;
@@ -167,7 +168,8 @@ async fn invalid_options_are_reported_before_missing_name() {
             );
         }
     }
-    // These routes parse only some of the read options, or none.
+    // These routes validate only some of the consistency and blocking parameters, or none, so an invalid one
+    // may be ignored.
     for (method, target, body, status) in [
         ("PUT", "/v1/session/create?index=x", "{}", 200),
         ("PUT", "/v1/session/destroy/x?stale&consistent", "", 200),
@@ -269,7 +271,7 @@ async fn health_lists_honour_same_parameters_as_consul() {
         "/v1/health/checks/db",
         "/v1/health/service/db",
     ] {
-        let first = |response: &super::client::RawResponse| {
+        let first = |response: &super::raw_http_client::RawResponse| {
             let text = response.text();
             text.find("\"a1\"").unwrap() < text.find("\"b1\"").unwrap()
         };

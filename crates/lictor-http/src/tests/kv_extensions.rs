@@ -3,13 +3,13 @@
 use lictor_proto::Command;
 use lictor_proto::v1::ReapTombstones;
 
-use super::client::Connection;
+use super::raw_http_client::Connection;
 use super::{TestServer, wait_until};
 
 /// Waits until exactly `count` queries are blocking.
 async fn wait_for_blocked(server: &TestServer, count: usize) {
     wait_until("the expected number of queries is blocking", || {
-        // One extra waiter is the agent's watch for snapshot restores.
+        // Add one for the watch that the agent always holds to detect snapshot restores.
         server.node.watches().waiters() == count + 1
     })
     .await;
@@ -44,8 +44,9 @@ async fn stream(server: &TestServer, target: &str, headers: &str) -> Connection 
     stream
 }
 
-/// A blocking query on a missing key is not woken by unrelated writes if its index is above the tombstone
-/// horizon. With `index=1`, it returns immediately. See `docs/internals/invariants.md`.
+/// A blocking query on a missing key is not woken by unrelated writes, provided that its `?index` is newer
+/// than the last garbage-collected tombstone, so that it cannot have missed a delete. With `index=1`, it
+/// returns immediately. See `docs/internals/invariants.md`.
 #[tokio::test]
 async fn query_on_missing_key_ignores_unrelated_writes() {
     let server = TestServer::start().await;

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use crate::routes::table::{KV, ROUTES};
 
-/// Path prefixes of the Consul endpoints that the document does not describe. A new route must be described
-/// in the document or match one of these.
+/// Path prefixes of the Consul endpoints that `docs/openapi.yaml` does not describe. A new route must be
+/// described there or match one of these.
 const OUT_OF_SCOPE: &[&str] = &[
     "/v1/acl/auth-method",
     "/v1/acl/binding-rule",
@@ -41,7 +41,8 @@ const OUT_OF_SCOPE: &[&str] = &[
     "/v1/status/",
 ];
 
-/// Operations that match [`OUT_OF_SCOPE`] but are described because they have the `?create` extension.
+/// Operations that match [`OUT_OF_SCOPE`] but are in `docs/openapi.yaml` because Lictor extends them with a
+/// `?create` parameter.
 const EXTENDED: &[&str] = &[
     "PUT /v1/acl/binding-rule/",
     "PUT /v1/acl/policy/",
@@ -55,8 +56,8 @@ const METHODS: [&str; 8] = [
     "get", "put", "post", "delete", "options", "head", "patch", "trace",
 ];
 
-/// Returns the document's operations as `METHOD PATH`. A path parameter is removed, which leaves the trailing
-/// slash that marks a subtree in the route table.
+/// Returns the operations in `docs/openapi.yaml` as `METHOD PATH`. A path parameter is removed, which leaves
+/// the trailing slash that marks a subtree in the route table.
 fn described() -> BTreeSet<String> {
     let document = include_str!("../../../../docs/openapi.yaml");
     let section = document.lines().skip_while(|line| *line != "paths:").skip(1);
@@ -76,7 +77,7 @@ fn described() -> BTreeSet<String> {
     operations
 }
 
-/// Returns the operations in the route table that the document must describe, as `METHOD PATH`.
+/// Returns the operations in the route table that `docs/openapi.yaml` must describe, as `METHOD PATH`.
 fn in_scope() -> BTreeSet<String> {
     let mut operations = BTreeSet::new();
     for route in [&KV].into_iter().chain(&ROUTES) {

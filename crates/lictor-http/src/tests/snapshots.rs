@@ -1,7 +1,7 @@
 //! Tests of saving and restoring snapshots through `/v1/snapshot`.
 
 use super::TestServer;
-use super::client::{Connection, RawResponse};
+use super::raw_http_client::{Connection, RawResponse};
 
 async fn restore(client: &mut Connection, snapshot: &[u8]) -> RawResponse {
     let len = snapshot.len();

@@ -3,7 +3,7 @@
 use std::io::Read as _;
 
 use super::TestServer;
-use super::client::{Connection, RawResponse};
+use super::raw_http_client::{Connection, RawResponse};
 
 /// Starts a server with twelve 150 KiB values, which make 2.4 MB of JSON.
 async fn populated_server() -> (TestServer, Connection) {

@@ -1,7 +1,7 @@
 //! Tests of the web UI: the single-page app, its assets, and their cache headers.
 
 use super::TestServer;
-use super::client::RawResponse;
+use super::raw_http_client::RawResponse;
 use crate::{Limits, Options};
 
 async fn server() -> TestServer {

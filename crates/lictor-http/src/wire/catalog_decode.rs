@@ -7,7 +7,7 @@ use lictor_agent::definition;
 use lictor_proto::{go_compat, v1};
 use serde_json::{Map, Value};
 
-use crate::wire::decode;
+use crate::wire::json_decode;
 
 /// Formats Go's error message for an unknown field.
 pub(crate) fn unknown_field(name: &str) -> String {
@@ -27,16 +27,16 @@ pub(crate) fn node_row(fields: Map<String, Value>) -> Result<v1::NodeRow, String
     };
     for (name, value) in fields {
         match name.to_ascii_lowercase().as_str() {
-            "id" => row.id = decode::string(value, &name)?,
-            "node" => row.node = decode::string(value, &name)?,
-            "address" => row.address = decode::string(value, &name)?,
-            "datacenter" => row.datacenter = decode::string(value, &name)?,
+            "id" => row.id = json_decode::string(value, &name)?,
+            "node" => row.node = json_decode::string(value, &name)?,
+            "address" => row.address = json_decode::string(value, &name)?,
+            "datacenter" => row.datacenter = json_decode::string(value, &name)?,
             "taggedaddresses" => {
                 (row.tagged_addresses, row.tagged_addresses_null) = string_map(value, &name)?;
             }
             "meta" => (row.meta, row.meta_null) = string_map(value, &name)?,
             "modifyindex" => row.modify_index = number(&value, &name)?,
-            "partition" => drop(decode::string(value, &name)?),
+            "partition" => drop(json_decode::string(value, &name)?),
             "createindex" | "peername" | "locality" => {}
             _ => return Err(unknown_field(&name)),
         }
@@ -61,18 +61,18 @@ pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, 
     let mut ports = None;
     for (name, value) in fields {
         match name.to_ascii_lowercase().as_str() {
-            "kind" => row.kind = decode::string(value, &name)?,
-            "id" => row.id = decode::string(value, &name)?,
-            "service" => row.service = decode::string(value, &name)?,
+            "kind" => row.kind = json_decode::string(value, &name)?,
+            "id" => row.id = json_decode::string(value, &name)?,
+            "service" => row.service = json_decode::string(value, &name)?,
             "tags" => {
-                let tags = decode::strings(value, &name)?;
+                let tags = json_decode::strings(value, &name)?;
                 row.tags_null = tags.is_none();
                 row.tags = tags.unwrap_or_default();
             }
             "meta" => (row.meta, row.meta_null) = string_map(value, &name)?,
             "port" => row.port = number(&value, &name)?,
-            "address" => row.address = decode::string(value, &name)?,
-            "socketpath" => row.socket_path = decode::string(value, &name)?,
+            "address" => row.address = json_decode::string(value, &name)?,
+            "socketpath" => row.socket_path = json_decode::string(value, &name)?,
             "taggedaddresses" => set_tagged_addresses(&mut row, value, &name)?,
             "weights" => set_weights(&mut row, value, &name)?,
             "enabletagoverride" => row.enable_tag_override = flag(&value, &name)?,
@@ -82,7 +82,7 @@ pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, 
             "ports" => ports = Some(value),
             "ai" => row.ai_json = to_raw_json(&value),
             "locality" => row.locality_json = to_raw_json(&value),
-            "namespace" | "partition" => drop(decode::string(value, &name)?),
+            "namespace" | "partition" => drop(json_decode::string(value, &name)?),
             "createindex" | "contenthash" | "peername" | "datacenter" => {}
             _ => return Err(unknown_field(&name)),
         }
@@ -151,22 +151,22 @@ pub(crate) fn check_row(fields: Map<String, Value>) -> Result<v1::CheckRow, Stri
     let mut row = v1::CheckRow::default();
     for (name, value) in fields {
         match name.to_ascii_lowercase().as_str() {
-            "node" => row.node = decode::string(value, &name)?,
-            "checkid" => row.check_id = decode::string(value, &name)?,
-            "name" => row.name = decode::string(value, &name)?,
-            "status" => row.status = decode::string(value, &name)?,
-            "notes" => row.notes = decode::string(value, &name)?,
-            "output" => row.output = decode::string(value, &name)?,
-            "serviceid" => row.service_id = decode::string(value, &name)?,
-            "servicename" => row.service_name = decode::string(value, &name)?,
-            "servicetags" => row.service_tags = decode::strings(value, &name)?.unwrap_or_default(),
-            "type" => row.r#type = decode::string(value, &name)?,
-            "interval" => row.interval = decode::string(value, &name)?,
-            "timeout" => row.timeout = decode::string(value, &name)?,
+            "node" => row.node = json_decode::string(value, &name)?,
+            "checkid" => row.check_id = json_decode::string(value, &name)?,
+            "name" => row.name = json_decode::string(value, &name)?,
+            "status" => row.status = json_decode::string(value, &name)?,
+            "notes" => row.notes = json_decode::string(value, &name)?,
+            "output" => row.output = json_decode::string(value, &name)?,
+            "serviceid" => row.service_id = json_decode::string(value, &name)?,
+            "servicename" => row.service_name = json_decode::string(value, &name)?,
+            "servicetags" => row.service_tags = json_decode::strings(value, &name)?.unwrap_or_default(),
+            "type" => row.r#type = json_decode::string(value, &name)?,
+            "interval" => row.interval = json_decode::string(value, &name)?,
+            "timeout" => row.timeout = json_decode::string(value, &name)?,
             "exposedport" => row.exposed_port = number(&value, &name)?,
             "definition" => row.definition_json = to_raw_json(&value),
             "modifyindex" => row.modify_index = number(&value, &name)?,
-            "namespace" | "partition" => drop(decode::string(value, &name)?),
+            "namespace" | "partition" => drop(json_decode::string(value, &name)?),
             "createindex" | "peername" => {}
             _ => return Err(unknown_field(&name)),
         }
@@ -180,7 +180,7 @@ fn set_tagged_addresses(row: &mut v1::ServiceRow, value: Value, field: &str) -> 
         let mut parsed = v1::ServiceAddress::default();
         for (name, value) in object(address, field)? {
             match name.to_ascii_lowercase().as_str() {
-                "address" => parsed.address = decode::string(value, &name)?,
+                "address" => parsed.address = json_decode::string(value, &name)?,
                 "port" => parsed.port = number(&value, &name)?,
                 _ => return Err(unknown_field(&name)),
             }
@@ -218,7 +218,7 @@ pub(crate) fn object(value: Value, field: &str) -> Result<Map<String, Value>, St
     match value {
         Value::Null => Ok(Map::new()),
         Value::Object(fields) => Ok(fields),
-        other => Err(decode::type_error(&other, field, "object")),
+        other => Err(json_decode::type_error(&other, field, "object")),
     }
 }
 
@@ -231,7 +231,7 @@ pub(crate) fn string_map(value: Value, field: &str) -> Result<(BTreeMap<String, 
     let is_null = value.is_null();
     let fields = object(value, field)?.into_iter();
     let map = fields
-        .map(|(key, value)| Ok((key, decode::string(value, field)?)))
+        .map(|(key, value)| Ok((key, json_decode::string(value, field)?)))
         .collect::<Result<_, String>>()?;
     Ok((map, is_null))
 }
@@ -251,7 +251,7 @@ pub(crate) fn number<N: TryFrom<i128> + Default>(value: &Value, field: &str) -> 
         .or_else(|| value.as_i64().map(i128::from));
     integer
         .and_then(|n| N::try_from(n).ok())
-        .ok_or_else(|| decode::type_error(value, field, "int"))
+        .ok_or_else(|| json_decode::type_error(value, field, "int"))
 }
 
 /// Decodes a boolean. `null` becomes `false`.
@@ -263,7 +263,7 @@ pub(crate) fn flag(value: &Value, field: &str) -> Result<bool, String> {
     match value {
         Value::Null => Ok(false),
         Value::Bool(flag) => Ok(*flag),
-        other => Err(decode::type_error(other, field, "bool")),
+        other => Err(json_decode::type_error(other, field, "bool")),
     }
 }
 

@@ -40,7 +40,7 @@ enum FramingState {
     /// Before the request line. Leading line breaks are skipped.
     #[default]
     Start,
-    /// In the request line, after this many spaces.
+    /// In the request line. `spaces` counts the spaces seen so far, which locates the request target.
     Line {
         spaces: u8,
     },
@@ -61,14 +61,15 @@ enum FramingState {
     Trailers {
         is_blank: bool,
     },
-    /// Out of sync with hyper, which rejects the request. All bytes pass through unchanged.
+    /// The request boundaries are unknown because the input is malformed, and hyper will reject it. All
+    /// further bytes pass through unchanged.
     Desynced,
 }
 
 /// Bytes that were read from the socket but not yet passed to hyper. Bounded by the size of one read.
 #[derive(Debug, Default)]
 struct ReadAhead {
-    /// Processed bytes that are ready for hyper.
+    /// Bytes that have been scanned, with their request target escaped, and are ready for hyper.
     ready: Bytes,
     /// Unprocessed bytes, which are scanned once `ready` has been consumed.
     raw: Bytes,
@@ -233,8 +234,8 @@ fn consume(len: u64, bytes: &[u8]) -> (usize, u64) {
     (consumed, len - consumed as u64)
 }
 
-/// Returns the offset after the first blank line. If there is none, the error holds whether the last line is
-/// blank so far.
+/// Returns the offset after the first blank line in `bytes`. If there is none, returns `Err` with whether the
+/// last, unfinished line is blank so far.
 fn blank_line(bytes: &[u8], mut is_blank: bool) -> Result<usize, bool> {
     let is_empty_line = |line: &[u8]| matches!(line, b"" | b"\r");
     let mut at = 0;

@@ -1,8 +1,9 @@
-//! The cutover (`mirror -switch`): copies the final changes and marks the target as independent of the
-//! source.
+//! The cutover (`mirror -switch`), which completes a migration: copies the final changes and marks the target
+//! cluster as independent of the source cluster.
 //!
-//! A mirror that proxies clients must perform the cutover itself, so that it can pause them. The `-switch`
-//! command sends its request and receives the result through a key on the target.
+//! A mirror that proxies API clients must perform the cutover itself, so that it can pause them. The
+//! `-switch` command sends its request to that mirror, and receives the result, through a key in the target
+//! cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,21 +21,23 @@ use crate::txn_writer::MirrorState;
 use crate::write_tracker::WriteTracker;
 use crate::{Console, MirrorError, Outcome, StepError};
 
-/// Maximum time for which clients are paused. A slower cutover is aborted, and the clients continue on the
-/// source.
+/// Maximum time for which the mirror's proxy holds client requests during a cutover. A slower cutover is
+/// aborted, and the clients continue on the source cluster.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Wait time of the blocking queries on the cutover request key.
+/// Wait time of the blocking queries on the key through which `mirror -switch` requests a cutover.
 const BLOCKING_WAIT: Duration = Duration::from_secs(30);
-/// Maximum time for the proxying mirror to acknowledge a cutover request.
+/// Maximum time that `mirror -switch` waits for the mirror that proxies clients (`-listen`) to acknowledge
+/// its cutover request.
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before retrying after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Value of the key through which `mirror -switch` requests a cutover from the proxying mirror.
+/// Value of the key through which `mirror -switch` requests a cutover from the mirror process that proxies
+/// clients (`-listen`).
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct CutoverRequest {
-    /// Whether the proxying mirror has started the cutover.
+    /// Whether the mirror that proxies clients has received the request and started the cutover.
     #[serde(rename = "IsHeard")]
     is_acknowledged: bool,
     /// Message that describes the result. Empty until the cutover has succeeded or failed.
@@ -44,8 +47,8 @@ struct CutoverRequest {
 }
 
 impl Mirror {
-    /// Performs a cutover without a proxy. Returns exit code 1 if the source changed during the cutover and
-    /// now differs from the target.
+    /// Completes the migration to the target cluster when no mirror proxies clients. Returns
+    /// [`Outcome::Failure`] if the source changed during the cutover and now differs from the target.
     pub(super) async fn cut_over_without_proxy(
         &mut self,
         console: &mut dyn Console,
@@ -75,8 +78,8 @@ impl Mirror {
         Ok(Outcome::failure_if(differ))
     }
 
-    /// Runs the proxy until a shutdown signal arrives. Requests go to the source while it is being mirrored,
-    /// and to the target after the cutover.
+    /// Runs the proxy for API clients until a shutdown signal arrives. Requests go to the source cluster
+    /// while it is being mirrored, and to the target cluster after the cutover.
     pub(super) async fn serve(
         &mut self,
         address: &str,
@@ -123,7 +126,7 @@ impl Mirror {
         self.claim_target(resume_state, console).await?;
         self.watch_for_cutover_request().await?;
         loop {
-            let followed = self.follow(console).await;
+            let followed = self.replicate(console).await;
             self.metrics.following.set(0);
             if let Err(reason) = followed {
                 let text = format!(
@@ -137,7 +140,8 @@ impl Mirror {
         }
     }
 
-    /// Performs a requested cutover and publishes the result. Returns `true` if the cutover succeeded.
+    /// Performs the cutover that `mirror -switch` requested, and writes the result to the request key for
+    /// that command to print. Returns `true` if the cutover succeeded.
     async fn handle_cutover_request(
         &mut self,
         proxy: &Proxy,
@@ -174,7 +178,7 @@ impl Mirror {
     async fn publish_status(&mut self, status: &CutoverRequest) {
         let key = format!("kv/{}", self.cutover_request_key());
         let body = serde_json::to_vec(status).unwrap_or_default();
-        // Ignore errors: the cutover does not depend on the requester seeing the result.
+        // Ignore write errors: the cutover does not depend on the `mirror -switch` command seeing its status.
         let _ = self.target.client.send(ApiRequest::put(&key, body)).await;
     }
 
@@ -187,7 +191,8 @@ impl Mirror {
     ) -> Result<Duration, StepError> {
         self.sync_keys().await?;
         self.copy_resources(console).await?;
-        // Sync again, because the first pass may have been slow.
+        // Sync again to copy the changes made to the source during the first pass, so that little remains to
+        // copy while clients are paused.
         self.sync_keys().await?;
         if self.source_is_empty
             && (self.resources.is_empty() || !self.target.list_keys("", None).await?.names.is_empty())
@@ -227,7 +232,8 @@ impl Mirror {
 
     async fn copy_final_changes(&mut self, console: &mut dyn Console) -> Result<(), StepError> {
         if self.write_tracker.is_some() && self.key_count >= FULL_SYNC_MAX_KEYS {
-            // Clients are paused, and the proxy has tracked all of their earlier writes.
+            // Copying only the writes that the proxy tracked is enough here: clients are paused, and the
+            // proxy has recorded all of their earlier writes.
             let index = self.source.index().await?;
             self.sync_proxied_writes().await?;
             self.synced_index = index;
@@ -237,7 +243,8 @@ impl Mirror {
         self.copy_resources(console).await?;
         self.import_sessions().await?;
         if self.resources.with_sessions {
-            // Prepared queries that are bound to a session can be copied only after the session.
+            // Copy the non-KV resources again, because a prepared query that is bound to a session can be
+            // created only after that session has been imported.
             self.copy_resources(console).await?;
         }
         self.writer.state.is_switched = true;
@@ -245,13 +252,13 @@ impl Mirror {
         self.writer.save_state().await
     }
 
-    /// Returns the key on the target through which a cutover is requested.
+    /// Returns the key in the target cluster through which `mirror -switch` requests a cutover.
     fn cutover_request_key(&self) -> String {
         format!("{}?switch", self.writer.state_key)
     }
 
-    /// Deletes any stale request and spawns a task that notifies `cutover_requested` when a new request
-    /// arrives.
+    /// Deletes any cutover request left over from an earlier run, and spawns a task that notifies
+    /// `cutover_requested` when a new one arrives.
     async fn watch_for_cutover_request(&mut self) -> Result<(), MirrorError> {
         let key = format!("kv/{}", self.cutover_request_key());
         let old = self.target.client.send(ApiRequest::delete(&key)).await;
@@ -264,7 +271,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Requests a cutover from the proxying mirror, waits for the result, and prints it.
+    /// Requests a cutover from the mirror process that proxies clients (`-listen`), waits for the result, and
+    /// prints it.
     pub(super) async fn request_cutover(
         &mut self,
         proxy_addr: &str,

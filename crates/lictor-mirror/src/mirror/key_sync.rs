@@ -1,5 +1,5 @@
-//! Synchronizes the target's keys with the source, either by a full comparison or incrementally from an
-//! index.
+//! Synchronizes the target cluster's keys with the source cluster, either by comparing all keys or by copying
+//! only those modified after a given index.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -9,15 +9,15 @@ use tokio::task::JoinSet;
 
 use super::Mirror;
 use crate::StepError;
-use crate::diff::{Difference, KeyDiff, record_lock};
+use crate::key_diff::{Difference, KeyDiff, record_lock};
 use crate::remote_store::{KeyListing, RemoteStore, is_url_safe};
 use crate::write_tracker::WriteScope;
 
-/// Below this number of keys, every sync is a full comparison, because its two requests are cheaper than
-/// searching for the changes.
+/// Number of source keys below which every sync compares all keys. Listing both clusters takes only two
+/// requests, which is cheaper than searching a small tree for changes.
 pub(super) const FULL_SYNC_MAX_KEYS: u64 = 2000;
-/// A prefix with more direct children than this is compared as a whole, instead of with one request per
-/// child.
+/// Maximum number of direct children for which the mirror checks a key prefix child by child. A larger prefix
+/// is compared with one recursive listing.
 const CHILDREN_MAX: usize = 1000;
 /// Number of writes and deletes between progress updates.
 const PROGRESS_INTERVAL_KEYS: u64 = 1000;
@@ -25,7 +25,8 @@ const PROGRESS_INTERVAL_KEYS: u64 = 1000;
 const CONCURRENT_READS_MAX: usize = 16;
 
 impl Mirror {
-    /// Starts a sync step. If the previous step was interrupted, first fences off its in-flight transactions.
+    /// Starts a sync step. If the previous step was interrupted, first makes the target cluster reject that
+    /// step's in-flight transactions, which could overwrite newer values.
     async fn begin_step(&mut self) -> Result<(), StepError> {
         if std::mem::replace(&mut self.step_in_progress, true) {
             self.writer.fence().await?;
@@ -33,7 +34,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies only the keys that clients wrote through the proxy.
+    /// Copies to the target cluster only the keys that API clients wrote through the mirror's proxy.
     pub(super) async fn sync_proxied_writes(&mut self) -> Result<(), StepError> {
         self.begin_step().await?;
         self.copy_tracked_writes().await?;
@@ -42,10 +43,11 @@ impl Mirror {
         Ok(())
     }
 
-    /// Brings the target up to date with the source's current keys.
+    /// Brings the target cluster up to date with the source cluster's current keys.
     pub(super) async fn sync_keys(&mut self) -> Result<(), StepError> {
         self.begin_step().await?;
-        // All subsequent reads include every write up to this index.
+        // Read the source's KV index before its keys, so that the copy below includes every write up to this
+        // index.
         let index = self.source.index().await?;
         let last_index = self.synced_index.max(self.writer.state.index);
         if index < last_index {
@@ -73,8 +75,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Compares a prefix on both sides and writes the differences to the target. Returns the number of source
-    /// keys under the prefix.
+    /// Compares the keys under `prefix` in both clusters and writes the differences to the target. Returns
+    /// the number of source keys under the prefix.
     async fn copy_prefix(&mut self, prefix: &str) -> Result<u64, StepError> {
         let (source, target) = (
             self.source.stream_entries(prefix).await?,
@@ -121,7 +123,8 @@ impl Mirror {
         Ok(self.source_is_empty)
     }
 
-    /// Copies the changes after `since` by descending only into prefixes whose index is greater.
+    /// Copies the keys modified after index `since`, by descending only into the key prefixes whose
+    /// `X-Consul-Index` is greater.
     async fn copy_changed(&mut self, since: u64) -> Result<(), StepError> {
         let root = self.source.list_keys("", None).await?;
         self.source_is_empty = root.names.is_empty();
@@ -198,8 +201,8 @@ impl Mirror {
         result
     }
 
-    /// Copies the given keys and prefixes. Flushes the writer before each step, so that an in-flight older
-    /// value cannot overwrite a newer one.
+    /// Copies the given keys and prefixes to the target cluster. Waits for pending transactions before each
+    /// copy, so that an in-flight older value cannot overwrite a newer one.
     async fn copy_scopes(&mut self, scopes: &BTreeSet<WriteScope>) -> Result<(), StepError> {
         let mut names = Vec::new();
         for scope in scopes {

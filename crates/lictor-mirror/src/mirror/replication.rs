@@ -11,13 +11,15 @@ use crate::{Console, MirrorError, StepError};
 
 /// Maximum wait time of a blocking query.
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// A blocking query that fails after at least this long is assumed to have hit a proxy's idle timeout.
+/// Minimum duration of a failed blocking query for the failure to be attributed to the idle timeout of a
+/// proxy or load balancer.
 const PROXY_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Delay before retrying after a transient error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between progress reports, each of which also saves the mirror's state.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// In proxy mode with many keys, the minimum interval between scans for writes that bypassed the proxy.
+/// Minimum interval between scans of the source cluster for writes that bypassed the mirror's proxy. Applies
+/// only with `-listen` and many keys.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// Upper bound for the pause after a sync step. The mirror pauses for as long as the step took, to limit its
 /// load on the source.
@@ -25,7 +27,7 @@ const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 impl Mirror {
     /// Copies all keys and then replicates changes. Returns when a cutover is requested.
-    pub(super) async fn follow(&mut self, console: &mut dyn Console) -> Result<(), MirrorError> {
+    pub(super) async fn replicate(&mut self, console: &mut dyn Console) -> Result<(), MirrorError> {
         // The source's KV index up to which the target is in sync, or `None` if a sync is needed.
         let mut synced_index = None;
         let mut wait_max = WAIT_MAX;
@@ -84,8 +86,8 @@ impl Mirror {
                     if !std::mem::replace(&mut is_down, true) {
                         self.print_status(console, &format!("{reason}; retrying"))?;
                     }
-                    // Force a full comparison. The source garbage-collects tombstones, so after an outage its
-                    // indexes may no longer reveal deletions.
+                    // Compare all keys after the outage. The source may have garbage-collected tombstones
+                    // meanwhile, so its indexes may no longer reveal which keys were deleted.
                     self.writer.state.index = self.writer.state.index.max(self.synced_index);
                     self.synced_index = 0;
                     synced_index = None;
@@ -95,7 +97,8 @@ impl Mirror {
         }
     }
 
-    /// If the target is in sync, waits up to `wait` for a change on the source. Then copies any changes.
+    /// Runs one replication step: if the target cluster is in sync, waits up to `wait` for a change in the
+    /// source cluster, then copies any changes.
     async fn step(&mut self, synced_index: &mut Option<u64>, wait: Duration) -> Result<(), StepError> {
         let blocking = synced_index.map(|index| (index, wait));
         let tracker = self
@@ -103,7 +106,8 @@ impl Mirror {
             .clone()
             .filter(|_| synced_index.is_some() && self.key_count >= FULL_SYNC_MAX_KEYS);
         if let Some(tracker) = tracker {
-            // The proxy tracks its clients' writes. Scanning for other writes is expensive, so do it rarely.
+            // Copy writes made through the mirror's proxy at once. Scan the source for other writes only at
+            // `next_scan_at`, because a scan is expensive.
             tokio::select! {
                 () = tracker.changed.notified() => return self.sync_proxied_writes().await,
                 () = sleep_until(self.next_scan_at) => *synced_index = None,
@@ -157,7 +161,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies the non-KV resources selected with `-include`, and prints each newly skipped object.
+    /// Copies the non-KV resources selected with `-include`, and prints a message for each object that could
+    /// not be copied and was not reported before.
     pub(super) async fn copy_resources(&mut self, console: &mut dyn Console) -> Result<(), StepError> {
         for text in self.resources.copy(&mut self.source).await? {
             self.print_status(console, &text)

@@ -1,5 +1,6 @@
-//! Uses the target's `operator/adopt` endpoint to keep clients working across the cutover: raises the
-//! target's indexes above the source's, and imports the source's sessions and locks.
+//! Keeps API clients working when they move from the source cluster to the target cluster. Uses the target's
+//! `operator/adopt` endpoint to raise its indexes above the source's, and to import the source's sessions and
+//! locks.
 
 use lictor_client::ApiRequest;
 use serde_json::{Value, json};
@@ -7,11 +8,11 @@ use serde_json::{Value, json};
 use super::Mirror;
 use crate::{Console, MirrorError, StepError};
 
-/// Margin by which the target's indexes start above the source's. The source keeps accepting writes until the
-/// cutover, and would need years to close this gap.
+/// Margin by which the target cluster's `X-Consul-Index` values start above the source cluster's. The source
+/// keeps accepting writes until the cutover, and would need years to close this gap.
 const INDEX_MARGIN: u64 = 1_000_000_000_000;
-/// Sessions or locks per request. Even with the longest names, a batch is about half of the server's request
-/// limit.
+/// Maximum number of sessions or locks per import request. Even with the longest names, a batch is about half
+/// of the server's request size limit.
 const BATCH_MAX_ROWS: usize = 500;
 
 impl Mirror {
@@ -51,8 +52,8 @@ impl Mirror {
         let sessions: Vec<Value> = serde_json::from_value(sessions.unwrap_or_default().0).unwrap_or_default();
         let ids = sessions.iter().filter_map(|session| session["ID"].as_str());
         self.imported_sessions = ids.map(str::to_owned).collect();
-        // Copy keys again whose lock holder no longer exists: invalidating the session released or deleted
-        // them.
+        // Re-copy the keys whose recorded lock holder is no longer a live session, because the source
+        // released or deleted them when it invalidated the session.
         let is_live = |holder: &String| holder.is_empty() || self.imported_sessions.contains(holder);
         let locks = self.locks.iter().filter(|(_, (holder, _))| !is_live(holder));
         let stale_keys: Vec<String> = locks.map(|(name, _)| name.clone()).collect();
@@ -89,7 +90,8 @@ impl Mirror {
                 break;
             }
         }
-        // Destroying a session can delete keys on the target, so force a full comparison.
+        // Force a comparison of all keys at the next sync, because destroying a session can delete its locked
+        // keys in the target cluster.
         self.synced_index = 0;
     }
 

@@ -1,9 +1,8 @@
 //! A client agent's connection to the servers. The agent sends heartbeats and catalog updates to one upstream
-//! server, and fails over to another if that server becomes unreachable. See `service` for the server
-//! side.
+//! server, and fails over to another if that server becomes unreachable. See `server_side` for the other end.
 //!
-//! A client agent has no Raft log and no replicated state. Its published state contains only its own node, as
-//! of the last heartbeat response, so that anti-entropy can determine which registrations are missing.
+//! A client agent has no Raft log and no replicated state. Its local state contains only its own node, as of
+//! the last heartbeat response, so that anti-entropy can determine which registrations are missing.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -49,8 +48,8 @@ const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for a join or a graceful leave.
 const JOIN_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Overlap between the event windows of consecutive heartbeats. It exceeds the latency of a response, so that
-/// no event is missed.
+/// Each heartbeat requests the user events since the previous response, plus this overlap. It exceeds the
+/// latency of a response, so that no event is missed.
 const EVENTS_OVERLAP: Duration = Duration::from_secs(3);
 /// Number of user events remembered for deduplication. It exceeds the number that one response can contain.
 const SEEN_EVENTS_MAX: usize = 512;
@@ -95,7 +94,7 @@ pub(crate) struct Upstream {
     servers: Mutex<BTreeMap<u64, ServerRow>>,
     /// The current upstream server.
     current: watch::Sender<Option<RaftId>>,
-    /// Notified to make the agent look for another upstream server.
+    /// Signal that makes this client agent fail over to another upstream server.
     failover: Notify,
     local_node: Mutex<LocalNode>,
     events: Mutex<EventDeduplicator>,
@@ -122,8 +121,8 @@ struct EventDeduplicator {
 }
 
 impl EventDeduplicator {
-    /// Returns the maximum age, in milliseconds, of the events to request next. Events from before this agent
-    /// started are excluded.
+    /// Returns the maximum age, in milliseconds, of the user events to request in the next heartbeat. Events
+    /// from before this agent started are excluded.
     fn window_ms(&mut self, now: Instant) -> u32 {
         let started = *self.started.get_or_insert(now);
         self.last_response.map_or(0, |last_response| {
@@ -203,7 +202,7 @@ impl Upstream {
         let mut has_left = self.has_left.subscribe();
         tokio::select! {
             () = self.run() => {}
-            // Fails only if the node has been dropped.
+            // The wait fails only if the sender was dropped together with the `Node`.
             _ = has_left.wait_for(|has_left| *has_left) => {}
         }
     }
@@ -218,8 +217,8 @@ impl Upstream {
         self.servers.lock().values().cloned().collect()
     }
 
-    /// Returns a counter that increases whenever this client agent's primary key changes. A tunnel opened at
-    /// an earlier value was authenticated with an old key.
+    /// Returns a counter that increases whenever the primary key in this client agent's keyring changes. A
+    /// connection opened at an earlier value was authenticated with an old key.
     pub(crate) fn key_generation(&self) -> u64 {
         self.peers.key_epoch()
     }
@@ -227,7 +226,7 @@ impl Upstream {
     /// Waits until this client agent's upstream server is no longer `known`.
     pub(crate) async fn server_changed(&self, known: RaftId) {
         let mut current = self.current.subscribe();
-        // Fails only if the node has been dropped.
+        // The wait fails only if the sender was dropped together with the `Node`.
         let _ = current.wait_for(|current| *current != Some(known)).await;
     }
 
@@ -346,7 +345,8 @@ impl Upstream {
     /// Sends heartbeats to an upstream server and fails over when necessary. Runs until the node stops.
     async fn run(&self) {
         let mut last_warning = None;
-        // Start at an offset derived from this agent's ID, to spread agents across servers.
+        // Start at a position in the server list that depends on this agent's ID, to spread agents across
+        // servers.
         let mut offset = usize::try_from(self.peers.identity().raft_id.0 % 64).unwrap_or_default();
         while !self.replica.raft_status.is_stopping() {
             let found = self.connect(offset).await;
@@ -374,7 +374,8 @@ impl Upstream {
                         tracing::warn!(error = reason, "failed to connect to any server; will retry");
                         last_warning = Some(Instant::now());
                     }
-                    // After either a notification or the timeout, all addresses are tried again.
+                    // Pause before trying all server addresses again. A failover request ends the pause
+                    // early.
                     let _ = tokio::time::timeout(RECONNECT_DELAY, self.failover.notified()).await;
                 }
             }
@@ -478,7 +479,7 @@ impl Upstream {
         match changed.await {
             Ok(Ok(())) => tracing::info!("updated keyring from upstream server"),
             Ok(Err(error)) => tracing::warn!(%error, "failed to update keyring from upstream server"),
-            // The runtime is shutting down.
+            // The blocking task was cancelled because the runtime is shutting down.
             Err(_) => {}
         }
     }
@@ -500,7 +501,8 @@ impl Upstream {
             .replaced_at
             .replace(reply.replaced_at)
             .is_some_and(|before| before < reply.replaced_at);
-        // Ignore older rows from a lagging server, which would hide recent registrations.
+        // Ignore catalog rows that are older than the local copy: they come from a lagging server and would
+        // hide recent registrations.
         if let Some(rows) = reply.rows
             && (applied >= local_node.state.applied().0 || was_replaced)
         {
@@ -510,8 +512,8 @@ impl Upstream {
         }
         drop(local_node);
         if was_replaced {
-            // The servers' state was replaced, so this agent's registrations may be missing. Wake
-            // anti-entropy.
+            // The servers' whole state was replaced, for example by a snapshot restore, so this agent's
+            // registrations may be missing. Wake anti-entropy to register them again.
             self.replica.watches.wake(&[Dirty::All]);
         }
     }
@@ -523,7 +525,8 @@ impl Upstream {
         if !Command::fits_in_entry(entry.len()) {
             return Err(ProposeError::TooLarge(entry.len()));
         }
-        // Older builds do not support the RPC with a token.
+        // Use the RPC with an ACL token only if there is a token, because servers running older builds do not
+        // support it.
         let (kind, body) = if token.is_empty() {
             (rpc_kind::AGENT_PROPOSE, entry)
         } else {
@@ -565,7 +568,7 @@ impl Upstream {
                 RPC_HOLD_TIMEOUT
             };
             let left = deadline.saturating_duration_since(Instant::now());
-            // After either a server change or the timeout, the loop checks again.
+            // Pause before retrying the proposal. A change of upstream server ends the pause early.
             let _ = tokio::time::timeout(pause.min(left), current.changed()).await;
         }
     }

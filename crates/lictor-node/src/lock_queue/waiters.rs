@@ -1,11 +1,11 @@
-//! Tracks this server's clients that are waiting in lock queues, and which of their departures the leader
-//! knows about.
+//! Tracks this server's API clients that are waiting in lock queues, and whether the leader knows about those
+//! that stopped waiting.
 //!
 //! The presence of a waiter is not written to the Raft log; only the leader's timers track it. Before a queue
 //! entry expires, the leader checks its own waiters here, and other servers report theirs (see
-//! `lock_queue::report`). A queue entry counts all requests that joined it, and this module counts
-//! the local ones for as long as the entry exists. When all of those have left without the lock, the leader
-//! is notified. It removes the entry once that is true on every server.
+//! `lock_queue::waiter_report`). Several requests can share a queue entry. The entry counts all requests that
+//! joined it, and this module counts the local ones for as long as the entry exists. When all of those have
+//! left without the lock, the leader is notified. It removes the entry once that is true on every server.
 //!
 //! Lock order: the session manager in `Timers`, then [`LocalWaiters`].
 
@@ -20,50 +20,51 @@ use lictor_state::{Effect, KvWriteDetails, State};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-/// Number of times that a waiter is reported within its TTL.
+/// Number of times that a lock waiter is reported to the leader within its TTL.
 const REPORTS_PER_TTL: u64 = 3;
-/// Upper and lower bounds of the interval between reports.
+/// Upper and lower bounds of the interval between lock waiter reports to the leader.
 const REPORT_EVERY_MAX_MS: u64 = 20_000;
 const REPORT_EVERY_MIN_MS: u64 = 300;
-/// Minimum number of tracked queue entries at which removed ones are pruned.
+/// Minimum number of tracked lock queue entries before those that no longer exist in the state are pruned.
 const PRUNE_MIN: usize = 64;
 
 /// This server's clients that are waiting in lock queues.
 #[derive(Debug, Default)]
 pub(crate) struct LocalWaiters {
     inner: Mutex<Inner>,
-    /// Wakes the reporter task when there is a change to report, or the report interval has become shorter.
+    /// Wakes the task that reports waiters to the leader, when there is a change to report or the report
+    /// interval has become shorter.
     changed: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The queue entries that local clients have joined, by index. Each is kept until it is removed from the
-    /// state.
+    /// The lock queue entries that this server's clients have joined, by index. Each is kept until it is
+    /// removed from the replicated state.
     entries: BTreeMap<u64, EntryWaiters>,
-    /// Number of tracked entries at which removed ones are next pruned.
+    /// Size of `entries` at which those that no longer exist in the state are next pruned.
     prune_at: usize,
-    /// The reporter's current interval; 0 if no periodic report is scheduled.
+    /// Current interval between waiter reports to the leader; 0 if no periodic report is scheduled.
     report_every_ms: u64,
-    /// In-flight KV lock requests by request ID, each with its grant once there is one.
+    /// In-flight KV lock requests by request ID, each with its result once it has acquired the lock.
     locks: BTreeMap<Bytes, Option<KvWriteDetails>>,
 }
 
 /// The local waiters of one lock queue entry.
 #[derive(Debug)]
 struct EntryWaiters {
-    /// Name of the fair lock, or the key.
+    /// Name of the fair (FIFO) lock, or the key of the KV lock.
     name: Bytes,
     ttl_ms: u64,
     /// Number of clients that are waiting now. `joined` counts all that ever did.
     waiting: usize,
     joined: u64,
-    /// Whether a client has, or may have, been granted the lock. The entry then ends only when its lease
-    /// expires, even if other clients join and leave.
+    /// Whether a client has, or may have, acquired the lock through this queue entry. The entry is then
+    /// removed only when its TTL expires, even if other clients join and leave.
     is_granted: bool,
     /// Whether the current leader knows that all local waiters have left. Reset when the leader changes.
     is_acked: bool,
-    /// Notifies the last client that left whether the leader is removing the entry.
+    /// Notifies the last client that stopped waiting whether the leader is removing the lock queue entry.
     on_removal: Option<oneshot::Sender<bool>>,
 }
 
@@ -89,7 +90,7 @@ impl LocalWaiters {
         Arc::clone(&self.changed)
     }
 
-    /// Wakes the reporter task.
+    /// Wakes the task that reports this server's lock waiters to the leader.
     pub(super) fn wake_reporter(&self) {
         self.changed.notify_one();
     }
@@ -118,8 +119,8 @@ impl LocalWaiters {
         let was_abandoned = entry.joined > 0 && entry.is_abandoned();
         entry.waiting += 1;
         entry.joined += 1;
-        // Dropping the sender signals to a client that left earlier that the entry stays, because it has a
-        // waiter again.
+        // An earlier client may still be waiting for this queue entry to be removed. Dropping the sender
+        // signals to it that the entry stays, because it has a waiter again.
         entry.on_removal = None;
         if was_abandoned || is_sooner {
             self.changed.notify_one();
@@ -134,8 +135,9 @@ impl LocalWaiters {
         }
     }
 
-    /// Removes a waiter that leaves without the lock. If that abandons the entry, returns the number of local
-    /// clients that ever joined it, and `on_removal` later receives whether the leader is removing the entry.
+    /// Removes a client that stops waiting without the lock. If it was the last local waiter of a queue entry
+    /// that never got the lock, returns the number of local clients that ever joined that entry, and
+    /// `on_removal` later receives whether the leader is removing it.
     pub(super) fn remove_ungranted(&self, index: u64, on_removal: oneshot::Sender<bool>) -> Option<u64> {
         let mut inner = self.inner.lock();
         let entry = inner.entries.get_mut(&index)?;
@@ -148,12 +150,13 @@ impl LocalWaiters {
         Some(entry.joined)
     }
 
-    /// Records the leader's acknowledgement that `joined` clients have left an entry, and whether it is
-    /// removing the entry.
+    /// Records the leader's acknowledgement that `joined` clients have left a lock queue entry, and whether
+    /// the leader is removing the entry.
     pub(super) fn record_ack(&self, index: u64, joined: u64, is_removing: bool) {
         let mut inner = self.inner.lock();
         let entry = inner.entries.get_mut(&index);
-        // Ignore the acknowledgement if more clients have joined since the report.
+        // Ignore the leader's acknowledgement if more clients have joined the queue entry since the report
+        // was sent.
         if let Some(entry) = entry.filter(|entry| entry.is_abandoned() && entry.joined == joined) {
             entry.is_acked = true;
             if let Some(on_removal) = entry.on_removal.take() {
@@ -163,7 +166,8 @@ impl LocalWaiters {
         }
     }
 
-    /// Starts tracking a KV lock request, so that [`Self::granted`] can return its grant.
+    /// Starts tracking a KV lock request, so that [`Self::granted`] can return its result once it acquires
+    /// the lock.
     pub(crate) fn track_request(&self, request: Bytes) {
         self.inner.lock().locks.insert(request, None);
     }
@@ -173,13 +177,14 @@ impl LocalWaiters {
         self.inner.lock().locks.remove(request);
     }
 
-    /// Returns the grant of a tracked request, if any. It is recorded before the state that reflects it is
-    /// published.
+    /// Returns the result of a tracked KV lock request if it has acquired the lock. The result is recorded
+    /// before the new state becomes visible to readers.
     pub(crate) fn granted(&self, request: &Bytes) -> Option<KvWriteDetails> {
         self.inner.lock().locks.get(request)?.clone()
     }
 
-    /// Records the lock grants among the effects of an applied batch. Called by the apply stage.
+    /// Records which tracked requests acquired their lock in a batch of applied log entries. Called by the
+    /// apply stage.
     pub(crate) fn record_grants(&self, effects: &[Effect]) {
         for effect in effects {
             if let Effect::LockGranted {
@@ -194,15 +199,16 @@ impl LocalWaiters {
         }
     }
 
-    /// Marks all abandoned entries as unreported, because a new leader does not know about them.
+    /// Marks every lock queue entry whose local waiters have all left as unreported, because a new leader
+    /// does not know that they left.
     pub(crate) fn leader_changed(&self) {
         for entry in self.inner.lock().entries.values_mut() {
             entry.is_acked = false;
         }
     }
 
-    /// Builds the report for the leader: entries with waiters, and abandoned entries that it has not
-    /// acknowledged.
+    /// Builds the report for the leader: the lock queue entries with local waiters, and those whose waiters
+    /// have all left without the leader acknowledging it yet.
     pub(crate) fn report(&self, state: &State) -> WaiterReport {
         let mut inner = self.inner.lock();
         inner.prune(state);
@@ -218,7 +224,7 @@ impl LocalWaiters {
         report
     }
 
-    /// Records that the leader has accepted `report` and is removing the entries in `removing`.
+    /// Records that the leader has accepted `report` and is removing the lock queue entries in `removing`.
     pub(crate) fn record_report_ack(&self, report: &WaiterReport, removing: &[u64]) {
         for (index, joined) in report.abandoned.iter().zip(&report.abandoned_request_counts) {
             self.record_ack(*index, *joined, removing.contains(index));
@@ -242,15 +248,15 @@ impl LocalWaiters {
 }
 
 impl Inner {
-    /// Drops the entries that have no local waiters and no longer exist in `state`.
+    /// Stops tracking the lock queue entries that have no local waiters and no longer exist in `state`.
     fn prune(&mut self, state: &State) {
         self.entries
             .retain(|index, entry| entry.waiting > 0 || has_queue_entry(state, &entry.name, *index));
     }
 }
 
-/// Returns whether the queue of a fair lock or key has an entry at `index`. Also returns `true` if `state`
-/// has not reached that index, since the entry may still appear.
+/// Returns whether the queue of the lock `name` has an entry at `index`. Also returns `true` if `state` has
+/// not reached that index, since the entry may still appear.
 pub(crate) fn has_queue_entry(state: &State, name: &[u8], index: u64) -> bool {
     state.fair_lock_entry(name, index).is_some()
         || state.lock_waiter(name, index).is_some()
@@ -281,8 +287,8 @@ mod tests {
         waiters.add(&Bytes::from_static(b"n"), index, ttl_ms, &State::default());
     }
 
-    /// Removes one waiter. Returns the number of clients that joined if it was the last, and the receiver of
-    /// the leader's decision.
+    /// Removes one waiter from a lock queue entry. Returns the number of clients that ever joined the entry
+    /// if this was the last waiter, and a receiver for whether the leader removes the entry.
     fn leave(waiters: &LocalWaiters, index: u64) -> (Option<u64>, oneshot::Receiver<bool>) {
         let (sender, receiver) = oneshot::channel();
         (waiters.remove_ungranted(index, sender), receiver)

@@ -25,15 +25,15 @@ use crate::membership::Members;
 use crate::membership::bootstrap::call_address;
 use crate::transport::rpc_kind;
 
-/// How long to retry while a member with the same name still counts as alive, or another membership change is
-/// in progress.
+/// How long to retry adding a server while a member with the same name still counts as alive, or another
+/// membership change is in progress.
 const ADD_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time without contact after which a new learner is considered unreachable.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a learner to be promoted. After this timeout it remains a learner and is promoted
 /// later.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between hellos to a new learner that has not responded yet.
+/// Interval between discovery requests (`HELLO` RPCs) to a new learner that has not responded yet.
 const HELLO_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling the membership.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -117,7 +117,8 @@ impl Members {
         let Some(peers) = self.transport.peers() else {
             return refused("this server has no server RPC port".to_owned());
         };
-        // Omit this server's identity, so that the peer does not join before it has been verified.
+        // Omit this server's identity from the discovery request. Otherwise the new server would join this
+        // cluster before its name and address have been verified.
         let request = DiscoveryRequest {
             server: None,
             expect: 0,
@@ -182,7 +183,8 @@ impl Members {
         }
     }
 
-    /// Waits until a learner is promoted to voter. Sends it hellos until it responds.
+    /// Waits until a learner is promoted to voter. Sends it discovery requests (`HELLO` RPCs) until it
+    /// responds.
     async fn wait_for_promotion(&self, id: RaftId, new_member: &NewMember) -> Result<(), AddMemberError> {
         let started = Instant::now();
         let mut last_hello: Option<Instant> = None;
@@ -225,7 +227,7 @@ impl Members {
         since_contact.is_some_and(|since_contact| since_contact < CONTACT_TIMEOUT)
     }
 
-    /// Sends a hello, so that the server at `to` learns this server's address.
+    /// Sends a discovery request (`HELLO` RPC), so that the server at `to` learns this server's address.
     async fn send_hello(&self, to: &str) {
         let Some(peers) = self.transport.peers() else {
             return;
@@ -236,7 +238,7 @@ impl Members {
         };
         let response: Result<DiscoveryReply, _> = call_address(peers, to, rpc_kind::HELLO, &hello).await;
         if let Err(error) = response {
-            tracing::debug!(address = to, %error, "failed to send hello to new server");
+            tracing::debug!(address = to, %error, "failed to send discovery request to new server");
         }
     }
 
@@ -248,17 +250,20 @@ impl Members {
             let (membership, leader) = (self.replica.membership(), self.replica.leader());
             match membership.get(self.replica.me) {
                 Some(member) if lictor_core::updated_member(member, &me).is_none() => return,
-                // On the leader, autopilot updates the record.
+                // Only a follower reports its address. On the leader, autopilot updates the leader's own
+                // membership record.
                 Some(_) if leader != Some(self.replica.me) => self.report_to_leader(leader, me.clone()).await,
-                // A non-member must not send a join request, which would add it to the cluster.
+                // A non-member must not report its address: the report is a join request, which would add it
+                // to the cluster.
                 _ => {}
             }
-            // Wake early on a leader change. A timeout just starts the next iteration.
+            // Pause before the next attempt. A leader change ends the pause early.
             let _ = tokio::time::timeout(ADVERTISE_INTERVAL, self.replica.leader_changed(leader)).await;
         }
     }
 
-    /// Sends this member's current record to the leader as a join request.
+    /// Sends this server's current name and addresses to the leader as a join request, which updates its
+    /// membership record.
     async fn report_to_leader(&self, leader: Option<RaftId>, me: ServerRow) {
         let Some(leader) = leader else {
             return;

@@ -45,7 +45,8 @@ const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of peers that discovery remembers.
 const DISCOVERED_MAX: usize = 256;
 
-/// Sends RPCs to servers of which only the address is known. The simulator provides its own implementation.
+/// Sends RPCs to servers that are known only by address, before this server is part of a cluster. The
+/// simulator provides its own implementation.
 pub trait DiscoveryTransport: Sync {
     /// Sends an RPC of the given `kind` to the server at `address` (`host:port`) and returns the response
     /// body.
@@ -70,14 +71,15 @@ impl DiscoveryTransport for Peers {
     }
 }
 
-/// Runs the bootstrap protocol. Holds this server's bootstrap record and the peers discovered so far.
+/// Forms a new cluster or joins an existing one. Holds this server's bootstrap record (the cluster ID and
+/// initial members that it agreed to) and the peers discovered so far.
 pub struct Bootstrapper {
     me: ServerRow,
     expect: u32,
     store: Box<dyn BootstrapStore>,
     state: Mutex<BootstrapState>,
-    /// Notified when a hello arrives, so that the next discovery round starts without waiting for the retry
-    /// interval.
+    /// Wakes the discovery loop when another server's discovery request arrives, so that the next round
+    /// starts without waiting for the retry interval.
     hello_received: Notify,
 }
 
@@ -109,11 +111,12 @@ struct BootstrapState {
     known: BTreeMap<u64, DiscoveredPeer>,
 }
 
-/// The last known record of a peer.
+/// The last known name and address of a discovered server.
 #[derive(Debug)]
 struct DiscoveredPeer {
     server: ServerRow,
-    /// When the peer last reported this record itself; `None` if unknown, which counts as oldest.
+    /// When the peer last reported its own name and address; `None` if unknown, which counts as older than
+    /// any time.
     last_seen: Option<Instant>,
 }
 
@@ -232,7 +235,8 @@ impl Bootstrapper {
         response.map(Bytes::from).unwrap_or_default()
     }
 
-    /// Handles a hello from another server.
+    /// Handles another server's discovery request: records its address, and responds with the known peers and
+    /// this server's bootstrap status.
     fn handle_hello(&self, hello: DiscoveryRequest) -> DiscoveryReply {
         let mut state = self.state.lock();
         if let Some(server) = hello.server {
@@ -268,8 +272,9 @@ impl Bootstrapper {
         }
     }
 
-    /// Merges the response to a hello sent at `sent_at`. A report about a third server is used only if it is
-    /// newer than the local one, because the responder may not know that the server has moved.
+    /// Merges the peers listed in the response to a discovery request sent at `sent_at`. The address of a
+    /// third server is used only if it is newer than the known one, because the responder may not know that
+    /// the server has moved.
     fn merge_reply(&self, state: &mut BootstrapState, reply: &DiscoveryReply, sent_at: Instant) {
         if let Some(server) = &reply.server {
             self.record_peer(state, server.clone());
@@ -286,7 +291,8 @@ impl Bootstrapper {
         }
     }
 
-    /// Handles a coordinator's request to accept its bootstrap record.
+    /// Handles a request from the bootstrap coordinator to accept its proposed cluster ID and initial
+    /// members.
     fn handle_prepare(&self, request: BootstrapRequest) -> BootstrapReply {
         let mut state = self.state.lock();
         let proposed = request.record.unwrap_or_default();
@@ -330,8 +336,8 @@ impl Bootstrapper {
             if let Some(outcome) = self.outcome() {
                 return Ok(outcome);
             }
-            // Read the record before sending hellos: a response that predates the record says nothing about
-            // it.
+            // Read the local bootstrap record before sending discovery requests. A response from before this
+            // server accepted the record could wrongly suggest that the coordinator has aborted it.
             let record = self.state.lock().record.clone();
             let replies = self.discover(peers, contacts, &mut problems).await;
             self.advance(peers, record, &replies, &mut problems).await?;
@@ -366,7 +372,7 @@ impl Bootstrapper {
         self.discover(peers, contacts, &mut debug_log).await;
     }
 
-    /// Sends a hello to every known address and returns one response per server.
+    /// Sends a discovery request to every known address and returns one response per server.
     async fn discover(
         &self,
         peers: &dyn DiscoveryTransport,
@@ -460,7 +466,8 @@ impl Bootstrapper {
             .any(|reply| reply.bootstrap_record.as_ref().is_some_and(is_same_cluster))
     }
 
-    /// Becomes the coordinator if enough new servers are available and this one has the lowest Raft ID.
+    /// Starts to coordinate the bootstrap of a new cluster if enough new servers are available and this one
+    /// has the lowest Raft ID.
     fn try_coordinate(&self, replies: &[DiscoveryReply]) -> io::Result<()> {
         let candidates = replies
             .iter()
@@ -482,14 +489,15 @@ impl Bootstrapper {
         };
         tracing::info!(servers = ?names(&record.servers), "starting cluster bootstrap as coordinator");
         let mut state = self.state.lock();
-        // This server may have accepted another coordinator's record in the meantime.
+        // Check again: this server may have accepted another coordinator's bootstrap record in the meantime.
         if state.record.is_none() {
             self.persist(&mut state, Some(record))?;
         }
         Ok(())
     }
 
-    /// Asks the other initial members to accept the coordinator's record, and commits it once all have.
+    /// As bootstrap coordinator, asks the other initial members to accept the bootstrap record, and commits
+    /// it once all have.
     async fn coordinate(
         &self,
         peers: &dyn DiscoveryTransport,
@@ -549,8 +557,8 @@ impl Bootstrapper {
         Ok(())
     }
 
-    /// Checks on the coordinator of an accepted record, and discards the record if the coordinator has
-    /// aborted.
+    /// Discards the bootstrap record that this server accepted if the coordinator that proposed it has
+    /// aborted the bootstrap.
     fn check_coordinator(
         &self,
         record: &BootstrapRecord,
@@ -753,7 +761,8 @@ mod tests {
         assert_eq!(port_of(&informed, 3), Some(31));
         exchange_hello(&lagging, &informed);
         assert_eq!(port_of(&lagging, 3), Some(31));
-        // An older build does not report the age of its entries.
+        // A response from an older build lists discovered servers without their age, so it must not overwrite
+        // a known address.
         let old = DiscoveryReply {
             discovered: vec![server(3, 30), server(4, 40)],
             ..DiscoveryReply::default()

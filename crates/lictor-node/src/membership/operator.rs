@@ -39,7 +39,8 @@ impl Members {
     pub(crate) async fn is_alive(&self, id: RaftId) -> Result<bool, ProposeError> {
         let from = tokio::time::Instant::now();
         loop {
-            // Measure before sending the request, because the response may be delayed.
+            // Measure the elapsed time before requesting the health report. Otherwise a delayed response
+            // could make an earlier contact look as if it happened after this call started.
             let elapsed = from.elapsed();
             let report = self.server_health().await?;
             let health = report.servers.iter().find(|health| health.raft_id == id.0);
@@ -185,7 +186,8 @@ impl Members {
             autopilot: Some(set),
             ..MembersContext::default()
         };
-        // The settings travel in a membership change entry. Adding the leader as a voter is a no-op.
+        // Autopilot settings are replicated in a membership change entry, so propose a no-op change: add the
+        // leader, which is already a voter.
         let changes = vec![MemberChange::AddVoter(self.replica.me)];
         match self.change_members_with(changes, &context).await {
             Ok(outcome) => Done::Done(matches!(outcome, Outcome::Bool(true))),

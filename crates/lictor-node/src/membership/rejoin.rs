@@ -21,7 +21,7 @@ use crate::membership::Members;
 use crate::membership::bootstrap::{Bootstrapper, call_address};
 use crate::transport::rpc_kind;
 
-/// Interval between hellos to the configured servers.
+/// Interval between discovery requests to the configured servers while no leader is known.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a leader after which a member sends a join request. It is far longer than an election takes.
 const REJOIN_AFTER: Duration = Duration::from_secs(2);
@@ -79,7 +79,8 @@ impl Members {
             let Some(net) = self.transport.net.get() else {
                 return;
             };
-            // The leader may be a server that this one does not know yet.
+            // Register the addresses in the response, because the leader may be a server that this one does
+            // not know yet.
             for server in &reply.servers {
                 net.add_non_member(&self.replica.membership(), server);
             }
@@ -159,7 +160,8 @@ impl Members {
         None
     }
 
-    /// Records the address of a hello's sender, which may be a leader that joined while this member was offline.
+    /// Records the address of a server that sent a discovery request. It may be a leader that joined while
+    /// this member was offline.
     pub(crate) fn record_hello_sender(&self, hello: &Bytes) {
         let membership = self.replica.membership();
         let has_members = membership.members().voters().next().is_some();

@@ -182,7 +182,8 @@ impl Wan {
         join_all(result).await;
     }
 
-    /// Handles [`rpc_kind::WAN_HELLO`].
+    /// Handles [`rpc_kind::WAN_HELLO`]: merges the sender's WAN member list and responds with this server's
+    /// list.
     pub(crate) fn handle_wan_hello(&self, from: &RemotePeer, body: Bytes) -> Bytes {
         if let Ok(hello) = WanHello::decode(body) {
             self.known.merge(&self.replica.identity.datacenter, from, hello);

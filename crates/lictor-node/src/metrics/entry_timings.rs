@@ -16,7 +16,8 @@ pub(crate) struct EntryTimingRing {
     ring: Box<[EntryTimestamps]>,
 }
 
-/// Timestamps of one entry, in wrapping microseconds since startup. 0 means that the stage was not reached.
+/// Times at which one Raft log entry reached each pipeline stage, in wrapping microseconds since startup. 0
+/// means that the stage was not reached.
 #[derive(Debug, Default)]
 struct EntryTimestamps {
     index: AtomicU64,
@@ -38,7 +39,7 @@ pub struct EntryTimings {
     pub log: Duration,
     /// Time from the local fsync to the start of apply: waiting for a quorum and for the apply stage.
     pub commit: Duration,
-    /// Time to apply and publish the batch that contains the entry.
+    /// Time to apply the batch that contains the log entry and make the new state visible to readers.
     pub apply: Duration,
 }
 

@@ -8,12 +8,12 @@ use lictor_proto::v1::{NodeRow, ResolveTokenReply, ServerRow};
 use lictor_proto::{LogIndex, RaftId};
 use tokio::sync::mpsc;
 
-use crate::client_agent::service::{AgentAuthorizer, Tunnel};
+use crate::client_agent::server_side::{AgentAuthorizer, Tunnel};
 use crate::client_agent::upstream::{RejectAllHandler, Upstream, UpstreamError};
 use crate::node::Node;
 use crate::subsystems::Subsystems;
 
-/// On a client agent.
+/// Methods for a node that runs as a client agent.
 impl Node {
     /// Runs this node as a client agent; [`Node::start`] must not be called on it. The agent registers `me`
     /// through the first server that it finds at `contacts` (`host:port`). `peers` builds the transport.
@@ -30,7 +30,7 @@ impl Node {
         let upstream = Upstream::new(replica, broadcasts, peers.clone(), me, contacts);
         // The local state holds only the agent's own registrations, so stale reads are allowed immediately.
         replica.raft_status.allow_stale_reads_from(LogIndex(0));
-        // Only the first upstream is stored; a second call has no effect on it.
+        // If this method is called twice, the node keeps the first upstream connection.
         let _ = self.0.upstream.set(Arc::clone(&upstream));
         tokio::spawn(upstream.run_until_left());
         peers
@@ -54,8 +54,8 @@ impl Node {
             .map_or_else(Vec::new, |upstream| upstream.known_servers())
     }
 
-    /// Returns a counter that increases whenever this client agent's primary key changes. A tunnel opened at
-    /// an earlier value was authenticated with an old key.
+    /// Returns a counter that increases whenever the primary key in this client agent's keyring changes. A
+    /// connection opened at an earlier value was authenticated with an old key.
     pub fn key_generation(&self) -> u64 {
         self.0
             .upstream
@@ -130,14 +130,15 @@ impl Node {
     }
 }
 
-/// On a server.
+/// Methods with which a server supports client agents.
 impl Node {
     /// Installs the ACL check for commands from client agents. Only the first call has an effect.
     pub fn set_agent_authorizer(&self, authorizer: AgentAuthorizer) {
         self.subsystems().agents.set_agent_authorizer(authorizer);
     }
 
-    /// Takes the receiver of tunnels that client agents open. Returns `None` after the first call.
+    /// Takes the receiver of the tunnels over which client agents forward HTTP API requests. Returns `None`
+    /// after the first call.
     pub fn take_tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.subsystems().agents.take_tunnels()
     }

@@ -19,9 +19,9 @@ use crate::membership::wan::{WanJoinError, WanMember};
 use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export::{self, QueueStats};
 use crate::node::Node;
-use crate::snapshot::log_tail::{LogTail, LogUnavailable};
+use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
 use crate::snapshot::restore_error::RestoreError;
-use crate::snapshot::staging::SnapshotUpload;
+use crate::snapshot::staging_dir::SnapshotUpload;
 
 /// Membership, keyrings and consistency checks.
 impl Node {
@@ -209,7 +209,7 @@ impl Node {
     }
 }
 
-/// Snapshots.
+/// Methods for saving and restoring snapshots, and for streaming the Raft log.
 impl Node {
     /// Starts the upload of a snapshot file for [`Self::restore`].
     ///
@@ -242,8 +242,8 @@ impl Node {
         self.subsystems().restorer.save()
     }
 
-    /// Starts a log stream after the entry `from`, or after the last applied entry if `None`. Blocks briefly
-    /// on disk I/O.
+    /// Starts streaming Raft log entries for continuous backup, after log index `from`, or after the last
+    /// applied entry if `None`. Blocks briefly on disk I/O.
     ///
     /// # Errors
     ///
@@ -253,7 +253,7 @@ impl Node {
     }
 }
 
-/// Metrics.
+/// Methods for metrics and for the logging of slow operations.
 impl Node {
     /// Sets the duration at which an operation is logged as slow. Zero disables slow logging.
     pub fn set_slow_threshold(&self, threshold: Duration) {

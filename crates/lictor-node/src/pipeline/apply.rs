@@ -1,9 +1,9 @@
-//! The apply stage: applies committed entries to the state, publishes the state and completes proposals. It
-//! owns the working copy of the state.
+//! The apply stage: applies committed entries to its working copy of the state, publishes that state (makes
+//! it visible to readers) and delivers the results of proposals.
 //!
-//! For each batch, in order, it applies the entries, updates the timers (so that the next lock request sees
-//! new lock-delays), publishes the state, wakes watchers, completes proposals and passes the changed rows to
-//! the checkpoint thread.
+//! For each batch, in order, it applies the entries, updates the expiry timers (so that the next lock request
+//! sees new lock-delays), publishes the state, wakes watchers, delivers the results and passes the changed
+//! rows to the checkpoint thread.
 
 mod resync;
 
@@ -30,18 +30,18 @@ use crate::replica::Replica;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::restore_transfer::RestoreSource;
-use crate::snapshot::staging::SnapshotChecksum;
+use crate::snapshot::staging_dir::SnapshotChecksum;
 use crate::subsystems::Subsystems;
 use crate::transport::Transport;
 use crate::write::Proposer;
 use crate::write::pending_proposals::{ProposalResult, ResultDetail};
 
-/// Maximum number of entries applied between publications, so that a huge batch does not delay the results of
-/// its first entries.
+/// Maximum number of log entries applied before the new state is made visible to readers, so that a huge
+/// batch does not delay the results of its first entries.
 const PUBLISH_AFTER: usize = 512;
-/// If the old state has this many more keys than the new one, the checkpoint thread frees it. After a
-/// recursive delete of a million keys, freeing takes longer than the rest of the batch and would delay all
-/// clients.
+/// If the previous version of the state has this many more keys than the new one, it is freed on the
+/// checkpoint thread. After a recursive delete of a million keys, freeing takes longer than the rest of the
+/// batch and would delay all clients.
 const GARBAGE_ROWS: usize = 10_000;
 
 /// A work item for the apply stage.
@@ -53,14 +53,15 @@ pub(crate) enum ApplyWork {
     ConfChange(CommittedEntry),
     /// The Raft configuration that results from the pending membership change. The apply stage resumes.
     Members {
-        /// Index of the entry at which the apply stage paused.
+        /// Log index of the membership change entry at which the apply stage paused.
         index: LogIndex,
-        /// The Raft configuration from that entry on.
+        /// The Raft configuration that takes effect with that membership change.
         members: Membership,
     },
-    /// Pin the current state as a Raft snapshot with this ID for this follower.
+    /// Retain a copy-on-write clone of the current state as the Raft snapshot with this ID, for this
+    /// follower.
     PinSnapshot(u64, RaftId),
-    /// Arm the timers, because this server is about to serve as leader.
+    /// Start the expiry timers from the current state, because this server is about to serve as leader.
     ArmTimers(LeadershipEpoch),
     /// Replace the whole state with a Raft snapshot.
     InstallSnapshot {
@@ -73,7 +74,8 @@ pub(crate) enum ApplyWork {
     },
     /// The state failed the consistency check: pause, and send back the applied index.
     Pause(oneshot::Sender<LogIndex>),
-    /// The state fetched from another server for a resync, as of the paused index or later.
+    /// Another server's state, which replaces a local state that failed the consistency check. It includes at
+    /// least the entries applied before [`Self::Pause`].
     ResyncedState(Box<State>),
 }
 
@@ -103,9 +105,10 @@ pub(crate) struct ApplyWorker {
     membership: Arc<ClusterMembership>,
     effects: Effects,
     results: Vec<(ProposalId, LogIndex, ProposalResult)>,
-    /// Start time and first index of the batch that is not yet published.
+    /// Start time and first log index of the batch that is being applied and is not yet visible to readers.
     batch_start: Option<(Instant, LogIndex)>,
-    /// Index of the last entry taken from the queue. During a resync, the state may be ahead of it.
+    /// Index of the last log entry taken from the apply queue. A state fetched from another server may be
+    /// ahead of it.
     consumed: LogIndex,
     /// The highest index that Raft knows to be applied.
     reported: LogIndex,
@@ -223,7 +226,8 @@ impl ApplyWorker {
         self.start_batch(index, proposal.is_some());
         let detail = proposal.map_or(ResultDetail::Plain, |id| self.proposer.pending.detail_of(id));
         let outcome = self.apply_command(index, term, data, detail);
-        // If the snapshot file of a restore was unavailable, a fetched state may now be ahead of this entry.
+        // Applying a restore entry whose snapshot file is unavailable fetches another server's state, which
+        // may already include this entry.
         if self.is_aborted || self.skip_if_included(index, proposal) {
             return;
         }
@@ -246,7 +250,7 @@ impl ApplyWorker {
         }
     }
 
-    /// Records the metrics of a published batch.
+    /// Records the metrics of a batch of log entries that has been applied and is visible to readers.
     fn finish_batch(&mut self, applied: LogIndex) {
         let Some((from, first)) = self.batch_start.take() else {
             return;
@@ -297,7 +301,8 @@ impl ApplyWorker {
         self.publish_with(None);
     }
 
-    /// Publishes the state. `members` is the encoded membership if it has changed.
+    /// Makes the applied state visible to readers, wakes watchers and delivers the results of proposals.
+    /// `members` is the encoded membership if it has changed.
     fn publish_with(&mut self, members: Option<Vec<u8>>) {
         let applied = self.state.applied();
         self.replica.metrics.record_effects(&self.effects.events);
@@ -314,8 +319,8 @@ impl ApplyWorker {
         }
         self.replica.raft_status.set_applied(applied.0);
         self.finish_batch(applied.0);
-        // A few watchers are woken here, before the proposers, because they have waited longer. Large numbers
-        // are left to the watch thread.
+        // Wake blocking queries before delivering the results of writes, because the queries have waited
+        // longer. If there are many, the watch thread wakes them instead.
         self.replica.watches.wake(&self.effects.dirty);
         self.effects.dirty.clear();
         self.proposer.pending.complete_all(self.results.drain(..));
@@ -327,7 +332,8 @@ impl ApplyWorker {
             });
         }
         let writes = std::mem::take(&mut self.effects.writes);
-        // Skip the checkpoint write during a resync, which replaces the whole checkpoint.
+        // Skip the checkpoint write if nothing changed, or during a resync, which replaces the whole
+        // checkpoint.
         if writes.is_empty() && members.is_none() || matches!(self.resync, ResyncPhase::Skipping(_)) {
             return;
         }
@@ -351,7 +357,8 @@ impl ApplyWorker {
 
     /// Applies a restore entry: replaces the state with a staged snapshot file.
     fn restore(&mut self, index: LogIndex, term: Term, sha256: &[u8]) -> Outcome {
-        // Publish first, so that earlier entries complete against the state to which they were applied.
+        // Make earlier entries visible and deliver their results first, before the restore replaces the state
+        // to which they were applied.
         self.publish();
         let Ok(digest) = sha256.try_into() else {
             fatal("invalid snapshot checksum in restore entry at Raft index", &index)
@@ -427,7 +434,8 @@ impl ApplyWorker {
         self.state = state;
         self.effects.clear();
         self.effects.dirty.push(Dirty::All);
-        // Rearm before publishing, so that the next lock request sees the new state's lock-delays.
+        // Rebuild the expiry timers before the new state becomes visible, so that the next lock request sees
+        // its lock-delays.
         self.rearm_timers();
         let is_snapshot = matches!(from, InstallSource::RaftSnapshot(_));
         let install = InstallRequest {
@@ -474,7 +482,7 @@ impl ApplyWorker {
         self.publish_with(Some(self.membership.encode()));
     }
 
-    /// Pins the current state as a Raft snapshot for a follower.
+    /// Retains a copy-on-write clone of the current state as a Raft snapshot for a follower.
     fn pin_snapshot(&mut self, snapshot_id: u64, to: RaftId) {
         self.publish();
         let (index, term) = self.state.applied();
@@ -503,8 +511,8 @@ impl ApplyWorker {
         self.replica.timers.with(|timers| *timers = new_manager());
     }
 
-    /// Ends the quarantine. The core is notified first, because a new mismatch can be reported as soon as the
-    /// quarantine is lifted.
+    /// Allows reads again after a corrupt state was replaced. The Raft thread is notified first, because a
+    /// new state hash mismatch can be reported as soon as reads are allowed.
     fn end_quarantine(&self) {
         self.replica.notify(Event::Resynced);
         self.replica.raft_status.lift_quarantine();

@@ -15,9 +15,9 @@ use crate::mailbox::{DrainResult, Mailbox};
 use crate::pipeline::fatal::fatal;
 use crate::replica::Replica;
 use crate::replica::raft_status::SPACE_MIN_BYTES;
-use crate::snapshot::log_tail::LogTails;
+use crate::snapshot::backup_log_stream::LogTails;
 use crate::snapshot::restore::Restorer;
-use crate::snapshot::staging::SnapshotChecksum;
+use crate::snapshot::staging_dir::SnapshotChecksum;
 use crate::subsystems::Subsystems;
 
 /// Maximum time that written rows stay unflushed, so that the log is compacted even under light load.
@@ -60,7 +60,7 @@ pub(crate) struct InstallRequest {
     pub(crate) state: State,
     /// The encoded membership, or `None` to keep the current one.
     pub(crate) members: Option<Vec<u8>>,
-    /// Origin of the state.
+    /// Whether the state comes from a restored snapshot, a resync or a Raft snapshot.
     pub(crate) source: InstallSource,
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct InstallRequest {
 pub(crate) enum InstallSource {
     /// A restored snapshot. Its staged file is no longer needed locally once the checkpoint is durable.
     Restore(Option<SnapshotChecksum>),
-    /// Another server's state, fetched for a resync.
+    /// Another server's state, fetched to replace a corrupt or incomplete local state.
     Resync,
     /// A Raft snapshot at this position. Raft waits until the checkpoint is durable.
     RaftSnapshot(LogPosition),
@@ -176,8 +176,8 @@ impl<C: Checkpoint> CheckpointThread<C> {
                 CheckpointWork::Drop(old) => drop(old),
                 CheckpointWork::Wake => {}
                 CheckpointWork::Install(install) => {
-                    // The install supersedes the buffered rows, but a buffered membership change must still
-                    // be written.
+                    // Replacing the checkpoint makes the buffered rows obsolete, but a buffered membership
+                    // change must still be written.
                     self.buffered.take_if(|(set, _)| set.members.is_none());
                     self.write_buffered();
                     self.install(&install);
@@ -216,7 +216,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
         self.replica.metrics.checkpoint_install.observe(from.elapsed());
         self.unflushed = Unflushed::default();
         match install.source {
-            // Keep the file, because other servers may need to fetch it.
+            // Keep the restored snapshot file, because lagging servers may need to fetch it.
             InstallSource::Restore(Some(digest)) if self.replica.has_peers() => {
                 tracing::debug!(
                     sha256 = hex::encode(digest),
@@ -233,7 +233,7 @@ impl<C: Checkpoint> CheckpointThread<C> {
             InstallSource::Restore(_) => Input::Restored(applied),
             InstallSource::Resync | InstallSource::RaftSnapshot(_) => Input::Flushed(applied),
         };
-        // As after a flush, this allows Raft to compact the log.
+        // Notify Raft that the new checkpoint is durable, so that it can compact the log.
         self.replica.notify(durable);
     }
 

@@ -52,7 +52,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
                 LogWork::Compact(to) => compact_to = Some(to),
                 LogWork::Reset(to) => {
                     self.append(&mut tasks);
-                    // The reset supersedes any pending compaction.
+                    // Resetting discards the whole Raft log, so any pending compaction is obsolete.
                     compact_to = None;
                     if let Err(error) = self.writer.reset(to) {
                         fatal("failed to reset the Raft log", &error);

@@ -1,5 +1,5 @@
-//! The Raft thread: feeds events to the server core and executes its actions. It owns the core, but lets the
-//! standby thread take over if a disk write stalls.
+//! The Raft thread: feeds events to the consensus state machine ([`Server`]) and executes its actions. It
+//! owns that state machine, but lets a standby Raft thread take it over if a disk write stalls.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -18,7 +18,7 @@ use crate::pipeline::checkpoint::CheckpointWork;
 use crate::pipeline::fatal::fatal;
 use crate::pipeline::log::{LogWork, LogWorker};
 use crate::pipeline::stage::{Stage, Worker as _};
-use crate::pipeline::standby::{CoreSlot, Standby};
+use crate::pipeline::standby_raft_thread::{CoreSlot, Standby};
 use crate::subsystems::Subsystems;
 
 /// After a batch of at most this many events, the thread busy-polls for the next one before it sleeps. Larger
@@ -26,9 +26,11 @@ use crate::subsystems::Subsystems;
 const POLL_BATCH_MAX: usize = 2;
 /// A follower appends to its log directly on the Raft thread as long as each write takes at most this long.
 const INLINE_SYNC_MAX: Duration = Duration::from_millis(5);
-/// After a slow write, a follower uses the log thread for this long.
+/// After a slow log write on the Raft thread, a follower leaves its log writes to the log thread for this
+/// long.
 const SLOW_DISK_BACKOFF: Duration = Duration::from_secs(10);
-/// Interval for recording the members' acknowledged log positions.
+/// Interval for recording the log positions that the members have acknowledged, which are used to detect a
+/// stale data directory.
 const ACK_RECORD_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of entries that a server without peers applies on the Raft thread. Larger batches go to the
 /// apply thread, so that the Raft thread can prepare the next batch in parallel.
@@ -39,7 +41,7 @@ const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
 
 pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
     pub(crate) subsystems: Arc<Subsystems>,
-    /// Wakes the standby thread when this one stalls on a disk write.
+    /// Wakes the standby Raft thread, which takes over when this one stalls on a disk write.
     pub(crate) standby: Arc<Standby>,
     pub(crate) server: Server<R>,
     pub(crate) log: Arc<Stage<LogWork, LogWorker<W>>>,
@@ -81,8 +83,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         });
     }
 
-    /// Runs the event loop. Returns `true` after shutdown, or `false` if the other Raft thread has taken over
-    /// the core.
+    /// Runs the event loop. Returns `true` after shutdown, or `false` if the standby Raft thread took over
+    /// while this thread was stalled on a log write.
     fn run(mut self: Box<Self>, slot: &CoreSlot<Box<Self>>) -> bool {
         let mut events = Vec::new();
         let mut busy_poll = BusyPoll::default();
@@ -121,8 +123,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             .instant(self.server.next_deadline()?)
     }
 
-    /// Steps the server core and executes its actions. Returns the log work that this thread should write
-    /// itself.
+    /// Passes `events` to the consensus state machine and executes the resulting actions. Returns the Raft
+    /// log writes that this thread should perform itself.
     pub(crate) fn step(&mut self, events: &mut Vec<Event>) -> Vec<LogWork> {
         let (subsystems, started) = (&self.subsystems, now());
         let context = StepContext {
@@ -150,7 +152,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         {
             self.record_acks_at = started + ACK_RECORD_INTERVAL;
             if read_watermark.update_acknowledged(raft.acked_positions(), subsystems.replica.me) {
-                // The push fails only if the checkpoint thread has work queued and will wake anyway.
+                // Wake the checkpoint thread to persist the acknowledged positions. The push fails only if
+                // that thread has work queued and will wake anyway.
                 let _ = self.checkpoint.push_if_below(1, CheckpointWork::Wake);
             }
         }
@@ -272,8 +275,9 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                     // With no peers waiting for heartbeats, this thread may block on the disk.
                     expect_sent(self.log.run_inline_or_send(work));
                 } else if !raft.status().is_leader && started >= self.inline_sync_from {
-                    // The leader is waiting only for this write, so a follower does it inline. A leader must
-                    // keep sending heartbeats, and writes its log in parallel with the followers.
+                    // A follower writes its log on the Raft thread, because the leader is waiting only for
+                    // this write. A leader uses the log thread: it must keep sending heartbeats, and writes
+                    // in parallel with the followers.
                     inline_work.push(work);
                 } else {
                     expect_sent(self.log.send(work));
@@ -326,8 +330,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         move |work| apply.send(work).is_ok()
     }
 
-    /// Writes to the log on this thread while the core is parked. Returns `None` if the standby thread took
-    /// over the core in the meantime.
+    /// Writes to the Raft log on this thread, leaving `self` in `slot` so that the standby Raft thread can
+    /// take over if the write stalls. Returns `None` if it did.
     fn write_inline(
         self: Box<Self>,
         mut work: Vec<LogWork>,
@@ -340,8 +344,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         };
         let started = Instant::now();
         let parked_at = self.subsystems.replica.clock.now();
-        // Lock the writer before parking the core, so that the standby's log work is ordered after this
-        // write.
+        // The log writer stays locked from before the standby Raft thread can take over, so any log writes of
+        // that thread are ordered after this one.
         let mut reclaimed = slot.park_during(self, &standby, parked_at, || {
             writer.work(&mut work);
             drop(writer);
@@ -359,8 +363,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         }
     }
 
-    /// Returns whether to apply `entries` on this thread: either no peer is waiting for it, or the entries
-    /// are too cheap to delay Raft messages.
+    /// Returns whether to apply `entries` on the Raft thread instead of the apply thread: either this server
+    /// has no peers, or the entries are too cheap to delay Raft messages.
     fn should_apply_inline(&self, entries: &[CommittedEntry]) -> bool {
         if self.server.raft().is_only_member() {
             return entries.len() <= INLINE_APPLY_MAX;

@@ -4,8 +4,8 @@
 //! time, the Raft thread runs the stage's worker inline. A single client's write to a single server then
 //! wakes one thread instead of four. Under load, the stages run in parallel.
 //!
-//! Order is preserved because only the thread that holds the core sends to a stage, and it runs work inline
-//! only when all earlier work is complete. The test `inline_work_never_overtakes_queued_work` checks this.
+//! Order is preserved because only the active Raft thread sends to a stage, and it runs work inline only when
+//! all earlier work is complete. The test `inline_work_never_overtakes_queued_work` checks this.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -83,7 +83,8 @@ impl<T, W: Worker<T>> Stage<T, W> {
         items
     }
 
-    /// Makes the stage appear busy, which disables the inline path. Used by the simulator.
+    /// Makes the stage appear busy, so that work is queued instead of running on the calling thread. Used by
+    /// the simulator.
     pub(crate) fn mark_busy(&self) {
         self.backlog.fetch_add(1, Ordering::Relaxed);
     }

@@ -27,7 +27,7 @@ struct ReadBatches {
 impl ReadIndexWaiters {
     /// Adds a read to the next ReadIndex request. Also returns whether it is the first one, in which case the
     /// caller must notify the Raft thread.
-    pub(crate) fn join(&self, policy: ReadPolicy) -> (oneshot::Receiver<Option<LogIndex>>, bool) {
+    pub(crate) fn enqueue(&self, policy: ReadPolicy) -> (oneshot::Receiver<Option<LogIndex>>, bool) {
         let (sender, receiver) = oneshot::channel();
         let mut batches = self.0.lock();
         if !batches.is_closed {
@@ -76,12 +76,12 @@ mod tests {
             ReadPolicy::ReadIndex,
             ReadPolicy::LeaseRead,
         ]
-        .map(|policy| waiters.join(policy));
+        .map(|policy| waiters.enqueue(policy));
         waiters.start(ReadId(1), ReadPolicy::ReadIndex);
-        let later = waiters.join(ReadPolicy::ReadIndex);
+        let later = waiters.enqueue(ReadPolicy::ReadIndex);
         waiters.finish(ReadId(1), Some(LogIndex(7)));
         waiters.close();
-        let too_late = waiters.join(ReadPolicy::ReadIndex);
+        let too_late = waiters.enqueue(ReadPolicy::ReadIndex);
 
         assert!(first.1 && !second.1 && leased.1 && later.1 && !too_late.1);
         for served in [first, second] {

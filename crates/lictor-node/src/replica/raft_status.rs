@@ -8,11 +8,12 @@ use lictor_proto::{LogIndex, MonoTime, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Writes are rejected when free space is below this, or below one eighth of the file system if that is less.
+/// Writes are rejected when free disk space is below this many bytes, or below one eighth of the file system
+/// if that is less.
 pub(crate) const SPACE_MIN_BYTES: u64 = 256 * 1024 * 1024;
 /// Sentinel for a time or index that is never reached.
 const NEVER: u64 = u64::MAX;
-/// Minimum number of index waiters at which cancelled ones are pruned.
+/// Minimum number of tasks waiting for a log index to be applied before the cancelled ones are pruned.
 const PRUNE_MIN: usize = 1024;
 
 /// The pipeline stopped before it applied the awaited index.
@@ -38,12 +39,12 @@ pub(crate) struct RaftStatus {
     last_contact: AtomicU64,
     term: AtomicU64,
     commit: AtomicU64,
-    /// The highest commit index that may have been sent to another member, which may therefore serve it to
-    /// readers.
+    /// The highest commit index that may have been sent to another member. That member may already serve the
+    /// entries up to it to readers.
     exposed_commit: AtomicU64,
     applied: AtomicU64,
-    /// Index that must be applied before stale reads are served: the read watermark from before the restart.
-    /// Without a watermark, it is [`NEVER`] until the server has caught up with the leader once.
+    /// Log index that must be applied before stale reads are served: the highest one served before the
+    /// restart. If there is none, it is [`NEVER`] until the server has caught up with the leader once.
     stale_reads_from: AtomicU64,
     last: AtomicU64,
     index_waiters: IndexWaiters,
@@ -141,12 +142,13 @@ impl RaftStatus {
         self.role.subscribe()
     }
 
-    /// Blocks all reads. Returns `false` if they were already blocked.
+    /// Blocks all reads, because the local state failed the consistency check. Returns `false` if they were
+    /// already blocked.
     pub(crate) fn quarantine(&self) -> bool {
         !self.quarantined.swap(true, Ordering::SeqCst)
     }
 
-    /// Allows reads again.
+    /// Allows reads again after the corrupt state has been replaced.
     pub(crate) fn lift_quarantine(&self) {
         self.quarantined.store(false, Ordering::SeqCst);
         self.quarantine_lifted.notify_waiters();
@@ -156,7 +158,7 @@ impl RaftStatus {
         self.quarantined.load(Ordering::SeqCst)
     }
 
-    /// Waits until this server is not quarantined. Cancel safe.
+    /// Waits until reads are no longer blocked by a failed consistency check. Cancel safe.
     pub(crate) async fn wait_until_unquarantined(&self) {
         loop {
             let quarantine_lifted = self.quarantine_lifted.notified();
@@ -219,7 +221,7 @@ impl RaftStatus {
         self.applied_index().0 >= self.exposed_commit.load(Ordering::SeqCst)
     }
 
-    /// Returns the index of the last entry that is applied and published.
+    /// Returns the index of the last log entry that is applied and visible to readers.
     pub(crate) fn applied_index(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::SeqCst))
     }
@@ -236,7 +238,7 @@ impl RaftStatus {
         (index != NEVER).then_some(LogIndex(index))
     }
 
-    /// Waits until `index` is applied and published. Cancel safe.
+    /// Waits until the log entry at `index` is applied and visible to readers. Cancel safe.
     pub(crate) async fn wait_applied(&self, index: LogIndex) -> Result<(), Stopped> {
         if self.applied_index() >= index {
             return Ok(());
@@ -254,8 +256,8 @@ impl RaftStatus {
         done.await.map_err(|_| Stopped)
     }
 
-    /// Publishes the applied index and wakes its waiters. The apply stage calls it after publishing the
-    /// state.
+    /// Stores the applied index and wakes the tasks that wait for it. The apply stage calls it after making
+    /// the new state visible to readers.
     pub(crate) fn set_applied(&self, applied: LogIndex) {
         self.applied.store(applied.0, Ordering::SeqCst);
         if self.index_waiters.lowest.load(Ordering::SeqCst) > applied.0 {
@@ -273,7 +275,8 @@ impl RaftStatus {
         }
     }
 
-    /// Fails all index waiters. Called when no more entries will be applied.
+    /// Fails all tasks that are waiting for a log index to be applied. Called when no more entries will be
+    /// applied.
     pub(crate) fn fail_waiters(&self) {
         *self.index_waiters.waiting.lock() = IndexWaiterMap::default();
     }

@@ -1,5 +1,5 @@
-//! Queries the remaining TTL of sessions, lock-delays and fair lock leases. Only the leader knows it, because
-//! start times and renewals are kept in its memory and not in the Raft log.
+//! Queries the remaining TTL of sessions, lock-delays and fair locks (etcd-style FIFO locks with a TTL). Only
+//! the leader knows it, because start times and renewals are kept in its memory and not in the Raft log.
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -13,13 +13,14 @@ use crate::session::Sessions;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::rpc_kind;
 
-/// Maximum total number of items in one remaining TTL request. The leader's timers are locked during the
-/// lookup.
+/// Maximum total number of sessions, lock-delays and locks in one remaining TTL request. It bounds the time
+/// for which the lookup locks the leader's timers.
 pub const TTL_QUERY_MAX: usize = 256;
 
 impl Sessions {
-    /// Returns the remaining TTL of the requested items, as reported by the leader. Items beyond
-    /// [`TTL_QUERY_MAX`] are omitted. Returns `None` if the leader runs an older build without this RPC.
+    /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
+    /// by the leader. Only the first [`TTL_QUERY_MAX`] are looked up. Returns `None` if the leader runs an
+    /// older build without this RPC.
     pub(crate) async fn remaining_ttls(
         &self,
         request: RemainingTtlRequest,
@@ -88,7 +89,8 @@ mod tests {
 
     use super::*;
 
-    /// Older builds respond to any unknown RPC with an empty body.
+    /// Older builds respond to an unknown RPC with an empty body, which must not be mistaken for a "not the
+    /// leader" response.
     #[test]
     fn unsupported_rpc_is_distinguishable_from_not_leader() {
         let not_leader = RemainingTtlReply {

@@ -31,7 +31,8 @@ use crate::replica::Replica;
 use crate::transport::state_stream::{SnapshotThrottle, stream_state};
 use crate::transport::{Transport, rpc_kind};
 
-/// A pinned Raft snapshot: the follower, the state and the encoded membership.
+/// A Raft snapshot that the leader retains for a follower: the follower's ID, the state and the encoded
+/// membership.
 type PinnedSnapshot = (RaftId, State, Vec<u8>);
 
 /// Sends Raft snapshots as the leader, and fetches them as a follower.
@@ -52,12 +53,13 @@ impl RaftSnapshots {
         })
     }
 
-    /// Pins a state and its encoded membership as the Raft snapshot with this ID, for follower `to`.
+    /// Retains a state and its encoded membership as the Raft snapshot with this ID, until follower `to` has
+    /// fetched it.
     pub(crate) fn pin(&self, snapshot_id: u64, to: RaftId, state: State, members: Vec<u8>) {
         self.pinned.lock().insert(snapshot_id, (to, state, members));
     }
 
-    /// Unpins a Raft snapshot and returns it, so that the caller chooses the thread that frees it.
+    /// Stops retaining a Raft snapshot and returns it, so that the caller chooses the thread that frees it.
     pub(crate) fn unpin(&self, snapshot_id: u64) -> Option<PinnedSnapshot> {
         self.pinned.lock().remove(&snapshot_id)
     }

@@ -28,7 +28,7 @@ use lictor_state::Outcome;
 
 use crate::replica::Replica;
 use crate::snapshot::restore_error::RestoreError;
-use crate::snapshot::staging::{SnapshotUpload, StagedSnapshot, StagingDir};
+use crate::snapshot::staging_dir::{SnapshotUpload, StagedSnapshot, StagingDir};
 use crate::transport::Transport;
 use crate::write::Proposer;
 

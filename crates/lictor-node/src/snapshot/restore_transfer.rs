@@ -29,7 +29,7 @@ use tokio::sync::mpsc;
 
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::restore_error::RestoreError;
-use crate::snapshot::staging::{SnapshotChecksum, SnapshotUpload, StagedSnapshot};
+use crate::snapshot::staging_dir::{SnapshotChecksum, SnapshotUpload, StagedSnapshot};
 use crate::transport::rpc_kind;
 use crate::transport::stream_timeout::with_idle_timeout;
 
@@ -46,7 +46,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// The result of sending a snapshot file to another server.
 pub(crate) enum SendOutcome {
     Responded(SnapshotFileReply),
-    /// The file was not delivered and had no effect.
+    /// The snapshot file did not reach the other server, so the request had no effect.
     NotDelivered,
     /// The file was delivered, but no valid response arrived.
     Unknown,
@@ -149,7 +149,7 @@ impl Restorer {
         if let Err(error) = write_file(path, &mut writer).await {
             let membership = self.replica.membership.load();
             tracing::debug!(peer = membership.name(to), peer_id = %to, %error, "failed to send snapshot file");
-            // The receiver discards an incomplete stream.
+            // The snapshot file counts as not delivered, because the receiver discards an incomplete stream.
             return SendOutcome::NotDelivered;
         }
         let timeout = if kind == rpc_kind::SNAPSHOT_RESTORE {

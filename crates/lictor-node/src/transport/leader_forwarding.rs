@@ -44,7 +44,8 @@ macro_rules! not_leader {
 }
 
 not_leader! {
-    // These two replies signal "not the leader" as a rejection, which their callers decode.
+    // These two response types carry "not the leader" inside their `Refusal` field, which their callers
+    // decode, so the predicate is always false.
     ProposeReply: |_| false,
     RenewReply: |_| false,
     AckReply: |reply| !reply.done,
@@ -201,7 +202,7 @@ impl LeaderSearch {
             } else {
                 RPC_HOLD_TIMEOUT
             };
-            // After either a role change or the timeout, the loop checks again.
+            // Pause before looking for the leader again. A role change ends the pause early.
             let _ = tokio::time::timeout(pause.min(self.deadline - from), self.roles.changed()).await;
             request_trace::add(request_trace::Stage::Leader, from.elapsed());
             self.tried = false;

@@ -77,8 +77,8 @@ impl Network {
     /// Records the address from a peer's handshake, and reconnects if it has changed.
     pub(crate) fn record_address(&self, membership: &ClusterMembership, server: RaftId, address: &str) {
         let Some(known) = membership.get(server).map(self::address) else {
-            // A peer may connect while this server is still loading its state, and does not report its
-            // address again.
+            // Remember the address even though the peer is not a known member: it may connect before this
+            // server has loaded its membership, and does not report its address again.
             let mut overrides = self.overrides.lock();
             if membership.servers().next().is_none() && overrides.len() < EARLY_ADDRESSES_MAX {
                 let (from, to) = (String::new(), address.to_owned());

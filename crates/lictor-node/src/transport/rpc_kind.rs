@@ -3,15 +3,16 @@
 
 /// Forwards a write to the leader. Request: an encoded log entry. Response: `ProposeReply`.
 pub(crate) const PROPOSE: u16 = 1;
-/// Forwards a write like `PROPOSE`, and requests an explained outcome.
+/// Forwards a write like `PROPOSE`, and also requests the command's effect or the reason why it failed.
 pub(crate) const PROPOSE_EXPLAINED: u16 = 50;
 /// Forwards a session renewal to the leader. Request: the 16-byte session ID. Response: `RenewReply`.
 pub(crate) const RENEW_SESSION: u16 = 2;
-/// Stream that fetches a pinned Raft snapshot from the leader. Header: `SnapshotDescriptor`.
+/// Stream on which a follower fetches a Raft snapshot from the leader. Header: `SnapshotDescriptor`.
 pub(crate) const RAFT_SNAPSHOT: u16 = 3;
 /// Exchanges addresses and bootstrap status. Request: `DiscoveryRequest`. Response: `DiscoveryReply`.
 pub(crate) const HELLO: u16 = 4;
-/// Asks a server to accept a bootstrap record. Request: `BootstrapRequest`. Response: `BootstrapReply`.
+/// Asks a server to accept the ID and initial members of a new cluster. Request: `BootstrapRequest`.
+/// Response: `BootstrapReply`.
 pub(crate) const BOOTSTRAP_PREPARE: u16 = 5;
 /// Asks the leader to add or update a member. Request: `Join`. Response: `JoinReply`.
 pub(crate) const JOIN: u16 = 6;
@@ -21,8 +22,8 @@ pub(crate) const LEAVE: u16 = 7;
 pub(crate) const BROADCAST: u16 = 8;
 /// Forwards an operator request to the leader. Request: `OperatorRequest`. Response: `OperatorReply`.
 pub(crate) const OPERATOR: u16 = 9;
-/// Stream that sends a snapshot file to be staged. Header: `SnapshotFileHeader`. Response:
-/// `SnapshotFileReply`.
+/// Stream that sends a snapshot file for the receiver to store ahead of a restore. Header:
+/// `SnapshotFileHeader`. Response: `SnapshotFileReply`.
 pub(crate) const SNAPSHOT_STAGE: u16 = 10;
 /// Stream that sends a snapshot file for the leader to restore. Header and response as for
 /// `SNAPSHOT_STAGE`.
@@ -54,7 +55,7 @@ pub(crate) const AGENT_TUNNEL: u16 = 65;
 pub(crate) const AGENT_PROPOSE_WITH_TOKEN: u16 = 66;
 /// Resolves an ACL token for a client agent. Request: the token's secret. Response: `ResolveTokenReply`.
 pub(crate) const RESOLVE_TOKEN: u16 = 67;
-/// The only kinds that client agents may use.
+/// The only RPCs and streams that client agents may use.
 pub(crate) const AGENT_KINDS: [u16; 6] = [
     AGENT_HEARTBEAT,
     AGENT_PROPOSE,

@@ -1,4 +1,5 @@
-//! Fetches the state of another server, for a resync or for a restore whose snapshot file is lost.
+//! Fetches the whole state of another server, to replace a local state that failed the consistency check or
+//! to complete a restore whose snapshot file is lost.
 
 use std::io;
 

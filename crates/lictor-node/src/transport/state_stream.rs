@@ -26,7 +26,8 @@ const SNAPSHOT_MAX_BYTES: u64 = 64 << 30;
 pub(crate) struct SnapshotThrottle {
     /// Returns this server's applied index.
     applied: Box<dyn Fn() -> LogIndex + Send>,
-    /// The applied index at the previous chunk, and the end of the pause that followed it.
+    /// The applied index when the previous chunk was sent, and the time at which the pause after that chunk
+    /// ended.
     last: (LogIndex, Instant),
 }
 

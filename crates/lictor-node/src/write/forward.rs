@@ -55,8 +55,9 @@ impl Proposer {
                 "forwarded command is malformed or unknown to this version",
             );
         };
-        // Reject oversized results before anything is written. This is only an estimate: concurrent writes
-        // and the transaction's own writes are known only after it has been applied.
+        // Reject a transaction whose results would be too large to forward, before anything is written. The
+        // size is only an estimate: concurrent writes and the transaction's own writes are known only after
+        // it has been applied.
         if let Command::Txn(txn) = &command
             && self.replica.raft_status.is_serving()
             && let Some(op_index) = self
@@ -157,8 +158,8 @@ pub(crate) fn encode_refusal(refusal: Refusal) -> Bytes {
 
 pub(crate) fn to_refusal(error: &ProposeError) -> Refusal {
     let (kind, text, numbers) = match error {
-        // A stopping server is about to lose leadership. `ChangePending` does not occur, because commands do
-        // not change the membership.
+        // Report these errors as "not the leader", so that the follower retries: a stopping server is about
+        // to lose leadership. `ChangePending` does not occur, because commands do not change the membership.
         ProposeError::NoLeader | ProposeError::Stopping | ProposeError::ChangePending => {
             (RefusalKind::NotLeader, "", Vec::new())
         }

@@ -23,7 +23,8 @@ const LIMIT_ENTRIES: usize = 8192;
 const LIMIT_BYTES: usize = 32 * 1024 * 1024;
 /// Number of bytes per semaphore permit, chosen so that one semaphore enforces both limits.
 const UNIT_BYTES: usize = LIMIT_BYTES / LIMIT_ENTRIES;
-/// Maximum number of permits for [`ProposalClass::Internal`].
+/// Capacity, in semaphore permits, for in-flight proposals that maintain the cluster
+/// ([`ProposalClass::Internal`]).
 const INTERNAL_LIMIT_ENTRIES: usize = 1024;
 
 pub(crate) type ProposalResult = Result<Outcome, ProposeError>;
@@ -34,9 +35,9 @@ pub(crate) type IndexedResult = (LogIndex, ProposalResult);
 /// How much detail the result of a proposal contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResultDetail {
-    /// Only whether the command succeeded.
+    /// The result shows only whether the command succeeded.
     Plain,
-    /// Also the command's effect, or the reason why it failed.
+    /// The result also shows the command's effect, or the reason why it failed.
     Explained,
 }
 
@@ -64,8 +65,8 @@ pub(crate) struct PendingProposals {
     slots: Mutex<Slab<Slot>>,
     client_permits: Arc<Semaphore>,
     internal_permits: Arc<Semaphore>,
-    /// Number of proposals since startup that requested an explained result. While it is 0, the apply stage
-    /// skips the lookup.
+    /// Number of proposals since startup that requested [`ResultDetail::Explained`]. While it is 0,
+    /// [`Self::detail_of`] skips the lookup in `slots`.
     explained_count: AtomicU64,
     rejected: Counter,
 }

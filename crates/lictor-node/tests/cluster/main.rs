@@ -5,7 +5,7 @@
     reason = "a panic on unwrap is the intended way to fail a test"
 )]
 
-mod stalls;
+mod pipeline_stalls;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -501,7 +501,8 @@ async fn server_fetches_state_if_no_peer_has_snapshot_file() {
     assert_eq!(check_consistency(&servers).await.differing, []);
     servers.pop().unwrap().stop().await;
 
-    // With all other servers stopped, the restarted server can fetch neither the file nor a state.
+    // With all other servers stopped, the restarted server can fetch neither the snapshot file nor a peer's
+    // state, so it must block at the restore entry.
     for server in servers {
         server.stop().await;
     }
@@ -520,7 +521,7 @@ async fn server_fetches_state_if_no_peer_has_snapshot_file() {
     waiting.stop().await;
 }
 
-/// The transaction's results exceed the size limit of an RPC response.
+/// Sends transactions through a follower whose results exceed the size limit of the leader's RPC response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_transaction_with_oversized_results_is_rejected_or_reported_as_applied() {
     let dir = tempfile::tempdir().unwrap();
@@ -693,7 +694,8 @@ async fn identical_states_pass_consistency_check() {
     }
 }
 
-/// Corrupts first a follower and then the leader, which is outvoted and transfers leadership.
+/// Runs twice: with a corrupt state on a follower, and on the leader. The other servers outvote a corrupt
+/// leader, which then transfers leadership.
 #[tokio::test(flavor = "multi_thread")]
 async fn server_with_corrupt_state_serves_no_reads_until_resynced() {
     for leader_index in [1, 0] {
@@ -708,7 +710,8 @@ async fn server_with_corrupt_state_serves_no_reads_until_resynced() {
         let writes = tokio::spawn({
             let node = servers[2].node.clone();
             async move {
-                // Some of these writes overlap with the resync.
+                // Keep writing in the background, so that some writes arrive while the corrupt state is being
+                // replaced.
                 for n in 0..500 {
                     // A write to a resyncing leader can have an unknown outcome. These writes are idempotent,
                     // so retry them.

@@ -21,16 +21,17 @@ use crate::config::Limits;
 use crate::error::{NotSentReason, ResponseLost, RpcError};
 use crate::health::HealthTracker;
 use crate::send_queue::{ByteSize, PushError, SendQueue};
-use crate::stream::{CloseReason, Stream, split};
+use crate::tcp_tls_stream::{CloseReason, Stream, split};
 use crate::wire::{FRAME_HEADER_MAX_BYTES, FailureReason, Frame, WriteBuf, read_more, split_frame};
 
 type RpcResult = Result<Bytes, RpcError>;
 
-/// How long new RPCs are held back while a connection drains for a key change. The connection then accepts
-/// RPCs for the same duration, and keeps alternating, because an in-flight RPC may take minutes.
+/// How long new RPCs are held back after a cluster key change, so that in-flight RPCs can finish and the
+/// connection can be reopened. An in-flight RPC may take minutes, so the connection alternates between
+/// holding and accepting new RPCs at this interval.
 const DRAIN_HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The close reason after the peer announces a graceful shutdown.
+/// The error text for RPCs that fail because the peer announced a graceful shutdown.
 const PEER_SHUTTING_DOWN: &str = "the peer is shutting down";
 
 /// A command from a caller to the connection task.
@@ -43,7 +44,7 @@ pub(crate) enum ClientCommand {
         deadline: Instant,
         reply: oneshot::Sender<RpcResult>,
     },
-    /// The caller dropped the RPC with this ID.
+    /// Cancels the RPC with this ID, because its caller dropped the future.
     Cancel(u64),
 }
 
@@ -60,7 +61,7 @@ impl ClientCommand {
     /// Fails an RPC that was never sent.
     pub(crate) fn fail(self, reason: NotSentReason) {
         if let Self::Call { reply, .. } = self {
-            // The caller may have dropped the receiver.
+            // Ignore a send error: it means that the caller no longer waits for the RPC.
             let _ = reply.send(Err(reason.into()));
         }
     }
@@ -122,7 +123,7 @@ impl RpcClient {
     }
 }
 
-/// Queues a cancellation if the caller is dropped before the response arrives.
+/// A guard that queues a cancellation if the RPC's future is dropped before the response arrives.
 struct CancelGuard<'a> {
     send_queue: &'a SendQueue<ClientCommand>,
     id: Option<u64>,
@@ -153,10 +154,10 @@ struct ClientConnection<'a> {
     /// Total number of bytes written to the connection.
     written_bytes: u64,
     health: &'a HealthTracker,
-    /// Number of pings sent since the last read. A count is used instead of a timer because, after this
-    /// process was paused, pongs may be waiting unread in the socket.
+    /// Number of pings sent since data was last read, used to detect a dead peer. A timer would fire falsely
+    /// after this process was paused, while the pongs wait unread in the socket.
     unacked_pings: u32,
-    /// The close reason, reported to the RPCs that are still pending.
+    /// Why the connection closed. Reported to the RPCs that are still pending at that time.
     close_reason: String,
 }
 
@@ -202,8 +203,8 @@ pub(crate) fn expire(send_queue: &SendQueue<ClientCommand>, now: Instant) {
 }
 
 impl ClientConnection<'_> {
-    /// Runs the I/O loop. Returns `Ok` if a key change requires a reconnect, once all in-flight RPCs have
-    /// completed.
+    /// Runs the connection's I/O loop. If a cluster key change requires a reconnect, returns `Ok` once all
+    /// in-flight RPCs have completed.
     async fn run(
         &mut self,
         stream: Stream,
@@ -341,11 +342,11 @@ impl ClientConnection<'_> {
         Ok(())
     }
 
-    /// Fails, as not sent, the RPCs that start at or after offset `consumed`. The peer is shutting down and
-    /// has processed only the requests before that offset.
+    /// Fails, as not sent, the RPCs that start at or after byte offset `consumed` of the outbound stream. The
+    /// peer is shutting down and has processed only the requests before that offset.
     fn fail_from(&mut self, consumed: u64) {
         for (_, pending) in self.pending.extract_if(|_, pending| pending.offset >= consumed) {
-            // The caller may have dropped the receiver.
+            // Ignore a send error: it means that the caller no longer waits for the RPC.
             let _ = pending.reply.send(Err(
                 NotSentReason::Unreachable(PEER_SHUTTING_DOWN.to_owned()).into()
             ));
@@ -355,7 +356,7 @@ impl ClientConnection<'_> {
     fn ping(&mut self, limits: &Limits) -> io::Result<()> {
         if limits.ping_interval * self.unacked_pings >= limits.ping_timeout {
             let text = format!(
-                "timeout: no response to pings for {} ms",
+                "timeout: the peer has not responded to pings for {} ms",
                 limits.ping_timeout.as_millis()
             );
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
@@ -399,7 +400,8 @@ mod tests {
 
     use super::*;
 
-    /// The requests together exceed both socket buffers, so that some of them cannot be written.
+    /// Number of RPCs in the test. Together they exceed both socket buffers, so that some of them cannot be
+    /// written.
     const CALLS: usize = 30;
     const BODY_BYTES: usize = 1024 * 1024;
 

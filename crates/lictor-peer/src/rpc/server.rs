@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::{SWEEP_INTERVAL, WRITE_HIGH_BYTES};
 use crate::config::{Limits, RemotePeer};
 use crate::handler::Handler;
-use crate::stream::{Stream, split};
+use crate::tcp_tls_stream::{Stream, split};
 use crate::wire::{
     FRAME_HEADER_MAX_BYTES, FailureReason, Frame, LENGTH_BYTES, WriteBuf, read_more, split_frame,
 };

@@ -150,7 +150,8 @@ async fn pending_handshakes_time_out_and_are_limited() {
     slow.write_all(b"LICT\x01\x01\x03\x00\x40").await.unwrap();
     let mut response = [0; 8];
     slow.read_exact(&mut response).await.unwrap();
-    // Both handshake permits are in use, so the server closes the third connection immediately.
+    // The two stalled connections reach the per-IP limit of pending handshakes, so the server closes a third
+    // immediately.
     assert_eq!(
         read_until_closed(TcpStream::connect(a.address).await.unwrap()).await,
         b""

@@ -26,7 +26,7 @@ async fn connected_pair(limits: Limits) -> (TestServer, TestServer) {
     (a, b)
 }
 
-/// Sends large appends until one is dropped. Returns the number queued and the error.
+/// Sends large Raft messages until the transport rejects one. Returns the number queued and the error.
 fn fill(a: &TestServer, to: RaftId) -> (usize, RaftSendError) {
     let message = large_append();
     let mut queued = 0;
@@ -62,7 +62,8 @@ async fn full_queue_drops_messages_and_disconnect_reports_unreachable() {
     };
     let (mut a, b) = connected_pair(limits).await;
     b.handler.set_gate_open(false);
-    // Keep sending until the socket buffers are full too.
+    // Keep refilling the send queue until it stops draining, which means that the socket buffers are full
+    // too.
     while fill(&a, b.id).0 > 0 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -41,10 +41,10 @@ pub(crate) enum HandlerEvent {
 
 pub(crate) struct RecordingHandler {
     events: UnboundedSender<HandlerEvent>,
-    /// Append messages block the handler while the gate is closed. Closing it requires a multi-threaded
-    /// runtime.
+    /// A flag, `true` while open, that lets a test stall the receiver: while it is `false`, the handler
+    /// blocks on each append message. Blocking requires a multi-threaded runtime.
     gate: (Mutex<bool>, Condvar),
-    /// Releases one RPC of kind [`DELAYED`].
+    /// Lets one waiting RPC of kind [`DELAYED`] respond.
     pub(crate) release_delayed: Arc<Notify>,
     pub(crate) bulk: UnboundedSender<(u16, Bytes, BulkStream)>,
     rejected_name: Option<&'static str>,
@@ -224,7 +224,8 @@ impl TestServerConfig {
 
 impl Drop for TestServer {
     fn drop(&mut self) {
-        // The runtime cannot shut down while a handler is blocked on the gate, so a failing test would hang.
+        // Unblock the Raft message handler. The runtime cannot shut down while it is blocked, so a failing
+        // test would hang.
         self.handler.set_gate_open(true);
     }
 }

@@ -81,7 +81,8 @@ pub mod entry {
         Adopt(super::Adopt),
     }
 }
-/// Makes every server hash its state as of this entry, for the consistency check. Does not change the state.
+/// Makes every server hash its state as of this Raft log entry, so that the hashes can be compared to detect
+/// divergence. Does not change the state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ComputeStateHash {
 }
@@ -89,7 +90,8 @@ pub struct ComputeStateHash {
 /// already.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Adopt {
-    /// All indexes are greater than this value after the command, including those of unchanged tables.
+    /// After this command, every index returned to clients is greater than this value, even for data that has
+    /// not changed.
     #[prost(uint64, tag = "1")]
     pub index_above: u64,
     /// The sessions to create, with their IDs from the source cluster. Sessions that already exist are left
@@ -167,7 +169,7 @@ pub struct AclBootstrap {
     #[prost(uint64, tag = "2")]
     pub reset_index: u64,
 }
-/// The token and time of a write. Present only if author tracking is enabled.
+/// The ACL token and time of a write. Present only if the cluster is configured to record them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Author {
     /// The accessor ID of the token (16 bytes); empty if the request had no token.
@@ -238,7 +240,7 @@ pub struct KvLock {
     /// The session ID as sent by the client. The comparison with the lock holder is case-sensitive.
     #[prost(string, tag = "4")]
     pub session: ::prost::alloc::string::String,
-    /// The index up to which the leader had taken lock-delays into account when it accepted this command. The
+    /// The index of the state against which the leader checked lock-delays before it proposed this command. The
     /// command returns false if a lock-delay was set on the key after this index.
     #[prost(uint64, tag = "5")]
     pub checked_at: u64,
@@ -250,8 +252,8 @@ pub struct KvLock {
 pub struct KvLockEnqueue {
     #[prost(message, optional, tag = "1")]
     pub lock: ::core::option::Option<KvLock>,
-    /// 16 random bytes that identify the request. If the command is applied again, it finds the waiter that it
-    /// added before.
+    /// 16 random bytes that identify the request, so that a retried command does not add a second waiter to the
+    /// lock queue.
     #[prost(bytes = "bytes", tag = "2")]
     pub request_id: ::prost::bytes::Bytes,
 }
@@ -351,7 +353,7 @@ pub struct SessionDestroy {
     /// The session ID (16 bytes).
     #[prost(bytes = "bytes", tag = "1")]
     pub id: ::prost::bytes::Bytes,
-    /// The author to record on the released keys. Absent if the session expired.
+    /// The ACL token and time to record on the released keys. Absent if the session expired.
     #[prost(message, optional, tag = "2")]
     pub author: ::core::option::Option<Author>,
 }
@@ -399,8 +401,8 @@ pub struct Deregister {
     #[prost(string, tag = "3")]
     pub check_id: ::prost::alloc::string::String,
 }
-/// Replaces the entire state with the contents of a snapshot file. Each member stages the file beforehand, so
-/// applying the command needs no network I/O.
+/// Replaces the entire state with the contents of a snapshot file. Each member stores a copy of the file
+/// beforehand, so applying the command needs no network I/O.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Restore {
     /// SHA-256 digest of the snapshot file.
@@ -419,40 +421,43 @@ pub struct PreparedQueryDelete {
     #[prost(bytes = "bytes", tag = "1")]
     pub id: ::prost::bytes::Bytes,
 }
-/// Acquires a fair lock or adds an entry to its queue. Reuses an existing entry with the same request ID or
-/// value.
+/// Acquires a fair lock (etcd-style FIFO lock with a TTL) or adds an entry to its queue. Reuses an existing
+/// queue entry with the same request ID or value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FairLockAcquire {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
-    /// Identifies the entry and is unique within the queue. If absent, the entry is not shared with other
-    /// requests.
+    /// A client-chosen value that identifies the lock queue entry. Requests with the same value share one entry.
+    /// If absent, the entry is not shared.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
-    /// The lease duration. 0: the entry never expires once it holds the lock.
+    /// The TTL of the lock queue entry. 0: the entry never expires once it holds the lock.
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
     /// 16 random bytes that identify the request, so that applying the command twice has no additional effect.
     #[prost(bytes = "bytes", tag = "4")]
     pub request_id: ::prost::bytes::Bytes,
-    /// If true, the command does not add an entry unless the lock can be granted immediately.
+    /// If true, the request does not wait in the queue: it is refused unless the lock can be granted
+    /// immediately.
     #[prost(bool, tag = "5")]
     pub no_wait: bool,
 }
-/// Restarts the lease of a fair lock entry. The entry is looked up by index if one is set, otherwise by value.
+/// Restarts the TTL of an entry in the queue of a fair lock (etcd-style FIFO lock). The entry is looked up by
+/// index if one is set, otherwise by value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FairLockRenew {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     #[prost(uint64, optional, tag = "2")]
     pub index: ::core::option::Option<u64>,
-    /// The value to look up or, if index is set, the new value of the entry.
+    /// If index is not set, the value of the lock queue entry to renew. Otherwise, the new value of that entry.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
 }
-/// Removes an entry from a fair lock queue. The entry is looked up by index if one is set, otherwise by value.
+/// Removes an entry from the queue of a fair lock (etcd-style FIFO lock). The entry is looked up by index if
+/// one is set, otherwise by value.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FairLockRelease {
     #[prost(bytes = "bytes", tag = "1")]
@@ -462,18 +467,18 @@ pub struct FairLockRelease {
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
 }
-/// Removes entries that have expired according to the leader's clock, or that no client is waiting for.
-/// Applies to both fair lock queues and KV lock queues.
+/// Removes lock queue entries that have expired according to the leader's clock, or whose API clients have
+/// stopped waiting. Applies to both KV locks and fair locks (etcd-style FIFO locks).
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EvictQueueEntries {
     #[prost(message, repeated, tag = "1")]
     pub entries: ::prost::alloc::vec::Vec<QueueEntryRef>,
 }
-/// A queue entry as the leader last saw it. The entry is not removed if its lease number or request count has
-/// changed since.
+/// A lock queue entry to evict, as the leader last saw it. The entry is not removed if it has been renewed,
+/// granted the lock or used by another request since.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueEntryRef {
-    /// The name of the fair lock, or the KV key.
+    /// The name of the lock: the key for a KV lock, or the name of a fair lock (etcd-style FIFO lock).
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "2")]
@@ -483,7 +488,8 @@ pub struct QueueEntryRef {
     #[prost(uint64, optional, tag = "4")]
     pub request_count: ::core::option::Option<u64>,
 }
-/// Removes the names of fair locks whose queue became empty at or before this index.
+/// Garbage collects the fair locks (etcd-style FIFO locks) whose queue has been empty since this index or
+/// earlier.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReapFairLocks {
     #[prost(uint64, tag = "1")]
@@ -491,31 +497,34 @@ pub struct ReapFairLocks {
 }
 // ---------------------------------------------------------------- rows
 
-/// An entry in the queue of a fair lock. The entry with the lowest index holds the lock.
+/// An entry in the queue of a fair lock (etcd-style FIFO lock with a TTL). The entry with the lowest index
+/// holds the lock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FairLockEntryRow {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
-    /// The index at which the entry was added.
+    /// The index at which the entry was added to the lock's queue, which determines its position.
     #[prost(uint64, tag = "2")]
     pub index: u64,
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// The lease number, incremented on every grant and renewal. The expiry of an older lease is ignored.
+    /// The sequence number of the entry's current TTL period, incremented when the entry is granted the lock or
+    /// renewed. The expiry of an earlier period is ignored.
     #[prost(uint64, tag = "5")]
     pub lease: u64,
-    /// The number of requests that have used this entry, to wait for the lock or to renew it.
+    /// The number of API requests that have used this lock queue entry, to wait for the lock or to renew it.
     #[prost(uint64, tag = "6")]
     pub request_count: u64,
     /// The index at which the lock was granted to this entry; 0 while the entry is waiting.
     #[prost(uint64, tag = "7")]
     pub granted_index: u64,
-    /// The ID of the request that created the entry.
+    /// The ID of the request that created this lock queue entry.
     #[prost(bytes = "bytes", tag = "8")]
     pub request_id: ::prost::bytes::Bytes,
-    /// The IDs of the most recent requests that joined this entry while it was waiting.
+    /// The IDs of the most recent acquire requests that shared this waiting queue entry because they had the
+    /// same value. Used to detect retries.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub joined_request_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -566,7 +575,8 @@ pub struct SessionRow {
     pub ttl: ::prost::alloc::string::String,
     #[prost(uint64, tag = "7")]
     pub ttl_ms: u64,
-    /// Absent represents JSON null, which is distinct from an empty list.
+    /// The IDs of the node checks that the session depends on. Absent represents JSON null, which is distinct
+    /// from an empty list.
     #[prost(message, optional, tag = "8")]
     pub node_checks: ::core::option::Option<StringList>,
     #[prost(message, optional, tag = "9")]
@@ -580,7 +590,7 @@ pub struct SessionRow {
     /// The deprecated `Checks` field of the request. Returned to clients if it was set.
     #[prost(message, optional, tag = "13")]
     pub checks: ::core::option::Option<StringList>,
-    /// If true, the session expires one TTL after its last renewal instead of two.
+    /// If true, the session expires after one TTL without a renewal, instead of Consul's two TTLs.
     #[prost(bool, tag = "50")]
     pub ttl_exact: bool,
 }
@@ -629,7 +639,8 @@ pub struct NodeRow {
     pub create_index: u64,
     #[prost(uint64, tag = "8")]
     pub modify_index: u64,
-    /// These two flags distinguish JSON null from an empty object.
+    /// Whether tagged_addresses (and, in the next field, meta) is returned to clients as JSON null instead of an
+    /// empty object.
     #[prost(bool, tag = "9")]
     pub tagged_addresses_null: bool,
     #[prost(bool, tag = "10")]
@@ -721,7 +732,8 @@ pub struct PreparedQueryRow {
     /// If true, the query matches every name that starts with its own name.
     #[prost(bool, tag = "4")]
     pub is_template: bool,
-    /// The complete query definition as JSON, without the indexes. The state machine does not interpret it.
+    /// The complete query definition as JSON, without CreateIndex and ModifyIndex. The state machine does not
+    /// interpret it.
     #[prost(string, tag = "5")]
     pub definition_json: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
@@ -900,7 +912,7 @@ pub struct AclAuthMethodRow {
     /// The lifetime of tokens issued by this auth method; 0 if they never expire.
     #[prost(uint64, tag = "5")]
     pub max_token_ttl_ns: u64,
-    /// Either "local" or "global".
+    /// The scope of the tokens that this auth method issues: "local" or "global".
     #[prost(string, tag = "6")]
     pub token_locality: ::prost::alloc::string::String,
     /// The configuration as JSON, as sent by the client.
@@ -936,7 +948,8 @@ pub struct AclBindingRuleRow {
     #[prost(uint64, tag = "9")]
     pub modify_index: u64,
 }
-/// The only row of the meta table.
+/// The metadata of a stored state, such as its applied index and membership. Each checkpoint and snapshot has
+/// one such row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaRow {
     /// The version of the on-disk state format, defined in lictor-store.
@@ -959,8 +972,8 @@ pub struct MetaRow {
     pub index_offset: u64,
     #[prost(message, optional, tag = "8")]
     pub indexes: ::core::option::Option<TableIndexes>,
-    /// The applied index at which a complete state was last installed instead of built by applying entries; 0 if
-    /// never.
+    /// The applied index at which the state was last installed from a snapshot instead of built by applying log
+    /// entries; 0 if never.
     #[prost(uint64, tag = "9")]
     pub installed_index: u64,
     /// The index at which a snapshot file was last restored; 0 if never.
@@ -999,10 +1012,10 @@ pub struct TableIndexes {
     pub lock_queues: u64,
     #[prost(uint64, tag = "80")]
     pub acl_tokens: u64,
-    /// Covers both policies and roles.
+    /// The index of the last change to an ACL policy or role.
     #[prost(uint64, tag = "81")]
     pub acl_policies: u64,
-    /// Covers both auth methods and binding rules.
+    /// The index of the last change to an ACL auth method or binding rule.
     #[prost(uint64, tag = "82")]
     pub acl_methods: u64,
 }
@@ -1153,15 +1166,15 @@ pub struct PeerHello {
     /// The Lictor version, for display only.
     #[prost(string, tag = "7")]
     pub version: ::prost::alloc::string::String,
-    /// A copy of the preamble, which was sent in plaintext: protocol versions, stream type and security mode,
-    /// one byte each.
+    /// A copy of the plaintext bytes that opened the connection: protocol versions, stream type and security
+    /// mode, one byte each.
     #[prost(bytes = "bytes", tag = "8")]
     pub preamble: ::prost::bytes::Bytes,
     /// The highest cluster version that this server supports; 0 for older builds without cluster versions.
     #[prost(uint32, tag = "9")]
     pub max_cluster_version: u32,
 }
-/// The response of the accepting side.
+/// The response to a PeerHello, sent by the server that accepted the connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerHelloReply {
     /// A one-line reason why the connection was rejected; empty if it was accepted.
@@ -1219,8 +1232,8 @@ pub struct Members {
     /// automatically.
     #[prost(uint64, repeated, tag = "4")]
     pub removed_by_operator: ::prost::alloc::vec::Vec<u64>,
-    /// The cluster version, which all current and future members must support. Commands that need a higher
-    /// version are not written to the log.
+    /// The cluster version: the feature level that all current and future members must support. Commands that
+    /// need a higher version are not written to the log.
     #[prost(uint32, tag = "5")]
     pub cluster_version: u32,
 }
@@ -1369,7 +1382,8 @@ pub struct Refusal {
     pub kind: i32,
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    /// For a lock-delay, the positions of the blocked operations. For an oversized command or result, its size.
+    /// For a lock-delay refusal, the positions of the blocked operations in the transaction. For an oversized
+    /// command or result, its size.
     #[prost(uint64, repeated, tag = "3")]
     pub numbers: ::prost::alloc::vec::Vec<u64>,
 }
@@ -1395,7 +1409,7 @@ pub mod outcome_message {
         Explained(super::KvWriteDetailsMessage),
     }
 }
-/// The detailed outcome of a KV command, for a client that requested an explanation.
+/// The detailed outcome of a KV command, for a client that passed the `?explain` query parameter.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KvWriteDetailsMessage {
     #[prost(bool, tag = "1")]
@@ -1429,26 +1443,27 @@ pub mod kv_write_details_message {
         Queued(u64),
     }
 }
-/// The outcome of a command on a fair lock queue or KV lock queue.
+/// The outcome of a command on the wait queue of a KV lock or of a fair lock (etcd-style FIFO lock).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueOutcomeMessage {
     #[prost(enumeration = "QueueOutcomeKind", tag = "1")]
     pub kind: i32,
-    /// The index of the queue entry, for the outcomes that refer to one.
+    /// The index that identifies the lock queue entry, for the outcomes that refer to one.
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }
-/// Reports to the leader which queue entries the sender's clients are waiting for. The report is not written
-/// to the log.
+/// Reports to the leader the lock queue entries on which the sending server still has waiting API clients, so
+/// that those entries do not expire. The report is not written to the Raft log.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WaiterReport {
     #[prost(uint64, repeated, tag = "1")]
     pub waiting: ::prost::alloc::vec::Vec<u64>,
-    /// The entries for which all clients of the sender have disconnected or given up without being granted the
-    /// lock.
+    /// The lock queue entries whose API clients on the sending server have all disconnected or timed out without
+    /// getting the lock.
     #[prost(uint64, repeated, tag = "2")]
     pub abandoned: ::prost::alloc::vec::Vec<u64>,
-    /// For each abandoned entry, the number of requests that the sender received for it.
+    /// For each lock queue entry in `abandoned`, the number of API requests that the sending server received for
+    /// it.
     #[prost(uint64, repeated, tag = "3")]
     pub abandoned_request_counts: ::prost::alloc::vec::Vec<u64>,
 }
@@ -1457,7 +1472,8 @@ pub struct WaiterReportReply {
     /// Whether the responding server is the leader. If not, it ignored the report.
     #[prost(bool, tag = "1")]
     pub is_leader: bool,
-    /// The abandoned entries that the leader is evicting, because no client of any server still uses them.
+    /// The abandoned lock queue entries that the leader is evicting, because no API client on any server still
+    /// uses them.
     #[prost(uint64, repeated, tag = "2")]
     pub evicted: ::prost::alloc::vec::Vec<u64>,
 }
@@ -1533,8 +1549,8 @@ pub struct RenewReply {
     #[prost(message, optional, tag = "4")]
     pub refusal: ::core::option::Option<Refusal>,
 }
-/// Requests the remaining time of sessions, lock-delays and fair lock leases. Only the leader can respond,
-/// because deadlines are not written to the log.
+/// Requests the time until sessions, lock-delays and held fair locks (etcd-style FIFO locks) expire. Only the
+/// leader can respond, because deadlines are not written to the log.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemainingTtlRequest {
     /// Session IDs, 16 bytes each.
@@ -1543,7 +1559,7 @@ pub struct RemainingTtlRequest {
     /// The keys whose lock-delay is requested.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub lock_delays: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The names of the fair locks.
+    /// The names of the fair locks (etcd-style FIFO locks) whose remaining TTL is requested.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub fair_locks: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
@@ -1566,7 +1582,8 @@ pub mod remaining_ttl_reply {
         Ttls(super::RemainingTtlsMessage),
     }
 }
-/// The remaining times. Each list is in the same order as in the request.
+/// The times until the requested sessions, lock-delays and locks expire. Each list is in the same order as in
+/// the request.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RemainingTtlsMessage {
     #[prost(message, repeated, tag = "1")]
@@ -1585,15 +1602,15 @@ pub struct RemainingTtlMessage {
 /// Identifies the Raft snapshot whose rows a follower requests.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotDescriptor {
-    /// The ID of a state view that the leader has pinned.
+    /// The ID of the copy of the state that the leader retains for this snapshot transfer.
     #[prost(uint64, tag = "1")]
     pub id: u64,
 }
 // ---------------------------------------------------------------- bootstrapping, joining and leaving a
 // cluster
 
-/// A server's durable commitment to one bootstrap attempt. After bootstrap, it records which cluster the
-/// server belongs to.
+/// A server's durable promise to form a new cluster with exactly these initial members. After bootstrap, it
+/// records which cluster the server belongs to.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BootstrapRecord {
     /// The cluster ID as a UUID string, generated for each bootstrap attempt.
@@ -1628,12 +1645,13 @@ pub struct DiscoveryReply {
     /// The servers that the responder has discovered.
     #[prost(message, repeated, tag = "4")]
     pub discovered: ::prost::alloc::vec::Vec<ServerRow>,
-    /// For each discovered server, the time since that server last announced its own address; the maximum value
-    /// if unknown.
+    /// For each server in `discovered`, the milliseconds since that server last announced its own address; the
+    /// largest uint64 if unknown.
     #[prost(uint64, repeated, tag = "5")]
     pub discovered_age_ms: ::prost::alloc::vec::Vec<u64>,
 }
-/// Requests that an initial member persist a bootstrap record.
+/// Asks an initial member of a new cluster to persist the BootstrapRecord, and so to take part in no other
+/// bootstrap attempt.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BootstrapRequest {
     #[prost(message, optional, tag = "1")]
@@ -1641,10 +1659,10 @@ pub struct BootstrapRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BootstrapReply {
-    /// Whether the responder is now committed to exactly the requested record.
+    /// Whether the responder has persisted exactly the BootstrapRecord in the request.
     #[prost(bool, tag = "1")]
     pub accepted: bool,
-    /// The record that the responder is committed to.
+    /// The BootstrapRecord that the responder has persisted, which may be from another bootstrap attempt.
     #[prost(message, optional, tag = "2")]
     pub record: ::core::option::Option<BootstrapRecord>,
 }
@@ -1789,7 +1807,7 @@ pub struct SnapshotFileReply {
 pub mod snapshot_file_reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// The snapshot was staged or restored.
+        /// The responder stored the snapshot file for a later restore, or restored it.
         #[prost(bool, tag = "1")]
         Done(bool),
         /// The responder is not the leader. The request had no effect.
@@ -1805,8 +1823,8 @@ pub mod snapshot_file_reply {
 }
 // ---------------------------------------------------------------- client agents
 
-/// The periodic heartbeat from a client agent to its upstream server. It also requests any updates that the
-/// agent needs.
+/// The periodic heartbeat from a client agent to the server that it is connected to. It also requests changes
+/// to the agent's catalog rows and keyring, and recent user events.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentHeartbeat {
     /// The agent's node, as it is or should be registered in the catalog.
@@ -1815,10 +1833,11 @@ pub struct AgentHeartbeat {
     /// The `node_index` of the previous response, which identifies the catalog rows that the agent already has.
     #[prost(uint64, tag = "2")]
     pub node_index: u64,
-    /// The digest of the agent's cluster keys; empty if it has none.
+    /// The digest of the client agent's keyring, from which the server detects outdated keys; empty if the agent
+    /// has no keys.
     #[prost(bytes = "bytes", tag = "3")]
     pub keys_digest: ::prost::bytes::Bytes,
-    /// Requests the user events that were fired within this many milliseconds.
+    /// How far back, in milliseconds, the response should include user events.
     #[prost(uint32, tag = "4")]
     pub events_within_ms: u32,
 }
@@ -1835,7 +1854,8 @@ pub struct AgentHeartbeatReply {
     /// The responder's applied index.
     #[prost(uint64, tag = "4")]
     pub applied: u64,
-    /// The log index at which the responder's entire state was last replaced; 0 if not since it started.
+    /// The log index at which a snapshot last replaced the responder's entire state; 0 if that has not happened
+    /// since the responder started.
     #[prost(uint64, tag = "5")]
     pub replaced_at: u64,
     #[prost(uint64, tag = "6")]
@@ -1843,7 +1863,7 @@ pub struct AgentHeartbeatReply {
     /// The catalog rows of the agent's node. Absent if the agent's copy is up to date.
     #[prost(message, optional, tag = "7")]
     pub rows: ::core::option::Option<NodeRows>,
-    /// The cluster keys, primary key first. Empty if the agent's keys are up to date.
+    /// The cluster's keyring, primary key first. Empty if the client agent's keyring is up to date.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The requested user events, oldest first, in the encoding in which servers broadcast them.
@@ -1860,7 +1880,7 @@ pub struct AgentProposal {
     #[prost(bytes = "bytes", tag = "2")]
     pub entry: ::prost::bytes::Bytes,
 }
-/// The response to a client agent that sent a secret ID to resolve.
+/// The response to a client agent's request to look up an ACL token by its secret ID.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResolveTokenReply {
     /// Whether ACLs are enabled on the servers.

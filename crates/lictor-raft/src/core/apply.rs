@@ -23,7 +23,8 @@ pub(super) struct ApplyProgress {
     applied: LogIndex,
     /// The dispatched membership change that is not yet applied, if any.
     barrier: Option<Barrier>,
-    /// Committed entries held back by the barrier. They come from at most one `Ready`.
+    /// Committed entries that wait until the pending membership change is applied. They come from at most one
+    /// raft-rs `Ready`.
     held_back: VecDeque<Entry>,
     /// The last index and the size in bytes of each batch that is dispatched but not yet applied.
     batches: VecDeque<(LogIndex, u64)>,
@@ -33,7 +34,7 @@ pub(super) struct ApplyProgress {
 struct Barrier {
     index: LogIndex,
     change: ConfChangeV2,
-    /// Whether the apply thread's decision on the change has been processed.
+    /// Whether the apply thread has accepted or rejected the membership change.
     decided: bool,
 }
 

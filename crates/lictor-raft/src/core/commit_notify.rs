@@ -22,12 +22,14 @@ use lictor_proto::LogIndex;
 use super::Core;
 use crate::{LogPosition, LogReader};
 
-/// Tracks commit indexes sent to followers, and commit hints received from other members.
+/// Tracks the commit indexes sent to followers, and the latest commit hint: a log position that another
+/// member reported as committed.
 #[derive(Default)]
 pub(super) struct CommitNotifier {
     /// The highest commit index that this leader has sent to each member.
     sent: BTreeMap<u64, LogIndex>,
-    /// A committed entry that was not yet in this member's log when the hint arrived.
+    /// A log position that another member reported as committed, kept until this member's log contains that
+    /// entry.
     hint: Option<LogPosition>,
 }
 
@@ -37,7 +39,8 @@ impl CommitNotifier {
         *sent = commit.max(*sent);
     }
 
-    /// Clears the sent indexes. Called when the term or this member's role changes.
+    /// Forgets which commit index was sent to each member. Called when the term or this member's role
+    /// changes.
     pub(super) fn clear_sent(&mut self) {
         self.sent.clear();
     }
@@ -88,13 +91,14 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Advances the commit index to the pending hint, if the log now contains that entry.
+    /// Advances the commit index to the position that another member reported as committed, if the log now
+    /// contains that entry.
     pub(super) fn apply_commit_hint(&mut self) {
         let Some(hint) = self.commit_notifier.hint else {
             return;
         };
         let log = &mut self.raw.raft.raft_log;
-        // The bootstrap position has no entry in any log.
+        // Discard a hint that is already committed, or whose term is 0 and so cannot name a real log entry.
         let known = hint.index.0 <= log.committed || hint.term.0 == 0;
         if known || log.maybe_commit(hint.index.0, hint.term.0) {
             self.commit_notifier.hint = None;

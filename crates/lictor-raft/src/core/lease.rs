@@ -43,26 +43,28 @@ use crate::{Config, LogReader, MonoTime, Output};
 /// the lease.
 const MAX_ROUNDS: usize = 64;
 
-/// The lease state of this member.
+/// The state of this member's leader lease, which lets a leader serve reads without contacting a quorum.
 pub(super) struct LeaderLease {
     duration_ms: u64,
-    /// The prefix of each round's context: Raft ID, incarnation and a tag byte.
+    /// The prefix of the context that identifies each heartbeat round: Raft ID, incarnation and a tag byte.
     prefix: Vec<u8>,
-    /// The number and send time of each unacknowledged round.
+    /// The sequence number and send time of each heartbeat round that a quorum has not acknowledged yet.
     rounds: VecDeque<(u64, MonoTime)>,
     last_round: u64,
     /// Ticks since the last heartbeat.
     ticks: usize,
-    /// The time until which a quorum grants no vote to another member.
+    /// The lease deadline: until then, a quorum of voters will not vote for another member.
     until: Option<MonoTime>,
-    /// The latest term in which this member sent `MsgTimeoutNow`.
+    /// The latest term in which this member gave up its lease by sending `MsgTimeoutNow` to transfer
+    /// leadership.
     revoked_in_term: Option<Term>,
     published: Option<MonoTime>,
 }
 
 impl LeaderLease {
     pub(super) fn new(config: &Config) -> Self {
-        // The tag byte distinguishes a lease round from a caller's ReadIndex request.
+        // The tag byte distinguishes the context of a lease-renewing heartbeat from that of an ordinary
+        // ReadIndex request.
         let parts = [config.id.0, config.incarnation];
         let mut prefix: Vec<u8> = parts.iter().flat_map(|word| word.to_be_bytes()).collect();
         prefix.push(b'l');
@@ -78,7 +80,7 @@ impl LeaderLease {
         }
     }
 
-    /// Ends the lease. Rounds that are already in flight cannot renew it.
+    /// Ends the leader lease. Heartbeats that are already in flight cannot renew it.
     pub(super) fn end(&mut self) {
         self.until = None;
         self.rounds.clear();
@@ -95,7 +97,8 @@ impl LeaderLease {
         context
     }
 
-    /// Extends the lease after a quorum acknowledged the round with this context. Ignores other contexts.
+    /// Extends the leader lease after a quorum acknowledged the heartbeats with this context. Ignores the
+    /// contexts of ordinary ReadIndex requests.
     fn renew(&mut self, context: &[u8]) {
         let Some(number) = context.strip_prefix(self.prefix.as_slice()) else {
             return;
@@ -124,7 +127,8 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Sends heartbeats. They form a lease round, unless raft-rs would not run a ReadIndex round now.
+    /// Sends heartbeats to all members. Where raft-rs allows it, they are sent as a ReadIndex request, whose
+    /// acknowledgment by a quorum renews the leader lease.
     pub(super) fn send_heartbeats(&mut self) {
         self.lease.ticks = 0;
         if self.raw.raft.prs().is_singleton() || !self.has_committed_in_term {

@@ -29,7 +29,8 @@ use raft::eraftpb::{Message, MessageType};
 use super::Core;
 use crate::{LogPosition, LogReader, Output, PeerMessage};
 
-/// The context that marks an append rejection as a report of log reversion.
+/// The message context that marks an append rejection as a report that the sender has lost acknowledged log
+/// entries. Part of the wire format.
 const REVERSION_CONTEXT: &[u8] = b"old copy";
 
 /// The cause and remedy that are logged for diverged logs. Only an operator can decide which log to keep.
@@ -92,11 +93,12 @@ impl AckedPositions {
     }
 }
 
-/// The acknowledged positions that one member piggybacks on a message. They travel in the otherwise unused
-/// snapshot field, so that older builds ignore them.
+/// The log positions that members have acknowledged, as piggybacked on a Raft message. They travel in the
+/// otherwise unused snapshot field, so that older builds ignore them.
 struct AckedPositionsPayload {
     acked_positions: AckedPositions,
-    /// Whether the candidate needs the votes of reverted members to reach a quorum.
+    /// Whether the candidate can reach a quorum only with the votes of members that have lost acknowledged
+    /// entries.
     needs_reverted_votes: bool,
 }
 
@@ -121,9 +123,9 @@ impl AckedPositionsPayload {
 #[derive(Default)]
 pub(super) struct ReversionTracker {
     acked_positions: AckedPositions,
-    /// The latest term in which this member reported its own reversion to the leader.
+    /// The latest term in which this member reported to the leader that it has lost acknowledged entries.
     reported_in_term: u64,
-    /// The voters that reported a reversion while this member was leader or candidate.
+    /// The voters that reported losing acknowledged entries while this member was leader or candidate.
     reverted_peers: BTreeSet<u64>,
     /// The members that reported a commit index beyond the end of this leader's log.
     diverged_peers: BTreeSet<u64>,
@@ -156,7 +158,8 @@ impl ReversionTracker {
 }
 
 impl<R: LogReader> Core<R> {
-    /// Returns the positions to persist and to pass as [`crate::Config::acked_positions`] after a restart.
+    /// Returns the log position that each member is known to have acknowledged. The caller persists them and
+    /// passes them as [`crate::Config::acked_positions`] after a restart.
     pub fn acked_positions(&self) -> &AckedPositions {
         &self.reversion.acked_positions
     }
@@ -178,8 +181,9 @@ impl<R: LogReader> Core<R> {
         (self.role.is_leader && index >= self.role.no_op).then_some((self.role.term, index))
     }
 
-    /// Runs the periodic work. A leader records the followers' positions, a reverted member checks whether it
-    /// has caught up, and a voter without a leader broadcasts the known positions.
+    /// Runs the periodic checks for log reversion (loss of acknowledged entries). A leader records the
+    /// position that each follower acknowledged, a reverted member checks whether it has caught up, and a
+    /// voter without a leader broadcasts the known positions.
     pub(super) fn tick_reversion(&mut self, out: &mut Vec<Output>) {
         if self.reversion.has_diverged {
             return;
@@ -187,8 +191,9 @@ impl<R: LogReader> Core<R> {
         let (raft, log) = (&self.raw.raft, &self.raw.raft.raft_log);
         let others = raft.prs().iter().filter(|(id, _)| **id != raft.id);
         if self.is_leader() {
-            // A leader has every committed entry, so a position beyond its log refers to entries that are
-            // lost permanently.
+            // Discard the acknowledged positions of this leader, of removed members, and those beyond this
+            // log. A leader has every surviving committed entry, so the latter refer to permanently lost
+            // entries.
             let last = self.last_term_index();
             let is_relevant = |id: &u64, acked: &mut TermIndex| {
                 *id != raft.id && raft.prs().get(*id).is_some() && *acked <= last
@@ -201,8 +206,9 @@ impl<R: LogReader> Core<R> {
             }
             return;
         }
-        // The member may have acknowledged more than was recorded. Require a committed entry from the current
-        // term, which follows all entries committed in earlier terms.
+        // Check whether this member has recovered its lost entries. It may have acknowledged more than was
+        // recorded, so also require a durable committed entry from the current term, which follows all
+        // entries committed in earlier terms.
         let durable_commit = log.committed.min(log.persisted);
         if self.is_log_reverted()
             && log.match_term(durable_commit, raft.term)
@@ -219,8 +225,8 @@ impl<R: LogReader> Core<R> {
             && self.ticks.is_multiple_of(self.config.heartbeat_ticks)
         {
             for &to in self.acked_positions().0.keys().filter(|id| **id != raft.id) {
-                // Use a heartbeat response from the bootstrap term, which never had a leader, so that older
-                // builds ignore it.
+                // Send the acknowledged positions in a heartbeat response with the bootstrap term. That term
+                // never had a leader, so older builds ignore the message.
                 let mut announcement = Message {
                     from: raft.id,
                     to,
@@ -245,8 +251,8 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Piggybacks the acknowledged positions on a message that could be the first one a member receives after
-    /// it starts.
+    /// Attaches the log positions that members have acknowledged to any message that could be the first one a
+    /// restarted member receives, so that it can detect lost entries.
     pub(super) fn attach_acked_positions(&self, message: &mut Message) {
         let members = self.raw.raft.prs();
         let is_probed = || {
@@ -351,8 +357,8 @@ impl<R: LogReader> Core<R> {
             Some(payload) if self.is_log_reverted() && !payload.needs_reverted_votes => {
                 self.report_reversion(request, out);
             }
-            // The candidate is an older build, which would mistake a reversion report for a response from a
-            // later term.
+            // Neither vote nor report the log reversion. The candidate is an older build, which would mistake
+            // the report for a response from a later term.
             None if self.is_log_reverted() => {}
             _ => {
                 let acked = self
@@ -392,7 +398,8 @@ impl<R: LogReader> Core<R> {
             "this server stopped participating in Raft: {DIVERGENCE_HELP}"
         );
         if self.forms_quorum_alone() {
-            // Record an unreachable position, or this sole voter would become leader again after a restart.
+            // Record an acknowledged position that no log can reach. This keeps the member marked as
+            // reverted, or as sole voter it would become leader again after a restart.
             self.reversion
                 .acked_positions
                 .record(self.config.id.0, (Term(u64::MAX), LogIndex(u64::MAX)));
@@ -498,7 +505,7 @@ mod tests {
     use lictor_proto::RaftId;
 
     use super::{MessageType, PeerMessage};
-    use crate::core::harness::{TestCluster, config};
+    use crate::core::test_cluster::{TestCluster, config};
     use crate::{Config, Input, MemberChange, ProposalId, SimDisk};
 
     /// Returns a three-member cluster led by member 1, in which member 3 restarted with an empty disk after
@@ -571,7 +578,8 @@ mod tests {
         assert_eq!(commands.count(), 20);
     }
 
-    /// Crashes and restarts a member, preserving its disk and its acknowledged positions.
+    /// Crashes and restarts a member, preserving its disk and its record of the log positions that members
+    /// have acknowledged.
     fn restart(cluster: &mut TestCluster, id: u64) {
         let acked_positions = cluster.node(id).core.acked_positions().clone();
         let (disk, _) = cluster.crash(id, 0);

@@ -19,7 +19,7 @@ use crate::{LogReader, MemberChange, MonoTime, Output, Proposal, ProposalId, Rej
 /// `deposed_leader_reports_replaced_proposals`.
 #[derive(Default)]
 pub(super) struct PendingProposals {
-    /// Proposals from the current leadership, in log order.
+    /// Proposals appended since this member last became leader, in log order.
     waiting: VecDeque<(LogIndex, ProposalId)>,
     term: Term,
     /// Proposals from earlier terms in which this member was leader.
@@ -83,7 +83,8 @@ impl PendingProposals {
         found
     }
 
-    /// Marks all waiting proposals as orphaned, because this member lost leadership.
+    /// Marks all waiting proposals as orphans, because this member lost leadership and a later leader decides
+    /// their outcome.
     pub(super) fn orphan_all(&mut self, now: MonoTime) {
         let term = self.term;
         let orphans = self.waiting.drain(..);
@@ -91,7 +92,8 @@ impl PendingProposals {
             .extend(orphans.map(|(index, id)| ((index, term), Orphan { id, since: now })));
     }
 
-    /// Rejects, with an unknown outcome, the proposals that were orphaned before `cutoff`.
+    /// Reports an unknown outcome for the proposals that are still undecided although this member lost
+    /// leadership before `cutoff`.
     pub(super) fn expire_orphans(&mut self, cutoff: MonoTime, out: &mut Vec<Output>) {
         self.orphans.retain(|&(_, term), orphan| {
             let keep = orphan.since >= cutoff;
@@ -102,8 +104,8 @@ impl PendingProposals {
         });
     }
 
-    /// Rejects, with an unknown outcome, the orphans covered by a snapshot that ends at `upto`. A snapshot
-    /// does not reveal which entries were committed.
+    /// Reports an unknown outcome for the proposals from an earlier leadership that an installed snapshot,
+    /// ending at `upto`, covers. A snapshot does not reveal which entries were committed.
     pub(super) fn on_snapshot(&mut self, upto: LogIndex, out: &mut Vec<Output>) {
         while let Some(first) = self.orphans.first_entry()
             && first.key().0 <= upto
@@ -160,7 +162,8 @@ impl<R: LogReader> Core<R> {
         } else if let Some(reason) = self.check_admission(ProposalSource::Internal, 1) {
             Some(reason)
         } else {
-            // raft-rs would silently replace the change with an empty entry.
+            // Reject the change if another one is in progress, because raft-rs would silently replace it with
+            // an empty entry.
             (joint || self.raw.raft.has_pending_conf()).then_some(RejectReason::ChangePending)
         };
         if let Some(reason) = reason {
@@ -188,8 +191,8 @@ impl<R: LogReader> Core<R> {
         let raft = &self.raw.raft;
         let unapplied = raft.raft_log.committed - raft.raft_log.applied;
         if !self.is_leader() {
-            // raft-rs would forward the proposal and return `Ok`, and the caller would never learn the
-            // outcome.
+            // Reject the proposal on a follower. raft-rs would forward it and return `Ok`, and the caller
+            // would never learn the outcome.
             Some(RejectReason::NotLeader {
                 leader: self.leader(),
             })
@@ -219,7 +222,8 @@ impl<R: LogReader> Core<R> {
         message.set_msg_type(MessageType::MsgPropose);
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, count = ids.len(), "failed to append proposals to the Raft log");
-            // The only cause that was not checked earlier is the limit on uncommitted bytes.
+            // Report overload: all other causes of failure were checked earlier, so the limit on uncommitted
+            // bytes was reached.
             out.extend(
                 ids.iter()
                     .map(|&id| Output::Rejected(id, RejectReason::Overloaded)),
@@ -246,7 +250,8 @@ fn conf_entry(data: Vec<u8>) -> Entry {
 mod tests {
     use super::*;
 
-    /// The entries are gone from this member's log, but another member may still commit them.
+    /// A proposal whose entry was overwritten in this member's log is still undecided, because another member
+    /// may commit it.
     #[test]
     fn locally_overwritten_proposals_stay_pending() {
         let mut pending = PendingProposals::default();

@@ -5,7 +5,7 @@ use raft::Ready;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{Core, PendingWrite};
-use crate::log::storage::from_raft;
+use crate::log::raft_rs_storage::from_raft;
 use crate::{HardState, LogEntry, LogReader, LogTask, Output, PeerMessage};
 
 impl<R: LogReader> Core<R> {
@@ -52,7 +52,8 @@ impl<R: LogReader> Core<R> {
         let committed = ready.take_committed_entries();
         had_work |= !entries.is_empty() || !messages.is_empty() || !reads.is_empty() || !committed.is_empty();
 
-        // raft-rs reads the entries from storage as soon as the `Ready` is advanced.
+        // Add the entries to the in-memory log now, because raft-rs reads them from storage as soon as the
+        // `Ready` is advanced.
         self.raw.mut_store().append(&entries);
         self.log_size.append(&entries);
         let must_sync = ready.must_sync();
@@ -67,7 +68,8 @@ impl<R: LogReader> Core<R> {
             && !self.has_committed_in_term
             && self.raw.raft.raft_log.committed >= self.role.no_op.0
         {
-            // raft-rs dropped the ReadIndex requests made before this first commit.
+            // This is the leader's first commit in its term. raft-rs dropped all earlier ReadIndex requests,
+            // so resend them.
             self.has_committed_in_term = true;
             self.resend_all_reads();
             self.send_heartbeats();
@@ -115,7 +117,8 @@ impl<R: LogReader> Core<R> {
         deferred
     }
 
-    /// Emits a task for the log thread, if anything must be written or must wait for earlier writes.
+    /// Emits a task for the log thread if there are entries or a hard state to persist, or messages that must
+    /// wait for earlier writes.
     fn emit_log_task(
         &mut self,
         entries: Vec<LogEntry>,
@@ -166,7 +169,8 @@ impl<R: LogReader> Core<R> {
         {
             self.pending_writes.pop_front();
         }
-        // A later `Ready` that produced no task had nothing to persist, so it counts as persisted too.
+        // Report every `Ready` before the next pending write as persisted, including those that had nothing
+        // to write.
         let upto = self
             .pending_writes
             .front()

@@ -97,7 +97,8 @@ impl<R: LogReader> Core<R> {
             });
         }
         for to in wanted {
-            // A repeated request for a snapshot that was ready means that the snapshot was too old.
+            // Ask for a new snapshot unless one is already being prepared. If raft-rs asks again although one
+            // was ready, that one was too old.
             if !matches!(
                 outgoing.insert(to, OutgoingSnapshot::Requested),
                 Some(OutgoingSnapshot::Requested)
@@ -107,7 +108,7 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Passes a snapshot that the runtime has prepared to raft-rs.
+    /// Offers raft-rs a snapshot that the caller has prepared for follower `to`.
     pub(super) fn on_snapshot_ready(
         &mut self,
         to: RaftId,
@@ -188,7 +189,8 @@ impl<R: LogReader> Core<R> {
             self.step(message);
             return;
         }
-        // Treat the message as a heartbeat now, because the installation may take a long time.
+        // Pass raft-rs a heartbeat from the sender now, to reset the election timer. raft-rs sees the
+        // snapshot message only after the installation, which may take long.
         let mut heartbeat = Message {
             from: message.from,
             to: message.to,
@@ -197,7 +199,8 @@ impl<R: LogReader> Core<R> {
         };
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
         self.step(heartbeat);
-        // A pending membership change must be applied first. The leader resends the message.
+        // Ignore the snapshot while another is being installed or a membership change is being applied. The
+        // leader resends the message.
         let busy = self.snapshots.is_installing() || self.apply_progress.is_at_barrier();
         if busy || self.is_leader() || !members.contains(self.config.id) {
             return;
@@ -223,7 +226,8 @@ impl<R: LogReader> Core<R> {
             return;
         };
         if !ok {
-            // The leader resends the snapshot message or probes this member's log.
+            // A failed installation needs no cleanup: the leader resends the snapshot message or probes this
+            // member's log.
             return;
         }
         if message.term == self.raw.raft.term {
@@ -241,7 +245,8 @@ impl<R: LogReader> Core<R> {
         );
         self.apply_progress.reset(position.index);
         self.proposals.on_snapshot(position.index, out);
-        // Use a placeholder: the task number is unknown until the `Ready` is taken.
+        // Use a placeholder for the number of the log reset task, which is unknown until raft-rs returns the
+        // next `Ready`.
         let task = ReadyNo(u64::MAX);
         self.snapshots.incoming = Some(IncomingSnapshot::ResettingLog { position, task });
     }
@@ -250,13 +255,14 @@ impl<R: LogReader> Core<R> {
     pub(super) fn reset_log(&mut self, snapshot: &Snapshot, number: u64, out: &mut Vec<Output>) {
         let position = position_of(snapshot);
         self.raw.mut_store().reset(position);
-        self.log_size = super::compact::LogSizeTracker::default();
+        self.log_size = super::log_compaction::LogSizeTracker::default();
         out.push(Output::ResetLog(position));
         let task = ReadyNo(number);
         self.snapshots.incoming = Some(IncomingSnapshot::ResettingLog { position, task });
     }
 
-    /// Completes the installation if the log reset is among the tasks up to `upto`, which are now durable.
+    /// Completes a snapshot installation if the log reset that follows it is among the log writes up to
+    /// number `upto`, which are now durable.
     pub(super) fn finish_log_reset(&mut self, upto: u64) {
         let done = |incoming: &mut IncomingSnapshot| match incoming {
             IncomingSnapshot::ResettingLog { task, .. } => task.0 <= upto,

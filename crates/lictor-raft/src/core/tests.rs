@@ -1,7 +1,7 @@
 use lictor_proto::{LogIndex, RaftId, Term};
 use raft::eraftpb::{Message, MessageType};
 
-use super::harness::{TestCluster, config};
+use super::test_cluster::{TestCluster, config};
 use crate::{Input, MemberChange, Proposal, ProposalId, ReadId, RejectReason, SimDisk};
 
 #[test]
@@ -580,7 +580,8 @@ fn leader_with_stalled_disk_transfers_leadership() {
     assert_eq!(cluster.node(1).rejected, [(ProposalId(0), unknown)]);
 }
 
-/// A transfer would not help, because the next leader would have the same write load.
+/// A leader whose disk is slow but completes writes does not transfer leadership, because the next leader
+/// would have the same write load.
 #[test]
 fn leader_with_busy_but_progressing_disk_keeps_leadership() {
     let mut cluster = TestCluster::with_leader(3);
@@ -598,7 +599,8 @@ fn leader_with_busy_but_progressing_disk_keeps_leadership() {
     assert!(cluster.node(1).rejected.is_empty());
 }
 
-/// Each new leader would transfer leadership again, and every transfer restarts all session TTLs.
+/// If all disks are slow, the leader does not transfer leadership. Each new leader would do the same, and
+/// every transfer restarts all session TTLs.
 #[test]
 fn leader_keeps_leadership_if_all_disks_are_slow() {
     let mut cluster = TestCluster::with_leader(3);
@@ -769,7 +771,8 @@ fn sole_voter_with_a_learner_is_not_the_only_member() {
     assert!(!cluster.node(1).core.is_only_member());
 }
 
-/// The learner may have been promoted and removed without learning of either change.
+/// A learner must stop reporting a silent leader although it never campaigns, because it may have been
+/// removed from the cluster without being notified.
 #[test]
 fn learner_forgets_an_unresponsive_leader() {
     let mut cluster = TestCluster::with_leader(3);

@@ -20,8 +20,8 @@ const SYNC_MARK_VERSION: u8 = 1;
 pub struct SyncMark {
     /// The hard state as of this batch.
     pub hard_state: HardState,
-    /// The log was durable up to this index before this batch was written. A log that ends below a readable
-    /// mark has therefore lost data, whereas the batch with the newest mark may itself be torn.
+    /// The index up to which the log was durable before this batch was written. If recovery finds a shorter
+    /// log, synced entries were lost. The batch itself is not covered, because a crash may have torn it.
     pub synced_through: LogIndex,
 }
 

@@ -78,7 +78,8 @@ pub fn check(operations: &[Operation], initial: Value) -> Verdict {
             return Verdict::Undecided;
         }
         let mut next: Vec<_> = candidates(&sorted, &done).collect();
-        // Try the operations that completed earliest first, by pushing them onto the stack last.
+        // Try the operations that completed earliest first. The search pops from a stack, so they are pushed
+        // last.
         next.sort_by_key(|&index| std::cmp::Reverse(sorted[index].completed_at.unwrap_or(u64::MAX)));
         for index in next {
             if let Some(after) = apply(sorted[index].action, value) {
@@ -114,8 +115,8 @@ fn candidates<'a>(operations: &'a [Operation], done: &'a [u64]) -> impl Iterator
         .filter(is_remaining)
 }
 
-/// Linearizes all eligible operations that leave the value unchanged. Doing this eagerly cannot rule out a
-/// valid order.
+/// Marks as linearized every operation that could come next and does not change the key's value, such as a
+/// read. Doing this eagerly cannot rule out a valid order.
 fn linearize_read_only(operations: &[Operation], done: &mut [u64], value: Value) {
     loop {
         let idle = candidates(operations, done).find(|&index| {

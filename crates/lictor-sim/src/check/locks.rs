@@ -29,18 +29,20 @@ struct TrackedSession {
     renewed_at: u64,
     /// Whether the client has requested that the session be destroyed.
     destroy_requested: bool,
-    /// The time at which the session was removed from the state.
+    /// The time at which the session was removed from the replicated state.
     removed_at: Option<u64>,
 }
 
 impl TrackedSession {
-    /// Returns the time until which the client may rely on the session.
+    /// Returns the time until which the client may assume that its session has not expired, allowing for
+    /// server clock drift.
     fn valid_until(&self) -> u64 {
         self.renewed_at + min_true_duration(self.ttl_ms)
     }
 }
 
-/// Returns the shortest true duration that a fast server clock can measure as `ms`.
+/// Returns the shortest time, on the simulator's drift-free clock, in which the fastest server clock can
+/// advance by `ms`.
 pub(super) fn min_true_duration(ms: u64) -> u64 {
     ms * 100 / (100 + DRIFT_PERCENT)
 }
@@ -88,7 +90,7 @@ impl LockChecker {
             .is_some_and(|session| session.destroy_requested)
     }
 
-    /// Records that a session was removed from the state.
+    /// Records that a session was removed from the replicated state, by expiry or on request.
     ///
     /// # Errors
     ///

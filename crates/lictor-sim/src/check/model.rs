@@ -1,6 +1,6 @@
-//! A reference state machine. Each committed entry is applied to it once, when the first server applies the
-//! entry. The entry's effects are passed to the other checkers, and every server's state must match the
-//! reference.
+//! A reference state machine. Each committed Raft log entry is applied to it once, when the first server
+//! applies the entry. The entry's effects are passed to the other checkers, and every server's state must
+//! match the reference.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use lictor_state::{Effect, Effects, State, snapshot};
 use super::{AclChecker, CheckResult, InvariantViolation, ensure};
 use crate::server::SimContext;
 
-/// States are compared at indexes that are multiples of this value.
+/// Interval, in Raft log indexes, at which the servers' states are compared with the reference state.
 const COMPARE_EVERY: u64 = 64;
 /// Number of past reference states kept for comparison with lagging servers.
 const STATES_KEPT: usize = 250;
@@ -40,8 +40,8 @@ impl Default for ReferenceModel {
 }
 
 impl ReferenceModel {
-    /// Advances the reference to the applied index of `server_state`, using the server's log `entries`, and
-    /// compares the two states.
+    /// Advances the reference state machine to the applied index of `server_state`, using the server's Raft
+    /// log `entries`, and compares the two states.
     pub(crate) fn check_server(
         context: &mut SimContext<'_>,
         server: u64,
@@ -112,7 +112,7 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
     check_queue_effects(index.0, &effects, expires_keys, context)
 }
 
-/// Passes an entry's effects on sessions and locks to the checkers.
+/// Passes the effects of a Raft log entry on sessions and locks to the invariant checkers.
 fn check_lock_effects(
     effects: &[Effect],
     acquired: Option<&Bytes>,
@@ -137,7 +137,8 @@ fn check_lock_effects(
     Ok(())
 }
 
-/// Passes an entry's effects on fair locks, lock queues and key TTLs to the queue checker.
+/// Passes the effects of a Raft log entry on fair locks (etcd-style FIFO locks with a TTL), KV lock queues
+/// and key TTLs to the queue checker.
 fn check_queue_effects(
     index: u64,
     effects: &Effects,
@@ -187,7 +188,8 @@ fn check_queue_effects(
     Ok(())
 }
 
-/// Returns a hash of all rows and indexes of `state`.
+/// Returns the SHA-256 hash of `state` serialized as a snapshot, which covers all rows and their Raft
+/// indexes.
 pub(crate) fn state_hash(state: &State) -> Result<[u8; 32], InvariantViolation> {
     let written = snapshot::write(state, &state.meta(), &mut std::io::sink());
     let summary = written

@@ -1,7 +1,8 @@
-//! Checks fair locks, lock queues and key TTLs: waiters are served in order, a fair lock has one holder, and
-//! no lease or key expires early.
+//! Checks fair locks (etcd-style FIFO locks with a TTL), lock queues (sessions waiting for a KV lock) and key
+//! TTLs. Waiters must be served in order, a fair lock must have one holder, and neither a key nor a fair
+//! lock's lease (its TTL period) may expire early.
 //!
-//! Times are true simulation times in milliseconds. Server clocks drift by up to
+//! Times are in milliseconds on the simulator's drift-free clock. Server clocks drift by up to
 //! [`DRIFT_PERCENT`](super::locks::DRIFT_PERCENT).
 
 use std::collections::BTreeMap;
@@ -11,15 +12,18 @@ use bytes::Bytes;
 use super::locks::min_true_duration;
 use super::{CheckResult, InvariantViolation, ensure};
 
-/// Tracks queues and keys with a TTL, and checks their invariants. A waiter is identified by the log index at
-/// which it was enqueued.
+/// Tracks the queues of lock waiters and the keys with a TTL, and checks their invariants. A waiter is
+/// identified by the Raft log index at which it was enqueued.
 #[derive(Debug, Default)]
 pub struct QueueChecker {
-    /// The waiters of each queue by index, including the holders of fair locks.
+    /// For each lock name, its waiters by the Raft log index at which they were enqueued. The holder of a
+    /// fair lock (etcd-style FIFO lock) stays in this map too.
     waiters: BTreeMap<Bytes, BTreeMap<u64, TrackedWaiter>>,
-    /// The leases that clients rely on, by waiter index.
+    /// The TTL period (lease) that the server has acknowledged to each lock waiter, by the Raft log index at
+    /// which the waiter was enqueued.
     leases: BTreeMap<u64, TrackedLease>,
-    /// For each lock queue, the log index of the last grant and the session that received it.
+    /// For each KV lock with a queue, the Raft log index at which the lock was last handed to a waiter, and
+    /// that waiter's session.
     last_grant: BTreeMap<Bytes, (u64, String)>,
     /// For each key with a TTL, the time at which the TTL was set and its duration.
     ttls: BTreeMap<Bytes, (u64, u64)>,
@@ -27,7 +31,8 @@ pub struct QueueChecker {
 
 #[derive(Debug)]
 struct TrackedWaiter {
-    /// The session that waits for the lock. Empty for a fair lock.
+    /// The session that waits for a KV lock. Empty for a fair lock (etcd-style FIFO lock), which uses no
+    /// session.
     session: String,
     is_holder: bool,
 }
@@ -35,18 +40,20 @@ struct TrackedWaiter {
 #[derive(Debug, Default)]
 struct TrackedLease {
     valid_until: u64,
-    /// Whether the client has requested a release.
+    /// Whether the client has requested to release the lock, after which the waiter may be removed before its
+    /// TTL elapses.
     release_requested: bool,
-    /// The time at which the waiter left its queue.
+    /// The time at which the waiter was removed from its lock's queue.
     removed_at: Option<u64>,
 }
 
 impl QueueChecker {
-    /// Records that a waiter joined a queue. `session` is the waiting session in a lock queue.
+    /// Records that a waiter joined the queue of the lock `name`. `session` is the session that waits for a
+    /// KV lock, or empty for a fair lock (etcd-style FIFO lock).
     ///
     /// # Errors
     ///
-    /// Returns a violation if the waiter's index is not above those of all existing waiters.
+    /// Returns a violation if the waiter's Raft log index is not above those of all existing waiters.
     pub fn on_enqueued(&mut self, name: &Bytes, waiter: u64, session: &str) -> CheckResult {
         let queue = self.waiters.entry(name.clone()).or_default();
         let last = queue.last_key_value().map(|(waiter, _)| *waiter);
@@ -76,7 +83,7 @@ impl QueueChecker {
             .ok_or_else(|| InvariantViolation(format!("waiter {waiter} is not in any queue")))
     }
 
-    /// Records that a waiter was granted a fair lock.
+    /// Records that a waiter became the holder of a fair lock (etcd-style FIFO lock with a TTL).
     ///
     /// # Errors
     ///
@@ -131,11 +138,11 @@ impl QueueChecker {
         })
     }
 
-    /// Records that a waiter left its queue.
+    /// Records that a waiter was removed from its lock's queue.
     ///
     /// # Errors
     ///
-    /// Returns a violation if the waiter's lease is still valid.
+    /// Returns a violation if the waiter's TTL has not elapsed and its client did not request a release.
     pub fn on_waiter_removed(&mut self, waiter: u64, now: u64) -> CheckResult {
         for queue in self.waiters.values_mut() {
             queue.remove(&waiter);
@@ -145,7 +152,8 @@ impl QueueChecker {
         lease.check(waiter)
     }
 
-    /// Records that a renewal for `ttl_ms`, requested at `sent`, was acknowledged.
+    /// Records that the server acknowledged a request, sent at `sent`, to renew a fair lock (etcd-style FIFO
+    /// lock) for `ttl_ms`.
     ///
     /// # Errors
     ///
@@ -156,12 +164,14 @@ impl QueueChecker {
         lease.check(waiter)
     }
 
-    /// Records that the client no longer relies on its earlier renewals.
+    /// Records that the client has stopped renewing its lock and no longer assumes that it holds it, so the
+    /// waiter may be removed at any time.
     pub fn on_lease_abandoned(&mut self, waiter: u64) {
         self.leases.entry(waiter).or_default().valid_until = 0;
     }
 
-    /// Records that the client requested a release.
+    /// Records that the client requested to release its fair lock (etcd-style FIFO lock), so the waiter may
+    /// be removed before its TTL elapses.
     pub fn on_release_requested(&mut self, waiter: u64) {
         self.leases.entry(waiter).or_default().release_requested = true;
     }

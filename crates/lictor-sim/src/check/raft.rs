@@ -64,12 +64,12 @@ impl RaftChecker {
         Ok(())
     }
 
-    /// Checks that no server is the leader of a later term while another server holds a lease. Each tuple is
-    /// (server ID, term, is leader, has lease).
+    /// Checks that no server is the leader of a later term while another server holds a leader lease, which
+    /// would let it serve stale data as current. Each tuple is (server ID, term, is leader, has lease).
     ///
     /// # Errors
     ///
-    /// Returns a violation if a lease overlaps with a later leader.
+    /// Returns a violation if a leader lease overlaps with a later leader.
     pub fn check_leases(members: &[(u64, Term, bool, bool)]) -> CheckResult {
         for &(holder, term, _, _) in members.iter().filter(|member| member.3) {
             let rival = members
@@ -77,8 +77,8 @@ impl RaftChecker {
                 .find(|&&(id, later, is_leader, _)| id != holder && is_leader && later > term);
             if let Some((rival, later, _, _)) = rival {
                 let text = format!(
-                    "server {holder} holds a lease in term {term}, but server {rival} is the leader in \
-                 term {later}"
+                    "server {holder} holds a leader lease in term {term}, but server {rival} is the \
+                     leader in term {later}"
                 );
                 return Err(InvariantViolation(text));
             }

@@ -1,5 +1,5 @@
-//! The fair lock workload. A client queues for a fair lock, renews its lease, and then releases the lock or
-//! stops renewing. Between locks, it writes keys with a TTL.
+//! The workload for fair locks, which are etcd-style FIFO locks with a TTL. A client queues for a lock,
+//! renews its TTL, and then releases the lock or stops renewing. Between locks, it writes keys with a TTL.
 
 use bytes::Bytes;
 use lictor_proto::Command;
@@ -13,10 +13,11 @@ use crate::request::{Reply, Request};
 const NAMES: u64 = 2;
 const KEYS: u64 = 3;
 
-/// A client that acquires fair locks.
+/// A simulated client that acquires fair locks (etcd-style FIFO locks with a TTL).
 #[derive(Debug, Default)]
 pub(crate) struct FairLockClient {
-    /// A unique value that identifies the client's queue entry on a retry. Zero until it is assigned.
+    /// A random number that the client may send as the lock's value, so that the server recognizes its place
+    /// in the lock's queue on a retry. Zero until it is assigned.
     number: u64,
     held: Option<HeldLock>,
     pending: Option<(PendingFairLockRequest, u64)>,
@@ -24,7 +25,7 @@ pub(crate) struct FairLockClient {
     silent_until: u64,
 }
 
-/// A fair lock that the client believes it holds.
+/// A fair lock (etcd-style FIFO lock with a TTL) that the client believes it holds.
 #[derive(Debug, Clone)]
 struct HeldLock {
     name: Bytes,
@@ -61,8 +62,8 @@ impl FairLockClient {
                 (PendingFairLockRequest::Other, Command::FairLockRelease(release))
             }
             (Some(held), 35..45) => {
-                // Stop renewing. Either the lease expires, or the client returns first and may request a
-                // shorter TTL.
+                // Simulate a client crash by no longer renewing the lock. Either the lock's TTL elapses, or
+                // the client resumes first and may reacquire the lock with a shorter TTL.
                 context.queues.on_lease_abandoned(held.waiter);
                 self.silent_until = context.now_ms + context.random.below(2 * held.ttl_ms);
                 self.held = None;

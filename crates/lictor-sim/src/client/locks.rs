@@ -122,13 +122,14 @@ impl LockClient {
                         .on_lock_acknowledged(&key, session.id, context.now_ms)?;
                     session.held_key = Some(key);
                 }
-                // Either the outcome is unknown or the session is gone, so start over with a new session.
+                // Either the outcome of the lock request is unknown or the session no longer exists, so start
+                // over with a new session.
                 (_, None, Reply::Unknown | Reply::Done(_)) => self.session = None,
                 _ => {}
             },
             PendingLockRequest::Destroy => self.session = None,
-            // The release may still be applied later, and would then drop a lock that this session has
-            // reacquired.
+            // A release with an unknown outcome may still be applied later, and would then drop a lock that
+            // this session has reacquired. Switch to a new session to avoid that.
             PendingLockRequest::Unlock if matches!(reply, Reply::Unknown) => self.session = None,
             PendingLockRequest::Create(_) | PendingLockRequest::Unlock => {}
         }

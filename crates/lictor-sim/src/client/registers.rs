@@ -29,7 +29,8 @@ struct LastRead {
     count: u64,
 }
 
-/// A client that operates on registers and counters.
+/// A simulated client that reads, writes and deletes single keys (registers), and increments counter keys
+/// with CAS.
 #[derive(Debug, Default)]
 pub(crate) struct RegisterClient {
     seen: BTreeMap<Bytes, LastRead>,
@@ -181,15 +182,15 @@ impl RegisterClient {
                 }
                 operation.action = Action::Read(seen.value);
                 if pending.stale {
-                    // A stale read is not part of the history, but its result was once current and can be the
-                    // basis of a CAS.
+                    // A stale read need not be linearizable, so leave it out of the checked history. Its
+                    // result was once current, so a later CAS can still use it as the expected value.
                     self.seen.insert(pending.key, seen);
                     return Ok(());
                 }
                 self.seen.insert(pending.key.clone(), seen);
             }
-            // The write failed because the client was wrong about whether the policy exists. Nothing changed,
-            // so only correct that assumption.
+            // The ACL policy write failed because the client was wrong about whether the policy exists. The
+            // server changed nothing, so record no operation and only flip the client's assumption.
             Reply::Done(outcome) if matches!(**outcome, Outcome::Failed(_)) && pending.key == "policy" => {
                 let is_known = self.seen.entry(pending.key).or_default();
                 is_known.value = is_known.value.xor(Some(0));

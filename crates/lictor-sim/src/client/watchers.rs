@@ -6,7 +6,8 @@ use super::ClientContext;
 use crate::check::{CheckResult, ensure};
 use crate::request::{Query, Reply, Request, ResultVersion};
 
-/// The watched targets: single keys, followed by prefixes of different lengths.
+/// The keys and prefixes that blocking queries watch: single keys first, followed by prefixes of different
+/// lengths.
 const WATCHED: [&str; 6] = ["reg/0", "count/5", "lock/0", "reg/", "lock/", ""];
 /// Number of entries at the start of [`WATCHED`] that are single keys.
 const KEYS: usize = 3;
@@ -40,7 +41,8 @@ impl WatchClient {
             let returned = rows.iter().map(|row| (row.key.clone(), row.modify_index));
             ensure(returned.eq(version.iter().cloned()), || {
                 format!(
-                    "blocking query for {:?} returned rows that do not match its reported version",
+                    "blocking query for {:?} returned rows that do not match the keys and modify \
+                     indexes that it reported",
                     WATCHED[target]
                 )
             })?;

@@ -15,15 +15,15 @@ use lictor_raft::{
 use lictor_state::{LoadError, Loader, RowWrite, State, Table};
 use parking_lot::Mutex;
 
-/// The rows and metadata of a checkpoint.
+/// The rows and metadata of a checkpoint, the persisted copy of the state machine.
 #[derive(Debug, Clone, Default)]
 struct CheckpointData {
     meta: MetaRow,
     rows: BTreeMap<(Table, Bytes), Vec<u8>>,
 }
 
-/// An in-memory checkpoint. A clone shares the flushed data and discards unflushed writes, like a process
-/// restarted on the same disk.
+/// An in-memory stand-in for the checkpoint, the persisted copy of the state machine. A clone shares the
+/// flushed data and discards unflushed writes, like a process restarted on the same disk.
 #[derive(Debug, Default)]
 pub(super) struct SimCheckpoint {
     flushed: Arc<Mutex<CheckpointData>>,
@@ -40,8 +40,8 @@ impl Clone for SimCheckpoint {
 }
 
 impl SimCheckpoint {
-    /// Loads the flushed state and membership, and whether that state came from a full install. Returns
-    /// `None` before the first flush.
+    /// Loads the flushed state and membership, and whether that state was written as a whole (from a snapshot
+    /// or at bootstrap) rather than by applying log entries. Returns `None` before the first flush.
     pub(super) fn open(&self) -> Result<Option<(State, ClusterMembership, bool)>, LoadError> {
         let CheckpointData { meta, rows } = &*self.flushed.lock();
         let Some(membership) =

@@ -11,7 +11,7 @@ use lictor_node::Node;
 use lictor_state::State;
 use parking_lot::Mutex;
 
-use super::serve::{CompletedRequest, serve, version};
+use super::request_handlers::{CompletedRequest, serve, version};
 use crate::check::{CheckResult, ensure};
 use crate::request::{Query, Request, ResultVersion};
 
@@ -29,7 +29,7 @@ struct Task {
     future: BoxFuture<'static, ()>,
     wake_state: Arc<TaskWaker>,
     waker: Waker,
-    /// The query and known version, if the task is a blocking query.
+    /// If the task is a blocking query: the query, and the keys and modify indexes that its client last saw.
     watches: Option<(Query, ResultVersion)>,
 }
 
@@ -118,7 +118,8 @@ impl Tasks {
     /// Polls all woken tasks.
     pub(super) fn poll(&mut self) {
         let mut woken = std::mem::take(&mut *self.woken.lock());
-        // Sort the tasks, because tokio's wake order does not depend on the seed.
+        // Poll the woken tasks in ID order. The order in which tokio wakes them is not controlled by the
+        // seed, so it would make runs irreproducible.
         woken.sort_unstable();
         for id in woken {
             let Some(task) = self.all.get_mut(&id) else {

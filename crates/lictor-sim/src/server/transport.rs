@@ -32,9 +32,10 @@ struct TransportState {
     /// The in-flight RPCs, by request ID.
     pending: BTreeMap<u64, oneshot::Sender<Option<Bytes>>>,
     last_request_id: u64,
-    /// For each peer, the time of last contact and the highest cluster version that it supports.
+    /// For each peer, the time of last contact and the highest cluster version (feature level) that its build
+    /// supports.
     last_contact: BTreeMap<u64, (tokio::time::Instant, u32)>,
-    /// The highest cluster version that this server supports.
+    /// The highest cluster version (feature level) that this server's build supports.
     max_version: u32,
 }
 
@@ -47,8 +48,8 @@ impl std::fmt::Debug for TransportState {
 }
 
 impl SimTransport {
-    /// Creates the transport. Request IDs include the incarnation, so responses to an earlier process are
-    /// never matched.
+    /// Creates the transport. Request IDs include `incarnation`, the number of process starts, so that a
+    /// response to an RPC from before a restart never matches a new RPC.
     pub(super) fn new(incarnation: u64, max_version: u32) -> Self {
         Self(Mutex::new(TransportState {
             last_request_id: incarnation << 32,
@@ -146,7 +147,8 @@ impl PeerTransport for SimTransport {
             let rows = tokio::time::timeout(FETCH_TIMEOUT, response).await;
             let Ok(Ok(Some(rows))) = rows else {
                 return Err(io::Error::other(
-                    "the peer timed out, was unreachable or had no snapshot",
+                    "failed to fetch Raft snapshot: the peer timed out, was unreachable or had no \
+                     snapshot",
                 ));
             };
             let received = SnapshotLoader::new(STATE_MAX_BYTES).read(&mut rows.as_ref());

@@ -1,5 +1,5 @@
-//! Commands that write ACL objects. The proposer has already authorized the request and generated the IDs,
-//! secrets and timestamps.
+//! Commands that write ACL objects. The server that proposed the command has already authorized the request
+//! and generated the IDs, secrets and timestamps.
 
 use std::sync::Arc;
 

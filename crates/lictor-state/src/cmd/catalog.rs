@@ -31,8 +31,8 @@ impl Apply<'_> {
             .try_for_each(|check| self.ensure_check(check))
     }
 
-    /// Deregisters a check, a service, or a node with all its services and checks. Does nothing if the target
-    /// does not exist.
+    /// Deregisters a check, a service, or a node with all its services and checks. Does nothing if that
+    /// check, service or node is not registered.
     pub(super) fn deregister(&mut self, deregister: &v1::Deregister) {
         let node = &deregister.node;
         if !deregister.check_id.is_empty() {
@@ -53,8 +53,8 @@ impl Apply<'_> {
             if row.id.is_empty() {
                 row.id.clone_from(&same_name_node.id);
             }
-            // Only the client agent itself sets this field. Preserve it when another client registers a
-            // service on the node.
+            // The `client` field marks the node of a client agent, and only that agent sets it. Preserve it
+            // when an API client registers a service on the node.
             if row.client.is_none() {
                 row.client.clone_from(&same_name_node.client);
             }
@@ -244,8 +244,8 @@ impl Apply<'_> {
         self.mark_dirty(WatchScope::Services, Bytes::new());
     }
 
-    /// Marks the scopes affected by a check as dirty. A service check affects its service, and a node check
-    /// affects all services on the node.
+    /// Records that a health check changed, so that the affected blocking queries wake up. A service check
+    /// affects its service, and a node check affects all services on the node.
     fn check_changed(&mut self, row: &CheckRow) {
         self.state.indexes.checks = self.index;
         self.mark_name_dirty(WatchScope::Node, &row.node);
@@ -264,8 +264,9 @@ impl Apply<'_> {
         }
     }
 
-    /// Sets the index of a service to the current index. If the service has no instances left, drops its
-    /// index instead: reads then fall back to the table index, which is at least as high.
+    /// Sets the blocking-query index of a service to the index of the current command. If the service has no
+    /// instances left, drops its index instead: reads then fall back to the index of the service table, which
+    /// is at least as high.
     pub(super) fn update_service_index(&mut self, folded_name: &[u8]) {
         let name = String::from_utf8_lossy(folded_name);
         let key = Key::name(&name);
@@ -279,7 +280,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Sets the index of a node to the current index, or drops its index if the node was removed.
+    /// Sets the blocking-query index of a node to the index of the current command, or drops it if the node
+    /// was removed.
     pub(super) fn update_node_index(&mut self, folded_name: &[u8]) {
         let name = String::from_utf8_lossy(folded_name);
         let key = Key::name(&name);

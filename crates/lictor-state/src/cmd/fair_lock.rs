@@ -1,11 +1,13 @@
-//! Commands on fair locks, which are granted in log order.
+//! Commands on fair locks: etcd-style FIFO locks with a TTL, which need no session and are granted in Raft
+//! log order.
 //!
-//! The entry with the lowest index in a queue holds the lock. An entry's index is that of the command that
-//! added it, so indexes are unique and never reused.
+//! Each lock has a queue, and the queue entry with the lowest index holds the lock. An entry's index is that
+//! of the command that added it, so indexes are unique and never reused.
 //!
-//! Leases are numbered. A command that expires a lease names its number, so a renewal or grant that is
-//! committed first takes precedence. An entry also counts the requests that have used it, and is treated as
-//! abandoned only when all of them have left without being granted the lock.
+//! A lease is one TTL period of an entry, and leases are numbered. A command that expires a lease names its
+//! number, so a renewal or grant that is committed first takes precedence. An entry also counts the requests
+//! that have used it, and is treated as abandoned only when all of them have left without being granted the
+//! lock.
 //!
 //! # Invariants
 //!
@@ -31,12 +33,13 @@ use crate::composite_key::queue_entry_key;
 use crate::row::IndexedKey;
 use crate::{Effect, QueueLease, QueueOutcome, Table, TableRow, WatchScope};
 
-/// How many joined request IDs an entry remembers for deduplication. This exceeds the number of requests that
-/// are re-proposed at the same time.
+/// Maximum number of request IDs that a shared lock queue entry remembers, so that a retried acquire request
+/// is not counted twice. Fewer requests than this are retried at the same time.
 const JOINED_REQUESTS_MAX: usize = 8;
 
 impl Apply<'_> {
-    /// Adds an entry to the queue of a fair lock, or reuses the entry with the same request ID or value.
+    /// Adds an entry to the queue of a fair lock (etcd-style FIFO lock), or reuses the queue entry with the
+    /// same request ID or value.
     pub(super) fn fair_lock_acquire(&mut self, command: &v1::FairLockAcquire) -> QueueOutcome {
         let queues = &self.state.fair_locks;
         if let Some(existing) = queues
@@ -60,7 +63,7 @@ impl Apply<'_> {
             .and_then(|value| queues.by_value(&command.name, value))
             .cloned()
         {
-            return self.join(&same_value, command);
+            return self.share_entry(&same_value, command);
         }
         let is_first = queues.holder(&command.name).is_none();
         if command.no_wait && !is_first {
@@ -84,7 +87,8 @@ impl Apply<'_> {
         self.put_entry(row);
         let index = self.index;
         if is_first {
-            // On a server that applies this command late, a client may already be waiting for the entry.
+            // Wake the watchers of the new queue entry. If this server applies the command later than the
+            // leader, the API client may already be waiting here for the lock.
             self.mark_entry_dirty(index);
             QueueOutcome::Granted { index }
         } else {
@@ -92,9 +96,9 @@ impl Apply<'_> {
         }
     }
 
-    /// Joins the existing entry with the same value. Renews the entry if it holds the lock; otherwise the
-    /// request waits on it.
-    fn join(&mut self, same_value: &FairLockEntryRow, command: &v1::FairLockAcquire) -> QueueOutcome {
+    /// Handles an acquire request whose value matches an existing lock queue entry. If that entry holds the
+    /// lock, its TTL is restarted; otherwise the request shares the entry's place in the queue.
+    fn share_entry(&mut self, same_value: &FairLockEntryRow, command: &v1::FairLockAcquire) -> QueueOutcome {
         let index = same_value.index;
         if same_value.granted_index > 0 {
             self.renew(same_value, command.ttl_ms, same_value.value.clone());
@@ -119,7 +123,8 @@ impl Apply<'_> {
         QueueOutcome::Waiting { index }
     }
 
-    /// Restarts the lease of an entry, and optionally changes its value.
+    /// Restarts the TTL of an entry in the queue of a fair lock (etcd-style FIFO lock), and optionally
+    /// changes the entry's value.
     pub(super) fn fair_lock_renew(&mut self, renew: &v1::FairLockRenew) -> QueueOutcome {
         let found = match self.find_entry(&renew.name, renew.index, renew.value.as_ref()) {
             Ok(found) => found,
@@ -139,8 +144,9 @@ impl Apply<'_> {
         QueueOutcome::Done
     }
 
-    /// Starts a new lease. Renewing a held lock also increments the request count: the renewing client knows
-    /// that it holds the lock, so the entry must not be evicted as abandoned when the other requests leave.
+    /// Starts a new lease (TTL period) for a lock queue entry. Renewing a held lock also increments the
+    /// entry's request count: the renewing client knows that it holds the lock, so the entry must not be
+    /// evicted as abandoned when the other requests leave.
     fn renew(&mut self, old: &FairLockEntryRow, ttl_ms: u64, value: Option<Bytes>) {
         let row = FairLockEntryRow {
             value,
@@ -152,7 +158,8 @@ impl Apply<'_> {
         self.put_entry(row);
     }
 
-    /// Removes an entry, whether it holds the lock or is waiting.
+    /// Removes an entry from the queue of a fair lock (etcd-style FIFO lock), whether the entry holds the
+    /// lock or is waiting.
     pub(super) fn fair_lock_release(&mut self, release: &v1::FairLockRelease) -> QueueOutcome {
         match self.find_entry(&release.name, release.index, release.value.as_ref()) {
             Ok(found) => {
@@ -164,8 +171,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Removes the listed entries that have not changed since the leader saw them, then grants the affected
-    /// locks.
+    /// Removes the lock queue entries that the leader found expired or abandoned, unless they have been
+    /// renewed or reused since. Then grants each affected lock to its next waiter.
     pub(super) fn evict_queue_entries(&mut self, command: &v1::EvictQueueEntries) -> QueueOutcome {
         let mut affected = BTreeSet::new();
         for entry in &command.entries {
@@ -189,7 +196,8 @@ impl Apply<'_> {
         QueueOutcome::Done
     }
 
-    /// Removes the names of fair locks that became idle at or before index `up_to`.
+    /// Forgets the fair locks (etcd-style FIFO locks) whose queues have been empty since index `up_to` or
+    /// earlier.
     pub(super) fn reap_fair_locks(&mut self, up_to: u64) -> QueueOutcome {
         let idle = self.state.fair_locks.idle.iter();
         let due: Vec<Bytes> = idle
@@ -244,7 +252,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Removes the idle marker of a fair lock, because the lock is in use again or its name is being reaped.
+    /// Removes the row that records since when a lock's queue has been empty, because the lock is in use
+    /// again or is being garbage collected.
     fn clear_idle_marker(&mut self, name: &Bytes) {
         if self.state.fair_locks.idle.remove(name).is_some() {
             self.record_delete(Table::QueueFree, Bytes::copy_from_slice(name));

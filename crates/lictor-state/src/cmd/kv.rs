@@ -85,11 +85,13 @@ impl Apply<'_> {
 
     /// Deletes all keys under a prefix (Consul's `delete-tree` operation).
     ///
-    /// One prefix tombstone replaces all older tombstones under the prefix. The empty prefix needs none: its
-    /// index is the table index, and the tombstone horizon is raised instead.
+    /// One tombstone for the whole prefix replaces all older tombstones under it. The empty prefix needs no
+    /// tombstone, because listing it returns the index of the whole KV table. Instead, all deletions up to
+    /// this index are marked as no longer known.
     pub(super) fn kv_delete_tree(&mut self, prefix: &Bytes) {
         let before = self.state.kv.rows.clone();
-        // The callback does not read the rows. With a million keys, most reads would be cache misses.
+        // The callback deliberately ignores the removed rows: with a million keys, reading each row would
+        // mostly cause cache misses.
         let removed = self.state.kv.rows.remove_prefix(prefix, |_| {});
         if removed == 0 {
             return;
@@ -100,7 +102,8 @@ impl Apply<'_> {
         self.record_delete_prefix(Table::Kv, prefix);
         self.drop_tombstones_under(prefix);
         if prefix.is_empty() {
-            // All earlier deletion history is discarded immediately.
+            // Deleting all keys drops every tombstone and leaves no new one, so record that deletions up to
+            // this index are no longer known.
             self.state.indexes.tombstone_horizon = self.index;
         } else {
             let tombstone = IndexedKey::new(prefix, self.index);
@@ -115,9 +118,9 @@ impl Apply<'_> {
         self.effects.dirty.push(Dirty::Tree(prefix.clone()));
     }
 
-    /// Removes the keys under `prefix` from the index of held keys. `before` is the KV table before the
-    /// deletion, in which the prefix had `count` rows. Scans either the held keys or the deleted rows,
-    /// whichever set is smaller.
+    /// Removes the keys under `prefix` from the secondary index of locked keys. `before` is the KV table
+    /// before the deletion, in which the prefix had `count` rows. Scans either the locked keys or the deleted
+    /// rows, whichever set is smaller.
     fn unindex_held_keys(&mut self, prefix: &[u8], before: &Tree<KvRow>, count: usize) {
         const SESSION_BYTES: usize = 16;
         let held = &self.state.kv.held;
@@ -199,8 +202,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Removes all tombstones and prefix tombstones up to and including index `up_to`, and raises the
-    /// tombstone horizon to the highest index removed.
+    /// Removes all key and prefix tombstones up to and including index `up_to`. Records the highest removed
+    /// index as the tombstone horizon, up to which deletions are no longer known.
     pub(super) fn reap_tombstones(&mut self, up_to: u64) {
         let due = self
             .state
@@ -228,8 +231,8 @@ impl Apply<'_> {
         self.state.indexes.tombstone_horizon = self.state.indexes.tombstone_horizon.max(horizon);
     }
 
-    /// Updates the index of held keys when the lock holder changes. Session IDs are compared exactly as the
-    /// client sent them, including case.
+    /// Updates the secondary index of locked keys when the lock holder changes. Session IDs are compared
+    /// exactly as the client sent them, including case.
     fn update_lock_holder(&mut self, key: &[u8], from: Option<&str>, to: Option<&str>) {
         if from == to {
             return;

@@ -15,8 +15,9 @@ use crate::{ApplyError, Effect, Table, TableRow};
 impl Apply<'_> {
     /// Acquires a lock (Consul's `acquire` operation) and returns whether it succeeded.
     ///
-    /// `checked_at` is the index up to which the leader had taken lock-delays into account. A lock-delay that
-    /// was set after that index makes the acquisition fail.
+    /// Only the leader times lock-delays, so it checks them before it proposes the command. `checked_at` is
+    /// the index of the state that it checked. A lock-delay that was set after that index makes the
+    /// acquisition fail.
     pub(super) fn kv_lock(
         &mut self,
         key: &Bytes,
@@ -29,7 +30,8 @@ impl Apply<'_> {
             return Ok(false);
         }
         self.check_session(session)?;
-        // The holder may reacquire the lock. Any other session must not bypass the lock queue.
+        // The holder may reacquire the lock. Any other session gets a free lock only if no session is queued
+        // for it.
         let can_acquire = match self.state.kv.rows.get(key).and_then(KvRow::session) {
             Some(holder) => holder == session,
             None => self.state.kv.lock_waiters.queue(key).next().is_none(),

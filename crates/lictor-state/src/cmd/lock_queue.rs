@@ -74,7 +74,8 @@ impl Apply<'_> {
         Ok(Outcome::Queue(QueueOutcome::Waiting { index: self.index }))
     }
 
-    /// Removes a waiter that its client has abandoned. Does nothing if the entry is not in a KV lock queue.
+    /// Removes a waiter from the queue for a KV lock after its API client has stopped waiting. Does nothing
+    /// if `entry` names no such waiter.
     pub(super) fn evict_lock_waiter(&mut self, entry: &QueueEntryRef) {
         if let Some(row) = self
             .state
@@ -87,7 +88,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Removes all waiters of a session that is being invalidated.
+    /// Removes a session that is being invalidated from all lock queues in which it waits.
     pub(super) fn remove_session_waiters(&mut self, session: SessionId) {
         for row in self.state.kv.lock_waiters.by_session(session, None) {
             self.remove_waiter(&row);
@@ -145,7 +146,8 @@ impl Apply<'_> {
         self.author = releaser;
     }
 
-    /// Returns the write details of a lock that was just acquired.
+    /// Returns the `ModifyIndex` and `LockIndex` of a key whose lock was just acquired, for the response to
+    /// the client.
     fn grant_details(&self, key: &[u8]) -> KvWriteDetails {
         let row = self.state.kv.rows.get(key);
         KvWriteDetails {

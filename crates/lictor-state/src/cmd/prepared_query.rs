@@ -10,8 +10,8 @@ use super::Apply;
 use crate::{ApplyError, Table, TableRow, WatchScope};
 
 impl Apply<'_> {
-    /// Creates or updates a prepared query with the ID that the proposer chose. The name must be unique, and
-    /// the session, if set, must exist.
+    /// Creates or updates a prepared query with the ID given in the command. The name must be unique, and the
+    /// session, if set, must exist.
     pub(super) fn query_set(&mut self, set: &v1::PreparedQuerySet) -> Result<bool, ApplyError> {
         let missing = || ApplyError::Other("missing prepared query".to_owned());
         let row = set

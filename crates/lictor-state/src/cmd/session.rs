@@ -9,15 +9,15 @@ use lictor_proto::v1::SessionRow;
 
 use super::Apply;
 use crate::composite_key::Key;
-use crate::table_groups::bound_checks;
+use crate::kv_and_catalog_tables::bound_checks;
 use crate::{ApplyError, Effect, Table, TableRow, WatchScope};
 
 /// The check status that invalidates dependent sessions.
 pub(super) const CRITICAL: &str = "critical";
 
 impl Apply<'_> {
-    /// Creates a session with the ID, TTL and lock-delay that the proposer chose. The session's node and
-    /// checks must be registered, and no check may be critical.
+    /// Creates a session with the ID, TTL and lock-delay given in the command. The session's node and checks
+    /// must be registered, and no check may be critical.
     pub(super) fn session_create(&mut self, row: &SessionRow) -> Result<bool, ApplyError> {
         let id = SessionId::from_slice(&row.id).ok_or(ApplyError::MissingSession)?;
         if self.state.sessions.get(&id.0).is_some() {

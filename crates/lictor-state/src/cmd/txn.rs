@@ -26,7 +26,8 @@ pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
     })
 }
 
-/// Returns the position of the operation at which the encoded read results would exceed `max_bytes`, if any.
+/// Returns the position of the first transaction operation at which the total encoded size of the read
+/// results would exceed `max_bytes`, if any.
 pub(crate) fn txn_first_oversized_read(state: &State, txn: &Txn, max_bytes: usize) -> Option<usize> {
     let mut bytes = 0;
     txn.ops.iter().position(|op| {

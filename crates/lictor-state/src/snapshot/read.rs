@@ -34,7 +34,7 @@ pub enum DecodeStatus {
     More,
     /// The trailer has been read and verified.
     Done {
-        /// The number of bytes at the end of the last push that are not part of the stream.
+        /// The number of bytes that followed the end of the snapshot in the last chunk passed to `push`.
         unused: usize,
     },
 }
@@ -55,7 +55,7 @@ pub struct Decoder {
     rows: [u64; TABLES.len()],
     /// The number of tables in the stream's format.
     table_count: usize,
-    /// The table number of the previous row.
+    /// The table number of the previous row, used to reject tables that are out of order.
     table: u32,
     uncompressed_bytes: u64,
     limit_bytes: u64,

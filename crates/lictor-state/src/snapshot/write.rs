@@ -11,14 +11,14 @@ use super::{
     BASELINE_FORMAT, FORMAT, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES,
     VALUE_TAG, table_count,
 };
-use crate::codec::{encode_kv, encoded_kv_len};
+use crate::row_codec::{encode_kv, encoded_kv_len};
 use crate::tree::Tree;
 use crate::{KvRow, State, Table};
 
-/// Computes one shard of the size of the stream that [`write()`] would produce, without writing it.
+/// Computes part of the size of the stream that [`write()`] would produce, without writing it.
 ///
-/// The results for the shards `0..shard_count` add up to the total size. Each shard compresses only its own
-/// frames, so the shards can run on separate threads.
+/// The frames are divided into `shard_count` shards, and this call compresses only the frames of `shard`, so
+/// the shards can run on separate threads. The results for all shards add up to the total size in bytes.
 ///
 /// # Errors
 ///
@@ -47,8 +47,8 @@ pub fn measure(state: &State, meta: &MetaRow, shard: usize, shard_count: usize) 
 /// Writes a snapshot of `state` to `out`. `meta` is [`State::meta`] plus the fields that the caller adds,
 /// such as the membership and the cluster ID.
 ///
-/// This blocks on `out` and buffers one frame at a time. Call it with a clone of the published state, on a
-/// thread that may block.
+/// This blocks on `out` and buffers one frame at a time. Call it with a clone of the latest applied state, on
+/// a thread that may block.
 ///
 /// # Errors
 ///

@@ -7,11 +7,12 @@ use smallvec::SmallVec;
 
 use super::Row;
 use super::node::{Child, Inserted, LEAF_ROWS, Split};
-use super::separators::shortest_separator;
+use super::separator_keys::shortest_separator;
 
 #[derive(Clone)]
 pub(super) struct Leaf<R> {
-    /// One hash byte per row. Positions past the last row are unused.
+    /// A one-byte hash of each row's key, which lookups compare before the full key. Positions past the last
+    /// row are unused.
     hashes: [u8; LEAF_ROWS],
     rows: SmallVec<[R; LEAF_ROWS]>,
 }

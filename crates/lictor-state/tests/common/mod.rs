@@ -49,7 +49,7 @@ impl Harness {
         }
     }
 
-    /// Applies a queue command and returns its outcome.
+    /// Applies a command on a lock's wait queue and returns its outcome.
     pub(crate) fn apply_queue(&mut self, command: &Command) -> QueueOutcome {
         match self.apply(command) {
             Outcome::Queue(outcome) => outcome,
@@ -257,7 +257,8 @@ pub(crate) fn expire_lock_delay(key: &str, set_index: u64) -> Command {
 }
 
 pub(crate) fn session_id(number: u8) -> SessionId {
-    // The ID contains hex letters, so that its uppercase form differs.
+    // Use bytes whose hex form contains letters, so that tests can use an uppercase spelling of the session
+    // ID that differs from the lowercase one.
     SessionId([0xa0 | number; 16])
 }
 
@@ -372,7 +373,7 @@ pub(crate) fn key_of(write: &RowWrite) -> Bytes {
     }
 }
 
-/// A simulated checkpoint, built by applying the row writes of every command.
+/// A simulated on-disk copy of the state, built by applying the row writes of every command.
 #[derive(Default)]
 pub(crate) struct SimCheckpoint(BTreeMap<(Table, Bytes), Vec<u8>>);
 

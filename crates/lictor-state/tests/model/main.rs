@@ -40,7 +40,7 @@ struct Row {
 #[derive(Debug, Clone, Default)]
 struct Model {
     index: u64,
-    /// The author of the command that is being applied.
+    /// The ACL token and time recorded in the command that is being applied.
     author: Option<Author>,
     kv: BTreeMap<Vec<u8>, Row>,
     tombstones: BTreeMap<Vec<u8>, u64>,
@@ -518,8 +518,8 @@ impl Model {
                 }
                 Some(true)
             }
-            // These commands are not generated. A restore needs a snapshot, and the others have their own
-            // tests.
+            // The test never generates the following commands. A restore needs a snapshot, and the others
+            // have their own tests.
             Command::AclSet(_)
             | Command::AclDelete(_)
             | Command::AclBootstrap(_)
@@ -659,7 +659,7 @@ fn changed(table: &str, before: &Rows, after: &Rows) -> BTreeSet<Bytes> {
         .collect()
 }
 
-/// Checks that every change is reported as dirty and, except in transactions, that no unchanged key is.
+/// Checks that watchers are notified of every changed key and, except in transactions, of no unchanged key.
 fn assert_dirty_is_exact(command: &Command, before: &Rows, harness: &Harness) -> Result<(), TestCaseError> {
     let after = rows(&harness.state);
     let keys = changed("kv", before, &after);
@@ -789,7 +789,8 @@ proptest! {
         let (mut one, mut other) = (Harness::default(), Harness::default());
         for (at, command) in commands.iter().enumerate() {
             one.apply(command);
-            // The second state is cloned before every command, and is dumped and reloaded midway.
+            // Cloning a state, or dumping and reloading it, must not affect the results. The second state is
+            // cloned before every command and reloaded midway.
             let shared = other.state.clone();
             other.apply(command);
             drop(shared);

@@ -102,7 +102,7 @@ fn prepared_query() -> impl Strategy<Value = Command> {
     )
 }
 
-/// Generates any command. Half of the commands that support an author get one.
+/// Generates any command. Half of the commands that can record an author (ACL token and time) get one.
 pub(crate) fn command() -> impl Strategy<Value = Command> {
     (command_without_author(), 0u8..4).prop_map(|(mut command, author)| {
         if author > 1 {

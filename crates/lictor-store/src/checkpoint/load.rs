@@ -16,8 +16,8 @@ use super::open::to_store_error;
 use crate::{FORMAT, StoreError};
 
 const READAHEAD_BYTES: usize = 2 << 20;
-/// The maximum number of KV partitions. Having more partitions than CPUs keeps all CPUs busy until near the
-/// end.
+/// The maximum number of key ranges into which the KV table is split for parallel loading. Having more ranges
+/// than CPUs keeps all CPUs busy until near the end.
 const PARTITIONS_MAX: usize = 8;
 
 /// A key range with an inclusive start and an exclusive end. `None` means unbounded.
@@ -133,8 +133,8 @@ impl CheckpointReader<'_> {
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let Some(column) = self.db.cf_handle(table.name()) else {
-            // Tables that were added after cluster version 0 are only created when their first row is
-            // written.
+            // A missing table is corruption only if every build creates it. Tables that newer builds added
+            // are created when their first row is written.
             return if table.is_baseline() {
                 Err(self.corrupt(format!("table {} is missing from the checkpoint", table.name())))
             } else {

@@ -17,13 +17,14 @@ use crate::{MANIFEST_PREALLOCATION_BYTES, StoreError};
 /// The total size of the memtables. The node normally flushes before this limit, so RocksDB rarely flushes on
 /// its own. After the disk has been full, RocksDB resumes only once this much space is free.
 pub(super) const MEMTABLES_BYTES: usize = 32 << 20;
-/// The block cache only holds index blocks during startup, because the checkpoint is not read afterwards.
+/// The size of RocksDB's block cache. It is small because it only holds index blocks during startup; the
+/// checkpoint is not read afterwards.
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
-/// Blocks are large because rows are only scanned sequentially. This means fewer index entries and longer
-/// reads.
+/// The size of an SST block. Rows are only scanned sequentially, so large blocks are best: they mean fewer
+/// index entries and longer reads.
 const BLOCK_BYTES: usize = 32 << 10;
-/// SST files are small enough that their boundaries split the keys into similar partitions for parallel
-/// loading.
+/// The target size of an SST file. It is small enough that file boundaries split the keys into ranges of
+/// similar size for parallel loading.
 const FILE_BYTES: u64 = 16 << 20;
 
 /// Opens or creates the checkpoint database, and returns whether it already existed. If it did, compaction of

@@ -443,7 +443,8 @@ fn rows_in_multiple_sst_files_are_all_loaded() {
     assert_same(&opened.state, &harness.state);
 }
 
-/// Runs in a child process, on a 24 MB file system in a private mount namespace.
+/// Tests that a full disk is reported and that writes resume once space is freed. The test reruns itself in a
+/// child process, on a 24 MB file system in a private mount namespace.
 #[test]
 fn full_disk_is_reported_and_writes_succeed_after_space_is_freed() {
     const TEST: &str = "checkpoint::tests::full_disk_is_reported_and_writes_succeed_after_space_is_freed";
@@ -463,7 +464,8 @@ fn full_disk_is_reported_and_writes_succeed_after_space_is_freed() {
         .status()
         .is_ok_and(|status| status.success())
     {
-        // The line that `lictor_tests::skip` prints: a single write, which the test harness does not capture.
+        // Report the skipped test in the format of `lictor_tests::skip`. Write directly to stderr, in one
+        // call, so that the test harness does not capture the line.
         let line = format!("\nSKIPPED {TEST}: needs root to mount a file system\n");
         std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
         return;
@@ -482,7 +484,7 @@ fn full_disk_is_reported_and_writes_succeed_after_space_is_freed() {
         "{}",
         String::from_utf8_lossy(&outcome.stderr)
     );
-    // The child also succeeds if `TEST` matches no test.
+    // The child process also exits successfully if `TEST` matches no test, so check that one test really ran.
     let stdout = String::from_utf8_lossy(&outcome.stdout);
     assert!(stdout.contains(" 1 passed;"), "{stdout}");
 }
@@ -650,7 +652,8 @@ fn crash_during_install_leaves_the_old_or_the_new_state() {
     harness.apply(&set("old", "1"));
     harness.store.flush().unwrap();
 
-    // Crash before activation: first with an incomplete new checkpoint, then with a complete one.
+    // Simulate a crash before the new checkpoint becomes current: first while it is incomplete, then after it
+    // is complete.
     std::fs::create_dir(root.path().join("state-1")).unwrap();
     std::fs::write(root.path().join("state-1/000001.sst"), "half").unwrap();
     drop(harness);
@@ -662,9 +665,9 @@ fn crash_during_install_leaves_the_old_or_the_new_state() {
     assert_eq!(keys(&harness.state), ["old"]);
     assert!(!root.path().join("state-1").exists());
 
-    // Crash after activation, before the old checkpoint is removed.
+    // Simulate a crash after the new checkpoint has become current, but before the old one is removed.
     let checkpoint = harness.store.write_new_checkpoint(&other_state(), None).unwrap();
-    current::activate(&base, &checkpoint.path).unwrap();
+    current_dir::activate(&base, &checkpoint.path).unwrap();
     drop(checkpoint);
     drop(harness);
     harness = Harness::open(&base);

@@ -1,4 +1,5 @@
 //! Scans RocksDB's WAL files for sync markers, including those past the corrupt data at which RocksDB stops.
+//! A sync marker starts a write batch and records the highest Raft log index that was already durable.
 //!
 //! A WAL file is a sequence of 32 KiB blocks, each of which holds fragments. A fragment consists of a masked
 //! CRC-32C (4 bytes), the payload length (2), the type (1), the log number (4) and the payload. Integers are
@@ -19,7 +20,8 @@ const BLOCK_BYTES: usize = 32 << 10;
 const FRAGMENT_HEADER_BYTES: usize = 11;
 const BATCH_HEADER_BYTES: usize = 12;
 const PUT: u8 = 1;
-/// The number of bytes at the start of a batch that is enough to contain the sync marker.
+/// The number of bytes to read from the start of each write batch. They are enough to contain the batch's
+/// first put, which records the highest synced Raft log index.
 const BATCH_PREFIX_BYTES: usize = 128;
 
 /// Fragment types: 5 is a complete batch, 6 is the first fragment of a batch, 7 is a middle fragment and 8 is
@@ -28,7 +30,7 @@ const FULL: u8 = 5;
 const FIRST: u8 = 6;
 const LAST: u8 = 8;
 
-/// A sync marker found at the start of a batch.
+/// A sync marker (a record of the highest synced Raft log index) found at the start of a RocksDB write batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct WalMarker {
     /// The first sequence number of the batch.
@@ -36,8 +38,8 @@ pub(super) struct WalMarker {
     pub(super) mark: SyncMark,
 }
 
-/// Returns all readable sync markers in the WAL files of `directory`. The result is empty if the directory
-/// does not exist.
+/// Returns all readable sync markers (records of the highest synced Raft log index) in the WAL files of
+/// `directory`. The result is empty if the directory does not exist.
 pub(super) fn sync_markers(directory: &Path, key: &[u8]) -> io::Result<Vec<WalMarker>> {
     let mut found = Vec::new();
     for (number, path) in files(directory)? {
@@ -115,7 +117,7 @@ fn parse_marker(batch: &[u8], key: &[u8]) -> Option<WalMarker> {
     let (header, rest) = batch.split_first_chunk::<BATCH_HEADER_BYTES>()?;
     let sequence = u64::from_le_bytes(*header.first_chunk()?);
     let rest = rest.strip_prefix(&[PUT])?;
-    // Both lengths are below 128, so each varint is one byte.
+    // The key and the value are each shorter than 128 bytes, so each length varint is one byte.
     let (&key_len, rest) = rest.split_first()?;
     let rest = rest
         .strip_prefix(key)

@@ -1,4 +1,5 @@
-//! Bootstrap checks and the join procedure of a Raft-KV-Demo node.
+//! Startup checks and the join procedure of `lictor raft-kv-demo`, which emulates the flags and HTTP API of
+//! Raft-KV-Demo, a separate Raft-based KV server.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// The initial and the maximum backoff between join attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// Checks that the flags are consistent with the node's existing data. `members` is the stored membership, if
-/// any.
+/// Checks that the `-bootstrap`, `-join` and `-id` flags are consistent with each other and with the data
+/// directory. `members` is the stored cluster membership, if any.
 pub(super) fn check(config: &RuntimeConfig, node: &Node, members: Option<&[u8]>) -> anyhow::Result<()> {
     let Some(demo) = &config.raft_kv_demo else {
         return Ok(());

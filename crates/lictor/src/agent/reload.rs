@@ -8,7 +8,7 @@ use lictor_peer::Peers;
 
 use super::listeners::{self, TlsConfigSender};
 use super::startup::StartContext;
-use super::{cluster, run};
+use super::{cluster_setup, run};
 
 /// The components that a reload updates, and the configuration with which they were started.
 pub(super) struct Reloader<'a> {
@@ -46,16 +46,17 @@ impl<'a> Reloader<'a> {
     /// Returns a one-line error if a definition or certificate is invalid. In that case no setting is
     /// changed.
     pub(super) async fn apply(&self, mut config: RuntimeConfig) -> anyhow::Result<()> {
-        // The Raft-KV-Demo settings come from flags and not from the configuration sources, so keep them.
+        // The settings of the `raft-kv-demo` command come from its own flags, which a reload does not read
+        // again, so keep the current ones.
         config.raft_kv_demo.clone_from(&self.context.config.raft_kv_demo);
         let definitions = run::definitions(&config)?;
         let tls = listeners::tls(&config)?;
-        let peer_security = cluster::certificates(&config)?;
+        let peer_security = cluster_setup::certificates(&config)?;
         self.agent
             .reload(definitions, config.node_meta.clone(), run::tokens(&config))
             .await
             .context("failed to reload service and check definitions")?;
-        // No step after this point can fail.
+        // No step after this point can fail, so a reload is never applied partially.
         self.context.log_level.set(config.log.level);
         self.node.set_slow_threshold(config.log.slow_threshold);
         self.http
@@ -68,7 +69,8 @@ impl<'a> Reloader<'a> {
         match (&self.tls_sender, tls) {
             (Some(tls_sender), Some(tls)) => drop(tls_sender.send_replace(tls)),
             (None, None) => {}
-            // HTTPS can be enabled or disabled only at startup.
+            // HTTPS can be enabled or disabled only at startup, so report this change as one that requires a
+            // restart.
             _ => keys.push("tls.https.cert_file".to_owned()),
         }
         let renewed = match (&self.peers, peer_security) {

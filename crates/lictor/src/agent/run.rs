@@ -14,11 +14,11 @@ use lictor_proto::RaftId;
 use lictor_store::{DataDir, DirIdentity};
 use tokio::task::JoinHandle;
 
-use super::cluster::{self, PendingServer};
+use super::cluster_setup::{self, PendingServer};
 use super::listeners::TlsConfigSender;
 use super::reload::Reloader;
 use super::startup::StartContext;
-use super::{backend, listeners, raft_kv_demo};
+use super::{listeners, raft_kv_demo, storage_backend};
 use crate::lifecycle::{Leave, LogFile, Monitors};
 
 /// Free space that is required before writes to the audit log resume after a failure.
@@ -29,7 +29,7 @@ const REGISTER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs a server or a client agent until a shutdown is requested.
 pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     let config = &context.config;
-    backend::check(config)?;
+    storage_backend::check(config)?;
     let audit = audit(config)?;
     lictor_agent::umask::restrict_to_owner();
     let new_identity = || generate_identity(config);
@@ -83,7 +83,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     }
     tokio::task::spawn_blocking(move || node.stop())
         .await
-        .context("failed to stop the Raft pipeline")?;
+        .context("failed to stop the Raft, log and apply threads")?;
     if let Some(peers) = peers {
         peers.stop().await;
     }
@@ -97,13 +97,14 @@ async fn is_sole_leader(node: &Node, config: &RuntimeConfig) -> anyhow::Result<b
         return Ok(false);
     }
     let read = node.read(Consistency::Default).await;
-    // Check again, because the log may have added members that the checkpoint did not have.
+    // Check again that this server is the only voter. The read waited for the Raft log to be replayed, which
+    // may have added members that the stored state did not have.
     if !is_alone() {
         return Ok(false);
     }
     anyhow::ensure!(
         !node
-            .has_other_leader(&cluster::configured_join_addresses(config))
+            .has_other_leader(&cluster_setup::configured_join_addresses(config))
             .await,
         "stale data directory: it dates from when this server was the only member, but another \
          server now leads the cluster; move the directory away and restart this server"
@@ -122,8 +123,8 @@ async fn run_client(
 ) -> anyhow::Result<()> {
     let config = &context.config;
     let agent_config = agent_config(context, dir)?;
-    let me = lictor_agent::node_row(&cluster::identity(config, dir), &agent_config);
-    let (node, peers) = cluster::start_client(config, dir, me)?;
+    let me = lictor_agent::node_row(&cluster_setup::identity(config, dir), &agent_config);
+    let (node, peers) = cluster_setup::start_client(config, dir, me)?;
     node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config)?;
     let registering = agent.clone();
@@ -196,7 +197,7 @@ async fn serve_until_stop(
             reload = control.reload_requested() => {
                 let outcome = reloader.apply(reload.config).await;
                 let outcome = outcome.map_err(|error| format!("{error:#}"));
-                // The requester may have disconnected.
+                // Ignore a send error: the API client that requested the reload may have disconnected.
                 let _ = reload.done.send(outcome);
             }
         }
@@ -205,7 +206,7 @@ async fn serve_until_stop(
 
 fn generate_identity(config: &RuntimeConfig) -> DirIdentity {
     let new_uuid = || uuid::Uuid::new_v4().to_string();
-    // Raft ID 0 is invalid. `max` maps that one value in 2^64 to 1.
+    // Raft ID 0 is invalid, so use 1 in the unlikely case that the random number is 0.
     let raft_id = RaftId(uuid::Uuid::new_v4().as_u64_pair().1.max(1));
     DirIdentity {
         node_id: config.node_id.clone().unwrap_or_else(new_uuid),
@@ -298,8 +299,8 @@ fn audit(config: &RuntimeConfig) -> anyhow::Result<Option<Audit>> {
                 let file = file.with_context(error_context)?;
                 let mut was_full = false;
                 Box::new(move |text| {
-                    // After a failed write, keep failing until there is enough free space. Otherwise short
-                    // records could fit while longer ones still fail.
+                    // After a failed write to the audit log, keep failing until there is enough free disk
+                    // space. Otherwise short audit records would be written while longer ones are still lost.
                     if was_full {
                         file.check_free_space(AUDIT_RESUME_FREE_BYTES)?;
                     }
@@ -377,7 +378,8 @@ fn limits(config: &RuntimeConfig) -> Limits {
     }
 }
 
-/// Converts the request rate limits, which apply to all clients combined.
+/// Converts the configured request rate limits to the HTTP server's type. They apply to all API clients
+/// combined.
 fn request_limits(limits: config::RequestLimits) -> lictor_http::RequestLimits {
     lictor_http::RequestLimits {
         mode: match limits.mode {

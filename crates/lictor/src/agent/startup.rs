@@ -50,7 +50,7 @@ impl StartContext {
             tracing::info!(address = %listen, "serving HTTPS");
         }
         if let Some(socket) = std::env::var_os("NOTIFY_SOCKET")
-            && let Err(error) = lifecycle::notify::ready(&socket)
+            && let Err(error) = lifecycle::systemd_notify::ready(&socket)
         {
             tracing::warn!(%error, "failed to notify systemd that the agent is ready");
         }
@@ -99,7 +99,8 @@ pub(crate) fn run(mut sources: ConfigSources) -> ExitCode {
     exit_code(config.and_then(|config| try_run(sources, config)))
 }
 
-/// Runs the agent as a Raft-KV-Demo node. Returns the same exit codes as [`run`].
+/// Runs the agent for `lictor raft-kv-demo`, which emulates a node of the separate Raft-KV-Demo KV server.
+/// Returns the same exit codes as [`run`].
 pub(crate) fn run_demo(args: RaftKvDemoArgs) -> ExitCode {
     exit_code(
         args.into_sources()

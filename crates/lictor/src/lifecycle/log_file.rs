@@ -15,7 +15,8 @@ use rustix::fs::Access;
 #[derive(Debug)]
 pub(crate) struct LogFile {
     settings: LogFileSettings,
-    /// Used as the file's creation time if the file system does not record one.
+    /// The time at which this value was created. It stands in for the file's creation time if the file system
+    /// does not record one.
     started: SystemTime,
 }
 
@@ -27,7 +28,7 @@ impl LogFile {
     /// Returns an I/O error if the path is not a regular file or cannot be opened for appending.
     pub(crate) fn open(settings: LogFileSettings) -> io::Result<Self> {
         if fs::metadata(&settings.path).is_ok_and(|metadata| !metadata.is_file()) {
-            return Err(io::Error::other("not a regular file"));
+            return Err(io::Error::other("the log file path is not a regular file"));
         }
         let file = Self {
             settings,

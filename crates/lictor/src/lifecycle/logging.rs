@@ -22,7 +22,8 @@ pub(crate) struct LogLevelHandle(reload::Handle<LevelFilter, Registry>);
 impl LogLevelHandle {
     /// Sets the minimum level of the messages that are logged.
     pub(crate) fn set(&self, level: LevelFilter) {
-        // This fails only if the subscriber has been dropped, at process exit.
+        // Ignore the error: changing the level fails only if the tracing subscriber has been dropped, at
+        // process exit.
         let _ = self.0.modify(|current| *current = level);
     }
 }

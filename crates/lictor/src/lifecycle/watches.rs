@@ -61,7 +61,8 @@ fn client(config: &RuntimeConfig, watch: &WatchConfig) -> Result<Client, ClientE
             ));
         }
     };
-    // Skip verification, because the agent's certificate does not have to be valid for a loopback address.
+    // Skip TLS certificate verification, because the watch connects to this agent, whose certificate does not
+    // have to be valid for a loopback address.
     let env = |name: &str| (name == "LICTOR_HTTP_SSL_VERIFY").then(|| "false".into());
     Client::new(Endpoint::resolve(&options, &env)?)
 }

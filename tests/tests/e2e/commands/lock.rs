@@ -238,8 +238,8 @@ fn semaphore_enforces_its_limit() -> Result<()> {
             "{output}"
         );
         assert_eq!((one.wait()?.0, two.wait()?.0), (Some(0), Some(0)));
-        // Consul's CLI leaks its session after a timeout. Holders that exit at the same time may also each
-        // leave the cleanup of the key to another.
+        // Check the cleanup only for Lictor's CLI. Consul's CLI leaks its session after a timeout, and
+        // semaphore holders that exit simultaneously may each expect another to delete the key.
         if program.path == lictor_tests::binary()? {
             assert_eq!(server.get("/v1/kv/sem/?recurse")?.status, 404);
             assert_eq!(server.get("/v1/session/list")?.json()?, json!([]));

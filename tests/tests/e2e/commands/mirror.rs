@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::{Cli, RunningCommand, TIMEOUT};
 
-/// A source server, an empty target server, and the CLI configured for the target.
+/// The two servers of a `lictor mirror` test, a source and an empty target, and the CLI configured for the
+/// target.
 struct MirrorFixture {
     source: Server,
     target: Server,
@@ -54,7 +55,7 @@ impl MirrorFixture {
         Ok(output)
     }
 
-    /// Waits until the target has the same keys as the source.
+    /// Waits until the mirror's target server has the same keys as its source server.
     fn await_in_sync(&self) -> Result<()> {
         wait_until("the target to have the same keys as the source", TIMEOUT, || {
             Ok((keys(&self.source)? == keys(&self.target)?).then_some(()))
@@ -222,7 +223,7 @@ fn target_keys_are_kept_when_source_loses_its_keys() -> Result<()> {
     mirror.signal(Signal::INT)?;
     let (_, output, _) = mirror.wait()?;
     assert_eq!(keys(&fixture.target)?, copied, "{output}");
-    // Advance the source to an index that the first mirror cannot have seen.
+    // Advance the source server's index beyond any that the previous mirror process saw.
     fixture.source.put("/v1/kv/brief", "")?;
     fixture.source.delete("/v1/kv/brief")?;
     let index = fixture.source.get("/v1/kv/?recurse")?.index()?;
@@ -264,7 +265,8 @@ fn target_keys_are_kept_when_source_loses_its_keys() -> Result<()> {
         "{output}"
     );
     assert_eq!(keys(&fixture.target)?, copied);
-    // The replacement is still detected after its index has passed the old one.
+    // The mirror must still detect that the source cluster was replaced after the new cluster's index has
+    // passed the old cluster's.
     for number in 0..index {
         fixture.source.put("/v1/kv/only", number.to_string())?;
     }
@@ -299,7 +301,8 @@ fn mirror_rejects_configurations_that_would_harm_the_target() -> Result<()> {
     }
     assert_eq!(fixture.source.get("/v1/kv/lictor-mirror/?recurse")?.status, 404);
 
-    // Mirror one prefix to another next to the target's own keys, excluding a sub-prefix.
+    // Mirror one source prefix to a different prefix on a target server that has keys of its own, and exclude
+    // a sub-prefix.
     let extra_args = [
         "-from-prefix=app/",
         "-to-prefix=copy/",
@@ -355,7 +358,8 @@ fn token_with_partial_read_access_is_rejected() -> Result<()> {
         let output = fixture.failure(extra_args)?;
         assert!(output.contains("cannot read all keys"), "{output}");
     }
-    // Responses to anonymous requests do not report that results were filtered by ACLs.
+    // Without a token, the mirror cannot detect hidden keys, because responses to anonymous requests do not
+    // report ACL filtering. It must therefore reject the cutover.
     put(
         "acl/token/00000000-0000-0000-0000-000000000002",
         r#"{"Policies": [{"Name": "app"}]}"#,
@@ -401,7 +405,7 @@ fn proxy_serves_more_clients_than_source_connection_limit() -> Result<()> {
     for client in &mut clients {
         assert_eq!(client.get("/v1/kv/00000")?.status, 200);
     }
-    // Even a forced cutover moves the proxy's clients to the target.
+    // Even a forced cutover makes the mirror's proxy forward its clients to the target cluster.
     assert!(
         fixture
             .output(&["-force", "-switch"])?

@@ -59,7 +59,7 @@ fn only_valid_signatures_are_accepted() {
     let keys = [Key::read(&signer.pem).expect("public key should parse")];
     let (header, claims) = (json!({ "alg": "ES256", "kid": "any" }), json!({ "sub": "bob" }));
     let token = signer.sign(&header, &claims);
-    let verify = |token: &str| keys::claims(token, &keys, &[]);
+    let verify = |token: &str| signing_keys::claims(token, &keys, &[]);
 
     assert_eq!(verify(&token), Some(claims.clone()));
     assert_eq!(verify(&other.sign(&header, &claims)), None);
@@ -90,8 +90,8 @@ fn unlisted_algorithm_is_rejected() {
     let keys = [Key::read(&signer.pem).expect("public key should parse")];
     let token = signer.sign(&json!({ "alg": "ES256" }), &json!({}));
 
-    assert!(keys::claims(&token, &keys, &[Algorithm::ES256]).is_some());
-    assert!(keys::claims(&token, &keys, &[Algorithm::RS256]).is_none());
+    assert!(signing_keys::claims(&token, &keys, &[Algorithm::ES256]).is_some());
+    assert!(signing_keys::claims(&token, &keys, &[Algorithm::RS256]).is_none());
 }
 
 #[test]
@@ -119,7 +119,8 @@ fn time_claims_are_validated_with_leeway() {
             "issued in the future",
             "issued in the future",
         ),
-        // With only one time claim, the leeways determine the validity period.
+        // If a JWT has only one time claim, the missing `exp` or `nbf` is derived from it with
+        // `ExpirationLeeway` or `NotBeforeLeeway`.
         (json!({ "exp": 1005 }), "", ""),
         (json!({ "exp": 1100 }), "", "not valid yet"),
         (json!({ "exp": 1300 }), "not valid yet", "not valid yet"),

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::OutputArgs;
-use crate::args::client::ClientArgs;
+use crate::args::connection::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthMethodCommand {

@@ -29,7 +29,8 @@ const OPTIONAL_LABELS: [&str; 8] = [
 ];
 /// Labels that are omitted from list output.
 const DETAIL_LABELS: [&str; 3] = ["MaxTokenTTL", "TokenLocality", "TokenNameFormat"];
-/// The label and formatter for each kind of grant that a token or role can have.
+/// The label and formatter for each list attached to a token or role: policies, roles, identities and
+/// templated policies.
 const GRANT_FORMATTERS: [(&str, GrantFormatter); 5] = [
     ("Policies", link),
     ("Roles", link),
@@ -112,8 +113,8 @@ pub(super) fn print_expanded_token(
     let mut text = format_fields(kind, row, args, "") + "Policies:\n";
     let elements = |value: &Value| value.as_array().cloned().unwrap_or_default();
     for policy in elements(policies) {
-        // The synthetic policy of an identity has a generated name, so only its description says where it
-        // comes from.
+        // Print the description too: the policy generated for a service or node identity has a meaningless
+        // name, and only its description names the identity.
         let _ = writeln!(text, "\tPolicy Name: {}", format_value(&policy, "Name"));
         for label in ["ID", "Description"] {
             let _ = writeln!(text, "\t\t{label}: {}", format_value(&policy, label));

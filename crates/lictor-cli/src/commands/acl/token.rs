@@ -3,7 +3,7 @@
 use lictor_client::{ApiRequest, Client};
 use serde_json::{Map, Value};
 
-use super::{AclObjectKind, CommandError, CommandResult, Ui, fields, grants, output};
+use super::{AclObjectKind, CommandError, CommandResult, Ui, attachments, fields, output};
 use crate::args::acl::{
     TokenCloneArgs, TokenCommand, TokenCreateArgs, TokenIdArgs, TokenReadArgs, TokenUpdateArgs,
 };
@@ -73,7 +73,8 @@ async fn read(args: &TokenReadArgs, ui: &mut Ui<'_>) -> CommandResult {
     };
     let expanded = args.expanded == Some(true);
     if expanded && id == "self" {
-        // The server expands a token only when it is requested by accessor ID.
+        // The server expands a token only when it is requested by accessor ID, so look up the ID of `self`
+        // first.
         id = KIND.id_of(&fetch(&id, false, &mut client).await?).to_owned();
     }
     let row = Value::Object(fetch(&id, expanded, &mut client).await?);
@@ -108,10 +109,10 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     if args.local == Some(true) {
         row.insert("Local".to_owned(), true.into());
     }
-    let grants = grants::from_args(&args.grants, &args.roles, &mut client).await?;
-    grants::require_any(&KIND, &grants)?;
+    let grants = attachments::from_args(&args.grants, &args.roles, &mut client).await?;
+    attachments::require_any(&KIND, &grants)?;
     for (field, new) in grants {
-        grants::add(&mut row, field, new);
+        attachments::add(&mut row, field, new);
     }
     let written = KIND.create(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
@@ -120,9 +121,9 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
 async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.output.client)?;
     let id = required_id(&args.target, &mut client).await?;
-    let grants = grants::from_args(&args.grants, &args.roles, &mut client).await?;
+    let grants = attachments::from_args(&args.grants, &args.roles, &mut client).await?;
     let (appended, appended_roles) = args.append.into_parts();
-    let appended = grants::from_args(&appended, &appended_roles, &mut client).await?;
+    let appended = attachments::from_args(&appended, &appended_roles, &mut client).await?;
     let mut row = fetch(&id, false, &mut client).await?;
     row.extend(fields([("Description", args.description)]));
     let merge = [
@@ -135,8 +136,8 @@ async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
         if !new.is_empty() && merge != Some(true) {
             row.remove(field);
         }
-        grants::add(&mut row, field, new);
-        grants::add(&mut row, field, appended);
+        attachments::add(&mut row, field, new);
+        attachments::add(&mut row, field, appended);
     }
     let written = KIND.update(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)

@@ -77,7 +77,7 @@ impl Bundle {
             .map_err(write_error(&path))
     }
 
-    /// Records that a target could not be captured, and the reason.
+    /// Records that one kind of data, such as `metrics`, could not be captured, and the reason.
     pub(super) fn record_missing(&mut self, name: &str, reason: String) {
         self.missing.insert(name.to_owned(), Value::String(reason));
     }

@@ -7,7 +7,8 @@ use lictor_proto::go_compat;
 use super::{CommandError, CommandResult, Ui, missing_key};
 use crate::args::kv::PutArgs;
 
-/// The kind of write. If several flags are set, the first matching variant takes precedence, as in Consul.
+/// The kind of write that `kv put` performs. If several of `-cas`, `-acquire` and `-release` are set, the
+/// first in that order wins, as in Consul.
 enum PutMode {
     Cas,
     Acquire,

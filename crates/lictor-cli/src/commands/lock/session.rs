@@ -65,7 +65,8 @@ impl Session {
         let _ = self.renewal.alive.clone().changed().await;
     }
 
-    /// Polls the session until a server responds with success or a 4xx status.
+    /// Waits until the cluster is available again, by reading the session until a server responds with
+    /// success or a 4xx status.
     pub(super) async fn wait_for_server(&self, client: &mut Client) {
         let path = format!("session/info/{}", self.id);
         loop {

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::OutputFormat;
-use crate::args::node::ClientOnlyArgs;
+use crate::args::agent_admin::ConnectionOnlyArgs;
 use crate::args::operator::{AutopilotCommand, SetConfigArgs, StateArgs};
 
 const CONFIG_PATH: &str = "operator/autopilot/configuration";
@@ -55,7 +55,7 @@ pub(super) async fn run(command: AutopilotCommand, ui: &mut Ui<'_>) -> CommandRe
     }
 }
 
-async fn get_config(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+async fn get_config(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let found: Result<Map<String, Value>, _> =
         ui.client(&args.client)?.fetch(ApiRequest::get(CONFIG_PATH)).await;
     let settings =

@@ -4,7 +4,7 @@ use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
-use crate::args::node::ClientOnlyArgs;
+use crate::args::agent_admin::ConnectionOnlyArgs;
 use crate::args::operator::{RaftCommand, RemovePeerArgs, TransferLeaderArgs};
 use crate::commands::table::print_table;
 
@@ -37,7 +37,7 @@ pub(super) async fn run(command: RaftCommand, ui: &mut Ui<'_>) -> CommandResult 
     }
 }
 
-async fn list_peers(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+async fn list_peers(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let found: Result<RaftConfiguration, _> =
         client.fetch(ApiRequest::get("operator/raft/configuration")).await;

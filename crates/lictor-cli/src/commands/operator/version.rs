@@ -1,10 +1,11 @@
-//! Implements `operator version`, which shows the cluster version and the version of each server.
+//! Implements `operator version`, which shows the version of each server and the cluster version, the feature
+//! level that all servers support.
 
 use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandResult, Ui};
-use crate::args::node::ClientOnlyArgs;
+use crate::args::agent_admin::ConnectionOnlyArgs;
 use crate::commands::query_failed;
 use crate::commands::table::print_table;
 
@@ -23,7 +24,7 @@ struct ServerVersion {
     level: u32,
 }
 
-pub(super) async fn run(args: &ClientOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+pub(super) async fn run(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let response = client.fetch(ApiRequest::get("operator/version")).await;
     let VersionReport { level, servers } = response.map_err(query_failed)?;

@@ -17,10 +17,12 @@ use crate::commands::signals::ShutdownSignals;
 
 /// Delay before retrying after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for uploading the last segment of the backup log when the agent stops saving.
+/// Timeout for uploading the last segment of the backup log (the saved Raft entries) when the snapshot agent
+/// exits or loses its lock.
 const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// A failure within this time after startup is fatal, because it probably means a misconfiguration. A standby
-/// agent that takes over later must survive transient errors.
+/// Period after startup in which a failed snapshot makes the snapshot agent exit, because the cause is
+/// probably a misconfiguration. After this period, an agent that takes over the lock must survive transient
+/// errors.
 const FAIL_FAST_PERIOD: Duration = Duration::from_secs(60);
 
 struct SnapshotAgent {
@@ -145,7 +147,8 @@ impl SnapshotAgent {
     async fn save(&mut self, ui: &mut Ui<'_>) -> CommandResult {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = since_epoch.as_nanos();
-        // Save the snapshot even if its backup log cannot be started.
+        // Keep a failure to open the backup log for later, because the snapshot must be saved even without
+        // its log.
         let mut log = match &mut self.log {
             Some(log) => log.open_log(id).await,
             None => Ok(()),
@@ -180,13 +183,15 @@ impl SnapshotAgent {
     /// Closes the backup log after a failure. The records written so far remain usable.
     async fn close_log(&mut self) {
         if let Some(log) = &mut self.log {
-            // Ignore this error, because the original failure is the one that is reported.
+            // Ignore a failure to close the log, because the caller reports the earlier failure that led
+            // here.
             let _ = log.close().await;
         }
     }
 }
 
-/// Streams the backup log until an error occurs. Never returns if no log is active.
+/// Copies the server's committed Raft entries into the backup log until an error occurs. Never returns if no
+/// backup log is open.
 async fn stream_log(log: &mut Option<BackupLogWriter>) -> CommandError {
     match log {
         Some(log) if log.is_active() => log.run().await,

@@ -18,26 +18,28 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use indicatif::ProgressBar;
-use lictor_archive::log::{BackupLogPosition as LogPlace, Decoder, MAGIC};
+use lictor_archive::log::{BackupLogPosition, Decoder, MAGIC};
 use lictor_client::{ApiRequest, Client, ClientError, ResponseStream};
 use tokio::time::{sleep, timeout};
 
 use super::CommandError;
 use super::storage::{SnapshotDestination, SnapshotStorage, log_name, object_key, scratch_error};
 
-/// Age at which a segment with entries is uploaded. `IDLE_SEGMENT_MAX_AGE` applies to a segment without
-/// entries.
+/// Age at which a backup log segment that contains Raft entries is uploaded to S3. `IDLE_SEGMENT_MAX_AGE`
+/// applies to a segment without entries.
 const SEGMENT_MAX_AGE: Duration = Duration::from_secs(10);
 const IDLE_SEGMENT_MAX_AGE: Duration = Duration::from_secs(60);
-/// Size at which a segment is uploaded regardless of its age, in bytes.
+/// Size at which a backup log segment is uploaded to S3 regardless of its age, in bytes.
 const SEGMENT_MAX_BYTES: usize = 16 << 20;
-/// Failed uploads are retried until the segment reaches this age. Meanwhile the local segment keeps growing.
+/// Maximum age of a backup log segment whose upload to S3 keeps failing. Until then, the upload is retried
+/// and the local segment keeps growing.
 const UPLOAD_RETRY_MAX_AGE: Duration = Duration::from_secs(30 * 60);
-/// Read timeout of the log stream. The server sends a record every few seconds, so silence triggers a
-/// reconnect.
+/// Read timeout of the server's stream of committed Raft entries. The server sends a record every few
+/// seconds, so silence triggers a reconnect.
 const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time for the log stream to reach the index of a new snapshot.
+/// Maximum time for the server's stream of committed Raft entries to reach the index of a newly saved
+/// snapshot.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes the server's log stream to the backup logs of the current snapshots. See the [module
@@ -51,15 +53,15 @@ pub(super) struct BackupLogWriter {
     /// Whether the first record of the current stream, which gives its starting position, has been received.
     has_first_record: bool,
     /// Position of the last record received, and the latest timestamp seen so far.
-    last: Option<(LogPlace, u64)>,
-    /// Open logs: one for the latest snapshot, and one for the snapshot being saved.
+    last: Option<(BackupLogPosition, u64)>,
+    /// Open backup logs: one for the latest snapshot, and one for the snapshot being saved.
     logs: Vec<OpenLog>,
 }
 
 /// A backup log that is open for writing.
 struct OpenLog {
     id: u128,
-    /// Client-visible index at which the log starts.
+    /// Index at which the backup log starts, as API clients see it in `X-Consul-Index`.
     start_index: u64,
     segment: u32,
     file: File,
@@ -82,7 +84,7 @@ impl BackupLogWriter {
         }
     }
 
-    /// Returns `true` if at least one log is open.
+    /// Returns `true` if at least one backup log is open.
     pub(super) fn is_active(&self) -> bool {
         !self.logs.is_empty()
     }
@@ -152,12 +154,14 @@ impl BackupLogWriter {
         Ok(())
     }
 
-    /// Closes the log of a snapshot that failed. The previous snapshot's log continues.
+    /// Closes the backup log of a snapshot that could not be saved. The previous snapshot's backup log
+    /// continues.
     pub(super) fn snapshot_failed(&mut self, id: u128) {
         self.logs.retain(|log| log.id != id);
     }
 
-    /// Streams the log until an error occurs. This method is cancel safe.
+    /// Copies the server's committed Raft entries into the open backup logs until an error occurs. This
+    /// method is cancel safe.
     pub(super) async fn run(&mut self) -> CommandError {
         loop {
             if let Err(failure) = self.step().await {
@@ -174,8 +178,9 @@ impl BackupLogWriter {
         stored
     }
 
-    /// Uploads the segments that are due, then either reconnects or reads one chunk. This method is cancel
-    /// safe: the next call repeats any unfinished work.
+    /// Uploads the backup log segments that are due, then reads one chunk of the server's log stream, or
+    /// reconnects if the stream is closed. This method is cancel safe: the next call repeats any unfinished
+    /// work.
     async fn step(&mut self) -> Result<(), CommandError> {
         if let Err(failure) = self.upload_segments(OpenLog::is_due).await
             && self
@@ -289,8 +294,9 @@ impl OpenLog {
     }
 }
 
-/// Returns the start of a segment: the magic bytes and a marker for the current position.
-fn segment_header(position: &LogPlace, time_ms: u64) -> Vec<u8> {
+/// Returns the header of a backup log segment: the magic bytes, and a marker record with the current log
+/// position and time.
+fn segment_header(position: &BackupLogPosition, time_ms: u64) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     position.write_marker(time_ms, &mut bytes);
     bytes

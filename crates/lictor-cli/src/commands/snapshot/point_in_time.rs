@@ -27,17 +27,20 @@ pub(super) async fn build_snapshot(
         let (Some(snapshot), Some(first)) = (snapshot, log.values().next()) else {
             continue;
         };
-        // Skip a log that has no readable first record.
+        // Skip this backup if the first record of its log is unreadable, because its starting point is then
+        // unknown.
         let Ok(log_start) = lictor_archive::first_restore_point(storage.fetch(first).await?) else {
             continue;
         };
-        // Replay the oldest backup even if it is too new, so that the error can report its snapshot's index.
+        // Skip a backup that starts after the requested index or time. The oldest backup is replayed anyway,
+        // so that the error can report the earliest restorable index.
         if target.is_before(log_start) && backups.peek().is_some() {
             after = Some(log_start);
             continue;
         }
         let source = storage.fetch(&snapshot).await?;
-        // The segments share one file cursor, which works because each is read to its end before the next.
+        // All log segments are read from one temporary file through a shared cursor. This works because
+        // `replay` reads each segment to its end before the next.
         let (segments, lengths) = storage.fetch_all(log.values().map(String::as_str)).await?;
         let log = lengths.into_iter().map(|len| Ok((&segments).take(len)));
         match lictor_archive::replay(source, log, target) {

@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::storage::{SnapshotDestination, SnapshotStorage};
 use super::{CommandError, S3_SCHEME};
-use crate::args::client::ClientArgs;
+use crate::args::connection::ClientArgs;
 use crate::args::s3::{BucketArgs, StoreArgs};
 use crate::args::snapshot::{ScheduleArgs, SnapshotAgentArgs};
 

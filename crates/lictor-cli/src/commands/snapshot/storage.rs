@@ -92,7 +92,8 @@ impl SnapshotDestination {
     /// is 0. Files with an ID after `newest`, written while a clock was ahead, are neither counted nor
     /// deleted.
     pub(super) async fn prune(&mut self, retain: usize, newest: u128) -> Result<(), CommandError> {
-        // With a static name, retention is left to the bucket's versioning.
+        // With a static snapshot name, each upload overwrites the same S3 object, and the bucket's versioning
+        // handles retention.
         if retain == 0 || self.static_name.is_some() {
             return Ok(());
         }

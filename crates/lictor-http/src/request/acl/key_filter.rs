@@ -11,7 +11,7 @@ use super::{AuthzState, RequestAuthorizer};
 /// Checks read permission for keys that are visited in ascending order.
 pub(crate) struct SortedKeyFilter {
     inner: Option<Arc<AuthzState>>,
-    /// `None` if the token could not be resolved, in which case every key is filtered.
+    /// The request's resolved ACL token. `None` if resolution failed, in which case no key is readable.
     resolved: Option<Arc<ResolvedToken>>,
     cursor: ScanCursor,
 }

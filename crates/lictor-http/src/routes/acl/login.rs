@@ -16,7 +16,7 @@ use super::{BODY_MAX_BYTES, check_enabled, delete, tokens};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::decode;
+use crate::wire::json_decode;
 
 fn body_error(cause: &dyn std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("Failed to decode request body: {cause}"))
@@ -24,7 +24,7 @@ fn body_error(cause: &dyn std::fmt::Display) -> ApiError {
 
 async fn body(ctx: &mut RequestContext) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = decode::value(&decode::text(&body)).map_err(|cause| body_error(&cause))?;
+    let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| body_error(&cause))?;
     Object::new(value, "Login").map_err(|cause| body_error(&cause))
 }
 
@@ -103,7 +103,8 @@ async fn issue_token(
     meta: &BTreeMap<String, String>,
 ) -> Result<Reply, ApiError> {
     let node = &ctx.api.node;
-    // The identity provider may have been slow, so wait for up-to-date state.
+    // The auth method or its binding rules may have changed while the identity provider was verifying the
+    // login, so catch up with the leader before applying the rules.
     node.read(Consistency::Default).await?;
     let token = method.new_token(
         &node.view(),

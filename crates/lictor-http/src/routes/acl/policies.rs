@@ -29,7 +29,8 @@ pub(super) struct Policy {
     description: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     rules: Option<String>,
-    /// If the policy has no datacenters, this is `null` in lists and omitted elsewhere.
+    /// The datacenters to which the policy is restricted. If there are none, this is `null` in lists and
+    /// omitted elsewhere.
     #[serde(skip_serializing_if = "Option::is_none")]
     datacenters: Option<Value>,
     hash: String,

@@ -156,7 +156,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         )?,
         service_identities: attachments.services,
         node_identities: attachments.nodes,
-        templates: attachments.templates,
+        templates: attachments.templated_policies,
         ..AclRoleRow::default()
     };
     drop(view);

@@ -101,7 +101,7 @@ fn expand(ctx: &RequestContext, state: &State, row: &AclTokenRow) -> Value {
     let stored = effective.policies.iter().filter_map(|id| state.acl_policy(id));
     let synthetic = RuleSource::attached_to(&effective)
         .filter_map(RuleSource::template)
-        .map(|(template, name, _)| super::templates::synthetic_policy(template, name));
+        .map(|(template, name, _)| super::templated_policies::synthetic_policy(template, name));
     let policies = stored
         .map(|row| json!(super::policies::to_response(row, true)))
         .chain(synthetic);
@@ -432,7 +432,8 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     }
     authorize_write(&ctx)?;
     request.attachments.check(OBJECT_KIND)?;
-    // With `?create`, the token is imported from another cluster, where a login created it.
+    // Only a login may set `AuthMethod`. The exception is `?create`, which imports a token that a login
+    // created in another cluster.
     if id.is_none() && !request.auth_method.is_empty() && !ctx.query().has("create") {
         return Err(ApiError::internal(
             "AuthMethod field is disallowed outside of login",
@@ -463,14 +464,15 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     let row = AclTokenRow {
         service_identities: request.attachments.services,
         node_identities: request.attachments.nodes,
-        templates: request.attachments.templates,
+        templates: request.attachments.templated_policies,
         ..row
     };
     drop(view);
     store_token(&ctx, row, id.is_none()).await
 }
 
-/// Validates an ID that the client chose. Returns `None` if `text` is empty.
+/// Parses and validates an accessor ID or secret ID that the API client chose for a new token. Returns `None`
+/// if `text` is empty.
 fn parse_client_id(text: &str, field: &str) -> Result<Option<Bytes>, ApiError> {
     if text.is_empty() {
         return Ok(None);
@@ -538,7 +540,8 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
     let result = propose(&ctx, Command::AclBootstrap(command)).await;
     result.map_err(|error| if last == 0 { error } else { not_allowed() })?;
     if let Some(file) = reset {
-        // Ignore errors: the reset index in the file is now outdated, so the file has no effect.
+        // Ignore a failure to delete the reset file: this bootstrap changed the reset index, so the file
+        // cannot permit another one.
         let _ = tokio::fs::remove_file(file).await;
     }
     let view = ctx.api.node.view();

@@ -24,7 +24,7 @@ pub(crate) async fn checks(ctx: RequestContext) -> Result<Reply, ApiError> {
     let mut response = BTreeMap::new();
     for row in &rows {
         if filter.matches(&**row)? && authorize_check(&ctx, &row.service_name, Access::Read).is_ok() {
-            response.insert(row.check_id.as_str(), wire::catalog::Check::for_list(row));
+            response.insert(row.check_id.as_str(), wire::catalog_json::Check::for_list(row));
         }
     }
     Ok(Reply::json(&response))
@@ -43,7 +43,8 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     };
     let service = service.as_ref().map_or("", |service| &service.service);
     catalog_acl::authorize_check(&ctx, &ctx.api.node.identity().node, id, service)?;
-    // Also authorize replacing a local check that has not been synced to the catalog yet.
+    // If this registration replaces a local check, the token also needs write permission for the old check,
+    // which may not be in the catalog yet.
     if ctx.api.agent.check(id).is_some() {
         authorize_update(&ctx, id)?;
     }

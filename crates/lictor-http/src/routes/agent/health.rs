@@ -9,7 +9,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::agent::{AgentService, HealthCheck, ServiceStatus};
+use crate::wire::agent_json::{AgentService, HealthCheck, ServiceStatus};
 
 const X_REASON: HeaderName = HeaderName::from_static("x-consul-reason");
 

@@ -64,12 +64,14 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
             "serf_lan": is_server.then(|| lan_stats(&ctx)),
         },
         "Meta": agent.own_node().meta,
-        // Clients expect this field. The values are those of Consul with gRPC disabled.
+        // API clients expect the `xDS` field, although Lictor has no xDS server. The values are those of
+        // Consul with gRPC disabled.
         "xDS": {"SupportedProxies": {}, "Port": -1, "Ports": {"Plaintext": -1, "TLS": -1}},
     })))
 }
 
-/// Builds `Stats.consul`. As in Consul, a client agent reports the number of servers that it knows.
+/// Builds the `Stats.consul` object of `/v1/agent/self`. As in Consul, a client agent reports the number of
+/// servers that it knows.
 fn consul_stats(ctx: &RequestContext, status: &Status) -> Value {
     let node = &ctx.api.node;
     if node.is_client() {
@@ -86,7 +88,7 @@ fn consul_stats(ctx: &RequestContext, status: &Status) -> Value {
     })
 }
 
-/// Builds `Stats.raft`, or returns `None` on a client agent.
+/// Builds the `Stats.raft` object of `/v1/agent/self`, or returns `None` on a client agent.
 fn raft_stats(ctx: &RequestContext, status: &Status) -> Option<Value> {
     let number = |number: u64| number.to_string();
     (!ctx.api.node.is_client()).then(|| {
@@ -108,7 +110,8 @@ fn raft_stats(ctx: &RequestContext, status: &Status) -> Option<Value> {
     })
 }
 
-/// Builds `Stats.runtime`, without the fields that are specific to the Go runtime.
+/// Builds the `Stats.runtime` object of `/v1/agent/self`, without the fields that are specific to the Go
+/// runtime.
 fn runtime_stats() -> Value {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

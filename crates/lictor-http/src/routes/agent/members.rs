@@ -8,7 +8,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::agent::Member;
+use crate::wire::agent_json::Member;
 
 /// ID of the check that reports whether a node is alive.
 const SERF_HEALTH: &str = "serfHealth";
@@ -52,7 +52,8 @@ pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let query = ctx.query();
     let segment = query.non_empty("segment");
-    // Clients that do not use network segments send `_all`.
+    // Accept `?segment=_all`, which API clients send even if they do not use network segments. Any named
+    // segment is an error.
     if segment.is_some_and(|segment| *segment != *"_all") {
         return Err(ApiError::internal(
             "Network segments are not supported in this version of Consul",
@@ -100,7 +101,8 @@ fn all_members(ctx: &RequestContext) -> Vec<Member> {
         .collect()
 }
 
-/// Builds `Stats.serf_lan`. The member count includes members that have failed or left.
+/// Builds the `Stats.serf_lan` object of `/v1/agent/self`. The member count includes members that have failed
+/// or left.
 pub(super) fn lan_stats(ctx: &RequestContext) -> serde_json::Value {
     let members = all_members(ctx);
     let count = |status| {
@@ -199,7 +201,8 @@ fn other_member(ctx: &RequestContext, server: &ServerRow) -> Member {
 /// Builds the member entry for a server, with status alive.
 fn server_member(ctx: &RequestContext, server: &ServerRow) -> Member {
     let mut member = this_member(ctx);
-    // This agent does not know whether the other server bootstrapped on its own.
+    // Drop the `bootstrap` tag copied from this agent's entry: this agent does not know whether the other
+    // server runs with `-bootstrap`.
     member.tags.remove("bootstrap");
     member.name.clone_from(&server.name);
     member.addr.clone_from(&server.address);

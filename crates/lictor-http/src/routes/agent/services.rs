@@ -11,9 +11,9 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking::WaitDeadline;
+use crate::routes::blocking_query::WaitDeadline;
 use crate::routes::catalog_acl;
-use crate::wire::agent::AgentService;
+use crate::wire::agent_json::AgentService;
 
 const X_CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
 
@@ -80,7 +80,8 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     };
     let node = &ctx.api.node.identity().node;
     catalog_acl::authorize_service(&ctx, node, id, &service.name)?;
-    // Also authorize replacing a local service that has not been synced to the catalog yet.
+    // If this registration replaces a local service, the token also needs write permission for the old
+    // service, which may not be in the catalog yet.
     if ctx.api.agent.service(id).is_some() {
         authorize_update(&ctx, id)?;
     }

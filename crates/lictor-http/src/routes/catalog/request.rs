@@ -8,7 +8,7 @@ use crate::wire::catalog_decode::{
     InvalidService, check_row, flag, node_id_error, object, service_error, service_row, string_map,
     unknown_field,
 };
-use crate::wire::decode;
+use crate::wire::json_decode;
 
 /// Parses the body of `/v1/catalog/register`.
 ///
@@ -72,7 +72,7 @@ struct RegisterRequest {
 }
 
 fn fields(body: &[u8]) -> Result<Map<String, Value>, String> {
-    object(decode::value(&decode::text(body))?, "request")
+    object(json_decode::value(&json_decode::text(body))?, "request")
 }
 
 fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
@@ -82,10 +82,10 @@ fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
     for (name, value) in fields(body)? {
         let node = &mut request.node;
         match name.to_ascii_lowercase().as_str() {
-            "id" => node.id = decode::string(value, &name)?,
-            "node" => node.node = decode::string(value, &name)?,
-            "address" => node.address = decode::string(value, &name)?,
-            "datacenter" => node.datacenter = decode::string(value, &name)?,
+            "id" => node.id = json_decode::string(value, &name)?,
+            "node" => node.node = json_decode::string(value, &name)?,
+            "address" => node.address = json_decode::string(value, &name)?,
+            "datacenter" => node.datacenter = json_decode::string(value, &name)?,
             "taggedaddresses" => {
                 (node.tagged_addresses, node.tagged_addresses_null) = string_map(value, &name)?;
             }
@@ -111,10 +111,10 @@ fn decode_deregister(body: &[u8]) -> Result<(Deregister, String), String> {
     let mut datacenter = String::new();
     for (name, value) in fields(body)? {
         match name.to_ascii_lowercase().as_str() {
-            "node" => request.node = decode::string(value, &name)?,
-            "serviceid" => request.service_id = decode::string(value, &name)?,
-            "checkid" => request.check_id = decode::string(value, &name)?,
-            "datacenter" => datacenter = decode::string(value, &name)?,
+            "node" => request.node = json_decode::string(value, &name)?,
+            "serviceid" => request.service_id = json_decode::string(value, &name)?,
+            "checkid" => request.check_id = json_decode::string(value, &name)?,
+            "datacenter" => datacenter = json_decode::string(value, &name)?,
             "address" | "peername" | "token" => {}
             _ => return Err(unknown(&name)),
         }
@@ -151,7 +151,7 @@ fn list(value: Value, field: &str) -> Result<Vec<Value>, String> {
     match value {
         Value::Null => Ok(Vec::new()),
         Value::Array(items) => Ok(items.into_iter().filter(|item| !item.is_null()).collect()),
-        other => Err(decode::type_error(&other, field, "[]object")),
+        other => Err(json_decode::type_error(&other, field, "[]object")),
     }
 }
 

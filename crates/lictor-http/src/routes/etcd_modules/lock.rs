@@ -1,4 +1,5 @@
-//! Handlers for `/mod/v2/lock/NAME`: acquiring, renewing, releasing and reading fair locks.
+//! Handlers for `/mod/v2/lock/NAME`: acquiring, renewing, releasing and reading fair locks (etcd-style FIFO
+//! locks with a TTL).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -18,12 +19,12 @@ use crate::response::reply::Reply;
 use crate::routes::lock_queue;
 use crate::routes::table::HandlerFuture;
 
-/// A timeout of this length or more is treated as infinite and needs no timer.
+/// A lock acquisition timeout of this many seconds or more is treated as infinite and needs no timer.
 const TIMEOUT_MAX_SECONDS: u64 = 10 * 365 * 24 * 60 * 60;
-/// The value returned for a lock holder that has no value.
+/// The placeholder returned as a lock's value if its holder did not set one.
 const NO_VALUE: &[u8] = b"-";
 
-/// Dispatches a fair lock request by method.
+/// Dispatches a `/mod/v2/lock` request by HTTP method.
 pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
     match ctx.verb {
         Verb::Post => Box::pin(async move { into_api_result(acquire(ctx).await) }),
@@ -84,7 +85,8 @@ async fn get(ctx: &RequestContext) -> Result<Reply, ModuleError> {
     holder(ctx, &name, &field).await
 }
 
-/// Returns the lock name from the path, after authorizing `access` to the key of that name.
+/// Returns the lock name from the path, after checking that the token has `access` to the KV key of the same
+/// name. ACL `key` rules also govern these locks.
 pub(super) fn authorized_name(
     ctx: &RequestContext,
     cause: &'static str,
@@ -97,7 +99,8 @@ pub(super) fn authorized_name(
     Ok(Bytes::copy_from_slice(ctx.param()))
 }
 
-/// Parses the `index` parameter. An invalid value becomes 0, which matches no entry.
+/// Parses the `index` parameter, which identifies a lock's holder or one of its waiters. An invalid value
+/// becomes 0, which matches none of them.
 fn index(params: &Params<'_>) -> Option<u64> {
     let number = params.number("index")?;
     Some(
@@ -144,7 +147,7 @@ pub(super) async fn enqueue(
     }
 }
 
-/// Removes a holder or waiter, identified by its index or its value.
+/// Removes a lock's holder or one of its waiters, identified by the request's `index` or value parameter.
 pub(super) async fn remove_entry(
     ctx: &RequestContext,
     name: Bytes,
@@ -180,8 +183,9 @@ pub(super) async fn holder(ctx: &RequestContext, name: &[u8], field: &[u8]) -> R
     }
 }
 
-/// Proposes a command on one queue entry and builds the response. As in etcd, a missing entry that was named
-/// by index is reported with the lock's path and the store's index.
+/// Proposes a command that renews or removes one holder or waiter of a lock, and builds the response. As in
+/// etcd, if the request's `index` matches none of them, the error includes the lock's path and the state
+/// store's index.
 async fn propose_for_entry(
     ctx: &RequestContext,
     command: Command,

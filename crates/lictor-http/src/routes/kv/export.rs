@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lictor_state::{KvRow, State};
 
 use crate::request::acl::{RequestAuthorizer, Resource};
-use crate::response::list::{self, ListWriter};
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 
 /// Renders the keys under `prefix` as a JSON array, formatted like the output of `lictor kv export`.
@@ -24,7 +24,7 @@ pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: RequestAuthorizer
         }
         out
     };
-    list::embedded_json_array("[", end, walk).verbatim()
+    json_list_encoder::embedded_json_array("[", end, walk).verbatim()
 }
 
 fn push(out: &mut Vec<u8>, row: &KvRow) {

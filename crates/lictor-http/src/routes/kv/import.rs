@@ -29,7 +29,7 @@ const CHUNKS_MAX: usize = 8;
 const BATCH_KEYS: usize = 128;
 /// A batch is written once its keys and values reach this size in bytes.
 const BATCH_BYTES: usize = 256 * 1024;
-/// Allowance for the parts of a JSON object other than its value, in bytes.
+/// Maximum size of an imported JSON object apart from its value (the key, flags and JSON syntax), in bytes.
 const OBJECT_SLACK_BYTES: usize = 128 * 1024;
 
 /// One element of the imported array. Unknown fields are ignored, as by `lictor kv import`.
@@ -58,8 +58,8 @@ pub(super) async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     };
     let receiving = body::stream_to(body, ctx.api.limits.body_grace, ctx.route, sender);
     let (received, written) = tokio::join!(receiving, import.write_all(chunks));
-    // A client disconnect also truncates the array. Report the body error first, because it is the root
-    // cause.
+    // If the client disconnects, both receiving the body and parsing the truncated JSON array fail. Report
+    // the receive error, which is the root cause.
     match received.and(written) {
         Ok(()) => Ok(Reply::json_bytes(format!(
             "{{\"Imported\":{}}}",
@@ -138,7 +138,8 @@ impl Import<'_> {
         }
         self.batch_bytes = 0;
         let ops = std::mem::take(&mut self.batch);
-        // Reading the body may have been slow, so check the token again.
+        // The token may have been deleted or lost its permission while the body was being read, so authorize
+        // each batch again.
         self.ctx.authz().refresh()?;
         for op in &ops {
             if let Some(txn_op::Op::Kv(op)) = &op.op {

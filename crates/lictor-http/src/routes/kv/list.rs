@@ -6,13 +6,13 @@ use std::sync::Arc;
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_state::{KvRow, State};
 
-use super::explain;
+use super::explain_param;
 use crate::request::acl::{RequestAuthorizer, Resource, SortedKeyFilter};
-use crate::request::glob::Glob;
-use crate::response::list::{self, ListWriter};
+use crate::request::key_glob::Glob;
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
-use crate::wire::kv::{push_row_with, row_len_bound};
+use crate::wire::kv_json::{push_row_with, row_len_bound};
 
 /// Response header with the `?after` value for the next page. Absent on the last page.
 const X_NEXT: HeaderName = HeaderName::from_static("x-lictor-next");
@@ -24,8 +24,8 @@ const MATCH_SCAN_MAX: usize = 100_000;
 #[derive(Debug, Default)]
 pub(super) struct KvList {
     pub(super) prefix: Vec<u8>,
-    /// Set for `?keys` queries. Each key is truncated after the first separator that follows the prefix; an
-    /// empty separator truncates nothing.
+    /// The separator of a `?keys` query, or `None` if whole KV entries are listed. Each key is truncated
+    /// after the first separator that follows the prefix; an empty separator truncates nothing.
     pub(super) separator: Option<Vec<u8>>,
     /// The list starts after this key.
     pub(super) after: Option<Vec<u8>>,
@@ -41,7 +41,8 @@ impl KvList {
     /// Renders one page, and sets [`X_NEXT`] if more entries may follow.
     pub(super) fn page(self, state: &Arc<State>) -> Reply {
         if self.limit.is_none() && self.matching.is_none() {
-            // Called for its side effect: it sets the filtered-by-ACLs header before the body is streamed.
+            // Called only for its side effect of recording whether ACLs hide any key:
+            // `X-Consul-Results-Filtered-By-ACLs` must be known before the body is streamed.
             self.reader.can_read_any_under(state, &self.prefix);
             return self.reply(state, usize::MAX);
         }
@@ -67,7 +68,7 @@ impl KvList {
     /// Renders the first `count` entries.
     pub(super) fn reply(self, state: &Arc<State>, count: usize) -> Reply {
         let state = Arc::clone(state);
-        list::json_array(async move |mut out: ListWriter| {
+        json_list_encoder::json_array(async move |mut out: ListWriter| {
             let mut remaining = count;
             let mut key_filter = self.reader.sorted_key_filter();
             for (row, name) in self.entries(&state) {
@@ -89,7 +90,8 @@ impl KvList {
         let mut last = None;
         let mut key_filter = self.reader.sorted_key_filter();
         for (_, name) in self.entries(state) {
-            // Skip keys that the token cannot read, because the last key examined is returned to the client.
+            // Skip keys that the token cannot read, because the last key examined is sent to the client as
+            // the next page's cursor and would leak its name.
             if !self.can_read(&mut key_filter, state, name) {
                 continue;
             }
@@ -105,7 +107,8 @@ impl KvList {
 
     fn can_read(&self, keys: &mut SortedKeyFilter, state: &State, name: &[u8]) -> bool {
         match self.separator.as_deref() {
-            // A truncated prefix is visible if the token can read any key under it.
+            // A name that ends with the separator stands for all keys under it. List it if the token can read
+            // any of those keys.
             Some(end) if !end.is_empty() && name.ends_with(end) => {
                 self.reader.can_read_any_under(state, name)
             }
@@ -128,11 +131,12 @@ impl KvList {
         }
         push_row_with(out, row, !self.no_value);
         if self.is_explained {
-            explain::push_author(out, row, state, &self.reader);
+            explain_param::push_author(out, row, state, &self.reader);
         }
     }
 
-    /// Iterates over the rows and the names under which they are listed, yielding each name once.
+    /// Iterates over the KV entries with their listed names: the key, truncated at the `?keys` separator if
+    /// there is one. Yields each name once.
     fn entries<'a>(&'a self, state: &'a State) -> ListIter<'a> {
         let after = self.after.as_deref().map(|after| self.truncate_key(after));
         let rows = match after {
@@ -151,7 +155,8 @@ impl KvList {
         }
     }
 
-    /// Returns the rows that follow the truncated `name` in list order, skipping the keys under it.
+    /// Returns the KV entries that follow, in list order, all keys under `name`, a key prefix that ends with
+    /// the separator.
     fn rows_after<'a>(&'a self, state: &'a State, name: &[u8]) -> Rows<'a> {
         if self.is_reverse {
             return state.kv_list_rev(&self.prefix, Some(name));

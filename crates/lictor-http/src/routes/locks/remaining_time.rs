@@ -1,5 +1,5 @@
-//! Handler for `GET /v1/locks/times`, which returns the remaining time of sessions, lock-delays and fair lock
-//! leases, as tracked by the leader.
+//! Handler for `GET /v1/locks/times`, which returns the time until sessions, lock-delays and fair locks
+//! (etcd-style FIFO locks with a TTL) expire, as tracked by the leader.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -29,7 +29,8 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     Ok(Reply::json_bytes(request.encode_response(&remaining)))
 }
 
-/// The sessions, keys and fair locks that a request names, without duplicates.
+/// The sessions, KV keys and `/mod/v2` fair locks whose time until expiry a request asks for, without
+/// duplicates.
 #[derive(Debug, Default)]
 struct RemainingTimeRequest {
     /// Each session ID as the client spelled it, with its parsed form.
@@ -58,7 +59,7 @@ impl RemainingTimeRequest {
         }
     }
 
-    /// Removes the objects that the request's token may not read.
+    /// Removes the sessions, keys and lock names that the request's token may not read.
     fn readable(mut self, ctx: &RequestContext) -> Self {
         let view = ctx.api.node.view();
         let may_read = |resource: Resource<'_>| ctx.authz().can_read(resource);

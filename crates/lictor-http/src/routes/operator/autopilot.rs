@@ -13,7 +13,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::decode;
+use crate::wire::json_decode;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
 
@@ -49,7 +49,7 @@ async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Operator, Access::Write)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let bad = |cause: String| ApiError::bad_request(format!("Error parsing autopilot config: {cause}"));
-    let value = decode::value(&decode::text(&body)).map_err(bad)?;
+    let value = json_decode::value(&json_decode::text(&body)).map_err(bad)?;
     let autopilot = decode_config(value).map_err(|error| bad(error.to_string()))?;
     let cas = match ctx.query().get("cas") {
         None => None,

@@ -18,7 +18,7 @@ use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::parse_bool;
 use crate::wire::catalog_decode::unknown_field;
-use crate::wire::decode;
+use crate::wire::json_decode;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
 /// Consul's limit for `?relay-factor`. Lictor validates the parameter but does not use it.
@@ -64,7 +64,7 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
         ));
     }
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let key = key_from_body(&decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let key = key_from_body(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     let key = key_bytes(&key).map_err(|offset| {
         let cause = format!("illegal base64 data at input byte {offset}");
         multi_error(&[
@@ -114,7 +114,7 @@ fn is_local_only(ctx: &RequestContext) -> Result<bool, ApiError> {
 
 /// Returns the `Key` field of the request body, or an empty string if it is absent.
 fn key_from_body(body: &str) -> Result<String, String> {
-    match decode::value(body)? {
+    match json_decode::value(body)? {
         Value::Null => Ok(String::new()),
         Value::Object(fields) => {
             let is_known = |name: &&String| {
@@ -127,7 +127,7 @@ fn key_from_body(body: &str) -> Result<String, String> {
             let key = fields
                 .into_iter()
                 .rfind(|(name, _)| name.eq_ignore_ascii_case("key"));
-            decode::string(key.map_or(Value::Null, |(_, value)| value), "keyringArgs.Key")
+            json_decode::string(key.map_or(Value::Null, |(_, value)| value), "keyringArgs.Key")
         }
         other => Err(format!(
             "json: cannot unmarshal {} into Go value of type agent.keyringArgs",
@@ -196,7 +196,8 @@ fn multi_error(lines: &[String]) -> ApiError {
     ApiError::internal(text)
 }
 
-/// Aggregates the servers' responses into the LAN or WAN keyring.
+/// Aggregates the servers' lists of installed keys into the LAN or WAN entry of the
+/// `GET /v1/operator/keyring` response.
 fn summarize<'a>(responses: &[KeyringResponse], datacenter: &'a str, wan: bool) -> KeyringSummary<'a> {
     let mut keyring = KeyringSummary {
         wan,
@@ -292,7 +293,7 @@ mod tests {
         assert!(check(&unresponsive[..1], "dc1").is_ok());
     }
 
-    /// The expected offsets were recorded from Consul.
+    /// The byte offsets expected in the base64 errors were recorded from Consul's responses.
     #[test]
     fn invalid_base64_reports_go_offset() {
         assert_eq!(key_bytes("!!!"), Err(0));

@@ -1,5 +1,5 @@
 //! Handler for `GET /v1/operator/version`, which returns each server's Lictor version and the cluster version
-//! that all of them support.
+//! (the feature level that all servers support).
 
 use serde_json::{Value, json};
 

@@ -19,14 +19,15 @@ use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::query_meta::QueryMeta;
 use crate::wire;
 
-/// Number of results searched for the `near` node, as in Consul.
+/// Number of leading results that are searched for an instance on the `near` node, to move it to the front.
+/// Consul uses the same limit.
 const NEAR_DEPTH: usize = 10;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ExecuteResponse<'a> {
     service: &'a str,
-    nodes: Vec<wire::catalog::ServiceHealth<'a>>,
+    nodes: Vec<wire::catalog_json::ServiceHealth<'a>>,
     #[serde(rename = "DNS")]
     dns: &'a Dns,
     datacenter: &'a str,
@@ -142,14 +143,14 @@ struct Instance<'a> {
 }
 
 impl Instance<'_> {
-    fn to_service_health(&self) -> wire::catalog::ServiceHealth<'_> {
-        wire::catalog::ServiceHealth {
-            node: wire::catalog::Node::from_row(self.node),
-            service: wire::catalog::Service::for_list(self.service),
+    fn to_service_health(&self) -> wire::catalog_json::ServiceHealth<'_> {
+        wire::catalog_json::ServiceHealth {
+            node: wire::catalog_json::Node::from_row(self.node),
+            service: wire::catalog_json::Service::for_list(self.service),
             checks: self
                 .checks
                 .iter()
-                .map(|check| wire::catalog::Check::for_list(check))
+                .map(|check| wire::catalog_json::Check::for_list(check))
                 .collect(),
         }
     }

@@ -19,15 +19,16 @@ use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-/// Streams the log from its current end, or from the entry after `?from`. Responds with 410 if the log cannot
-/// be resumed from that index.
+/// Streams committed Raft log entries, starting at the current end of the log or after the log index in
+/// `?from`. Responds with 410 if the log cannot be resumed from that index.
 pub(super) async fn stream_log(ctx: &RequestContext) -> Result<Reply, ApiError> {
     let from = ctx.query().non_empty("from").map(|from| {
         let index = go_compat::parse_uint(from.as_bytes());
         index.map_err(|_| kv_extensions::invalid_param("from", from.as_bytes(), "not a valid index"))
     });
     let from = from.transpose()?.map(LogIndex);
-    // Catch up first, because the stream does not include entries committed before it starts.
+    // Catch up with the leader first. The stream starts at the end of this server's log, which could
+    // otherwise lag behind the cluster.
     ctx.read_barrier(ctx.read_options()?.consistency).await?;
     let slot = ctx.api.streams.acquire()?;
     let shutdown = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;

@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 use crate::wire::catalog_decode::{
     check_row, node_id_error, node_row, object, service_error, service_row, unknown_field,
 };
-use crate::wire::decode::{self, Text};
+use crate::wire::json_decode::{self, Text};
 
 /// A decoded transaction.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub(super) struct TxnRequest {
 }
 
 impl TxnRequest {
-    /// Returns the index and key of each lock operation.
+    /// Returns the position within the transaction and the key of each `lock` operation.
     pub(super) fn lock_keys(&self) -> Vec<(usize, Bytes)> {
         let lock = |(at, op): (usize, &v1::TxnOp)| match &op.op {
             Some(Op::Kv(op)) if op.verb() == KvVerb::Lock => Some((at, op.key.clone())),
@@ -59,14 +59,15 @@ impl TxnRequest {
 ///
 /// Returns the text to report after `Failed to parse body: `.
 pub(super) fn decode(body: &[u8], datacenter: &str) -> Result<TxnRequest, String> {
-    let text = decode::text(body);
-    let members = decode::first::<Option<Vec<Option<OpMembers<'_>>>>>(&text)?.unwrap_or_default();
+    let text = json_decode::text(body);
+    let members = json_decode::first::<Option<Vec<Option<OpMembers<'_>>>>>(&text)?.unwrap_or_default();
     let mut request = TxnRequest {
         count: members.len(),
         ..TxnRequest::default()
     };
     for member in members.into_iter().flatten() {
-        // If an operation has several members, the first in the order below is used.
+        // If an operation object has more than one of `KV`, `Node`, `Service` and `Check`, only the first one
+        // tested below is used.
         if let Some(op) = member.kv {
             request.writes |= op.verb.is_some_and(kv_writes);
             request.push(op.validate());
@@ -263,7 +264,7 @@ fn node_op(member: Map<String, Value>, datacenter: &str) -> Result<CatalogOp, St
     let mut row = node_row(Map::new())?;
     for (name, value) in member {
         match name.to_ascii_lowercase().as_str() {
-            "verb" => verb = decode::string(value, &name)?,
+            "verb" => verb = json_decode::string(value, &name)?,
             "node" => row = node_row(object(value, &name)?)?,
             _ => return Err(unknown_field(&name)),
         }
@@ -297,8 +298,8 @@ fn service_op(member: Map<String, Value>) -> Result<CatalogOp, String> {
     let mut row = service_row(Map::new())?;
     for (name, value) in member {
         match name.to_ascii_lowercase().as_str() {
-            "verb" => verb = decode::string(value, &name)?,
-            "node" => node = decode::string(value, &name)?,
+            "verb" => verb = json_decode::string(value, &name)?,
+            "node" => node = json_decode::string(value, &name)?,
             "service" => row = service_row(object(value, &name)?)?,
             _ => return Err(unknown_field(&name)),
         }
@@ -336,7 +337,7 @@ fn check_op(member: Map<String, Value>) -> Result<CatalogOp, String> {
     let mut row = v1::CheckRow::default();
     for (name, value) in member {
         match name.to_ascii_lowercase().as_str() {
-            "verb" => verb = decode::string(value, &name)?,
+            "verb" => verb = json_decode::string(value, &name)?,
             "check" => row = check_row(object(value, &name)?)?,
             _ => return Err(unknown_field(&name)),
         }

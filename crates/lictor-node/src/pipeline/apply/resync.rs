@@ -23,13 +23,13 @@ use tokio::sync::oneshot;
 use crate::pipeline::apply::{ApplyWork, ApplyWorker};
 use crate::pipeline::checkpoint::{CheckpointWork, InstallRequest, InstallSource};
 
-/// The phase of a resync.
+/// The phase of a resync, which replaces the local state with that of another server.
 #[derive(Debug, Default)]
 pub(super) enum ResyncPhase {
     /// No resync is in progress.
     #[default]
     None,
-    /// The state is being fetched. Holds the work that arrived in the meantime.
+    /// Another server's state is being fetched. Holds the apply work that arrived in the meantime.
     Paused(Vec<ApplyWork>),
     /// The fetched state includes all entries up to this index, so they are skipped.
     Skipping(LogIndex),
@@ -67,7 +67,8 @@ impl ApplyWorker {
     /// Installs the fetched state and processes the buffered work.
     pub(super) fn handle_resynced_state(&mut self, state: State) {
         if state.applied().0 < self.consumed {
-            // The state was requested by an earlier resync, which a Raft snapshot has superseded.
+            // Ignore an outdated state: it was requested by an earlier resync, which a Raft snapshot has
+            // superseded.
             return;
         }
         let ResyncPhase::Paused(buffered) = &mut self.resync else {
@@ -121,7 +122,7 @@ impl ApplyWorker {
             source: InstallSource::Resync,
         };
         self.send_to_checkpoint(CheckpointWork::Install(Box::new(install)), 1);
-        // Publish the new state before lifting the quarantine, so that no read sees the corrupt one.
+        // Make the new state visible before allowing reads again, so that no read sees the corrupt one.
         self.replica.view.store(Arc::new(self.state.clone()));
         self.end_quarantine();
         self.publish();
@@ -131,8 +132,8 @@ impl ApplyWorker {
         );
     }
 
-    /// Cancels the resync, because a Raft snapshot replaces the state. The quarantine ends once that snapshot
-    /// is installed.
+    /// Cancels the resync, because a Raft snapshot replaces the state. Reads are allowed again once that
+    /// snapshot is installed.
     pub(super) fn cancel_resync(&mut self) {
         if let ResyncPhase::Paused(buffered) = std::mem::take(&mut self.resync) {
             let entries = buffered.into_iter().filter_map(|work| match work {

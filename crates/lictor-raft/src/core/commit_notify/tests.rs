@@ -1,7 +1,7 @@
 use lictor_proto::{LogIndex, Term};
 use raft::eraftpb::MessageType;
 
-use crate::core::harness::TestCluster;
+use crate::core::test_cluster::TestCluster;
 use crate::{Input, LogPosition, Status};
 
 #[test]

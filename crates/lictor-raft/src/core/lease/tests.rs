@@ -1,11 +1,12 @@
 use lictor_proto::{LogIndex, RaftId};
 use raft::eraftpb::{Message, MessageType};
 
-use crate::core::harness::{TestCluster, config};
+use crate::core::test_cluster::{TestCluster, config};
 use crate::log::SplitMix;
 use crate::{Config, Input, MemberChange, MonoTime, Output, PeerMessage, ProposalId, ReadId};
 
-/// The election timeout of 15 ticks of 20 ms, minus one tick, minus 10%.
+/// The expected duration of the leader lease: the election timeout (15 ticks of 20 ms), minus one tick, minus
+/// 10% for clock drift.
 const LEASE_MS: u64 = 300 - 20 - 30;
 
 #[test]
@@ -13,8 +14,8 @@ fn lease_is_election_timeout_minus_one_tick_and_drift_margin() {
     assert_eq!(Config::new(RaftId(1), 1).lease_ms(), LEASE_MS);
 }
 
-/// A voter with shorter ticks than the leader releases its vote sooner, so the lease must not grow with the
-/// leader's tick.
+/// A voter with a shorter tick interval than the leader's may vote for another candidate sooner, so the lease
+/// must not grow with the leader's tick interval.
 #[test]
 fn longer_ticks_do_not_extend_the_lease_and_still_renew_it() {
     for factor in [1, 2, 5, 10] {
@@ -317,7 +318,8 @@ fn lease_ends_at_each_applied_conf_change() {
     cluster.input(1, Input::ChangeMembers { id, changes, context });
     cluster.ticks(1);
     assert!(cluster.has_lease(1));
-    // Hold back a round that was sent before the change is applied.
+    // Delay any heartbeats sent before the membership change is applied, so that they arrive after the lease
+    // has ended.
     cluster.ticks(3);
     let held = std::mem::take(&mut cluster.network);
 

@@ -1,7 +1,7 @@
 use lictor_proto::{LogIndex, RaftId};
 use raft::eraftpb::MessageType;
 
-use crate::core::harness::{ApplyWork, TestCluster, config};
+use crate::core::test_cluster::{ApplyWork, TestCluster, config};
 use crate::{Input, LogPosition, ReplicationState};
 
 /// Returns a cluster in which member 3 was isolated while the others wrote 100 entries and compacted their

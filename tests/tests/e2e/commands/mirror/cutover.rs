@@ -1,4 +1,5 @@
-//! Cutover with active clients, and migration of the catalog, prepared queries and ACLs.
+//! Cutover of `lictor mirror` from the source to the target cluster while clients are active, and migration
+//! of the catalog, prepared queries and ACLs.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -177,7 +178,8 @@ fn cutover_under_load_loses_no_writes_or_locks() -> Result<()> {
         mirror.signal(Signal::INT)?;
         let (code, output, _) = mirror.wait()?;
         assert_eq!(code, Some(0), "{output}");
-        // After a restart the mirror keeps proxying to the target, and no longer needs the source.
+        // After a restart, the mirror keeps proxying clients to the target cluster, and no longer needs the
+        // source cluster.
         fixture.source.pause()?;
         let mirror = fixture.start(&[&format!("-listen={addr}")])?;
         wait_until("the restarted proxy to accept requests", TIMEOUT, || {

@@ -1,0 +1,771 @@
+//! The agent's local state: registered services and checks, check status, and timers. This module does no I/O
+//! and reads no clock; time is a parameter.
+//!
+//! ```text
+//! registrations, TTL updates, check results ──> LocalState ──> IDs to sync, IDs to persist
+//!                                                   │
+//!                            one timer heap: TTL expiry, check runs, deregistration
+//! ```
+//!
+//! A TTL update does not touch the heap. The heap keeps the old, earlier deadline; when that timer fires, it
+//! is rescheduled for the check's current deadline.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lictor_proto::go_compat::quote;
+use lictor_proto::v1::{CheckRow, ServiceRow};
+
+use crate::definition::{CheckDefinition, CheckKind, Health, ServiceDefinition, nanos};
+use crate::tokens::Secret;
+
+/// Default delay before an output-only change is synced to the catalog (Consul's `check_update_interval`).
+pub(crate) const OUTPUT_SYNC_DELAY: Duration = Duration::from_secs(300);
+/// ID of the check that represents node maintenance mode.
+pub(crate) const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// Output of a check whose TTL has expired.
+const EXPIRED: &str = "TTL expired";
+
+/// An operation that the local state rejects. The messages match Consul's where Consul has the same error.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LocalError {
+    /// The check is not registered.
+    #[error("Unknown check ID {}. Ensure that the check ID is passed, not the check name.", quote(.0.as_bytes()))]
+    UnknownCheck(String),
+    /// The service is not registered.
+    #[error("Unknown service ID {}. Ensure that the service ID is passed, not the service name.", quote(.0.as_bytes()))]
+    UnknownService(String),
+    /// A check refers to a service that is not registered.
+    #[error("ServiceID {} does not exist", quote(.0.as_bytes()))]
+    NoSuchService(String),
+    /// A TTL update was sent for a check that is not a TTL check.
+    #[error("CheckID {} does not have associated TTL", quote(.0.as_bytes()))]
+    NotTtl(String),
+    /// A script check was registered through the API, but remote script checks are disabled.
+    #[error(
+        "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
+    )]
+    RemoteScriptsDisabled,
+    /// A configuration file defines a script check, but script checks are disabled.
+    #[error(
+        "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or \
+         'enable_local_script_checks' to true"
+    )]
+    ScriptsDisabled,
+    /// The agent has reached its limit of services or checks.
+    #[error("too many services and checks on this agent")]
+    Full,
+}
+
+/// Maximum number of services, and separately of checks, on one agent.
+pub(crate) const ENTRIES_MAX: usize = 100_000;
+
+/// The origin of a registration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Source {
+    /// Registered through the HTTP API and persisted in the data directory.
+    Api,
+    /// Defined in a configuration file. Removed on reload if the file no longer defines it.
+    Config,
+}
+
+/// Which registration sources may define script checks. A script check can run arbitrary commands as the
+/// agent's user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ScriptPolicy {
+    /// Allows script checks registered through the API (Consul's `enable_script_checks`).
+    pub allow_remote: bool,
+    /// Allows script checks in configuration files (Consul's `enable_local_script_checks`).
+    pub allow_local: bool,
+}
+
+/// A service registered with this agent.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalService {
+    pub(crate) row: Arc<ServiceRow>,
+    pub(crate) source: Source,
+    /// IDs of the service's checks.
+    pub(crate) checks: BTreeSet<String>,
+    pub(crate) token: Secret,
+}
+
+/// A check registered with this agent.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalCheck {
+    pub(crate) definition: Arc<CheckDefinition>,
+    pub(crate) row: Arc<CheckRow>,
+    pub(crate) source: Source,
+    /// Sequence number of this registration of the check. Timers and results carry it, so that those of an
+    /// earlier registration with the same check ID can be ignored.
+    generation: u64,
+    health: Health,
+    /// Expiry time of a TTL check.
+    expires: Option<Instant>,
+    /// Whether the check has received a TTL update since it was registered or last expired.
+    has_ttl_update: bool,
+    /// Start of the current uninterrupted critical period.
+    critical_since: Option<Instant>,
+    /// Consecutive successes or failures.
+    streak: Streak,
+    /// Whether an output-only change is waiting for its deferred sync to the catalog.
+    output_deferred: bool,
+    scheduled: ScheduledTimers,
+}
+
+/// Tracks which of a check's timers are in the timer heap, so that each kind is scheduled at most once.
+#[derive(Debug, Clone, Copy, Default)]
+struct ScheduledTimers {
+    expire: bool,
+    deregister: bool,
+    output: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Streak {
+    successes: u32,
+    failures: u32,
+}
+
+/// The purpose of a timer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum TimerKind {
+    /// Expire the TTL, unless it has been renewed.
+    Expire,
+    /// Run the check.
+    Run,
+    /// Deregister the service if the check has been critical for long enough.
+    Deregister,
+    /// Sync a deferred output change to the catalog.
+    Output,
+}
+
+type Timer = Reverse<(Instant, TimerKind, u64, String)>;
+
+/// Work that the check runner task must do after a check's timer fires.
+#[derive(Debug)]
+pub(crate) enum Action {
+    /// Run the health check. `generation` identifies the check's registration and must be passed back with
+    /// the result.
+    Run {
+        id: String,
+        generation: u64,
+        definition: Arc<CheckDefinition>,
+    },
+    /// The service was critical for too long and has been removed from the local state, along with these
+    /// checks.
+    Removed { service: String, checks: Vec<String> },
+}
+
+/// IDs of the services and checks that may be out of sync with the catalog.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PendingSync {
+    pub(crate) services: BTreeSet<String>,
+    pub(crate) checks: BTreeSet<String>,
+}
+
+impl PendingSync {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.checks.is_empty()
+    }
+}
+
+/// All services and checks registered with this agent.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalState {
+    node: String,
+    /// Agent-wide limit on stored check output, in bytes.
+    output_max_bytes: usize,
+    /// How long the sync of an output-only change is deferred.
+    pub(crate) output_delay: Duration,
+    /// Whether check output is discarded instead of stored.
+    pub(crate) discard_output: bool,
+    scripts: ScriptPolicy,
+    services: BTreeMap<String, LocalService>,
+    checks: BTreeMap<String, LocalCheck>,
+    timers: BinaryHeap<Timer>,
+    generation: u64,
+    pending: PendingSync,
+    unsaved: BTreeSet<String>,
+    ttl_updated: bool,
+    /// The deadline until which the check runner task is currently sleeping.
+    sleep_deadline: Option<Instant>,
+}
+
+/// Check status carried over from a previous registration or loaded from disk.
+#[derive(Debug, Clone)]
+pub(crate) struct RestoredStatus {
+    pub(crate) health: Health,
+    pub(crate) output: String,
+    /// The part of the TTL that has already elapsed.
+    pub(crate) age: Duration,
+}
+
+impl LocalState {
+    pub(crate) fn new(node: &str, output_max_bytes: usize, scripts: ScriptPolicy) -> Self {
+        Self {
+            node: node.to_owned(),
+            output_max_bytes,
+            output_delay: OUTPUT_SYNC_DELAY,
+            discard_output: false,
+            scripts,
+            services: BTreeMap::new(),
+            checks: BTreeMap::new(),
+            timers: BinaryHeap::new(),
+            generation: 0,
+            pending: PendingSync::default(),
+            unsaved: BTreeSet::new(),
+            ttl_updated: false,
+            sleep_deadline: None,
+        }
+    }
+
+    pub(crate) fn services(&self) -> &BTreeMap<String, LocalService> {
+        &self.services
+    }
+
+    pub(crate) fn checks(&self) -> &BTreeMap<String, LocalCheck> {
+        &self.checks
+    }
+
+    /// Returns the source and ACL token of a registration. A check without a token inherits its service's
+    /// token.
+    pub(crate) fn token_of(&self, service: &str, check: Option<&str>) -> (Option<Source>, &str) {
+        let check = check.and_then(|check| self.checks.get(check));
+        let service = self.services.get(service);
+        let check_token = check.map(|check| (check.source, &check.definition.token));
+        let service_token = service.map(|service| (service.source, &service.token));
+        let candidates = [check_token, service_token].into_iter().flatten();
+        let found = candidates
+            .clone()
+            .find(|(_, token)| !token.0.is_empty())
+            .or(candidates.last());
+        found.map_or((None, ""), |(source, token)| (Some(source), &token.0))
+    }
+
+    /// Registers or replaces a service. Ignores the checks embedded in `definition`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LocalError::Full`] if the service limit has been reached.
+    pub(crate) fn put_service(
+        &mut self,
+        definition: &ServiceDefinition,
+        source: Source,
+    ) -> Result<(), LocalError> {
+        if self.services.len() >= ENTRIES_MAX && !self.services.contains_key(&definition.id) {
+            return Err(LocalError::Full);
+        }
+        let id = definition.id.clone();
+        let row = Arc::new(definition.to_row(&self.node));
+        let checks = self
+            .services
+            .remove(&id)
+            .map(|existing| existing.checks)
+            .unwrap_or_default();
+        for check in &checks {
+            if let Some(check) = self.checks.get_mut(check) {
+                let check_row = Arc::make_mut(&mut check.row);
+                check_row.service_name.clone_from(&row.service);
+                check_row.service_tags.clone_from(&row.tags);
+            }
+        }
+        self.pending.services.insert(id.clone());
+        let service = LocalService {
+            row,
+            source,
+            checks,
+            token: definition.token.clone(),
+        };
+        self.services.insert(id, service);
+        Ok(())
+    }
+
+    /// Rejects a script check if `source` is not allowed to define one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LocalError::RemoteScriptsDisabled`] or [`LocalError::ScriptsDisabled`], depending on
+    /// `source`.
+    pub(crate) fn check_script_policy(
+        &self,
+        definition: &CheckDefinition,
+        source: Source,
+    ) -> Result<(), LocalError> {
+        if !matches!(definition.kind, CheckKind::Script(_)) {
+            return Ok(());
+        }
+        match source {
+            Source::Api if !self.scripts.allow_remote => Err(LocalError::RemoteScriptsDisabled),
+            Source::Config if !self.scripts.allow_local => Err(LocalError::ScriptsDisabled),
+            _ => Ok(()),
+        }
+    }
+
+    /// Registers or replaces a check. A periodic check first runs after `first_run_after`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LocalError::NoSuchService`] if the check's service is not registered, [`LocalError::Full`]
+    /// if the check limit has been reached, or an error from [`Self::check_script_policy`].
+    pub(crate) fn put_check(
+        &mut self,
+        definition: CheckDefinition,
+        source: Source,
+        restored: Option<RestoredStatus>,
+        first_run_after: Duration,
+        now: Instant,
+    ) -> Result<(), LocalError> {
+        self.check_script_policy(&definition, source)?;
+        let service = match definition.service_id.as_str() {
+            "" => None,
+            id => Some(
+                self.services
+                    .get(id)
+                    .ok_or_else(|| LocalError::NoSuchService(id.to_owned()))?,
+            ),
+        };
+        if self.checks.len() >= ENTRIES_MAX && !self.checks.contains_key(&definition.id) {
+            return Err(LocalError::Full);
+        }
+        let (mut health, mut output, mut age) = (
+            definition.status.unwrap_or(Health::Critical),
+            String::new(),
+            Duration::ZERO,
+        );
+        if let Some(restored) = restored {
+            (health, output, age) = (restored.health, restored.output, restored.age);
+        }
+        self.generation += 1;
+        let id = definition.id.clone();
+        let expires = match definition.kind {
+            CheckKind::Ttl(ttl) => Some(now + nanos(ttl).saturating_sub(age)),
+            _ => None,
+        };
+        let check = LocalCheck {
+            row: Arc::new(definition.to_row(&self.node, service.map(|s| &*s.row), health, &output)),
+            source,
+            generation: self.generation,
+            health,
+            expires,
+            has_ttl_update: false,
+            critical_since: None,
+            streak: Streak::default(),
+            output_deferred: false,
+            scheduled: ScheduledTimers {
+                expire: expires.is_some(),
+                ..ScheduledTimers::default()
+            },
+            definition: Arc::new(definition),
+        };
+        let mut schedule = |at, kind| {
+            self.timers
+                .push(Reverse((at, kind, check.generation, id.clone())));
+        };
+        if let Some(expires) = expires {
+            schedule(expires, TimerKind::Expire);
+        }
+        if check.definition.kind.is_periodic() {
+            schedule(now + first_run_after, TimerKind::Run);
+        }
+        self.ttl_updated |= check.expires.is_some();
+        self.pending.checks.insert(id.clone());
+        let service_id = check.row.service_id.clone();
+        if let Some(old) = self.checks.insert(id.clone(), check)
+            && old.row.service_id != service_id
+            && let Some(service) = self.services.get_mut(&old.row.service_id)
+        {
+            service.checks.remove(&id);
+        }
+        if let Some(service) = self.services.get_mut(&service_id) {
+            service.checks.insert(id.clone());
+        }
+        self.on_status_change(&id, now);
+        self.drop_stale_timers();
+        Ok(())
+    }
+
+    /// Removes a service and its checks. Returns the IDs of the removed checks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LocalError::UnknownService`] if the service is not registered.
+    pub(crate) fn remove_service(&mut self, id: &str) -> Result<Vec<String>, LocalError> {
+        let service = self
+            .services
+            .remove(id)
+            .ok_or_else(|| LocalError::UnknownService(id.to_owned()))?;
+        let checks: Vec<String> = service.checks.into_iter().collect();
+        for check in &checks {
+            self.checks.remove(check);
+        }
+        self.pending.services.insert(id.to_owned());
+        self.pending.checks.extend(checks.iter().cloned());
+        Ok(checks)
+    }
+
+    /// Removes a check.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LocalError::UnknownCheck`] if the check is not registered.
+    pub(crate) fn remove_check(&mut self, id: &str) -> Result<(), LocalError> {
+        let check = self
+            .checks
+            .remove(id)
+            .ok_or_else(|| LocalError::UnknownCheck(id.to_owned()))?;
+        if let Some(service) = self.services.get_mut(&check.row.service_id) {
+            service.checks.remove(id);
+        }
+        self.pending.checks.insert(id.to_owned());
+        Ok(())
+    }
+
+    /// Sets the status and output of a TTL check and resets its TTL.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LocalError::UnknownCheck`] if the check is not registered, or [`LocalError::NotTtl`] if it
+    /// is not a TTL check.
+    pub(crate) fn update_ttl(
+        &mut self,
+        id: &str,
+        health: Health,
+        output: &str,
+        now: Instant,
+    ) -> Result<(), LocalError> {
+        let check = self
+            .checks
+            .get_mut(id)
+            .ok_or_else(|| LocalError::UnknownCheck(id.to_owned()))?;
+        let CheckKind::Ttl(ttl) = check.definition.kind else {
+            return Err(LocalError::NotTtl(id.to_owned()));
+        };
+        let expires = now + nanos(ttl);
+        (check.expires, check.has_ttl_update) = (Some(expires), true);
+        if !std::mem::replace(&mut check.scheduled.expire, true) {
+            self.timers.push(Reverse((
+                expires,
+                TimerKind::Expire,
+                check.generation,
+                id.to_owned(),
+            )));
+        }
+        let output = truncate_output(output, check.definition.output_max_bytes(self.output_max_bytes));
+        self.ttl_updated = true;
+        self.set_status(id, health, &output, now);
+        Ok(())
+    }
+
+    /// Records the result of a check run and schedules the next run. Ignores the result if the check was
+    /// registered again during the run (`generation` differs).
+    pub(crate) fn record_result(
+        &mut self,
+        id: &str,
+        generation: u64,
+        health: Health,
+        output: &str,
+        now: Instant,
+    ) {
+        let Some(check) = self
+            .checks
+            .get_mut(id)
+            .filter(|check| check.generation == generation)
+        else {
+            return;
+        };
+        let timer = (
+            now + check.definition.run_interval(),
+            TimerKind::Run,
+            generation,
+            id.to_owned(),
+        );
+        self.timers.push(Reverse(timer));
+        let health = check.streak.record(&check.definition, health, check.health);
+        self.set_status(id, health, output, now);
+    }
+
+    /// Postpones a check run until `at`. Used when too many runs are in flight.
+    pub(crate) fn postpone_run(&mut self, id: String, generation: u64, at: Instant) {
+        self.timers.push(Reverse((at, TimerKind::Run, generation, id)));
+    }
+
+    /// Returns the deadline of the earliest timer.
+    fn next_deadline(&self) -> Option<Instant> {
+        self.timers.peek().map(|Reverse((at, ..))| *at)
+    }
+
+    /// Returns the earliest deadline and records that the runner task is sleeping until then.
+    pub(crate) fn arm(&mut self) -> Option<Instant> {
+        self.sleep_deadline = self.next_deadline();
+        self.sleep_deadline
+    }
+
+    /// Returns `true` if a timer is due before the deadline that the runner task is sleeping until.
+    pub(crate) fn must_rearm(&self) -> bool {
+        match (self.next_deadline(), self.sleep_deadline) {
+            (Some(next), Some(scheduled)) => next < scheduled,
+            (next, None) => next.is_some(),
+            (None, Some(_)) => false,
+        }
+    }
+
+    /// Fires up to `limit` timers that are due. Returns the resulting work for the runner task.
+    pub(crate) fn fire_timers(&mut self, now: Instant, limit: usize) -> Vec<Action> {
+        let mut actions = Vec::new();
+        for _ in 0..limit {
+            let Some(Reverse((at, ..))) = self.timers.peek() else {
+                break;
+            };
+            if *at > now {
+                break;
+            }
+            let Some(Reverse((_, kind, generation, id))) = self.timers.pop() else {
+                break;
+            };
+            if self
+                .checks
+                .get(&id)
+                .is_some_and(|check| check.generation == generation)
+            {
+                actions.extend(self.fire_timer(kind, id, now));
+            }
+        }
+        actions
+    }
+
+    fn fire_timer(&mut self, kind: TimerKind, id: String, now: Instant) -> Option<Action> {
+        let check = self.checks.get_mut(&id)?;
+        match kind {
+            TimerKind::Run => {
+                let (generation, definition) = (check.generation, Arc::clone(&check.definition));
+                Some(Action::Run {
+                    id,
+                    generation,
+                    definition,
+                })
+            }
+            TimerKind::Expire => {
+                check.scheduled.expire = false;
+                let expires = check.expires?;
+                if expires > now {
+                    check.scheduled.expire = true;
+                    self.timers.push(Reverse((expires, kind, check.generation, id)));
+                    return None;
+                }
+                let output = match check.row.output.as_str() {
+                    last if last.is_empty() || !check.has_ttl_update => EXPIRED.to_owned(),
+                    last => format!("{EXPIRED} (last output before timeout follows): {last}"),
+                };
+                (check.expires, check.has_ttl_update) = (None, false);
+                self.set_status(&id, Health::Critical, &output, now);
+                None
+            }
+            TimerKind::Deregister => {
+                check.scheduled.deregister = false;
+                let deadline = check.critical_since? + check.definition.deregister_after()?;
+                if deadline > now {
+                    check.scheduled.deregister = true;
+                    self.timers.push(Reverse((deadline, kind, check.generation, id)));
+                    return None;
+                }
+                let service = check.row.service_id.clone();
+                let checks = self.remove_service(&service).ok()?;
+                Some(Action::Removed { service, checks })
+            }
+            TimerKind::Output => {
+                check.scheduled.output = false;
+                if std::mem::take(&mut check.output_deferred) {
+                    self.pending.checks.insert(id);
+                }
+                None
+            }
+        }
+    }
+
+    fn set_status(&mut self, id: &str, health: Health, output: &str, now: Instant) {
+        let Some(check) = self.checks.get_mut(id) else {
+            return;
+        };
+        let output = if self.discard_output { "" } else { output };
+        let status_changed = check.health != health;
+        if status_changed && health == Health::Critical {
+            tracing::warn!(check = id, "Check is now critical");
+        }
+        if !status_changed && check.row.output == output {
+            return;
+        }
+        check.health = health;
+        let row = Arc::make_mut(&mut check.row);
+        health.as_str().clone_into(&mut row.status);
+        output.clone_into(&mut row.output);
+        self.unsaved.insert(id.to_owned());
+        if status_changed || self.output_delay.is_zero() {
+            check.output_deferred = false;
+            self.pending.checks.insert(id.to_owned());
+            if status_changed {
+                self.on_status_change(id, now);
+            }
+        } else {
+            check.output_deferred = true;
+            if !check.scheduled.output {
+                check.scheduled.output = true;
+                let timer = (
+                    now + self.output_delay,
+                    TimerKind::Output,
+                    check.generation,
+                    id.to_owned(),
+                );
+                self.timers.push(Reverse(timer));
+            }
+        }
+    }
+
+    /// Schedules the timers that a change of status requires.
+    fn on_status_change(&mut self, id: &str, now: Instant) {
+        let Some(check) = self.checks.get_mut(id) else {
+            return;
+        };
+        let ScheduledTimers {
+            expire, deregister, ..
+        } = &mut check.scheduled;
+        if check.health != Health::Critical {
+            check.critical_since = None;
+            if let (Some(expires), false) = (check.expires, *expire) {
+                *expire = true;
+                self.timers.push(Reverse((
+                    expires,
+                    TimerKind::Expire,
+                    check.generation,
+                    id.to_owned(),
+                )));
+            }
+            return;
+        }
+        check.critical_since = Some(now);
+        if let (Some(after), false, false) = (
+            check.definition.deregister_after(),
+            check.row.service_id.is_empty(),
+            *deregister,
+        ) {
+            *deregister = true;
+            self.timers.push(Reverse((
+                now + after,
+                TimerKind::Deregister,
+                check.generation,
+                id.to_owned(),
+            )));
+        }
+    }
+
+    /// Bounds the timer heap by dropping the timers of replaced or removed checks, which would otherwise stay
+    /// in it until they fire.
+    fn drop_stale_timers(&mut self) {
+        if self.timers.len() > 8 * self.checks.len() + 1024 {
+            let checks = &self.checks;
+            self.timers.retain(|Reverse((_, _, generation, id))| {
+                checks
+                    .get(id)
+                    .is_some_and(|check| check.generation == *generation)
+            });
+        }
+    }
+
+    /// Returns `true` if any service or check needs to be synced to the catalog.
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Takes the IDs that need to be synced to the catalog.
+    pub(crate) fn take_pending(&mut self) -> PendingSync {
+        std::mem::take(&mut self.pending)
+    }
+
+    /// Returns `true` if any check status needs to be persisted.
+    pub(crate) fn has_unsaved(&self) -> bool {
+        !self.unsaved.is_empty()
+    }
+
+    /// Takes the checks whose status or output has changed since it was last persisted.
+    pub(crate) fn take_unsaved(&mut self) -> Vec<LocalCheck> {
+        let ids = std::mem::take(&mut self.unsaved);
+        ids.iter().filter_map(|id| self.checks.get(id).cloned()).collect()
+    }
+
+    /// Returns `true` if any TTL check has been registered or updated since the previous call.
+    pub(crate) fn take_ttl_updated(&mut self) -> bool {
+        std::mem::take(&mut self.ttl_updated)
+    }
+}
+
+impl LocalCheck {
+    pub(crate) fn health(&self) -> Health {
+        self.health
+    }
+
+    pub(crate) fn output_is_deferred(&self) -> bool {
+        self.output_deferred
+    }
+
+    /// Returns the current status, to be carried over when the check is registered again.
+    pub(crate) fn status_snapshot(&self, now: Instant) -> RestoredStatus {
+        let age = match (&self.definition.kind, self.expires) {
+            (CheckKind::Ttl(ttl), Some(expires)) => {
+                nanos(*ttl).saturating_sub(expires.saturating_duration_since(now))
+            }
+            _ => Duration::ZERO,
+        };
+        RestoredStatus {
+            health: self.health,
+            output: self.row.output.clone(),
+            age,
+        }
+    }
+}
+
+impl Streak {
+    /// Records one result and returns the new status, applying the check's success and failure thresholds.
+    fn record(&mut self, definition: &CheckDefinition, result: Health, current: Health) -> Health {
+        if result == Health::Passing {
+            self.failures = 0;
+            self.successes = self.successes.saturating_add(1);
+            let enough = self.successes >= definition.success_before_passing;
+            return if enough { Health::Passing } else { current };
+        }
+        self.successes = 0;
+        self.failures = self.failures.saturating_add(1);
+        let warning_from = match definition.failures_before_warning {
+            0 => definition.failures_before_critical,
+            from => from,
+        };
+        if self.failures >= definition.failures_before_critical {
+            result
+        } else if self.failures >= warning_from {
+            Health::Warning
+        } else {
+            current
+        }
+    }
+}
+
+/// Truncates `output` to at most `max` bytes and, if it was longer, appends its original length.
+fn truncate_output(output: &str, max: usize) -> String {
+    if output.len() <= max {
+        return output.to_owned();
+    }
+    let mut end = max;
+    while !output.is_char_boundary(end) {
+        end -= 1;
+    }
+    format!(
+        "{} ... (captured {max} of {} bytes)",
+        &output[..end],
+        output.len()
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,155 @@
+//! Measures the handoff latency of a contended lock whose clients wait with blocking queries.
+//!
+//! `n` contenders compete for one key. The holder keeps the lock until all others watch the key, then
+//! releases it. The others wake and try to acquire the lock, and one succeeds. The latency runs from sending
+//! the release to receiving the successful acquire response. It includes the load from the failed attempts,
+//! but not the wait for those clients to block again.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use tokio::task::{JoinSet, LocalSet};
+
+use crate::http_client::{Connection, Response, request};
+
+/// Interval at which the lock holder checks whether all other contenders have sent a blocking query for the
+/// lock's key. Once they have, the holder waits one more interval for the queries to reach the server.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Measurement state shared by the clients that contend for the lock. It has no influence on which client
+/// acquires the lock.
+struct Contention {
+    key: String,
+    contenders: usize,
+    watching: Cell<usize>,
+    released: Cell<Option<Instant>>,
+    latencies: RefCell<Vec<Duration>>,
+}
+
+/// Lets the sessions contend for one lock for the duration of `window`. Returns the latency of each handoff.
+pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration) -> Result<Vec<Duration>> {
+    // Use a new key for each measurement, because the last holder of an earlier key may not have released it.
+    let key = format!(
+        "bench/handoff/{}",
+        sessions.first().context("no sessions to contend for the lock")?
+    );
+    let contention = Rc::new(Contention {
+        key,
+        contenders: sessions.len(),
+        watching: Cell::new(0),
+        released: Cell::new(None),
+        latencies: RefCell::default(),
+    });
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    LocalSet::new().block_on(&runtime, async {
+        let mut contenders = JoinSet::new();
+        for session in sessions {
+            contenders.spawn_local(contend(addr, session, Rc::clone(&contention)));
+        }
+        tokio::select! {
+            Some(ended) = contenders.join_next() => ended?.and_then(|()| bail!("lock contender exited unexpectedly")),
+            () = tokio::time::sleep(window) => Ok(()),
+        }
+    })?;
+    let latencies = contention.latencies.take();
+    ensure!(
+        !latencies.is_empty(),
+        "no lock handoff completed within the measurement window"
+    );
+    Ok(latencies)
+}
+
+async fn contend(addr: SocketAddr, session: String, contention: Rc<Contention>) -> Result<()> {
+    let mut connection = Connection::open(addr).await?;
+    let verb = |verb: &str| {
+        request(
+            "PUT",
+            &format!("/v1/kv/{}?{verb}={session}", contention.key),
+            session.as_bytes(),
+        )
+    };
+    let (acquire, release) = (verb("acquire"), verb("release"));
+    loop {
+        if is_true(&connection.round_trip(&acquire).await?)? {
+            if let Some(released) = contention.released.take() {
+                contention.latencies.borrow_mut().push(released.elapsed());
+            }
+            contention.wait_for_watchers().await;
+            contention.released.set(Some(Instant::now()));
+            ensure!(
+                is_true(&connection.round_trip(&release).await?)?,
+                "server rejected the lock release"
+            );
+            // Read the key's index after the release and block on that index, so that this contender's own
+            // release does not wake its blocking query.
+            let index = read_key(&mut connection, &contention, 0).await?.0;
+            watch(&mut connection, &contention, index).await?;
+        } else {
+            let (index, free) = read_key(&mut connection, &contention, 0).await?;
+            if !free {
+                watch(&mut connection, &contention, index).await?;
+            }
+        }
+    }
+}
+
+/// Waits until the key changes after `index` and is unlocked.
+async fn watch(connection: &mut Connection, contention: &Contention, mut index: u64) -> Result<()> {
+    loop {
+        contention.watching.set(contention.watching.get() + 1);
+        let seen = read_key(connection, contention, index).await;
+        contention.watching.set(contention.watching.get() - 1);
+        let free;
+        (index, free) = seen?;
+        if free {
+            return Ok(());
+        }
+    }
+}
+
+/// Reads the lock's key, as a blocking query if `index` is above 0. Returns the response's `X-Consul-Index`
+/// and whether the key is unlocked.
+async fn read_key(connection: &mut Connection, contention: &Contention, index: u64) -> Result<(u64, bool)> {
+    let target = format!("/v1/kv/{}?index={index}&wait=60s", contention.key);
+    let response = connection.round_trip(&request("GET", &target, b"")).await?;
+    ensure!(
+        response.status == 200,
+        "failed to read the lock's key: HTTP status {}: {}",
+        response.status,
+        response.excerpt()
+    );
+    let free = memchr::memmem::find(response.body, b"\"Session\"").is_none();
+    Ok((
+        response.index.context("response has no X-Consul-Index header")?,
+        free,
+    ))
+}
+
+fn is_true(response: &Response<'_>) -> Result<bool> {
+    ensure!(
+        response.status == 200,
+        "failed to acquire or release the lock: HTTP status {}: {}",
+        response.status,
+        response.excerpt()
+    );
+    Ok(response.body.trim_ascii() == b"true")
+}
+
+impl Contention {
+    async fn wait_for_watchers(&self) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if self.watching.get() == self.contenders - 1 {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if self.watching.get() == self.contenders - 1 {
+                    return;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Adapts Go-style flags to clap: accepts `-name value`, `-name=value` and `-flag=false` as well as the forms
+//! with two dashes.
+
+use std::any::TypeId;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, Command};
+
+use super::connection::CONNECTION_HEADING;
+
+/// Rewrites Go-style arguments into the form that clap expects, by adding a second dash to long flags.
+/// Arguments after `--`, and from the key of `kv put` onward, are data and are not changed.
+pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+    let mut args = args.into_iter();
+    let mut out: Vec<OsString> = args.next().into_iter().collect();
+    let mut current = command;
+    let mut pending_flag = None;
+    for arg in args.by_ref() {
+        let Some(text) = arg.to_str() else {
+            out.push(arg);
+            continue;
+        };
+        if let Some(flag) = pending_flag.take() {
+            if text.is_empty() && empty_means_unset(flag) {
+                out.pop();
+            } else {
+                out.push(arg);
+            }
+        } else if text == "--" {
+            out.push(arg);
+            break;
+        } else if text.len() > 1 && text.starts_with('-') {
+            // Like Go programs, the top-level command accepts `-v` and `-version`.
+            if std::ptr::eq(current, command) && ["v", "version"].contains(&text.trim_start_matches('-')) {
+                out.push("version".into());
+                break;
+            }
+            let (flag, known) = flag(current, text);
+            let value = flag.split_once('=').map(|(_, value)| value);
+            if value == Some("") && known.is_some_and(empty_means_unset) {
+                continue;
+            }
+            pending_flag = known.filter(|_| value.is_none());
+            out.push(flag.into());
+        } else if let Some(sub) = current.find_subcommand(text) {
+            current = sub;
+            out.push(arg);
+        } else if stops_at_first_positional(current) {
+            out.extend(["--".into(), arg]);
+            break;
+        } else {
+            out.push(arg);
+        }
+    }
+    out.extend(args);
+    out
+}
+
+/// Returns whether flag parsing stops at the command's first positional argument, because later values may
+/// look like flags (`kv put count -1`).
+fn stops_at_first_positional(command: &Command) -> bool {
+    command.get_positionals().any(Arg::is_allow_hyphen_values_set)
+}
+
+/// Returns whether an empty value is equivalent to omitting the flag. This holds for path flags and
+/// connection flags. For other flags, an empty value clears a setting.
+fn empty_means_unset(flag: &Arg) -> bool {
+    let kind = flag.get_value_parser().type_id();
+    let is_text = kind == TypeId::of::<String>() && flag.get_help_heading() == Some(CONNECTION_HEADING);
+    (is_text || kind == TypeId::of::<PathBuf>()) && matches!(flag.get_action(), ArgAction::Set)
+}
+
+/// Returns the flag in clap's form, and its definition if it can take the next argument as its value.
+fn flag<'c>(command: &'c Command, text: &str) -> (String, Option<&'c Arg>) {
+    let bare = text
+        .strip_prefix("--")
+        .or_else(|| text.strip_prefix('-'))
+        .unwrap_or(text);
+    let name = bare.split_once('=').map_or(bare, |(name, _)| name);
+    let known: BTreeMap<&str, &Arg> = command
+        .get_arguments()
+        .filter_map(|arg| Some((arg.get_long()?, arg)))
+        .collect();
+    match known.get(name) {
+        Some(arg) => {
+            let next = arg.get_action().takes_values() && !arg.is_require_equals_set();
+            (format!("--{bare}"), next.then_some(*arg))
+        }
+        None if name == "h" || name == "help" => ("--help".to_owned(), None),
+        // Add a second dash to an unknown flag too. With one dash, clap would parse its first letter as a
+        // short flag and name only that letter in the error.
+        None if name.len() > 1 && name.starts_with(char::is_alphabetic) => (format!("--{bare}"), None),
+        None => (text.to_owned(), None),
+    }
+}
+
+/// Configures clap to behave like Go's flag package: boolean flags accept `-flag=false`, integers accept Go's
+/// literal forms, and every flag may be repeated.
+pub(crate) fn with_go_flag_syntax(command: Command) -> Command {
+    let command = command.mut_args(|arg| {
+        let kind = arg.get_value_parser().type_id();
+        if kind == TypeId::of::<u64>() {
+            return arg.value_parser(parse_go_integer);
+        }
+        if kind != TypeId::of::<bool>() {
+            return arg;
+        }
+        arg.action(ArgAction::Set)
+            .value_parser(clap::builder::BoolishValueParser::new())
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .hide_possible_values(true)
+            .value_name("BOOL")
+    });
+    // If a flag is repeated, the last value wins. Multi-value flags still collect all values.
+    command
+        .args_override_self(true)
+        .mut_subcommands(with_go_flag_syntax)
+}
+
+/// Parses an integer in any of Go's forms: `10`, `0x1f`, `0b11`, `0o17` or `017`, with optional `_` between
+/// digits.
+fn parse_go_integer(text: &str) -> Result<u64, std::num::ParseIntError> {
+    let digits = text.replace('_', "");
+    let lower = digits.to_ascii_lowercase();
+    let prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8)];
+    let mut based = prefixes
+        .iter()
+        .filter_map(|(prefix, base)| Some((lower.strip_prefix(prefix)?, *base)));
+    let (digits, base) = based
+        .find(|(digits, _)| !digits.is_empty())
+        .unwrap_or((&lower, 10));
+    u64::from_str_radix(digits, base)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::args::Cli;
+
+    fn normalized(line: &str) -> String {
+        let mut command = with_go_flag_syntax(Cli::command());
+        command.build();
+        let args = line.split(' ').map(OsString::from);
+        let argv: Vec<_> = normalize(&command, args)
+            .into_iter()
+            .map(|arg| arg.into_string().expect("argument should be UTF-8"))
+            .collect();
+        argv.join(" ")
+    }
+
+    #[test]
+    fn known_flags_gain_a_second_dash() {
+        assert_eq!(
+            normalized("lictor agent -dev -node=a -http-port 1"),
+            "lictor agent --dev --node=a --http-port 1"
+        );
+        assert_eq!(
+            normalized("lictor agent --dev --node a"),
+            "lictor agent --dev --node a"
+        );
+    }
+
+    #[test]
+    fn values_are_not_parsed_as_flags() {
+        assert_eq!(normalized("lictor agent -node -dev"), "lictor agent --node -dev");
+        assert_eq!(
+            normalized("lictor kv put -flags 3 k -cas"),
+            "lictor kv put --flags 3 -- k -cas"
+        );
+    }
+
+    #[test]
+    fn empty_path_and_connection_flags_are_dropped() {
+        assert_eq!(
+            normalized("lictor kv get -http-addr= -ca-file= -separator= -token  a"),
+            "lictor kv get --separator= a"
+        );
+    }
+
+    #[test]
+    fn integers_accept_go_literal_forms() {
+        for (text, value) in [
+            ("0", 0),
+            ("10", 10),
+            ("0x1F", 31),
+            ("0b11", 3),
+            ("0o17", 15),
+            ("017", 15),
+            ("1_000", 1000),
+        ] {
+            assert_eq!(parse_go_integer(text), Ok(value), "{text}");
+        }
+        assert!(
+            ["", "x", "-1", "0x", "08"]
+                .iter()
+                .all(|text| parse_go_integer(text).is_err())
+        );
+    }
+
+    #[test]
+    fn arguments_after_double_dash_are_unchanged() {
+        assert_eq!(normalized("lictor kv get -- -keys"), "lictor kv get -- -keys");
+    }
+
+    #[test]
+    fn unknown_flags_and_a_lone_dash_are_left_for_the_parser() {
+        assert_eq!(normalized("lictor agent -nope"), "lictor agent --nope");
+        assert_eq!(normalized("lictor agent -x"), "lictor agent -x");
+        assert_eq!(normalized("lictor kv import -"), "lictor kv import -");
+    }
+
+    #[test]
+    fn version_flag_runs_version_command() {
+        assert_eq!(normalized("consul --version"), "consul version");
+        assert_eq!(normalized("consul -v"), "consul version");
+    }
+
+    #[test]
+    fn go_style_help_flags_are_accepted() {
+        assert_eq!(normalized("lictor kv get -h"), "lictor kv get --help");
+        assert_eq!(normalized("lictor kv -help"), "lictor kv --help");
+    }
+}

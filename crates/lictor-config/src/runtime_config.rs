@@ -1,0 +1,376 @@
+//! [`RuntimeConfig`] and its parts: the validated agent configuration, with defaults applied.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use http::header::{HeaderMap, HeaderValue};
+use ipnet::IpNet;
+use lictor_proto::HostPort;
+use rustls::CipherSuite;
+use serde_json::Value;
+
+use crate::addr::ListenAddr;
+use crate::merged_config::MergedConfig;
+use crate::schema::{self, Support};
+use crate::watches::WatchConfig;
+
+/// The complete, validated configuration of an agent.
+#[derive(Debug, Clone)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each bool is an independent key in Consul's configuration"
+)]
+pub struct RuntimeConfig {
+    /// Whether the agent runs in development mode (`-dev`).
+    pub dev: bool,
+    /// Whether this agent is a server.
+    pub server: bool,
+    /// Whether this server may bootstrap a single-server cluster.
+    pub bootstrap: bool,
+    /// Number of servers required to bootstrap the cluster: 0 if unset, and 1 if [`Self::bootstrap`] is set.
+    pub bootstrap_expect: u32,
+    /// The node's name.
+    pub node_name: String,
+    /// The node ID, as a lower-case UUID. If `None`, the ID stored in the data directory is used, or a new
+    /// one is generated.
+    pub node_id: Option<String>,
+    /// Arbitrary key-value metadata of the node.
+    pub node_meta: BTreeMap<String, String>,
+    /// The datacenter's name, in lower case.
+    pub datacenter: String,
+    /// The authoritative datacenter for ACLs. Defaults to [`Self::datacenter`].
+    pub primary_datacenter: String,
+    /// The directory for all persistent data.
+    pub data_dir: DataDir,
+    /// The IP address that the server RPC port binds to.
+    pub bind_addr: IpAddr,
+    /// The IP addresses that `ports.serf_lan` and `ports.serf_wan` bind to, in that order.
+    pub join_addrs: [IpAddr; 2],
+    /// The IP address advertised to other agents and to clients.
+    pub advertise_addr: IpAddr,
+    /// Listen addresses for plain HTTP.
+    pub http: Vec<ListenAddr>,
+    /// Listen addresses for HTTPS.
+    pub https: Vec<ListenAddr>,
+    /// The port numbers.
+    pub ports: Ports,
+    /// File mode of Unix sockets. If `None`, the umask applies.
+    pub unix_socket_mode: Option<u32>,
+    /// The UID and GID that own the agent's Unix sockets. `None` stands for the process's own UID or GID.
+    pub unix_socket_owner: [Option<u32>; 2],
+    /// TLS settings of the HTTPS listener. Always present if [`Self::https`] is not empty.
+    pub tls: Option<TlsFiles>,
+    /// Mutual TLS settings for connections between agents, if enabled.
+    pub peer_tls: Option<PeerTls>,
+    /// Headers added to every HTTP response.
+    pub response_headers: HeaderMap,
+    /// Path prefixes of the endpoints that are blocked.
+    pub block_endpoints: Vec<String>,
+    /// Networks that may send HTTP write requests. An empty list allows all.
+    pub allow_write_http_from: Vec<IpNet>,
+    /// Additional `Host` header values accepted from loopback clients. `*.` matches subdomains, and `*`
+    /// matches any host.
+    pub allowed_hosts: Vec<String>,
+    /// Origins that may make cross-origin (CORS) requests. `*` allows all.
+    pub cors: Vec<HeaderValue>,
+    /// Whether the web UI is served.
+    pub ui: bool,
+    /// URL path of the web UI, with leading and trailing slashes. If `None`, the path is `/ui/`.
+    pub ui_path: Option<String>,
+    /// Whether request paths may contain non-printable characters.
+    pub allow_unprintable_paths: bool,
+    /// ACL settings, or `None` if ACLs are disabled.
+    pub acl: Option<AclConfig>,
+    /// Audit log settings, or `None` if audit logging is disabled.
+    pub audit: Option<AuditConfig>,
+    /// Whether each key records the author and time of its last write (`audit.modified_by`).
+    pub record_modified_by: bool,
+    /// Settings for running as a node of Raft-KV-Demo, a separate KV server whose flags and HTTP API Lictor
+    /// emulates. Set only by the `raft-kv-demo` command, not by a configuration key.
+    pub raft_kv_demo: Option<RaftKvDemoConfig>,
+    /// Size, rate and time limits.
+    pub limits: Limits,
+    /// Factor from 1 to 10 by which the Raft timeouts are multiplied.
+    pub raft_multiplier: u32,
+    /// Autopilot settings.
+    pub autopilot: AutopilotSettings,
+    /// The addresses to join and the retry policy.
+    pub retry_join: RetryJoin,
+    /// The cluster encryption key in base64.
+    pub encrypt: Option<String>,
+    /// Whether changes to the keyring of cluster encryption keys are persisted across restarts.
+    pub persist_keyring: bool,
+    /// Whether checks registered through the HTTP API may run scripts.
+    pub enable_script_checks: bool,
+    /// Whether checks from configuration files may run scripts. Implied by [`Self::enable_script_checks`].
+    pub enable_local_script_checks: bool,
+    /// Whether the output of health checks is discarded.
+    pub discard_check_output: bool,
+    /// Whether SIGINT shuts the agent down without leaving the cluster. Defaults to `true` on servers.
+    pub skip_leave_on_interrupt: bool,
+    /// Whether SIGTERM makes the agent leave the cluster before it shuts down. Defaults to `false` on
+    /// servers.
+    pub leave_on_terminate: bool,
+    /// Service definitions from the configuration, in the JSON format of the HTTP API.
+    pub services: Vec<Value>,
+    /// Health check definitions from the configuration, in the JSON format of the HTTP API.
+    pub checks: Vec<Value>,
+    /// Watch definitions.
+    pub watches: Vec<WatchConfig>,
+    /// Log settings.
+    pub log: LogSettings,
+    /// Path of the PID file.
+    pub pid_file: Option<PathBuf>,
+    /// Keys that were set but belong to features that Lictor does not implement.
+    pub unsupported_keys: Vec<String>,
+    /// Warnings about ignored settings that [`Self::unsupported_keys`] does not cover, one log line each.
+    pub warnings: Vec<String>,
+    /// The raw settings merged from all files and flags. A reload compares them to find the changed keys.
+    pub(crate) merged: MergedConfig,
+}
+
+impl RuntimeConfig {
+    /// Returns the keys that differ in `new` and take effect only after a restart.
+    pub fn keys_requiring_restart(&self, new: &Self) -> Vec<String> {
+        let keys = schema::leaves().filter(|(name, key)| {
+            key.support == Support::Implemented
+                && !key.is_reloadable
+                && self.merged.value(name) != new.merged.value(name)
+        });
+        keys.map(|(name, _)| name).collect()
+    }
+}
+
+/// The location of the agent's persistent data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DataDir {
+    /// A directory that outlives the process.
+    Persistent(PathBuf),
+    /// A temporary directory that is removed at shutdown (development mode).
+    Temporary,
+}
+
+/// Port numbers. `None` means that the port is disabled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ports {
+    /// The HTTP API port.
+    pub http: Option<u16>,
+    /// The HTTPS API port.
+    pub https: Option<u16>,
+    /// The server RPC port. Other agents and clients identify a server by its address with this port.
+    pub server: u16,
+    /// Consul's LAN gossip port, which other agents list in `retry_join`.
+    pub serf_lan: Option<u16>,
+    /// The port on which servers of other datacenters can join. Disabled by default.
+    pub serf_wan: Option<u16>,
+}
+
+/// TLS settings of the HTTPS listener.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// PEM file of the certificate chain.
+    pub cert_file: PathBuf,
+    /// PEM file of the private key.
+    pub key_file: PathBuf,
+    /// PEM file, or directory of PEM files, with the CA certificates for verifying clients.
+    pub ca_file: Option<PathBuf>,
+    /// Whether clients must present a certificate.
+    pub verify_incoming: bool,
+    /// Whether TLS 1.3 is required.
+    pub require_tls13: bool,
+    /// The cipher suites that may be negotiated.
+    pub cipher_suites: Vec<CipherSuite>,
+}
+
+/// Mutual TLS settings for connections between agents. Each side presents a certificate and verifies the
+/// other's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerTls {
+    /// PEM file, or directory of PEM files, with the CA certificates for verifying other agents.
+    pub ca_file: PathBuf,
+    /// PEM file of this agent's certificate chain.
+    pub cert_file: PathBuf,
+    /// PEM file of this agent's private key.
+    pub key_file: PathBuf,
+    /// The cluster's domain. A server certificate must have the name `server.<datacenter>.<domain>`.
+    pub domain: String,
+}
+
+/// ACL settings (the `acl` block).
+#[derive(Clone, Default)]
+pub struct AclConfig {
+    /// Whether a request that matches no rule is allowed.
+    pub default_allow: bool,
+    /// Whether listing keys requires the `list` permission.
+    pub enable_key_list_policy: bool,
+    /// Secret ID of the management token that is created at startup, or empty for none.
+    pub initial_management: String,
+    /// Secret IDs of the agent's own tokens, by token kind.
+    pub tokens: BTreeMap<&'static str, String>,
+    /// Whether tokens set through the API are persisted across restarts.
+    pub persist_tokens: bool,
+    /// How long a client agent caches a resolved token.
+    pub cache_ttl: Duration,
+    /// How a client agent authorizes requests while no server is reachable.
+    pub down_policy: DownPolicy,
+}
+
+/// How a client agent authorizes requests while it cannot resolve tokens (`acl.down_policy`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum DownPolicy {
+    /// Allows all requests.
+    Allow,
+    /// Denies all requests.
+    Deny,
+    /// Uses cached tokens even after their TTL has expired.
+    #[default]
+    ExtendCache,
+    /// Like `ExtendCache`, but uses an expired cached token immediately instead of waiting for a server to
+    /// resolve it again.
+    AsyncCache,
+}
+
+impl fmt::Debug for AclConfig {
+    /// Formats the ACL settings without the token secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AclConfig")
+            .field("default_allow", &self.default_allow)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Audit log settings (the `audit` block).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuditConfig {
+    /// The audit log file, or `None` for stdout.
+    pub file: Option<LogFileSettings>,
+    /// Whether a request is rejected if its audit record cannot be written.
+    pub is_enforced: bool,
+    /// Whether read requests are logged too.
+    pub include_reads: bool,
+}
+
+/// The path, mode and rotation settings of a log file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogFileSettings {
+    /// Path of the active log file.
+    pub path: PathBuf,
+    /// File mode of new files.
+    pub mode: u32,
+    /// Size in bytes above which the file is rotated.
+    pub rotate_bytes: Option<u64>,
+    /// Age at which the file is rotated.
+    pub rotate_after: Option<Duration>,
+    /// Number of rotated files to keep, or `None` to keep all.
+    pub files_max: Option<usize>,
+}
+
+/// Request rate limits of this server (`limits.request_limits`).
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct RequestLimits {
+    /// How requests above the rate limits are handled.
+    pub mode: RateLimitMode,
+    /// Maximum reads per second, or `None` for no limit.
+    pub read_rate: Option<f64>,
+    /// Maximum writes per second, or `None` for no limit.
+    pub write_rate: Option<f64>,
+}
+
+/// How requests above the rate limits are handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RateLimitMode {
+    /// Rates are neither measured nor limited.
+    Disabled,
+    /// Excess requests are served and logged.
+    Permissive,
+    /// Excess requests are rejected and logged.
+    Enforcing,
+}
+
+/// Configurable size, rate and time limits.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Limits {
+    /// Maximum number of HTTP connections per client address, or 0 for no limit.
+    pub http_max_conns_per_client: usize,
+    /// Rate limits for the requests of all clients combined.
+    pub request_limits: RequestLimits,
+    /// Timeout of a TLS handshake.
+    pub https_handshake_timeout: Duration,
+    /// Maximum size of a KV value in bytes.
+    pub kv_max_value_size: usize,
+    /// Maximum number of operations in a transaction.
+    pub txn_max_ops: usize,
+    /// Maximum size of a transaction's request body in bytes.
+    pub txn_max_req_len: usize,
+    /// Time that in-flight requests get to finish during shutdown.
+    pub leave_drain_time: Duration,
+    /// Maximum size of a request's headers in bytes, or `None` for the HTTP server's default.
+    pub max_header_bytes: Option<usize>,
+    /// Minimum session TTL.
+    pub session_ttl_min: Duration,
+    /// Timeout of a blocking query that has no `wait` parameter.
+    pub default_query_time: Duration,
+    /// Maximum timeout of a blocking query.
+    pub max_query_time: Duration,
+    /// Maximum size of a check's output in bytes. Longer output is truncated.
+    pub check_output_max_size: usize,
+    /// Maximum delay before a check's changed output is synced to the catalog while its status is unchanged.
+    pub check_update_interval: Duration,
+}
+
+/// Autopilot settings (the `autopilot` block).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AutopilotSettings {
+    /// Whether dead servers are removed when a new server joins.
+    pub cleanup_dead_servers: bool,
+    /// Maximum time without contact with the leader before a server is unhealthy.
+    pub last_contact_threshold: Duration,
+    /// Maximum number of Raft log entries by which a healthy server may lag behind the leader.
+    pub max_trailing_logs: u64,
+    /// Number of servers below which dead servers are not removed.
+    pub min_quorum: u32,
+    /// Time for which a new server must be healthy before it is promoted to voter.
+    pub server_stabilization_time: Duration,
+}
+
+/// The addresses and join settings for the `raft-kv-demo` command, which emulates a node of the separate
+/// Raft-KV-Demo KV server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RaftKvDemoConfig {
+    /// The Raft address at which other nodes reach this node.
+    pub raddr: HostPort,
+    /// The HTTP address at which clients reach this node.
+    pub haddr: HostPort,
+    /// The HTTP address of a member of the cluster to join.
+    pub join: Option<HostPort>,
+    /// Maximum time to keep retrying the join.
+    pub join_timeout: Duration,
+}
+
+/// The addresses to join and the retry policy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RetryJoin {
+    /// Addresses of servers to join, in the form `ADDRESS` or `ADDRESS:PORT`.
+    pub addresses: Vec<String>,
+    /// Interval between join attempts, if configured.
+    pub interval: Option<Duration>,
+    /// Maximum number of join attempts in which no server responds, or 0 for no limit.
+    pub max: u32,
+}
+
+/// Log settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogSettings {
+    /// The minimum level that is logged.
+    pub level: tracing::level_filters::LevelFilter,
+    /// Whether each line is written as a JSON object.
+    pub json: bool,
+    /// A file that receives the log in addition to stderr.
+    pub file: Option<LogFileSettings>,
+    /// Duration above which a request, a Raft log sync or an apply is logged as slow. Zero disables these
+    /// messages.
+    pub slow_threshold: Duration,
+}

@@ -1,0 +1,302 @@
+//! The thread pool that encodes large streamed responses, so that they do not delay small requests on the
+//! connection workers.
+//!
+//! Each response encodes one chunk at a time, and only after its client has consumed the previous one.
+
+use std::io;
+use std::num::NonZero;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::body::ChunkReceiver;
+use super::compress::{CachedChunk, ChunkCache, ChunkEncoder};
+use super::json_list_encoder::{CHUNK_BYTES, ListEncoder, ListStep};
+use super::reply::BodyFormat;
+
+/// A dedicated tokio runtime for encoding streamed responses and for other expensive request work.
+#[derive(Debug)]
+pub(crate) struct WriterPool {
+    /// The pool's tokio runtime. `None` only while the pool is being dropped.
+    runtime: Option<Runtime>,
+    load: Arc<StreamingLoad>,
+}
+
+/// State shared by the streamed responses in flight.
+#[derive(Debug, Default)]
+pub(crate) struct StreamingLoad {
+    /// Number of streamed responses in flight.
+    pub(crate) responses: AtomicUsize,
+    /// Bytes that have been encoded but not yet sent.
+    pub(crate) unsent_bytes: AtomicUsize,
+    /// Encoded chunks that several responses can share.
+    cache: ChunkCache,
+}
+
+impl WriterPool {
+    /// Starts the pool with one thread per CPU.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if a thread cannot be spawned.
+    pub(crate) fn start() -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(thread::available_parallelism().map_or(1, NonZero::get))
+            .thread_name("writer")
+            .enable_time()
+            .build()?;
+        Ok(Self {
+            runtime: Some(runtime),
+            load: Arc::default(),
+        })
+    }
+
+    pub(crate) fn load(&self) -> &StreamingLoad {
+        &self.load
+    }
+
+    /// Streams a list at the client's pace. The stream is aborted if the client reads nothing for
+    /// `stall_timeout`.
+    pub(crate) fn stream_list(
+        &self,
+        list: ListEncoder,
+        format: BodyFormat,
+        stall_timeout: Duration,
+    ) -> ChunkReceiver {
+        // One channel slot is reserved for an abort error. Without the error, the client would mistake a
+        // truncated list for a complete one.
+        let (chunks, receiver) = mpsc::channel(2);
+        let task = ListStreamTask {
+            list,
+            format,
+            encoder: ChunkEncoder::new(format),
+            written: 0,
+            sent: 0,
+            in_flight: InFlightGuard::new(&self.load),
+        };
+        if let Some(runtime) = &self.runtime {
+            runtime.spawn(task.run(chunks, stall_timeout));
+        }
+        ChunkReceiver::new(receiver)
+    }
+
+    /// Runs an expensive future on the pool. Dropping the returned future cancels the work. Returns `None` if
+    /// the pool is shutting down.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let task = AbortOnDropHandle::new(self.runtime.as_ref()?.spawn(work));
+        task.await.ok()
+    }
+}
+
+impl WriterPool {
+    /// Runs a blocking function on the pool's blocking threads.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        self.runtime.as_ref()?.spawn_blocking(work).await.ok()
+    }
+
+    /// Streams a body from a synchronous writer, which runs on its own blocking thread at the client's pace.
+    /// The stream is aborted if the client reads nothing for `stall_timeout`.
+    pub(crate) fn stream_blocking(
+        &self,
+        stall_timeout: Duration,
+        write: impl FnOnce(&mut ChunkWriter) -> io::Result<()> + Send + 'static,
+    ) -> ChunkReceiver {
+        let (chunks, receiver) = mpsc::channel(2);
+        if let Some(runtime) = &self.runtime {
+            let mut writer = ChunkWriter {
+                runtime: runtime.handle().clone(),
+                chunks,
+                stall_timeout,
+                buffer: Vec::with_capacity(CHUNK_BYTES),
+                in_flight: InFlightGuard::new(&self.load),
+            };
+            runtime.spawn_blocking(move || {
+                if let Err(error) = write(&mut writer) {
+                    // Abort the body so that the client sees the truncation. Sending fails only if the client
+                    // has disconnected.
+                    let _ = writer.chunks.try_send(Err(error));
+                }
+            });
+        }
+        ChunkReceiver::new(receiver)
+    }
+}
+
+impl Drop for WriterPool {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            // Shut down without waiting, because the pool may be dropped on a thread of another runtime,
+            // which must not block.
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Guard that counts one streamed response as in flight.
+#[derive(Debug)]
+struct InFlightGuard(Arc<StreamingLoad>);
+
+impl InFlightGuard {
+    fn new(load: &Arc<StreamingLoad>) -> Self {
+        load.responses.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(load))
+    }
+}
+
+impl Drop for InFlightGuard {
+    fn drop(&mut self) {
+        if self.0.responses.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.0.cache.clear();
+        }
+    }
+}
+
+struct ListStreamTask {
+    list: ListEncoder,
+    format: BodyFormat,
+    encoder: ChunkEncoder,
+    /// Number of chunks that `list` has produced.
+    written: usize,
+    /// Number of chunks sent to the client, including those taken from the chunk cache.
+    sent: usize,
+    in_flight: InFlightGuard,
+}
+
+impl ListStreamTask {
+    async fn run(mut self, chunks: mpsc::Sender<io::Result<Bytes>>, stall_timeout: Duration) {
+        let Ok(error_slot) = chunks.clone().reserve_owned().await else {
+            return;
+        };
+        loop {
+            match timeout(stall_timeout, chunks.reserve()).await {
+                Ok(Ok(permit)) => {
+                    let (chunk, is_last) = self.next().await;
+                    permit.send(Ok(chunk));
+                    if is_last {
+                        return;
+                    }
+                }
+                // The client has disconnected.
+                Ok(Err(_)) => return,
+                Err(_) => {
+                    error_slot.send(Err(io::ErrorKind::TimedOut.into()));
+                    return;
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn next(&mut self) -> (Bytes, bool) {
+        let load = Arc::clone(&self.in_flight.0);
+        let name = self.list.cache_key.clone();
+        let cache_key = name.map(|name| (name, self.format, self.sent));
+        if let Some(chunk) = cache_key.as_ref().and_then(|cache_key| load.cache.get(cache_key)) {
+            self.sent += 1;
+            // The chunk came from the shared cache, so discard this response's own copy of it. Otherwise the
+            // copy would stay in memory if the client stalls.
+            if let Some(text) = self.list.pop_ready_chunk() {
+                self.written += 1;
+                self.encoder.skip(text);
+            }
+            return (chunk.bytes, chunk.is_last);
+        }
+        loop {
+            let (text, is_last) = match self.list.step() {
+                ListStep::Chunk(text) => (text, false),
+                ListStep::Last(text) => (text, true),
+                ListStep::Pending => {
+                    tokio::task::yield_now().await;
+                    continue;
+                }
+            };
+            self.written += 1;
+            if self.written <= self.sent {
+                self.encoder.skip(text);
+                tokio::task::yield_now().await;
+                continue;
+            }
+            self.sent += 1;
+            let bytes = track_unsent(self.encoder.encode(text, is_last), &load);
+            // Cache the chunk only if another response is in flight that could use it.
+            if let Some(cache_key) = cache_key.filter(|_| load.responses.load(Ordering::Relaxed) > 1) {
+                let bytes = bytes.clone();
+                load.cache.insert(cache_key, CachedChunk { bytes, is_last });
+            }
+            return (bytes, is_last);
+        }
+    }
+}
+
+/// An `io::Write` adapter that splits its input into chunks and blocks until the client has read them.
+pub(crate) struct ChunkWriter {
+    runtime: Handle,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+    stall_timeout: Duration,
+    buffer: Vec<u8>,
+    in_flight: InFlightGuard,
+}
+
+impl io::Write for ChunkWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let accepted = bytes.len().min(CHUNK_BYTES - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..accepted]);
+        if self.buffer.len() == CHUNK_BYTES {
+            self.flush()?;
+        }
+        Ok(accepted)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        // Wait for two free channel slots: one for this chunk, and one for an error in case the stream must
+        // be aborted.
+        while self.chunks.capacity() < 2 {
+            let has_capacity = timeout(self.stall_timeout, self.chunks.reserve_many(2));
+            match self.runtime.block_on(has_capacity) {
+                Ok(Ok(_)) => {}
+                Ok(Err(_)) => return Err(io::ErrorKind::BrokenPipe.into()),
+                Err(_) => return Err(io::ErrorKind::TimedOut.into()),
+            }
+        }
+        let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
+        let chunk = track_unsent(chunk, &self.in_flight.0);
+        let sent = self.chunks.try_send(Ok(chunk));
+        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+/// Wraps a chunk so that it counts towards `unsent_bytes` until it is dropped.
+fn track_unsent(bytes: Vec<u8>, load: &Arc<StreamingLoad>) -> Bytes {
+    struct Unsent(Vec<u8>, Arc<StreamingLoad>);
+
+    impl AsRef<[u8]> for Unsent {
+        fn as_ref(&self) -> &[u8] {
+            &self.0
+        }
+    }
+
+    impl Drop for Unsent {
+        fn drop(&mut self) {
+            self.1.unsent_bytes.fetch_sub(self.0.len(), Ordering::Relaxed);
+        }
+    }
+
+    load.unsent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+    Bytes::from_owner(Unsent(bytes, Arc::clone(load)))
+}

@@ -1,0 +1,323 @@
+//! Incremental encoding of JSON lists.
+//!
+//! ```text
+//! rows of a state view ──loop──> ListWriter ──chunk──> indentation, gzip ──> connection, at the client's pace
+//! ```
+//!
+//! A handler iterates over its rows in a plain loop and passes each one to a [`ListWriter`]. The loop is a
+//! future that yields when a chunk is full or its time slice is used up, so neither the rows nor the JSON of
+//! a large list are ever buffered in full. Encoding starts on the request's thread. Most lists finish there
+//! and are sent as one buffer with `Content-Length`; the rest continue on a dedicated thread pool
+//! (`WriterPool`).
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::reply::Reply;
+
+/// Maximum size of a list that is sent as a single buffer.
+const BUFFERED_MAX_BYTES: usize = 256 * 1024;
+/// Target chunk size of a streamed list. A chunk always ends at an entry boundary, so it can be larger.
+pub(crate) const CHUNK_BYTES: usize = 128 * 1024;
+/// How long encoding may run before it yields to other tasks.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+/// Number of rows processed between two checks of whether the encoder's time slice has ended.
+const ROWS_PER_CLOCK_CHECK: u32 = 16;
+
+/// Encodes the entries of a JSON list.
+pub(crate) struct ListWriter {
+    buffer: Vec<u8>,
+    /// Buffer size at which the encoded JSON is handed to the [`ListEncoder`] for sending.
+    flush_threshold_bytes: usize,
+    /// Offsets of the chunk boundaries in the buffer.
+    chunk_ends: Vec<usize>,
+    has_entries: bool,
+    rows: u32,
+    /// Time at which encoding must next yield to other tasks. `None` until the clock is first read in this
+    /// time slice.
+    slice_end: Option<Instant>,
+    output: Arc<Mutex<EncodedChunks>>,
+}
+
+/// Encoded JSON and the offsets of its chunk boundaries.
+type EncodedChunks = (Vec<u8>, Vec<usize>);
+
+impl ListWriter {
+    /// Appends an entry as compact JSON, preceded by a comma unless it is the first. The caller must await
+    /// the result.
+    pub(crate) fn entry(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> YieldPoint {
+        if std::mem::replace(&mut self.has_entries, true) {
+            self.buffer.push(b',');
+        }
+        let written = self.buffer.len();
+        if self.buffer.capacity() - written < written / 8 + 256 {
+            // Grow faster than `Vec` does by default, because each reallocation copies the buffer.
+            self.buffer
+                .reserve((3 * written + 1024).min(self.flush_threshold_bytes));
+        }
+        write(&mut self.buffer);
+        let len = self.buffer.len();
+        let is_full = len >= self.flush_threshold_bytes;
+        if is_full || len >= self.chunk_ends.last().unwrap_or(&0) + CHUNK_BYTES {
+            self.chunk_ends.push(len);
+        }
+        if !is_full {
+            return self.skip_row();
+        }
+        self.flush_threshold_bytes = CHUNK_BYTES;
+        let next = Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
+        let text = std::mem::replace(&mut self.buffer, next);
+        *self.output.lock() = (text, std::mem::take(&mut self.chunk_ends));
+        YieldPoint(true)
+    }
+
+    /// Appends an entry if `is_visible` is set; otherwise counts the row as skipped.
+    pub(crate) fn row(&mut self, is_visible: bool, write: impl FnOnce(&mut Vec<u8>)) -> YieldPoint {
+        if is_visible {
+            self.entry(write)
+        } else {
+            self.skip_row()
+        }
+    }
+
+    /// Yields unconditionally. Call it before work that cannot be split up.
+    pub(crate) fn yield_now(&mut self) -> YieldPoint {
+        self.slice_end = None;
+        YieldPoint(true)
+    }
+
+    /// Counts a row that was examined but not written. The caller must await the result, so that long scans
+    /// also yield.
+    pub(crate) fn skip_row(&mut self) -> YieldPoint {
+        self.rows = self.rows.wrapping_add(1);
+        if !self.rows.is_multiple_of(ROWS_PER_CLOCK_CHECK) {
+            return YieldPoint(false);
+        }
+        let now = Instant::now();
+        let is_expired = now >= *self.slice_end.get_or_insert(now + TIME_SLICE);
+        if is_expired {
+            self.slice_end = None;
+        }
+        YieldPoint(is_expired)
+    }
+}
+
+/// A future that yields once if the list encoder should pause here, and is ready immediately otherwise.
+#[must_use = "a list encoder that does not await its yield points starves other tasks"]
+pub(crate) struct YieldPoint(bool);
+
+impl Future for YieldPoint {
+    type Output = ();
+
+    /// Returns `Pending` at most once. No waker is registered, because the next call to [`ListEncoder::step`]
+    /// polls the future again.
+    fn poll(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
+        if std::mem::take(&mut self.0) {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
+        }
+    }
+}
+
+/// A JSON list whose encoding is in progress.
+pub(crate) struct ListEncoder {
+    /// Chunks that have been encoded but not yet consumed.
+    ready_chunks: VecDeque<Vec<u8>>,
+    encoding: Pin<Box<dyn Future<Output = ()> + Send>>,
+    output: Arc<Mutex<EncodedChunks>>,
+    /// Key under which this list's encoded chunks are cached and shared with concurrent responses. Lists with
+    /// the same key must encode to the same bytes.
+    pub(super) cache_key: Option<Arc<str>>,
+}
+
+impl fmt::Debug for ListEncoder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ListEncoder")
+    }
+}
+
+/// The result of one encoding step.
+pub(crate) enum ListStep {
+    Chunk(Vec<u8>),
+    Last(Vec<u8>),
+    /// The time slice ended before a chunk was complete. The caller should yield.
+    Pending,
+}
+
+/// Returns a reply with a JSON array whose entries `walk` writes.
+pub(crate) fn json_array<F>(walk: impl FnOnce(ListWriter) -> F) -> Reply
+where
+    F: Future<Output = ListWriter> + Send + 'static,
+{
+    embedded_json_array("[", "]", walk)
+}
+
+/// Returns a reply with a JSON array embedded in a larger document. `head` must end with the array's opening
+/// bracket, and `tail` must start with its closing bracket.
+pub(crate) fn embedded_json_array<F>(
+    head: impl Into<Vec<u8>>,
+    tail: impl Into<Bytes>,
+    walk: impl FnOnce(ListWriter) -> F,
+) -> Reply
+where
+    F: Future<Output = ListWriter> + Send + 'static,
+{
+    let mut list = ListEncoder::new(head.into(), tail.into(), walk);
+    match list.step() {
+        ListStep::Last(text) => return Reply::json_bytes(text),
+        ListStep::Chunk(text) => list.ready_chunks.push_front(text),
+        ListStep::Pending => {}
+    }
+    Reply::list(list)
+}
+
+impl ListEncoder {
+    fn new<F>(head: Vec<u8>, tail: Bytes, walk: impl FnOnce(ListWriter) -> F) -> Self
+    where
+        F: Future<Output = ListWriter> + Send + 'static,
+    {
+        let output = Arc::<Mutex<EncodedChunks>>::default();
+        let walking = walk(ListWriter {
+            buffer: head,
+            flush_threshold_bytes: BUFFERED_MAX_BYTES,
+            chunk_ends: Vec::new(),
+            has_entries: false,
+            rows: 0,
+            slice_end: None,
+            output: Arc::clone(&output),
+        });
+        let encoding = async move {
+            let mut writer = walking.await;
+            writer.buffer.extend_from_slice(&tail);
+            *writer.output.lock() = (writer.buffer, Vec::new());
+        };
+        Self {
+            ready_chunks: VecDeque::new(),
+            encoding: Box::pin(encoding),
+            output,
+            cache_key: None,
+        }
+    }
+
+    /// Splits an already encoded body into chunks.
+    pub(crate) fn from_bytes(text: Bytes) -> Self {
+        Self::new(Vec::new(), Bytes::new(), async move |mut writer: ListWriter| {
+            for chunk in text.chunks(CHUNK_BYTES) {
+                // These chunks are not list entries, so suppress the separating comma.
+                writer.has_entries = false;
+                writer.entry(|out| out.extend_from_slice(chunk)).await;
+            }
+            writer
+        })
+    }
+
+    /// Returns the next chunk if it has been encoded already.
+    pub(crate) fn pop_ready_chunk(&mut self) -> Option<Vec<u8>> {
+        self.ready_chunks.pop_front()
+    }
+
+    /// Encodes for at most one time slice and returns the next chunk, if any. Must not be called after
+    /// [`ListStep::Last`].
+    pub(crate) fn step(&mut self) -> ListStep {
+        if let Some(chunk) = self.pop_ready_chunk() {
+            return ListStep::Chunk(chunk);
+        }
+        let polled = self
+            .encoding
+            .as_mut()
+            .poll(&mut Context::from_waker(Waker::noop()));
+        let (text, chunk_ends) = std::mem::take(&mut *self.output.lock());
+        match polled {
+            Poll::Ready(()) => ListStep::Last(text),
+            Poll::Pending if text.is_empty() => ListStep::Pending,
+            Poll::Pending if chunk_ends.len() < 2 => ListStep::Chunk(text),
+            Poll::Pending => {
+                let begins = [0].iter().chain(&chunk_ends);
+                let chunks = begins
+                    .zip(&chunk_ends)
+                    .map(|(&from, &to)| text[from..to].to_vec());
+                self.ready_chunks.extend(chunks);
+                self.step()
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::json;
+
+    /// Builds a list of `count` entries of 10,000 bytes each.
+    fn list_of(count: u8) -> Reply {
+        embedded_json_array(
+            "{\"L\":[",
+            "],\"E\":null}",
+            async move |mut writer: ListWriter| {
+                for byte in (b'a'..=b'z').cycle().take(count.into()) {
+                    writer.entry(|out| json::push_str(out, &[byte; 10_000 - 2])).await;
+                }
+                writer
+            },
+        )
+    }
+
+    #[test]
+    fn short_list_is_a_single_buffer() {
+        assert_eq!(
+            list_of(0).into_list().err().as_deref(),
+            Some(&b"{\"L\":[],\"E\":null}"[..])
+        );
+        let len = list_of(20).into_list().err().map(|text| text.len());
+        assert_eq!(len, Some(6 + 20 * 10_000 + 19 + 11));
+    }
+
+    #[test]
+    fn long_list_is_chunked_at_entry_boundaries() {
+        for count in [60, 66, 67, 200] {
+            let mut list = list_of(count).into_list().unwrap();
+            let mut text = Vec::new();
+            loop {
+                match list.step() {
+                    ListStep::Chunk(chunk) => {
+                        assert!(chunk.len() < CHUNK_BYTES + 10_001 && chunk.ends_with(b"\""));
+                        text.extend(chunk);
+                    }
+                    ListStep::Last(chunk) => break text.extend(chunk),
+                    ListStep::Pending => {}
+                }
+            }
+
+            let parsed: serde_json::Value = serde_json::from_slice(&text).unwrap();
+            let entries = parsed["L"].as_array().unwrap();
+            assert_eq!(entries.len(), usize::from(count));
+            assert!(entries.iter().all(|entry| entry.as_str().unwrap().len() == 9_998));
+            assert!(parsed["E"].is_null());
+        }
+    }
+
+    #[test]
+    fn list_yields_on_time_slice_even_without_entries() {
+        let mut list = ListEncoder::new(Vec::new(), Bytes::new(), async |mut writer: ListWriter| {
+            let mut yields = 0;
+            while yields < 3 {
+                let pause = writer.skip_row();
+                yields += usize::from(pause.0);
+                pause.await;
+            }
+            writer
+        });
+
+        assert!((0..3).all(|_| matches!(list.step(), ListStep::Pending)));
+        assert!(matches!(list.step(), ListStep::Last(_)));
+    }
+}

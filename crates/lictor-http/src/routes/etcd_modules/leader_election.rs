@@ -1,0 +1,46 @@
+//! Handlers for `/mod/v2/leader/NAME`, etcd's leader election for applications. An election is a fair lock
+//! (an etcd-style FIFO lock with a TTL) named `NAME`; the lock's value is the candidate's name.
+
+use bytes::Bytes;
+
+use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, lock};
+use crate::request::acl::Access;
+use crate::request::context::{RequestContext, Verb};
+use crate::response::reply::Reply;
+use crate::routes::table::HandlerFuture;
+
+/// Dispatches a `/mod/v2/leader` request by HTTP method.
+pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
+    match ctx.verb {
+        Verb::Put => Box::pin(async move { into_api_result(set(ctx).await) }),
+        Verb::Delete => Box::pin(async move { into_api_result(delete(&ctx).await) }),
+        _ => Box::pin(async move { into_api_result(get(&ctx).await) }),
+    }
+}
+
+async fn set(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
+    let form = form(&mut ctx).await?;
+    let params = Params {
+        query: ctx.query(),
+        form,
+    };
+    let candidate = candidate(&params, "Set")?;
+    let name = lock::authorized_name(&ctx, "Set", Access::Write)?;
+    lock::enqueue(&ctx, name, Some(candidate), &params).await
+}
+
+async fn delete(ctx: &RequestContext) -> Result<Reply, ModuleError> {
+    let candidate = candidate(&Params::from_query(ctx), "Delete")?;
+    let name = lock::authorized_name(ctx, "Delete", Access::Write)?;
+    lock::remove_entry(ctx, name, None, Some(candidate)).await
+}
+
+async fn get(ctx: &RequestContext) -> Result<Reply, ModuleError> {
+    let name = lock::authorized_name(ctx, "Get", Access::Read)?;
+    lock::holder(ctx, &name, b"value").await
+}
+
+fn candidate(params: &Params<'_>, cause: &'static str) -> Result<Bytes, EtcdError> {
+    let missing = || EtcdError::new(EtcdErrorCode::NameIsRequired, cause);
+    params.bytes("name").ok_or_else(missing)
+}

@@ -1,0 +1,90 @@
+//! Handler for `GET /v1/fair-locks`, which lists the holders and waiters of all fair locks (the etcd-style
+//! FIFO locks of `/mod/v2`).
+
+use std::sync::Arc;
+
+use lictor_node::Topic;
+use lictor_proto::v1::FairLockEntryRow;
+use lictor_state::{State, WatchScope};
+
+use crate::request::acl::Resource;
+use crate::request::context::RequestContext;
+use crate::response::error::ApiError;
+use crate::response::json_list_encoder::{self, ListWriter};
+use crate::response::reply::Reply;
+use crate::routes::blocking_query::{self, FnView};
+use crate::wire::json;
+
+/// Handles `GET /v1/fair-locks`. Entries are ordered by lock name and queue position; the first entry of each
+/// lock is its holder.
+pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
+    let options = ctx.read_options()?;
+    ctx.check_datacenter()
+        .map_err(ApiError::with_failed_read_headers)?;
+    let view = FnView {
+        index: |state: &State| state.scope_index(WatchScope::FairLocks).0,
+        render: |state: &Arc<State>| {
+            let (state, reader) = (Arc::clone(state), ctx.authz().clone());
+            json_list_encoder::json_array(async move |mut out: ListWriter| {
+                for row in state.fair_lock_entries() {
+                    let is_readable = reader.can_read(Resource::Key(&row.name));
+                    out.row(is_readable, |text| push(text, row)).await;
+                }
+                out
+            })
+        },
+    };
+    blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::FairLocks, b"")], &view).await
+}
+
+fn push(out: &mut Vec<u8>, row: &FairLockEntryRow) {
+    out.extend_from_slice(b"{\"Name\":");
+    json::push_str(out, &row.name);
+    out.extend_from_slice(b",\"Index\":");
+    json::push_u64(out, row.index);
+    out.extend_from_slice(b",\"Value\":");
+    match &row.value {
+        Some(value) => json::push_str(out, value),
+        None => out.extend_from_slice(b"null"),
+    }
+    out.extend_from_slice(b",\"TTL\":");
+    json::push_u64(out, row.ttl_ms / 1000);
+    let holds: &[u8] = if row.granted_index > 0 { b"true" } else { b"false" };
+    out.extend_from_slice(b",\"Holds\":");
+    out.extend_from_slice(holds);
+    out.push(b'}');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_is_encoded_with_index_and_holder_flag() {
+        let row = FairLockEntryRow {
+            name: "a\"b".into(),
+            index: 7,
+            ttl_ms: 60_000,
+            granted_index: 7,
+            ..FairLockEntryRow::default()
+        };
+        let next = FairLockEntryRow {
+            index: 9,
+            value: Some("v".into()),
+            granted_index: 0,
+            ..row.clone()
+        };
+
+        let mut encoded = Vec::new();
+        push(&mut encoded, &row);
+        push(&mut encoded, &next);
+
+        assert_eq!(
+            String::from_utf8(encoded).unwrap(),
+            concat!(
+                r#"{"Name":"a\"b","Index":7,"Value":null,"TTL":60,"Holds":true}"#,
+                r#"{"Name":"a\"b","Index":9,"Value":"v","TTL":60,"Holds":false}"#
+            )
+        );
+    }
+}

@@ -1,0 +1,126 @@
+//! Renders the KV changes since an index, including deletes, as a list that a client can replay in order.
+
+use std::sync::Arc;
+
+use hyper::header::{HeaderName, HeaderValue};
+use lictor_proto::ConsulIndex;
+use lictor_state::{KeySelector, KvChange, KvRow, State};
+
+use crate::request::acl::{RequestAuthorizer, Resource};
+use crate::response::json_list_encoder::{self, ListWriter};
+use crate::response::reply::Reply;
+use crate::wire::json;
+use crate::wire::kv_json::{push_row_with, row_len_bound};
+
+/// Response header that marks a list of all current keys, sent instead of a list of changes because the
+/// change history no longer reaches back to the client's `?index`. The client must discard its local copy.
+pub(crate) const X_FULL: HeaderName = HeaderName::from_static("x-lictor-full");
+
+/// Largest gap between the client's `?index` and the current index for which the list of changes is built on
+/// the HTTP thread. Beyond it, a background thread builds the response, because sorting many changes takes
+/// time.
+const INLINE_LAG_MAX: u64 = 1000;
+
+/// An owned version of [`KeySelector`] (a key or a key prefix), which a streamed response can keep after the
+/// handler returns.
+enum OwnedKeySelector {
+    Key(Vec<u8>),
+    Prefix(Vec<u8>),
+}
+
+impl OwnedKeySelector {
+    fn span(&self) -> KeySelector<'_> {
+        match self {
+            Self::Key(key) => KeySelector::Key(key),
+            Self::Prefix(prefix) => KeySelector::Prefix(prefix),
+        }
+    }
+}
+
+fn to_owned_spans(spans: &[KeySelector<'_>]) -> Vec<OwnedKeySelector> {
+    let owned = spans.iter().map(|span| match span {
+        KeySelector::Key(key) => OwnedKeySelector::Key(key.to_vec()),
+        KeySelector::Prefix(prefix) => OwnedKeySelector::Prefix(prefix.to_vec()),
+    });
+    owned.collect()
+}
+
+fn push_row(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
+    out.reserve(row_len_bound(row));
+    push_row_with(out, row, with_value);
+}
+
+fn push_change(out: &mut Vec<u8>, change: &KvChange, with_value: bool) {
+    match change {
+        KvChange::Written(row) => push_row(out, row, with_value),
+        KvChange::Deleted { key, index } => push_delete(out, "Key", key, *index),
+        KvChange::TreeDeleted { prefix, index } => push_delete(out, "Prefix", prefix, *index),
+    }
+}
+
+fn push_delete(out: &mut Vec<u8>, field: &str, name: &[u8], index: u64) {
+    out.extend_from_slice(format!("{{\"{field}\":").as_bytes());
+    json::push_str(out, name);
+    out.extend_from_slice(b",\"Deleted\":true,\"ModifyIndex\":");
+    json::push_u64(out, index);
+    out.push(b'}');
+}
+
+/// Renders all KV entries that the keys and prefixes in `spans` select, in the order of `spans`, which must
+/// not overlap.
+pub(crate) fn rows(
+    state: &Arc<State>,
+    spans: &[KeySelector<'_>],
+    with_value: bool,
+    reader: &RequestAuthorizer,
+) -> Reply {
+    let (state, reader, spans) = (Arc::clone(state), reader.clone(), to_owned_spans(spans));
+    json_list_encoder::json_array(async move |mut out: ListWriter| {
+        for span in &spans {
+            let rows: Box<dyn Iterator<Item = &KvRow> + Send> = match span.span() {
+                KeySelector::Key(key) => Box::new(state.kv_get(key).into_iter()),
+                KeySelector::Prefix(prefix) => state.kv_list(prefix),
+            };
+            for row in rows {
+                let is_readable = reader.can_read(Resource::Key(row.key()));
+                out.row(is_readable, |text| push_row(text, row, with_value)).await;
+            }
+        }
+        out
+    })
+}
+
+/// Renders the changes after index `since` to the keys and prefixes in `spans`. If that history is no longer
+/// available, renders all selected KV entries and sets [`X_FULL`].
+pub(crate) fn reply(
+    state: &Arc<State>,
+    spans: &[KeySelector<'_>],
+    since: u64,
+    with_value: bool,
+    reader: &RequestAuthorizer,
+) -> Reply {
+    let since = ConsulIndex(since);
+    // Query an empty set of keys, only to test whether the change history still reaches back to `since`.
+    if state.kv_changes(&[], since).is_none() {
+        let all = rows(state, spans, with_value, reader);
+        return all.with_header(X_FULL, HeaderValue::from_static("true"));
+    }
+    let is_far_behind = state.consul_index(state.applied().0).0 - since.0 > INLINE_LAG_MAX;
+    let (state, reader, spans) = (Arc::clone(state), reader.clone(), to_owned_spans(spans));
+    json_list_encoder::json_array(async move |mut out: ListWriter| {
+        if is_far_behind {
+            out.yield_now().await;
+        }
+        let spans: Vec<_> = spans.iter().map(OwnedKeySelector::span).collect();
+        for change in state.kv_changes(&spans, since).unwrap_or_default() {
+            let is_readable = reader.can_read(match &change {
+                KvChange::Written(row) => Resource::Key(row.key()),
+                KvChange::Deleted { key, .. } => Resource::Key(key),
+                KvChange::TreeDeleted { prefix, .. } => Resource::KeyPrefix(prefix),
+            });
+            out.row(is_readable, |text| push_change(text, &change, with_value))
+                .await;
+        }
+        out
+    })
+}

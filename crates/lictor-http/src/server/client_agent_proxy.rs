@@ -1,0 +1,387 @@
+//! Request forwarding on a client agent (an agent that does not run Raft). Requests for cluster state are
+//! proxied to the upstream server, the server that the agent is currently connected to, and the responses are
+//! streamed back.
+//!
+//! ```text
+//! request ──agent-local?──yes──> local handlers (`routes`)
+//!              │ no
+//!              ├─ write ──────────> server   sent at most once; if the response is lost, the outcome is unknown
+//!              ├─ read ───────────> server   if the response is lost, retried on another server
+//!              └─ blocking query ──> coalesced with identical queries ──> server
+//! ```
+//!
+//! Identical blocking queries share one upstream request while it is in flight. A query that joins late may
+//! therefore get a result that is stale by the transit time of the response. `?consistent` queries are never
+//! coalesced.
+//!
+//! API clients do not block each other; see [`ConnPool`]. When an API client disconnects, its request is
+//! cancelled on the server too.
+
+mod connection_pool;
+mod forwarded_request;
+mod http2_exchange;
+mod singleflight;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use http_body_util::BodyExt as _;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::HeaderMap;
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode, Version};
+use lictor_node::Node;
+use lictor_proto::RaftId;
+
+use self::connection_pool::{ConnPool, RequestClass};
+use self::forwarded_request::ForwardedRead;
+use self::http2_exchange::{UpstreamBody, WriteError};
+use self::singleflight::InFlightReads;
+use super::conn;
+use super::timeouts::RequestProgress;
+use crate::request::api_state::ApiState;
+use crate::request::body::{self, ForwardedRequestBody};
+use crate::request::context::Verb;
+use crate::request::query::Query;
+use crate::response::body::Body;
+use crate::response::error::ApiError;
+use crate::response::reply::AclPolicyHeader;
+use crate::routes::event_stream;
+
+/// How long a request is retried while no server responds.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(7);
+/// Delay between two attempts to forward a request.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long a forwarded request may still wait for its response from the previous server after the client
+/// agent has switched to another one.
+const OLD_SERVER_GRACE: Duration = Duration::from_millis(500);
+/// After a forwarded write has been pending for this long, a half-close by its client is treated as a
+/// disconnect. Before that, the half-close may only mark the end of the request.
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
+/// Largest request body for which a forwarded write counts as [`RequestClass::Small`] and uses that class's
+/// connections.
+const SMALL_MAX_BYTES: u64 = 64 * 1024;
+
+/// Forwards a client agent's requests to its upstream server.
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    node: Node,
+    pool: Arc<ConnPool>,
+    in_flight: InFlightReads,
+}
+
+/// The final error of a forwarded request.
+#[derive(Debug, Clone)]
+enum ForwardError {
+    /// The maximum number of forwarded requests is already in flight.
+    Busy,
+    /// This agent is shutting down.
+    Stopping,
+    Failed(Arc<str>),
+}
+
+impl From<ForwardError> for ApiError {
+    fn from(error: ForwardError) -> Self {
+        match error {
+            ForwardError::Busy => Self::new(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many requests are being forwarded to servers by this client agent, try again later",
+            ),
+            ForwardError::Stopping => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down")
+            }
+            ForwardError::Failed(reason) => Self::internal(reason.to_string()),
+        }
+    }
+}
+
+/// The failure of one forwarding attempt.
+enum AttemptError {
+    /// Every pooled connection to the server already carries its maximum number of HTTP/2 streams.
+    Busy,
+    Connection(ConnectionError),
+}
+
+/// A failure to reach a server or to receive its response.
+struct ConnectionError {
+    reason: String,
+    /// The server that the request was sent to, if any.
+    server: Option<RaftId>,
+}
+
+impl Upstream {
+    /// Creates the forwarder. Must be called within the runtime that will drive the upstream connections.
+    pub(crate) fn new(api: &ApiState) -> Self {
+        Self {
+            pool: Arc::new(ConnPool::new(api.node.clone(), Arc::clone(&api.metrics))),
+            node: api.node.clone(),
+            in_flight: InFlightReads::default(),
+        }
+    }
+
+    /// Aborts forwarded blocking requests and stops retrying. Called at shutdown.
+    pub(crate) fn stop(&self) {
+        self.pool.stop();
+    }
+
+    /// Returns `true` if requests for `route` are forwarded. Agent-local endpoints and the event list are
+    /// not. The member list is forwarded only once an upstream server is known.
+    pub(crate) fn should_forward(&self, route: &str) -> bool {
+        if route == "/v1/event/list" {
+            return false;
+        }
+        match route.strip_prefix("/v1/agent/") {
+            None => true,
+            Some("members") => self.node.upstream_server().is_some(),
+            Some(route) => route.starts_with("force-leave") || route.starts_with("connect/"),
+        }
+    }
+
+    /// Forwards a request to the upstream server and returns its response. Writes, coalesced reads and other
+    /// reads each get their own boxed future, so that the future of a blocking query, of which there can be
+    /// thousands, stays small.
+    pub(crate) fn forward(
+        self: &Arc<Self>,
+        api: &Arc<ApiState>,
+        route: &'static str,
+        verb: Verb,
+        parts: Parts,
+        body: Incoming,
+    ) -> BoxFuture<'static, Response<Body>> {
+        let (this, api) = (Arc::clone(self), Arc::clone(api));
+        let class = classify(route, verb, &parts, body.size_hint().exact());
+        if verb != Verb::Get {
+            return Box::pin(async move {
+                let response = this.forward_write(class, route, parts, body).await;
+                client_response(&api, response)
+            });
+        }
+        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+        let is_blocking = query.non_empty("index").is_some() || query.non_empty("hash").is_some();
+        // Server-sent event streams cannot share an upstream request, because their response never completes.
+        let can_coalesce =
+            is_blocking && !query.has("consistent") && !event_stream::is_requested(&parts.headers);
+        let request = ForwardedRead::new(&parts);
+        drop((parts, body));
+        if can_coalesce {
+            return Box::pin(async move {
+                let response = this.read_coalesced(request).await;
+                client_response(&api, response.map_err(ApiError::from))
+            });
+        }
+        Box::pin(async move {
+            let response = this.read(class, &request).await;
+            client_response(&api, response.map(box_body).map_err(ApiError::from))
+        })
+    }
+
+    /// Forwards a write while watching for its client to disconnect.
+    async fn forward_write(
+        &self,
+        class: RequestClass,
+        route: &'static str,
+        mut parts: Parts,
+        body: Incoming,
+    ) -> Result<Response<Body>, ApiError> {
+        let progress = parts.extensions.remove::<Arc<RequestProgress>>();
+        let (body, aborted) = ForwardedRequestBody::new(body);
+        let mut response = std::pin::pin!(self.write(class, parts, body));
+        let mut early_result = None;
+        // Watch for a client disconnect only if the request is small. The check reads one byte at a time from
+        // the socket, which would slow down a large upload.
+        if let Some(progress) = progress.filter(|_| class == RequestClass::Small) {
+            early_result = tokio::time::timeout(HALF_CLOSE_GRACE, response.as_mut())
+                .await
+                .ok();
+            if early_result.is_none() {
+                progress.mark_blocking();
+            }
+        }
+        let response = match early_result {
+            Some(response) => response,
+            None => response.await,
+        };
+        response.map_err(|error| {
+            if aborted.load(Ordering::Acquire) {
+                body::unexpected_eof(route)
+            } else {
+                error.into()
+            }
+        })
+    }
+
+    /// Sends a write at most once. Retries only if the request was certainly not sent.
+    async fn write(
+        &self,
+        class: RequestClass,
+        parts: Parts,
+        mut body: ForwardedRequestBody,
+    ) -> Result<Response<Body>, ForwardError> {
+        let request = forwarded_request::write_request(parts);
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let conn_error = match self.pool.acquire(class, deadline).await {
+                Err(AttemptError::Busy) => return Err(ForwardError::Busy),
+                Err(AttemptError::Connection(conn_error)) => conn_error,
+                Ok(permit) => {
+                    let server = permit.server();
+                    let server_changed = async {
+                        self.node.upstream_changed(server).await;
+                        tokio::time::sleep(OLD_SERVER_GRACE).await;
+                    };
+                    let response = tokio::select! {
+                        biased;
+                        response = permit.send_write(request.clone(), &mut body) => response,
+                        () = server_changed => return Err(unknown_outcome("lost connection to the server")),
+                    };
+                    match response {
+                        Ok(response) => return Ok(box_body(response)),
+                        Err(WriteError::NoResponse(reason)) => return Err(unknown_outcome(&reason)),
+                        Err(WriteError::NotSent(error)) => ConnectionError {
+                            reason: error.to_string(),
+                            server: Some(server),
+                        },
+                    }
+                }
+            };
+            self.before_retry(conn_error, deadline).await?;
+        }
+    }
+
+    /// Sends a read, retrying until a server responds or the retry timeout expires.
+    async fn read(
+        &self,
+        class: RequestClass,
+        request: &ForwardedRead,
+    ) -> Result<Response<UpstreamBody>, ForwardError> {
+        let started = Instant::now();
+        let retry = match self.try_read(class, request, started + RETRY_TIMEOUT).await {
+            Ok(response) => return Ok(response),
+            // Box the retry path, so that it does not enlarge the future of every blocking query.
+            Err(failure) => Box::pin(self.retry_read(class, request, started, failure)),
+        };
+        retry.await
+    }
+
+    async fn retry_read(
+        &self,
+        class: RequestClass,
+        request: &ForwardedRead,
+        mut started: Instant,
+        mut failure: AttemptError,
+    ) -> Result<Response<UpstreamBody>, ForwardError> {
+        let mut deadline = started + RETRY_TIMEOUT;
+        loop {
+            let conn_error = match failure {
+                AttemptError::Busy => return Err(ForwardError::Busy),
+                AttemptError::Connection(conn_error) => conn_error,
+            };
+            if conn_error.server.is_some() && started.elapsed() > RETRY_DELAY {
+                // The failed attempt reached a server and waited there, probably as a blocking query. Restart
+                // the retry timeout so that the wait does not count against it.
+                deadline = Instant::now() + RETRY_TIMEOUT;
+            }
+            self.before_retry(conn_error, deadline).await?;
+            started = Instant::now();
+            failure = match self.try_read(class, request, deadline).await {
+                Ok(response) => return Ok(response),
+                Err(failure) => failure,
+            };
+        }
+    }
+
+    async fn before_retry(&self, conn_error: ConnectionError, deadline: Instant) -> Result<(), ForwardError> {
+        if self.pool.is_stopping() {
+            return Err(ForwardError::Stopping);
+        }
+        if let Some(server) = conn_error.server {
+            self.node.report_server_failure(server);
+        }
+        let no_known_servers = conn_error.server.is_none() && self.node.known_servers().is_empty();
+        if no_known_servers || Instant::now() >= deadline {
+            return Err(ForwardError::Failed(conn_error.reason.into()));
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+        Ok(())
+    }
+
+    async fn try_read(
+        &self,
+        class: RequestClass,
+        request: &ForwardedRead,
+        deadline: Instant,
+    ) -> Result<Response<UpstreamBody>, AttemptError> {
+        let permit = self.pool.acquire(class, deadline).await?;
+        let server = permit.server();
+        let conn_error = |error: h2::Error| {
+            AttemptError::Connection(ConnectionError {
+                reason: error.to_string(),
+                server: Some(server),
+            })
+        };
+        let response = permit.send_read(request.to_request()).map_err(conn_error)?;
+        if class == RequestClass::Blocking {
+            // A blocking query need not watch for the agent switching servers: the pool closes its connection
+            // shortly after a switch, which fails the request and causes a retry.
+            return response.await.map_err(conn_error);
+        }
+        let server_changed = Box::pin(self.node.upstream_changed(server));
+        tokio::select! {
+            biased;
+            response = response => response.map_err(conn_error),
+            () = server_changed => Err(AttemptError::Connection(ConnectionError {
+                reason: "lost connection to the server".to_owned(),
+                server: Some(server),
+            })),
+        }
+    }
+}
+
+fn box_body(response: Response<UpstreamBody>) -> Response<Body> {
+    response.map(|body| Body::Forwarded(body.boxed_unsync()))
+}
+
+/// Classifies a request as small, large or blocking, which determines the pooled connections that it is
+/// forwarded on.
+fn classify(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
+    if conn::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
+        return RequestClass::Blocking;
+    }
+    let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+    let is_small = match (verb, route) {
+        (Verb::Get, "/v1/kv/") => !["recurse", "keys", "export"].iter().any(|name| query.has(name)),
+        (Verb::Get, _) => route.starts_with("/v1/session/info/") || route.starts_with("/v1/status/"),
+        _ => body_len.is_some_and(|len| len <= SMALL_MAX_BYTES),
+    };
+    if is_small {
+        RequestClass::Small
+    } else {
+        RequestClass::Large
+    }
+}
+
+/// Converts a forwarding result into the response for this agent's client, adding the operator-configured
+/// headers.
+fn client_response(api: &ApiState, response: Result<Response<Body>, ApiError>) -> Response<Body> {
+    let mut response = response.unwrap_or_else(|error| {
+        error
+            .into_reply()
+            .into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
+    });
+    for (name, value) in &*api.options().response_headers {
+        response
+            .headers_mut()
+            .entry(name)
+            .or_insert_with(|| value.clone());
+    }
+    // The server responded over HTTP/2. Mark the response as HTTP/1.1, so that its version does not affect
+    // keep-alive on the API client's connection.
+    *response.version_mut() = Version::HTTP_11;
+    response
+}
+
+fn unknown_outcome(reason: &str) -> ForwardError {
+    ForwardError::Failed(format!("rpc error making call: {reason}; the outcome is unknown").into())
+}

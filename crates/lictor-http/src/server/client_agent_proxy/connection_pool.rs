@@ -1,0 +1,365 @@
+//! A client agent's pool of HTTP/2 connections to its upstream server. The pool grows so that requests do not
+//! queue behind each other.
+//!
+//! ```text
+//! small     writes, single keys, sessions ──┐
+//! large     lists, snapshots, uploads ──────┼──> separate connections per class, more when all are full ──> server
+//! blocking  blocking queries, streams ──────┘
+//! ```
+//!
+//! HTTP/2 has a flow-control window per stream and one per connection. The connection window is the sum of
+//! all stream windows, so an API client that stops reading stalls only its own response. The pool enforces
+//! each connection's stream limit itself, because the `h2` library would queue requests above the limit and
+//! send them even if their clients had long since disconnected.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use h2::client::{self, SendRequest};
+use h2::{Ping, PingPong};
+use lictor_node::Node;
+use lictor_proto::RaftId;
+use parking_lot::Mutex;
+use tokio::runtime;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{AttemptError, ConnectionError, OLD_SERVER_GRACE};
+use crate::request::metrics::Metrics;
+use crate::server::conn::TUNNEL_STREAMS_MAX;
+
+/// Ping interval for connections in use, and also the ping timeout.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A class of forwarded requests with similar size and duration. Each class has its own connections to the
+/// server, so that small requests do not wait behind large or blocking ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestClass {
+    /// Requests that complete quickly and transfer little data.
+    Small,
+    /// Requests with a large request or response body.
+    Large,
+    /// Requests that block until something changes.
+    Blocking,
+}
+
+/// The connection limits of one request class.
+struct ClassLimits {
+    /// Maximum number of connections.
+    conns: usize,
+    /// Maximum concurrent requests per connection.
+    streams: u32,
+    /// Flow-control window per response: the bytes that may be in transit or buffered for the client.
+    window: u32,
+}
+
+impl RequestClass {
+    const ALL: [Self; 3] = [Self::Small, Self::Large, Self::Blocking];
+
+    const fn limits(self) -> ClassLimits {
+        const KIB: u32 = 1024;
+        match self {
+            Self::Small => ClassLimits {
+                conns: 4,
+                streams: 1024,
+                window: 64 * KIB,
+            },
+            Self::Large => ClassLimits {
+                conns: 4,
+                streams: 256,
+                window: 256 * KIB,
+            },
+            Self::Blocking => ClassLimits {
+                conns: 32,
+                streams: TUNNEL_STREAMS_MAX,
+                window: 64 * KIB,
+            },
+        }
+    }
+}
+
+/// The connections to the upstream server, grouped by request class.
+#[derive(Debug)]
+pub(super) struct ConnPool {
+    node: Node,
+    metrics: Arc<Metrics>,
+    /// The tokio runtime that drives the pooled connections. All HTTP worker threads share the connections,
+    /// so these do not run on a worker's own runtime.
+    runtime: runtime::Handle,
+    classes: [ClassPool; RequestClass::ALL.len()],
+    /// Cancelled when this agent shuts down.
+    stopping: CancellationToken,
+}
+
+/// The connections of one request class.
+#[derive(Debug, Default)]
+struct ClassPool {
+    /// The open connections of this request class. The lock is held only briefly, never across an await.
+    conns: Mutex<Vec<Arc<PooledConn>>>,
+    /// Held while connecting, so that a burst of requests opens no more connections than it needs.
+    connect_lock: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug)]
+struct PooledConn {
+    server: RaftId,
+    /// Version counter of the cluster encryption key at the time this connection was authenticated. The
+    /// connection is not reused after the key changes.
+    key_generation: u64,
+    class: RequestClass,
+    usage: Arc<ConnUsage>,
+    sender: SendRequest<Bytes>,
+    /// Closes the connection when dropped.
+    _close_guard: DropGuard,
+}
+
+/// State shared between a pooled connection and the task that drives it.
+#[derive(Debug, Default)]
+struct ConnUsage {
+    /// Number of requests in flight on this connection. Incremented only while `ClassPool::conns` is locked,
+    /// or before the connection is added to that list.
+    open: AtomicUsize,
+    is_closed: AtomicBool,
+}
+
+impl ConnUsage {
+    fn open(&self) -> usize {
+        self.open.load(Ordering::Acquire)
+    }
+}
+
+/// A permit for one request on a pooled connection. Must be held until the response is complete.
+#[derive(Debug)]
+pub(super) struct StreamPermit {
+    conn: Arc<PooledConn>,
+    pool: Arc<ConnPool>,
+}
+
+impl StreamPermit {
+    pub(super) fn server(&self) -> RaftId {
+        self.conn.server
+    }
+
+    /// Returns a handle for sending the one request that this permit allows.
+    pub(super) fn sender(&self) -> SendRequest<Bytes> {
+        self.conn.sender.clone()
+    }
+
+    /// Marks the connection as closed, so that it is not used for further requests.
+    pub(super) fn mark_closed(&self) {
+        self.conn.usage.is_closed.store(true, Ordering::Release);
+    }
+}
+
+impl Drop for StreamPermit {
+    fn drop(&mut self) {
+        self.pool.metrics.forwarded.fetch_sub(1, Ordering::Relaxed);
+        if self.conn.usage.open.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.pool.close_idle(self.conn.class);
+        }
+    }
+}
+
+impl ConnPool {
+    /// Creates an empty pool. Must be called within the runtime that will drive the connections.
+    pub(super) fn new(node: Node, metrics: Arc<Metrics>) -> Self {
+        Self {
+            node,
+            metrics,
+            runtime: runtime::Handle::current(),
+            classes: Default::default(),
+            stopping: CancellationToken::new(),
+        }
+    }
+
+    /// Closes the connections for blocking requests, including any that are opened later.
+    pub(super) fn stop(&self) {
+        self.stopping.cancel();
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
+    }
+
+    /// Acquires a permit for one request, opening a new connection if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the class has its maximum number of connections and all are full, or if no
+    /// connection can be established before `deadline`.
+    pub(super) async fn acquire(
+        self: &Arc<Self>,
+        class: RequestClass,
+        deadline: Instant,
+    ) -> Result<StreamPermit, AttemptError> {
+        if let Some(permit) = self.try_acquire(class) {
+            return Ok(permit);
+        }
+        // Box this rare path, so that it does not enlarge the future of every blocking query.
+        let attempt = Box::pin(tokio::time::timeout_at(
+            deadline.into(),
+            self.connect_and_acquire(class),
+        ));
+        attempt.await.unwrap_or_else(|_| {
+            Err(AttemptError::Connection(ConnectionError {
+                reason: "timeout while connecting to a server".to_owned(),
+                server: None,
+            }))
+        })
+    }
+
+    fn try_acquire(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
+        let (server, key_generation) = (self.node.upstream_server()?, self.node.key_generation());
+        let mut conns = self.classes[class as usize].conns.lock();
+        let is_closed = |conn: &PooledConn| conn.usage.is_closed.load(Ordering::Acquire);
+        conns.retain(|conn| {
+            !is_closed(conn) && conn.server == server && conn.key_generation == key_generation
+        });
+        let has_capacity = |conn: &&Arc<PooledConn>| conn.usage.open() < class.limits().streams as usize;
+        // Fill the earliest connections first, so that later ones become idle and can be closed.
+        let conn = conns.iter().find(has_capacity)?;
+        Some(self.permit_on(conn))
+    }
+
+    fn permit_on(self: &Arc<Self>, conn: &Arc<PooledConn>) -> StreamPermit {
+        conn.usage.open.fetch_add(1, Ordering::AcqRel);
+        self.metrics.forwarded.fetch_add(1, Ordering::Relaxed);
+        StreamPermit {
+            conn: Arc::clone(conn),
+            pool: Arc::clone(self),
+        }
+    }
+
+    async fn connect_and_acquire(
+        self: &Arc<Self>,
+        class: RequestClass,
+    ) -> Result<StreamPermit, AttemptError> {
+        let class_pool = &self.classes[class as usize];
+        let _guard = class_pool.connect_lock.lock().await;
+        if let Some(permit) = self.try_acquire(class) {
+            return Ok(permit);
+        }
+        let count = class_pool.conns.lock().len();
+        if count >= class.limits().conns {
+            self.metrics.forwards_refused.inc();
+            return Err(AttemptError::Busy);
+        }
+        let connecting = self
+            .runtime
+            .spawn(connect(self.node.clone(), class, self.stopping.clone()));
+        let connected = connecting.await.unwrap_or_else(|error| {
+            Err(ConnectionError {
+                reason: error.to_string(),
+                server: None,
+            })
+        });
+        let conn = Arc::new(connected.map_err(AttemptError::Connection)?);
+        let permit = self.permit_on(&conn);
+        class_pool.conns.lock().push(conn);
+        Ok(permit)
+    }
+
+    /// Closes idle connections, as long as the remaining ones would be at most half full.
+    fn close_idle(&self, class: RequestClass) {
+        let mut conns = self.classes[class as usize].conns.lock();
+        let open = |conn: &Arc<PooledConn>| conn.usage.open();
+        let capacity = class.limits().streams as usize;
+        while conns.len() > 1
+            && conns.iter().map(open).sum::<usize>() <= (conns.len() - 1) * capacity / 2
+            && let Some(empty) = conns.iter().rposition(|conn| open(conn) == 0)
+        {
+            conns.swap_remove(empty);
+        }
+    }
+}
+
+async fn connect(
+    node: Node,
+    class: RequestClass,
+    stopping: CancellationToken,
+) -> Result<PooledConn, ConnectionError> {
+    let key_generation = node.key_generation();
+    let (server, stream) = node.open_tunnel().await.map_err(|error| ConnectionError {
+        reason: error.to_string(),
+        server: None,
+    })?;
+    let ClassLimits { streams, window, .. } = class.limits();
+    let handshake = client::Builder::new()
+        .enable_push(false)
+        .initial_window_size(window)
+        .initial_connection_window_size(window * streams)
+        .initial_max_send_streams(streams as usize)
+        // Do not limit stream resets: every API client that disconnects during a response causes one, so a
+        // high count does not indicate a faulty server.
+        .max_local_error_reset_streams(None)
+        .handshake(stream)
+        .await;
+    let (sender, mut connection) = handshake.map_err(|error| ConnectionError {
+        reason: error.to_string(),
+        server: Some(server),
+    })?;
+    let (usage, close_token) = (Arc::<ConnUsage>::default(), CancellationToken::new());
+    let (in_use, closing) = (Arc::clone(&usage), close_token.clone());
+    tokio::spawn(async move {
+        let pings = connection.ping_pong();
+        let server_changed = async {
+            // When the agent switches servers, close a connection that carries blocking queries, so that they
+            // are retried on the new server. Other connections stay open, because their responses may still
+            // arrive.
+            node.upstream_changed(server).await;
+            tokio::time::sleep(OLD_SERVER_GRACE).await;
+        };
+        let cause = tokio::select! {
+            ended = connection => ended.err().map_or_else(|| "connection closed".to_owned(), |error| error.to_string()),
+            () = ping_failure(pings, &in_use) => "ping timeout".to_owned(),
+            () = server_changed, if class == RequestClass::Blocking => "agent switched to another server".to_owned(),
+            () = stopping.cancelled(), if class == RequestClass::Blocking => "agent is shutting down".to_owned(),
+            () = closing.cancelled() => "connection is no longer needed".to_owned(),
+        };
+        in_use.is_closed.store(true, Ordering::Release);
+        tracing::debug!(%server, request_class = ?class, reason = cause, "connection to upstream server closed");
+    });
+    Ok(PooledConn {
+        server,
+        key_generation,
+        class,
+        usage,
+        sender,
+        _close_guard: close_token.drop_guard(),
+    })
+}
+
+/// Completes when a ping fails or times out. Idle connections are not pinged.
+async fn ping_failure(pings: Option<PingPong>, in_use: &ConnUsage) {
+    let Some(mut pings) = pings else {
+        return std::future::pending().await;
+    };
+    loop {
+        tokio::time::sleep(PING_INTERVAL).await;
+        if in_use.open() == 0 {
+            continue;
+        }
+        let pong = tokio::time::timeout(PING_INTERVAL, pings.ping(Ping::opaque())).await;
+        if !matches!(pong, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The maximum HTTP/2 flow-control window.
+    const WINDOW_MAX: u64 = (1 << 31) - 1;
+
+    #[test]
+    fn connection_window_covers_all_stream_windows() {
+        for class in RequestClass::ALL {
+            let ClassLimits { streams, window, .. } = class.limits();
+            assert!(u64::from(streams) * u64::from(window) <= WINDOW_MAX, "{class:?}");
+            assert!(streams <= TUNNEL_STREAMS_MAX, "{class:?}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Builds the requests that a client agent sends upstream. Reads are stored in a form that can be retried and
+//! compared for coalescing.
+
+use std::sync::Arc;
+
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::http::uri::PathAndQuery;
+use hyper::{Method, Request, Uri, Version};
+
+use crate::request::enterprise_params::{X_NAMESPACE, X_PARTITION};
+
+/// The headers that are forwarded with a read. Two reads are identical if these, the path and the query are
+/// equal.
+const READ_HEADERS: [HeaderName; 8] = [
+    HeaderName::from_static("x-consul-token"),
+    header::AUTHORIZATION,
+    header::ACCEPT_ENCODING,
+    header::CACHE_CONTROL,
+    X_NAMESPACE,
+    X_PARTITION,
+    header::ACCEPT,
+    HeaderName::from_static("last-event-id"),
+];
+/// Headers that apply only to the client's connection with this agent and are not forwarded.
+const HOP_BY_HOP: [HeaderName; 10] = [
+    header::CONNECTION,
+    HeaderName::from_static("keep-alive"),
+    HeaderName::from_static("proxy-connection"),
+    header::EXPECT,
+    header::TE,
+    header::TRAILER,
+    header::TRANSFER_ENCODING,
+    header::UPGRADE,
+    header::HOST,
+    // `Origin` is not forwarded, because this client agent handles CORS itself.
+    header::ORIGIN,
+];
+
+/// A read request that can be retried and coalesced.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(super) struct ForwardedRead {
+    target: Box<str>,
+    /// Header values, each with the index of its name in [`READ_HEADERS`].
+    headers: Box<[(u8, Box<[u8]>)]>,
+}
+
+impl ForwardedRead {
+    /// Copies the path, query and forwarded headers of a request. Keeping `parts` instead would hold its
+    /// connection's read buffer in memory for the whole blocking query.
+    pub(super) fn new(parts: &Parts) -> Arc<Self> {
+        let headers = (0_u8..).zip(READ_HEADERS).filter_map(|(index, name)| {
+            let value = parts.headers.get(&name)?;
+            Some((index, value.as_bytes().into()))
+        });
+        Arc::new(Self {
+            target: parts
+                .uri
+                .path_and_query()
+                .map_or("/", PathAndQuery::as_str)
+                .into(),
+            headers: headers.collect(),
+        })
+    }
+
+    pub(super) fn to_request(&self) -> Request<()> {
+        let headers = self.headers.iter().filter_map(|(index, value)| {
+            // Cannot fail: the bytes came from a valid header value.
+            let value = HeaderValue::from_bytes(value).ok()?;
+            Some((READ_HEADERS[usize::from(*index)].clone(), value))
+        });
+        let target = PathAndQuery::try_from(&*self.target).ok();
+        build_request(Method::GET, target, headers.collect())
+    }
+}
+
+/// Builds the upstream request for a write, without its body.
+pub(super) fn write_request(parts: Parts) -> Request<()> {
+    let mut headers = parts.headers;
+    for name in HOP_BY_HOP {
+        headers.remove(name);
+    }
+    build_request(parts.method, parts.uri.path_and_query().cloned(), headers)
+}
+
+fn build_request(method: Method, target: Option<PathAndQuery>, headers: HeaderMap) -> Request<()> {
+    let mut request = Request::new(());
+    *request.method_mut() = method;
+    *request.headers_mut() = headers;
+    *request.version_mut() = Version::HTTP_2;
+    let mut uri = Uri::builder().scheme("http").authority("server");
+    if let Some(target) = target {
+        uri = uri.path_and_query(target);
+    }
+    // Cannot fail: the path and query came from a valid request.
+    *request.uri_mut() = uri.build().unwrap_or_default();
+    request
+}

@@ -1,0 +1,567 @@
+//! Request dispatch: path cleaning, route lookup, method check and handler invocation.
+//!
+//! The hot path, a non-blocking read of one key, completes inside [`call`] without spawning a task, boxing a
+//! future or copying the request. All other handlers run as boxed futures.
+
+use std::future::Future;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, Response, StatusCode};
+use lictor_telemetry::request_trace;
+
+use super::Server;
+use super::audit;
+use super::conn;
+use super::request_timing::{self, Trace};
+use crate::request::api_state::ApiState;
+use crate::request::body::UnreadBody;
+use crate::request::context::{self, RequestContext, Verb};
+use crate::request::cors::{self, CorsHeaders};
+use crate::request::kv_extensions;
+use crate::request::metrics::{self, RequestLabels};
+use crate::request::origin_check;
+use crate::request::path::{self, BadPath};
+use crate::request::query::Query;
+use crate::response::body::Body;
+use crate::response::error::ApiError;
+use crate::response::reply::{AclPolicyHeader, BodyFormat, Reply};
+use crate::routes::event_stream;
+use crate::routes::operator::keyring;
+use crate::routes::table::{self, HandlerFuture, Route, RouteMatch};
+use crate::routes::web_ui;
+use crate::routes::{kv, raft_kv_demo};
+
+/// The future of one request's response.
+pub(crate) enum ResponseFuture {
+    /// The response is already available. It is taken on the first poll.
+    Ready(Option<Response<Body>>),
+    /// A running handler, with the settings needed to turn its reply into a response.
+    Handler(
+        HandlerFuture,
+        BodyFormat,
+        AclPolicyHeader,
+        Arc<HeaderMap>,
+        Option<CorsHeaders>,
+        Trace,
+    ),
+    /// A request that a client agent has forwarded to a server.
+    Forwarded(BoxFuture<'static, Response<Body>>, Option<CorsHeaders>, Trace),
+    /// A response future of any other variant, wrapped so that the request is written to the audit log.
+    Audited(BoxFuture<'static, Response<Body>>),
+}
+
+impl ResponseFuture {
+    /// Attaches CORS headers to the eventual response.
+    fn with_cors(mut self, cors_headers: CorsHeaders) -> Self {
+        match &mut self {
+            Self::Ready(Some(response)) => cors::apply(response.headers_mut(), &cors_headers),
+            Self::Ready(None) | Self::Audited(_) => {}
+            Self::Handler(.., slot, _) | Self::Forwarded(_, slot, _) => *slot = Some(cors_headers),
+        }
+        self
+    }
+}
+
+impl Future for ResponseFuture {
+    type Output = Response<Body>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match &mut *self {
+            Self::Ready(response) => match response.take() {
+                Some(response) => Poll::Ready(response),
+                None => Poll::Pending,
+            },
+            Self::Audited(future) => future.as_mut().poll(cx),
+            Self::Forwarded(future, cors_headers, trace) => future.as_mut().poll(cx).map(|mut response| {
+                trace.end(response.status());
+                if let Some(cors_headers) = cors_headers {
+                    cors::apply(response.headers_mut(), cors_headers);
+                }
+                response
+            }),
+            Self::Handler(future, format, policy, configured, cors_headers, trace) => {
+                let polled = trace.enter(|| future.as_mut().poll(cx));
+                polled.map(|result| {
+                    let reply = result.unwrap_or_else(ApiError::into_reply);
+                    let write_index = trace.write_index(&reply);
+                    let reply = reply.formatted(*format);
+                    let response = reply.into_response(HeaderMap::new(), *policy, configured);
+                    let mut response = start_streaming(trace.api(), response);
+                    if let Some(write_index) = write_index {
+                        response.extensions_mut().insert(write_index);
+                    }
+                    trace.end(response.status());
+                    if let Some(cors_headers) = cors_headers {
+                        cors::apply(response.headers_mut(), cors_headers);
+                    }
+                    response
+                })
+            }
+        }
+    }
+}
+
+/// The origin of a request.
+#[derive(Debug, Clone)]
+pub(crate) enum Caller {
+    /// A TCP client with this IP address.
+    Tcp(IpAddr),
+    /// A client on a Unix socket.
+    Unix,
+    /// A request forwarded by the client agent with this node name. That agent has already applied its own
+    /// HTTP configuration.
+    Agent(Arc<str>),
+}
+
+impl Caller {
+    /// Returns the node name of the client agent that forwarded the request, if any.
+    fn agent(&self) -> Option<Arc<str>> {
+        match self {
+            Self::Agent(agent) => Some(Arc::clone(agent)),
+            Self::Tcp(_) | Self::Unix => None,
+        }
+    }
+}
+
+/// The metrics state of one request.
+struct RequestTiming {
+    labels: RequestLabels,
+    /// Start time, if the request is being timed.
+    started: Option<Instant>,
+    /// Duration, if it has already been measured.
+    duration: Option<Duration>,
+}
+
+/// Handles one request, with audit logging if it is enabled.
+pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+    match &server.api.audit {
+        Some(audit) => audit::call(audit, server, request, caller),
+        None => call_unaudited(server, request, caller),
+    }
+}
+
+/// Handles one request without audit logging.
+pub(super) fn call_unaudited(server: &Server, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
+    let is_sampled = request.uri().query().is_none();
+    let mut timing = RequestTiming {
+        labels: RequestLabels::for_method(request.method()),
+        started: metrics::start_timer(is_sampled),
+        duration: None,
+    };
+    let future = dispatch_with_cors(server, request, caller, &mut timing);
+    // Record metrics here only if the response is already available. Other requests are recorded by their
+    // `Trace` when they complete.
+    if let ResponseFuture::Ready(Some(response)) = &future {
+        let duration = timing.duration.or_else(|| Some(timing.started?.elapsed()));
+        let metrics = &server.api.metrics;
+        metrics.record_sync_request(timing.labels, response.status(), is_sampled, duration);
+    }
+    future
+}
+
+/// Applies the origin check and CORS, then dispatches the request.
+fn dispatch_with_cors(
+    server: &Server,
+    request: Request<Incoming>,
+    caller: &Caller,
+    timing: &mut RequestTiming,
+) -> ResponseFuture {
+    let options = server.api.options();
+    let cors = &options.cors;
+    if let Caller::Tcp(client) = caller
+        && let Err(message) = origin_check::check(*client, &request, &options.allowed_hosts, cors)
+    {
+        let rejection = Reply::text(StatusCode::FORBIDDEN, message);
+        return api_response(&server.api, rejection, request.into_parts().0.headers);
+    }
+    // For forwarded requests, the client agent applies its own CORS configuration.
+    if cors.is_disabled() || matches!(caller, Caller::Agent(_)) {
+        return dispatch(server, request, caller, timing);
+    }
+    let cors_headers = cors.headers_for(request.headers());
+    let future = if request.method() == Method::OPTIONS {
+        preflight(&server.api, request, cors_headers.is_some())
+    } else {
+        dispatch(server, request, caller, timing)
+    };
+    match cors_headers {
+        Some(cors_headers) => future.with_cors(cors_headers),
+        None => future,
+    }
+}
+
+/// Responds to a CORS preflight. The response is never a redirect or an error, because the browser would then
+/// not send the actual request.
+fn preflight(api: &ApiState, request: Request<Incoming>, is_allowed: bool) -> ResponseFuture {
+    let (parts, _) = request.into_parts();
+    let decoded = path::decoded(parts.uri.path());
+    let mut reply = match decoded.as_deref().map(table::find) {
+        Ok(RouteMatch::Route(route, _)) => wrong_method(route, &parts),
+        _ => Reply::empty(StatusCode::OK),
+    };
+    if is_allowed {
+        let (name, value) = cors::PREFLIGHT;
+        reply = reply.with_header(name, value);
+    }
+    api_response(api, reply, parts.headers)
+}
+
+fn dispatch(
+    server: &Server,
+    request: Request<Incoming>,
+    caller: &Caller,
+    timing: &mut RequestTiming,
+) -> ResponseFuture {
+    let api = &server.api;
+    let (mut parts, body) = request.into_parts();
+    context::apply_agent_default_token(&api.acl, matches!(caller, Caller::Agent(_)), &mut parts);
+    let mut body = UnreadBody::new(body, &parts.headers);
+    let path = parts.uri.path();
+    if let Some(clean) = path::cleaned(path) {
+        return non_api_response(redirect(&parts.method, &clean, parts.uri.query()), parts.headers);
+    }
+    let decoded = match path::decoded(path) {
+        Ok(decoded) => decoded,
+        Err(BadPath::Unprintable) if api.options().allow_unprintable_paths => {
+            percent_encoding::percent_decode_str(path).into()
+        }
+        Err(bad) => return non_api_response(bad_path(&bad), parts.headers),
+    };
+    if api.options().raft_kv_demo
+        && let Some(route) = raft_kv_demo::find(&decoded)
+    {
+        timing.labels.route = route.number;
+        return dispatch_demo(api, route, &parts, body, caller, timing);
+    }
+    let (route, param_at) = match table::find(&decoded) {
+        RouteMatch::Route(route, at) => (route, at),
+        RouteMatch::Redirect => {
+            let reply = redirect(&parts.method, &format!("{path}/"), parts.uri.query());
+            return non_api_response(reply, parts.headers);
+        }
+        RouteMatch::NotFound => {
+            let reply = no_route(api, &parts, &decoded);
+            let configured = &api.options().response_headers;
+            let response = reply.into_response(parts.headers, AclPolicyHeader::Omit, configured);
+            return ResponseFuture::Ready(Some(response));
+        }
+    };
+    timing.labels.route = route.number;
+    let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+    if !query.is_valid() {
+        let empty_error = Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "");
+        return api_response(api, empty_error, parts.headers);
+    }
+    let verb = match admit(api, route, &decoded, query, &parts, caller) {
+        Ok(verb) => verb,
+        Err(rejection) => return api_response(api, *rejection, parts.headers),
+    };
+    if let Some(upstream) = &server.upstream
+        && upstream.should_forward(route.path)
+        && let Some(body) = body.take()
+    {
+        let may_block = conn::is_potentially_blocking(&parts.uri);
+        let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
+        let forwarded = upstream.forward(api, route.path, verb, parts, body);
+        return ResponseFuture::Forwarded(forwarded, None, trace);
+    }
+    let is_leader = || api.node.status().is_leader;
+    if let Err(rejection) = api.rate_limiter.admit(route.path, verb, is_leader) {
+        return api_response(api, rejection.into_reply(), parts.headers);
+    }
+    let param = &decoded[param_at..];
+    let is_stream = verb == Verb::Get && event_stream::is_requested(&parts.headers) && !query.has("raw");
+    if route.path == kv::PATH
+        && verb == Verb::Get
+        && !is_stream
+        && let Some(reply) = kv::read_now(api, param, query, &parts.headers)
+    {
+        log_if_slow(api, timing, param, &reply);
+        return api_response(api, reply, parts.headers);
+    }
+    let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent());
+    // The handler must not retain `parts`, because they pin hyper's read buffer.
+    start_handler(route, ctx, is_stream.then_some(&parts.headers), timing)
+}
+
+/// Starts the route's handler. If `stream` holds the headers of an event stream request, serves the route as
+/// an event stream.
+fn start_handler(
+    route: &Route,
+    ctx: RequestContext,
+    stream: Option<&HeaderMap>,
+    timing: &RequestTiming,
+) -> ResponseFuture {
+    if let Some(headers) = stream {
+        return start_event_stream(route, ctx, headers, timing);
+    }
+    let api = Arc::clone(&ctx.api);
+    let format = ctx.body_format();
+    let configured = Arc::clone(&api.options().response_headers);
+    let trace = Trace::local(&api, timing.labels, timing.started, ctx.shared_target());
+    let is_expensive = ctx.verb == Verb::Get && kv_extensions::is_expensive_read(ctx.query());
+    let mut future = run(route, ctx);
+    if is_expensive {
+        future = Box::pin(offload(Arc::clone(&api), future));
+    }
+    ResponseFuture::Handler(future, format, api.policy_header(), configured, None, trace)
+}
+
+/// Runs the route's handler, wrapped in ACL enforcement if ACLs are enabled.
+fn run(route: &Route, ctx: RequestContext) -> HandlerFuture {
+    if !ctx.api.acl.is_enabled() {
+        return (route.run)(ctx);
+    }
+    let (route, reader, is_read) = (*route, ctx.authz().clone(), ctx.verb == Verb::Get);
+    Box::pin(async move {
+        let reply = route.handle(ctx).await?;
+        reader.finish_route(route.permission, is_read, reply)
+    })
+}
+
+/// Runs an expensive handler on the thread pool for streamed responses, so that it does not delay small
+/// requests on the connection's worker thread.
+async fn offload(api: Arc<ApiState>, future: HandlerFuture) -> Result<Reply, ApiError> {
+    let result = api.writer_pool.run(request_trace::with_new_trace(future)).await;
+    let (reply, trace) = result.ok_or_else(|| ApiError::internal("server is shutting down"))?;
+    request_trace::join(trace);
+    reply
+}
+
+fn bad_path(bad: &BadPath) -> Reply {
+    match bad {
+        BadPath::Unprintable => Reply::empty(StatusCode::BAD_REQUEST),
+        BadPath::Escape => Reply::text(StatusCode::BAD_REQUEST, "400 Bad Request"),
+    }
+}
+
+/// Logs a synchronously served single-key read if it was timed and turned out to be slow.
+fn log_if_slow(api: &ApiState, timing: &mut RequestTiming, key: &[u8], reply: &Reply) {
+    timing.duration = timing.started.map(|started| started.elapsed());
+    if let Some(duration) = timing.duration
+        && api.node.is_slow(duration)
+    {
+        request_timing::log_slow_read(api, timing.labels, key, reply.status(), duration);
+    }
+}
+
+fn context(
+    api: &Arc<ApiState>,
+    route: &Route,
+    verb: Verb,
+    param: &[u8],
+    parts: &Parts,
+    body: UnreadBody,
+) -> RequestContext {
+    let query = parts.uri.query().unwrap_or_default().as_bytes();
+    let api = Arc::clone(api);
+    RequestContext::new(api, route.path, verb, param, query, &parts.headers, body)
+}
+
+/// Handles a path that matches no API route: serves the web UI if the path belongs to it, and the fallback
+/// response otherwise.
+fn no_route(api: &ApiState, parts: &Parts, path: &[u8]) -> Reply {
+    let options = api.options();
+    let home = options.ui_content_path.as_deref();
+    let page = (options.ui_enabled)
+        .then(|| web_ui::serve(home, &parts.method, path, parts.uri.query(), &parts.headers))
+        .flatten();
+    page.unwrap_or_else(|| fallback_reply(path))
+}
+
+/// Checks the blocked endpoints, the method and the write restrictions. Returns the parsed method, or the
+/// error reply.
+fn admit(
+    api: &ApiState,
+    route: &Route,
+    path: &[u8],
+    query: Query<'_>,
+    parts: &Parts,
+    caller: &Caller,
+) -> Result<Verb, Box<Reply>> {
+    check_not_blocked(api, path, query, caller)?;
+    let verb = Verb::parse(&parts.method).filter(|verb| route.verbs.contains(verb));
+    let verb = verb.ok_or_else(|| Box::new(wrong_method(route, parts)))?;
+    // Reading the keyring is restricted like a write, because the cluster's encryption keys give more power
+    // than write access does.
+    check_write_allowed(api, verb != Verb::Get || route.path == keyring::PATH, caller)?;
+    Ok(verb)
+}
+
+/// Serves a read as a stream of server-sent events.
+fn start_event_stream(
+    route: &Route,
+    ctx: RequestContext,
+    headers: &HeaderMap,
+    timing: &RequestTiming,
+) -> ResponseFuture {
+    let (format, policy) = (ctx.body_format(), ctx.api.policy_header());
+    let configured = Arc::clone(&ctx.api.options().response_headers);
+    let trace = Trace::local(&ctx.api, timing.labels, timing.started, ctx.shared_target());
+    let future = Box::pin(event_stream::serve(ctx, *route, event_stream::last_id(headers)));
+    ResponseFuture::Handler(future, format, policy, configured, None, trace)
+}
+
+/// Dispatches a request to the compatibility API for clients of Raft-KV-Demo, another Raft-based KV store.
+fn dispatch_demo(
+    api: &Arc<ApiState>,
+    route: &'static Route,
+    parts: &Parts,
+    body: UnreadBody,
+    caller: &Caller,
+    timing: &RequestTiming,
+) -> ResponseFuture {
+    let Some(verb) = raft_kv_demo::verb(route, &parts.method) else {
+        return non_api_response(wrong_method(route, parts), HeaderMap::new());
+    };
+    let (path, query) = (route.path.as_bytes(), Query::new(b""));
+    let allowed = check_not_blocked(api, path, query, caller)
+        .and_then(|()| check_write_allowed(api, raft_kv_demo::writes(route, verb), caller));
+    if let Err(rejection) = allowed {
+        return non_api_response(*rejection, HeaderMap::new());
+    }
+    let ctx = context(api, route, verb, b"", parts, body);
+    let format = ctx.body_format();
+    let configured = Arc::clone(&api.options().response_headers);
+    let trace = Trace::local(api, timing.labels, timing.started, ctx.shared_target());
+    ResponseFuture::Handler(
+        run(route, ctx),
+        format,
+        AclPolicyHeader::Omit,
+        configured,
+        None,
+        trace,
+    )
+}
+
+/// Rejects a path that `http_config.block_endpoints` blocks.
+fn check_not_blocked(
+    api: &ApiState,
+    path: &[u8],
+    query: Query<'_>,
+    caller: &Caller,
+) -> Result<(), Box<Reply>> {
+    if api.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
+        let text = "Endpoint is blocked by agent configuration";
+        return Err(Box::new(Reply::text(StatusCode::FORBIDDEN, text)));
+    }
+    Ok(())
+}
+
+/// Rejects a write from a network that `http_config.allow_write_http_from` does not list.
+fn check_write_allowed(api: &ApiState, is_write: bool, caller: &Caller) -> Result<(), Box<Reply>> {
+    let may_write = || match caller {
+        Caller::Tcp(client) => api.options().may_write(Some(*client)),
+        Caller::Unix => api.options().may_write(None),
+        Caller::Agent(_) => true,
+    };
+    if is_write && !may_write() {
+        return Err(Box::new(Reply::text(
+            StatusCode::FORBIDDEN,
+            "Access is restricted",
+        )));
+    }
+    Ok(())
+}
+
+fn api_response(api: &ApiState, reply: Reply, reuse: HeaderMap) -> ResponseFuture {
+    let response = reply.into_response(reuse, api.policy_header(), &api.options().response_headers);
+    ResponseFuture::Ready(Some(start_streaming(api, response)))
+}
+
+/// Starts streaming the body if it is a large list. Replaces the response with 429 if the streaming limits
+/// are reached.
+fn start_streaming(api: &ApiState, response: Response<Body>) -> Response<Body> {
+    if matches!(response.body(), Body::PendingList(..))
+        && let Err(rejection) = api.admit_streamed_response()
+    {
+        let configured = &api.options().response_headers;
+        return rejection
+            .into_reply()
+            .into_response(HeaderMap::new(), api.policy_header(), configured);
+    }
+    response.map(|body| body.start_streaming(&api.writer_pool, api.limits.chunk_timeout()))
+}
+
+/// Builds a response that no API handler produced, such as a redirect or an invalid-path error. As in Consul,
+/// it omits the operator-configured headers.
+fn non_api_response(reply: Reply, reuse: HeaderMap) -> ResponseFuture {
+    ResponseFuture::Ready(Some(reply.into_response(
+        reuse,
+        AclPolicyHeader::Omit,
+        &HeaderMap::new(),
+    )))
+}
+
+/// Builds a redirect. Uses 307 rather than Go's 301, so that a PUT does not become a GET.
+///
+/// As in Go, GET and HEAD requests also get an HTML body with a link.
+fn redirect(method: &Method, path: &str, query: Option<&str>) -> Reply {
+    const STATUS: StatusCode = StatusCode::TEMPORARY_REDIRECT;
+    let target = match query {
+        Some(query) => format!("{path}?{query}"),
+        None => path.to_owned(),
+    };
+    let Ok(location) = HeaderValue::from_str(&target) else {
+        return Reply::empty(StatusCode::BAD_REQUEST);
+    };
+    let reply = if matches!(*method, Method::GET | Method::HEAD) {
+        let page = format!("<a href=\"{}\">Temporary Redirect</a>.\n\n", escape_html(&target));
+        Reply::html(STATUS, page)
+    } else {
+        Reply::empty(STATUS)
+    };
+    reply.with_header(header::LOCATION, location)
+}
+
+/// Escapes text for use in HTML.
+fn escape_html(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '&' => out.push_str("&amp;"),
+            '<' => out.push_str("&lt;"),
+            '>' => out.push_str("&gt;"),
+            '"' => out.push_str("&#34;"),
+            '\'' => out.push_str("&#39;"),
+            c => out.push(c),
+        }
+    }
+    out
+}
+
+fn fallback_reply(path: &[u8]) -> Reply {
+    if path == b"/" {
+        return Reply::text(StatusCode::OK, "Lictor: the HTTP API is under /v1/\n");
+    }
+    let text = if path.windows(4).any(|part| part == b"/v1/") {
+        "Invalid URL path: not a recognized HTTP API endpoint\n"
+    } else {
+        "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'\n"
+    };
+    Reply::text(StatusCode::NOT_FOUND, text)
+}
+
+/// Responds to OPTIONS, or rejects an unsupported method with 405. Both responses include `Allow`.
+fn wrong_method(route: &Route, parts: &Parts) -> Reply {
+    let reply = if parts.method == Method::OPTIONS {
+        Reply::empty_json()
+    } else {
+        Reply::text(
+            StatusCode::METHOD_NOT_ALLOWED,
+            format!("method {} not allowed", parts.method),
+        )
+    };
+    match HeaderValue::try_from(route.allow()) {
+        Ok(allow) => reply.with_header(header::ALLOW, allow),
+        Err(_) => reply,
+    }
+}

@@ -1,0 +1,293 @@
+//! The staging directory, which holds uploaded snapshot files until their restore is durable.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Seek as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use lictor_archive::SnapshotContents;
+use lictor_proto::Sha256;
+use lictor_state::State;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::replica::raft_status::SPACE_MIN_BYTES;
+use crate::snapshot::restore_error::RestoreError;
+
+/// SHA-256 checksum of a snapshot file.
+pub(crate) type SnapshotChecksum = [u8; 32];
+
+/// Maximum size of an uploaded snapshot file.
+const UPLOAD_MAX_BYTES: u64 = 16 << 30;
+/// Number of bytes written between checks of the free disk space.
+const SPACE_CHECK_BYTES: u64 = 16 << 20;
+/// Maximum number of concurrent snapshot uploads. Each can be as large as the state.
+const UPLOADS_MAX: usize = 8;
+/// File extension of incomplete uploads.
+const PARTIAL_EXTENSION: &str = "new";
+
+/// A snapshot file that is durably stored in the staging directory.
+#[derive(Debug)]
+pub(crate) struct StagedSnapshot {
+    pub(crate) digest: SnapshotChecksum,
+    pub(crate) path: PathBuf,
+}
+
+/// The staging directory for snapshot files that are waiting to be applied.
+#[derive(Debug)]
+pub(crate) struct StagingDir {
+    dir: PathBuf,
+    /// Limits the number of concurrent uploads.
+    slots: Arc<Semaphore>,
+
+    /// Held while files are renamed into or pruned from the directory.
+    dir_lock: Mutex<()>,
+    /// The decoded contents of the snapshot being restored, so that the apply stage need not read the file
+    /// again.
+    loaded: Mutex<Option<(SnapshotChecksum, State)>>,
+}
+
+impl StagingDir {
+    /// Opens the staging directory `dir`, which is created on the first upload. Removes incomplete files left
+    /// by a crash.
+    pub(crate) fn new(dir: PathBuf) -> Self {
+        let is_partial = |path: &PathBuf| {
+            path.extension()
+                .is_some_and(|extension| extension == PARTIAL_EXTENSION)
+        };
+        let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
+        for path in entries.map(|entry| entry.path()).filter(is_partial) {
+            if let Err(error) = fs::remove_file(&path) {
+                tracing::warn!(path = %path.display(), %error, "failed to remove incomplete snapshot file");
+            }
+        }
+        Self {
+            dir,
+            slots: Arc::new(Semaphore::new(UPLOADS_MAX)),
+
+            dir_lock: Mutex::default(),
+            loaded: Mutex::new(None),
+        }
+    }
+
+    /// Returns the contents of a staged snapshot. Reads the file if they are not cached, as on a follower or
+    /// after a restart.
+    pub(crate) fn take(&self, digest: &SnapshotChecksum) -> Result<State, RestoreError> {
+        if let Some((_, state)) = self.loaded.lock().take_if(|(loaded, _)| loaded == digest) {
+            return Ok(state);
+        }
+        let file = File::open(self.path(digest))?;
+        Ok(lictor_archive::read(file)?.state)
+    }
+
+    /// Deletes a staged snapshot file that is no longer needed.
+    pub(crate) fn remove(&self, digest: &SnapshotChecksum) {
+        let path = self.path(digest);
+        if let Err(error) = fs::remove_file(&path)
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::warn!(path = %path.display(), %error, "failed to remove staged snapshot file");
+        }
+    }
+
+    /// Returns the path of the staged file with this checksum. The file may not exist.
+    pub(crate) fn path(&self, digest: &SnapshotChecksum) -> PathBuf {
+        self.dir.join(hex::encode(digest))
+    }
+
+    /// Deletes all staged files except the newest, whose restore may not be durable on all servers yet.
+    fn prune(&self) -> io::Result<()> {
+        fs::create_dir_all(&self.dir)?;
+        let mut staged = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            if entry.path().extension().is_none() {
+                staged.push((entry.metadata()?.modified()?, entry.path()));
+            }
+        }
+        staged.sort_unstable();
+        staged.pop();
+        for (_, path) in staged {
+            fs::remove_file(path)?;
+        }
+        Ok(())
+    }
+
+    /// Verifies an upload, persists it and caches its contents. Also returns the cluster version that the
+    /// contents require. The caller must hold the restorer's lock.
+    pub(super) fn stage(&self, mut upload: SnapshotUpload) -> Result<(StagedSnapshot, u32), RestoreError> {
+        upload.temp_file.seek(io::SeekFrom::Start(0))?;
+        let contents = lictor_archive::read(&mut upload.temp_file)?;
+        let version = contents.min_cluster_version();
+        let SnapshotContents { state, skipped, .. } = contents;
+        if !skipped.is_empty() {
+            let kinds: Vec<_> = skipped
+                .iter()
+                .map(|(kind, count)| format!("{kind} ({count})"))
+                .collect();
+            tracing::warn!(
+                kinds = kinds.join(", "),
+                "snapshot contains unsupported record types, which will not be restored"
+            );
+        }
+        let staged = self.persist(&upload)?;
+        *self.loaded.lock() = Some((staged.digest, state));
+        Ok((staged, version))
+    }
+
+    /// Persists an upload under its checksum.
+    pub(crate) fn persist(&self, upload: &SnapshotUpload) -> io::Result<StagedSnapshot> {
+        let digest = upload.digest();
+        let path = self.path(&digest);
+        // Lock the staging directory, because snapshot files from other servers may be persisted
+        // concurrently.
+        let _dir_guard = self.dir_lock.lock();
+        if !path.exists() {
+            self.prune()?;
+        }
+        lictor_fs::persist(&upload.temp_file.file, &upload.temp_file.path, &path)?;
+        Ok(StagedSnapshot { digest, path })
+    }
+
+    /// Starts an upload into a new temporary file.
+    pub(super) fn create_upload(&self) -> io::Result<SnapshotUpload> {
+        Ok(SnapshotUpload {
+            temp_file: self.create_temp_file()?,
+            digest: Sha256::default(),
+            len_bytes: 0,
+        })
+    }
+
+    /// Creates a temporary file for an upload.
+    fn create_temp_file(&self) -> io::Result<TempFile> {
+        let slot = Arc::clone(&self.slots).try_acquire_owned();
+        let slot = slot.map_err(|_| {
+            io::Error::new(
+                ErrorKind::ResourceBusy,
+                "too many concurrent snapshot uploads; try again later",
+            )
+        })?;
+        fs::create_dir_all(&self.dir)?;
+        let path = self
+            .dir
+            .join(format!("{}.{PARTIAL_EXTENSION}", uuid::Uuid::new_v4()));
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path)?;
+        Ok(TempFile {
+            file,
+            path,
+            bytes_until_space_check: 0,
+            _slot: slot,
+        })
+    }
+
+    /// Drops the cached contents of the staged snapshot. The file is kept, because a restart may need it.
+    pub(super) fn unload(&self) {
+        *self.loaded.lock() = None;
+    }
+}
+
+impl Drop for StagingDir {
+    fn drop(&mut self) {
+        // This removes the directory only if it exists and is empty.
+        let _ = fs::remove_dir(&self.dir);
+    }
+}
+
+/// A snapshot file that is being uploaded. Dropping it deletes the file.
+#[derive(Debug)]
+pub struct SnapshotUpload {
+    temp_file: TempFile,
+    digest: Sha256,
+    len_bytes: u64,
+}
+
+impl SnapshotUpload {
+    /// Returns the SHA-256 checksum of the bytes received so far.
+    pub(crate) fn digest(&self) -> SnapshotChecksum {
+        self.digest.clone().finalize()
+    }
+
+    /// Returns the path of the temporary file.
+    pub(crate) fn path(&self) -> &Path {
+        &self.temp_file.path
+    }
+
+    /// Appends bytes to the upload. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::StorageFull`] if the disk is nearly full, [`ErrorKind::FileTooLarge`] if the
+    /// upload exceeds 16 GiB, or any other I/O error.
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let len_bytes = self.len_bytes + bytes.len() as u64;
+        if len_bytes > UPLOAD_MAX_BYTES {
+            return Err(ErrorKind::FileTooLarge.into());
+        }
+        self.digest.update(bytes);
+        self.temp_file.write_all(bytes)?;
+        self.len_bytes = len_bytes;
+        Ok(())
+    }
+}
+
+/// A temporary file in the staging directory that is deleted when dropped.
+#[derive(Debug)]
+pub(crate) struct TempFile {
+    file: File,
+    path: PathBuf,
+    /// Number of bytes that may be written before the next check of the free disk space.
+    bytes_until_space_check: u64,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl TempFile {
+    fn check_free_space(&self) -> io::Result<()> {
+        let stats = rustix::fs::fstatvfs(&self.file)?;
+        let min_free = SPACE_MIN_BYTES.min(stats.f_blocks * stats.f_frsize / 8);
+        if stats.f_bavail * stats.f_frsize < min_free + SPACE_CHECK_BYTES {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+}
+
+impl Drop for TempFile {
+    fn drop(&mut self) {
+        // The path no longer exists if the file was persisted. If the removal fails, the next start cleans
+        // up.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+impl io::Read for TempFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.file.read(buffer)
+    }
+}
+
+impl io::Write for TempFile {
+    /// Fails with [`ErrorKind::StorageFull`] before the disk is actually full, to leave space for the Raft
+    /// log.
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.bytes_until_space_check == 0 {
+            self.check_free_space()?;
+            self.bytes_until_space_check = SPACE_CHECK_BYTES;
+        }
+        let written = self.file.write(bytes)?;
+        self.bytes_until_space_check = self.bytes_until_space_check.saturating_sub(written as u64);
+        Ok(written)
+    }
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl io::Seek for TempFile {
+    fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}

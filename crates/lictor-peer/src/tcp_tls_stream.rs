@@ -1,0 +1,175 @@
+//! A peer connection over plain TCP or TLS.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Buf as _;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::wire::WriteBuf;
+
+/// Idle time after which the kernel starts sending TCP keepalive probes.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long sent data may remain unacknowledged before the kernel closes the connection (`TCP_USER_TIMEOUT`).
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(8);
+
+#[derive(Debug)]
+pub(crate) enum Stream {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>, KeyWatch),
+}
+
+/// Notifies a connection of keyring changes that affect it. Without a keyring, the tokens are never
+/// cancelled.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct KeyWatch {
+    /// Cancelled when this server's primary key changes.
+    pub(crate) primary_changed: CancellationToken,
+    /// Cancelled when the key that the peer presented is removed.
+    pub(crate) removed: CancellationToken,
+}
+
+/// The reason why an outbound connection closed.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum CloseReason {
+    /// The connection was closed gracefully after a keyring change, to reconnect with the current cluster
+    /// keys.
+    KeyChanged,
+    /// The connection failed. Contains the error message.
+    Lost(String),
+}
+
+impl KeyWatch {
+    /// Resolves when a key change requires the connection to be reestablished.
+    pub(crate) async fn changed(&self) {
+        tokio::select! {
+            () = self.primary_changed.cancelled() => {}
+            () = self.removed.cancelled() => {}
+        }
+    }
+}
+
+impl Stream {
+    pub(crate) fn key_watch(&self) -> KeyWatch {
+        match self {
+            Self::Plain(_) => KeyWatch::default(),
+            Self::Tls(_, key_watch) => key_watch.clone(),
+        }
+    }
+}
+
+/// The write half of a connection.
+#[derive(Debug)]
+pub(crate) struct Writer {
+    half: WriteHalf<Stream>,
+    /// Whether the stream buffers writes until it is flushed, as TLS does.
+    is_buffered: bool,
+    unflushed: bool,
+}
+
+/// Splits a connection into its read and write halves.
+pub(crate) fn split(stream: Stream) -> (ReadHalf<Stream>, Writer) {
+    let is_buffered = matches!(stream, Stream::Tls(..));
+    let (reader, half) = tokio::io::split(stream);
+    let writer = Writer {
+        half,
+        is_buffered,
+        unflushed: false,
+    };
+    (reader, writer)
+}
+
+impl Writer {
+    /// Returns `true` if [`step`](Self::step) has data to write or flush.
+    pub(crate) fn has_work(&self, out: &WriteBuf) -> bool {
+        out.has_remaining() || self.unflushed
+    }
+
+    /// Performs one write from `out`, or flushes the stream if `out` is empty. Returns the number of bytes
+    /// written. Cancel safe.
+    pub(crate) async fn step(&mut self, out: &mut WriteBuf) -> io::Result<usize> {
+        if out.has_remaining() {
+            let count = self.half.write_buf(out).await?;
+            self.unflushed = self.is_buffered;
+            if count == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            return Ok(count);
+        }
+        self.half.flush().await?;
+        self.unflushed = false;
+        Ok(0)
+    }
+}
+
+/// Disables Nagle's algorithm, so that small messages are sent immediately, and enables TCP keepalive to
+/// detect dead peers.
+pub(crate) fn configure_socket(socket: &TcpStream) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    let socket = SockRef::from(socket);
+    let keepalive = TcpKeepalive::new()
+        .with_time(KEEPALIVE_IDLE)
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(3);
+    socket.set_tcp_keepalive(&keepalive)?;
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    Ok(())
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
+            Self::Tls(stream, _) => Pin::new(stream).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
+            Self::Tls(stream, _) => Pin::new(stream).poll_write(cx, buf),
+        }
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
+            Self::Tls(stream, _) => Pin::new(stream).poll_write_vectored(cx, bufs),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        match self {
+            Self::Plain(stream) => stream.is_write_vectored(),
+            Self::Tls(stream, _) => stream.is_write_vectored(),
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
+            Self::Tls(stream, _) => Pin::new(stream).poll_flush(cx),
+        }
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.get_mut() {
+            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
+            Self::Tls(stream, _) => Pin::new(stream).poll_shutdown(cx),
+        }
+    }
+}

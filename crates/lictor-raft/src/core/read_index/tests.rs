@@ -1,0 +1,194 @@
+use lictor_proto::LogIndex;
+use raft::eraftpb::MessageType;
+
+use crate::core::test_cluster::{TestCluster, config};
+use crate::{Input, ReadId};
+
+#[test]
+fn lease_read_needs_two_messages_and_falls_back_to_quorum() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.propose(1, 0..3);
+    cluster.settle();
+    cluster.tick_until(|cluster| cluster.has_lease(1));
+    cluster.settle();
+    let commit = cluster.node(1).core.status().commit;
+    let heartbeats = |cluster: &TestCluster| cluster.sent(MessageType::MsgHeartbeat).len();
+    cluster.sent.clear();
+
+    cluster.input(
+        2,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: true,
+        },
+    );
+    cluster.settle();
+    assert_eq!(cluster.node(2).reads, [(ReadId(1), commit)]);
+    assert_eq!((cluster.sent.len(), heartbeats(&cluster)), (2, 0));
+
+    cluster.input(
+        2,
+        Input::ReadIndex {
+            id: ReadId(2),
+            allow_lease: false,
+        },
+    );
+    cluster.settle();
+    assert_eq!(cluster.node(2).reads.len(), 2);
+    assert_eq!(heartbeats(&cluster), 2);
+
+    // Advance the leader's clock without any heartbeat responses, so that its lease expires.
+    cluster.node(1).clock += 100_000;
+    cluster.sent.clear();
+    cluster.input(
+        3,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: true,
+        },
+    );
+    cluster.settle();
+    assert_eq!(cluster.node(3).reads.len(), 1);
+    assert!(heartbeats(&cluster) >= 2);
+}
+
+#[test]
+fn follower_read_index_covers_earlier_commits() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.propose(1, 0..5);
+    cluster.settle();
+    let commit = cluster.node(1).core.status().commit;
+
+    cluster.input(
+        3,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+    cluster.settle();
+
+    assert_eq!(cluster.node(3).reads, [(ReadId(1), commit)]);
+}
+
+#[test]
+fn read_waits_for_first_commit_of_the_term() {
+    let mut cluster = TestCluster::new(1);
+    cluster.input(
+        1,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+    assert_eq!(
+        cluster.node(1).reads,
+        [],
+        "the read should not complete before the first commit"
+    );
+
+    cluster.settle();
+
+    assert_eq!(cluster.node(1).reads, [(ReadId(1), LogIndex(2))]);
+}
+
+#[test]
+fn read_without_a_leader_completes_after_an_election() {
+    let mut cluster = TestCluster::new(3);
+    cluster.input(
+        2,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+
+    cluster.tick_until(|cluster| !cluster.node(2).reads.is_empty());
+
+    assert_eq!(cluster.node(2).reads.len(), 1);
+}
+
+#[test]
+fn lost_read_index_request_is_resent() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(2);
+    cluster.input(
+        2,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+    cluster.settle();
+    cluster.isolated.clear();
+
+    let ticks = cluster.tick_until(|cluster| !cluster.node(2).reads.is_empty());
+
+    assert!(
+        (9..=11).contains(&ticks),
+        "expected a retry after 200 ms (10 ticks), took {ticks} ticks"
+    );
+}
+
+#[test]
+fn read_without_a_quorum_times_out() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.extend([2, 3]);
+    cluster.input(
+        1,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+
+    cluster.ticks(249);
+    assert_eq!(cluster.node(1).failed_reads, []);
+    cluster.ticks(1);
+
+    assert_eq!(cluster.node(1).failed_reads, [ReadId(1)]);
+    assert_eq!(cluster.node(1).reads, []);
+}
+
+#[test]
+fn read_ids_do_not_collide_across_followers_and_restarts() {
+    let mut cluster = TestCluster::with_leader(3);
+
+    cluster.input(
+        2,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+    cluster.input(
+        3,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+    // Member 2 restarts and reuses the read ID while its earlier request is still in flight.
+    let network = std::mem::take(&mut cluster.network);
+    let disk = cluster.node(2).disk.clone();
+    cluster.start(config(2, 2), disk);
+    cluster.tick_until(|cluster| cluster.node(2).core.status().leader.is_some());
+    cluster.input(
+        2,
+        Input::ReadIndex {
+            id: ReadId(1),
+            allow_lease: false,
+        },
+    );
+    cluster.network.extend(network);
+    cluster.settle();
+
+    assert_eq!(cluster.node(2).reads.len(), 1);
+    assert_eq!(cluster.node(3).reads.len(), 1);
+    let contexts: std::collections::BTreeSet<_> = cluster
+        .sent(MessageType::MsgReadIndex)
+        .iter()
+        .map(|message| message.entries[0].data.clone())
+        .collect();
+    assert_eq!(contexts.len(), 3);
+}

@@ -1,0 +1,538 @@
+//! The event loop of one simulation run. The seed determines every event, and all time is virtual.
+
+mod faults;
+mod recovery;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::pin::pin;
+use std::task::{Context as Task, Waker};
+use std::time::{Duration, Instant};
+
+use lictor_proto::CLUSTER_VERSION_MAX;
+use lictor_raft::SplitMix;
+use slab::Slab;
+use tokio::runtime::Runtime;
+
+use crate::bootstrap::simulate_bootstrap;
+use crate::check::{CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel};
+use crate::client::{Client, ClientContext, Histories};
+use crate::network::Network;
+use crate::request::{PeerMessage, Reply};
+use crate::server::{Micros, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};
+use faults::Operator;
+
+const SECOND: Micros = 1_000_000;
+/// Time after which a client gives up on a request.
+const CLIENT_TIMEOUT: Micros = 2 * SECOND;
+
+/// A run that violated an invariant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    /// The seed of the run.
+    pub seed: u64,
+    /// The time of the violation, in microseconds since the start of the run.
+    pub at: u64,
+    /// The violated invariant.
+    pub violation: InvariantViolation,
+}
+
+/// The summary of a run without violations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Report {
+    /// The event counters of the run.
+    pub stats: RunStats,
+    /// Number of keys whose history was too complex for the linearizability checker to decide.
+    pub undecided: u64,
+    /// A checksum of the event schedule. It is identical for all runs of one seed.
+    pub digest: u32,
+}
+
+#[derive(Debug)]
+enum Event {
+    Server {
+        id: u64,
+        incarnation: u64,
+        server_event: ServerEvent,
+    },
+    Arrival {
+        from: u64,
+        to: u64,
+        body: PeerMessage,
+    },
+    Start(u64),
+    Resume {
+        id: u64,
+        incarnation: u64,
+    },
+    Client(usize),
+    ClientTimeout {
+        client: usize,
+        request_id: u64,
+    },
+    Fault,
+    /// Partitions a follower from the leader.
+    PartitionFollower {
+        leader: u64,
+        challenger: u64,
+    },
+    /// Restarts a voter that is still in contact with the leader, and partitions it from the leader.
+    RestartPartitioned {
+        leader: u64,
+        voter: u64,
+    },
+    Operate,
+    Heal,
+    CheckRecovery,
+}
+
+/// The complete state of a simulation run.
+pub(crate) struct World {
+    now: Micros,
+    epoch: Instant,
+    /// Logical clock that orders simultaneous events and all client operations.
+    sequence: u64,
+    /// The scheduled events as (due time, sequence number, key in `events`).
+    queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
+    events: Slab<Event>,
+    random: SplitMix,
+    servers: BTreeMap<u64, SimServer>,
+    network: Network,
+    clients: Vec<Client>,
+    /// The ID of each client's in-flight request.
+    in_flight: Vec<Option<u64>>,
+    histories: Histories,
+    raft: RaftChecker,
+    model: ReferenceModel,
+    locks: LockChecker,
+    queues: QueueChecker,
+    stats: RunStats,
+    operator: Operator,
+    /// Clients send no requests before this time.
+    quiet_until: Micros,
+    /// The time at which all faults end.
+    heals_at: Micros,
+    healed: bool,
+    done: bool,
+    digest: u32,
+    verbose: bool,
+}
+
+/// Runs the simulation for one seed. With `verbose`, prints a trace to stderr.
+///
+/// # Errors
+///
+/// Returns a [`Failure`] with the first invariant violation.
+pub fn run(seed: u64, verbose: bool) -> Result<Report, Failure> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build();
+    let runtime = runtime.map_err(|error| Failure {
+        seed,
+        at: 0,
+        violation: InvariantViolation(format!("failed to build the tokio runtime: {error}")),
+    })?;
+    let _context = runtime.enter();
+    let mut world = World::new(seed, verbose);
+    let outcome = world.run_events(&runtime);
+    let failure = |violation| Failure {
+        seed,
+        at: world.now,
+        violation,
+    };
+    let undecided = outcome.map_err(failure)?;
+    runtime.block_on(simulate_bootstrap(seed)).map_err(failure)?;
+    Ok(Report {
+        stats: world.stats,
+        undecided,
+        digest: world.digest,
+    })
+}
+
+impl World {
+    fn new(seed: u64, verbose: bool) -> Self {
+        let mut random = SplitMix(seed);
+        let size = [3, 3, 3, 5][usize::try_from(random.below(4)).unwrap_or(0)];
+        // Some clusters start with older builds (cluster version 0) and get a rolling upgrade during the run.
+        let max_version = if random.below(3) == 0 {
+            0
+        } else {
+            CLUSTER_VERSION_MAX
+        };
+        let members: Vec<_> = (1..=size).map(|id| member(id, max_version)).collect();
+        let initial_member = |id| {
+            SimServer::new(
+                id,
+                random_clock_rate(&mut random),
+                max_version,
+                members.clone(),
+                true,
+            )
+        };
+        let servers: BTreeMap<u64, SimServer> = (1..=size)
+            .map(initial_member)
+            .map(|server| (server.id, server))
+            .collect();
+        let numbered = 6 + usize::try_from(random.below(5)).unwrap_or(0);
+        let clients: Vec<_> = (0..numbered).map(Client::new).chain([Client::Tokens]).collect();
+        let mut world = Self {
+            now: 0,
+            epoch: tokio::time::Instant::now().into_std(),
+            sequence: 0,
+            queue: BinaryHeap::new(),
+            events: Slab::new(),
+            servers,
+            network: Network::default(),
+            in_flight: vec![None; clients.len()],
+            clients,
+            histories: Histories::default(),
+            raft: RaftChecker::default(),
+            model: ReferenceModel::default(),
+            locks: LockChecker::default(),
+            queues: QueueChecker::default(),
+            stats: RunStats::default(),
+            operator: Operator::default(),
+            quiet_until: 0,
+            heals_at: (5 + random.below(10)) * SECOND,
+            healed: false,
+            done: false,
+            digest: 0,
+            verbose,
+            random,
+        };
+        for id in 1..=size {
+            let at = world.random.below(200_000);
+            world.schedule(at, Event::Start(id));
+        }
+        for client in 0..world.clients.len() {
+            let at = SECOND / 2 + world.random.below(SECOND);
+            world.schedule(at, Event::Client(client));
+        }
+        world.schedule(2 * SECOND, Event::Fault);
+        world.schedule(SECOND, Event::Operate);
+        world.schedule(world.heals_at, Event::Heal);
+        world
+    }
+
+    /// Processes events until the run ends, then runs the final checks. Returns the number of keys whose
+    /// history was too complex for the linearizability checker to decide.
+    fn run_events(&mut self, runtime: &Runtime) -> Result<u64, InvariantViolation> {
+        while !self.done {
+            let Some(Reverse((at, sequence, key))) = self.queue.pop() else {
+                return Err(InvariantViolation(
+                    "the event queue became empty before the run finished".to_owned(),
+                ));
+            };
+            self.advance_time(at, runtime);
+            self.digest = crc32c::crc32c_append(self.digest, &at.to_le_bytes());
+            self.digest = crc32c::crc32c_append(self.digest, &sequence.to_le_bytes());
+            let event = self.events.remove(key);
+            self.handle_event(event)?;
+        }
+        self.final_checks()
+    }
+
+    /// Advances virtual time to `to`.
+    fn advance_time(&mut self, to: Micros, runtime: &Runtime) {
+        let from = std::mem::replace(&mut self.now, to);
+        if to > from {
+            // tokio's `advance` future moves the clock on its first poll, so poll it once and drop it.
+            let moves = pin!(tokio::time::advance(Duration::from_micros(to - from)));
+            let _ = moves.poll(&mut Task::from_waker(Waker::noop()));
+        }
+        // Let tokio fire its timers, whose resolution is one millisecond.
+        if to / 1000 > from / 1000 {
+            runtime.block_on(tokio::task::yield_now());
+        }
+    }
+
+    fn schedule(&mut self, after: Micros, event: Event) {
+        self.sequence += 1;
+        let (at, sequence) = (self.now + after, self.sequence);
+        self.queue
+            .push(Reverse((at, sequence, self.events.insert(event))));
+    }
+
+    fn trace(&self, message: impl FnOnce() -> String) {
+        if self.verbose {
+            eprintln!("{:>7}.{:03} ms  {}", self.now / 1000, self.now % 1000, message());
+        }
+    }
+
+    fn handle_event(&mut self, event: Event) -> CheckResult {
+        match event {
+            Event::Server {
+                id,
+                incarnation,
+                server_event,
+            } => self.deliver(id, incarnation, server_event),
+            Event::Arrival { from, to, body } => {
+                let running = self.servers.get(&to).filter(|server| server.process.is_some());
+                let max_version = self.servers.get(&from).map(|server| server.max_version);
+                match running.map(|server| server.incarnation) {
+                    Some(incarnation) if !self.network.is_blocked(from, to) => self.deliver(
+                        to,
+                        incarnation,
+                        ServerEvent::Packet {
+                            from,
+                            max_version,
+                            body,
+                        },
+                    ),
+                    _ => self.fail_rpc(from, to, &body),
+                }
+            }
+            Event::Start(id) => self.start(id),
+            Event::Resume { id, incarnation } => self.resume(id, incarnation),
+            Event::Client(client) => self.send_client_request(client),
+            Event::ClientTimeout { client, request_id } => {
+                for server in self.servers.values_mut().filter(|server| !server.paused) {
+                    server.cancel_request(client, request_id);
+                }
+                self.deliver_reply(client, request_id, &Reply::Unknown)
+            }
+            Event::Fault => self.fault(),
+            Event::PartitionFollower { .. } if self.healed => Ok(()),
+            Event::PartitionFollower { leader, challenger } => {
+                self.network.reconnect();
+                self.network.block(leader, challenger);
+                self.network.block(challenger, leader);
+                Ok(())
+            }
+            Event::RestartPartitioned { leader, voter } => self.restart_partitioned(leader, voter),
+            Event::Operate => self.operate(),
+            Event::Heal => {
+                self.heal();
+                Ok(())
+            }
+            Event::CheckRecovery => self.check_recovery(),
+        }
+    }
+
+    fn deliver(&mut self, id: u64, incarnation: u64, server_event: ServerEvent) -> CheckResult {
+        let Some(server) = self
+            .servers
+            .get_mut(&id)
+            .filter(|server| server.incarnation == incarnation)
+        else {
+            return Ok(());
+        };
+        if server.paused {
+            server.deferred.push(server_event);
+            return Ok(());
+        }
+        let is_raft_step = matches!(server_event, ServerEvent::RaftStep);
+        let is_leader = self.with_server(id, |server, context| {
+            server.handle(server_event, context)?;
+            Ok(is_raft_step && server.status().is_some_and(|status| status.is_leader))
+        })?;
+        // A server can gain leadership or a leader lease only in a Raft step after which it is the leader, so
+        // check those invariants only then.
+        if is_leader { self.check_leases() } else { Ok(()) }
+    }
+
+    /// Fails an RPC to an unreachable server, so that the caller gets an error.
+    fn fail_rpc(&mut self, from: u64, to: u64, body: &PeerMessage) -> CheckResult {
+        let (PeerMessage::Rpc { request_id, .. } | PeerMessage::Fetch { request_id, .. }) = *body else {
+            return Ok(());
+        };
+        let incarnation = self.servers.get(&from).map_or(0, |server| server.incarnation);
+        let body = PeerMessage::Response {
+            request_id,
+            response: None,
+        };
+        let (from, server, max_version) = (to, from, None);
+        self.deliver(
+            server,
+            incarnation,
+            ServerEvent::Packet {
+                from,
+                max_version,
+                body,
+            },
+        )
+    }
+
+    /// Runs `work` on a server and carries out the actions that it requests.
+    fn with_server<T>(
+        &mut self,
+        id: u64,
+        work: impl FnOnce(&mut SimServer, &mut SimContext<'_>) -> Result<T, InvariantViolation>,
+    ) -> Result<T, InvariantViolation> {
+        let mut actions = Vec::new();
+        let Some(server) = self.servers.get_mut(&id) else {
+            return Err(InvariantViolation(format!("server {id} does not exist")));
+        };
+        let mut context = SimContext {
+            now: self.now,
+            epoch: self.epoch,
+            random: &mut self.random,
+            raft: &mut self.raft,
+            model: &mut self.model,
+            locks: &mut self.locks,
+            queues: &mut self.queues,
+            stats: &mut self.stats,
+            actions: &mut actions,
+        };
+        let done = work(server, &mut context)?;
+        let incarnation = server.incarnation;
+        for action in actions {
+            match action {
+                ServerAction::Schedule {
+                    after,
+                    event: server_event,
+                } => self.schedule(
+                    after,
+                    Event::Server {
+                        id,
+                        incarnation,
+                        server_event,
+                    },
+                ),
+                ServerAction::Reply {
+                    client,
+                    request_id,
+                    reply,
+                } => self.deliver_reply(client, request_id, &reply)?,
+                ServerAction::Send { to, body } => {
+                    for after in self.network.delivery_delays(&body, &mut self.random) {
+                        let body = body.clone();
+                        self.schedule(after, Event::Arrival { from: id, to, body });
+                    }
+                }
+            }
+        }
+        Ok(done)
+    }
+
+    fn start(&mut self, id: u64) -> CheckResult {
+        if self
+            .servers
+            .get(&id)
+            .is_none_or(|server| server.process.is_some())
+        {
+            return Ok(());
+        }
+        self.trace(|| format!("starting server {id}"));
+        self.with_server(id, SimServer::start)
+    }
+
+    /// Resumes a paused process and delivers all events that arrived while it was paused.
+    fn resume(&mut self, id: u64, incarnation: u64) -> CheckResult {
+        let Some(server) = self
+            .servers
+            .get_mut(&id)
+            .filter(|server| server.incarnation == incarnation)
+        else {
+            return Ok(());
+        };
+        if !server.paused {
+            return Ok(());
+        }
+        server.paused = false;
+        let deferred = std::mem::take(&mut server.deferred);
+        self.trace(|| format!("resuming server {id}"));
+        for server_event in deferred {
+            self.deliver(id, incarnation, server_event)?;
+        }
+        Ok(())
+    }
+
+    /// Kills a process. Its in-flight client requests end with an unknown outcome.
+    fn kill(&mut self, id: u64, power_loss: bool) -> CheckResult {
+        for (client, request_id) in
+            self.with_server(id, |server, context| server.crash(power_loss, context))?
+        {
+            self.deliver_reply(client, request_id, &Reply::Unknown)?;
+        }
+        Ok(())
+    }
+
+    fn send_client_request(&mut self, client: usize) -> CheckResult {
+        if self.healed && self.now > self.heals_at + 2 * SECOND {
+            return Ok(());
+        }
+        if self.now < self.quiet_until {
+            let after = self.quiet_until - self.now + self.random.below(50_000);
+            self.schedule(after, Event::Client(client));
+            return Ok(());
+        }
+        self.sequence += 1;
+        let request_id = self.sequence;
+        let mut client_context = ClientContext {
+            now_ms: self.now / 1000,
+            sequence: request_id,
+            random: &mut self.random,
+            histories: &mut self.histories,
+            locks: &mut self.locks,
+            queues: &mut self.queues,
+        };
+        let Some(request) = self.clients[client].next_request(&mut client_context) else {
+            self.schedule(50_000, Event::Client(client));
+            return Ok(());
+        };
+        self.in_flight[client] = Some(request_id);
+        self.schedule(CLIENT_TIMEOUT, Event::ClientTimeout { client, request_id });
+        let at = self.random.below(self.servers.len() as u64);
+        let server = self.servers.values().nth(usize::try_from(at).unwrap_or(0));
+        let Some((id, running, paused)) =
+            server.map(|server| (server.id, server.process.is_some(), server.paused))
+        else {
+            return self.deliver_reply(client, request_id, &Reply::Rejected);
+        };
+        if !running {
+            return self.deliver_reply(client, request_id, &Reply::Rejected);
+        }
+        if paused {
+            // A paused server does not accept the request, so the client times out.
+            return Ok(());
+        }
+        self.with_server(id, |server, context| {
+            server.request(client, request_id, request, context)
+        })
+    }
+
+    fn deliver_reply(&mut self, client: usize, request_id: u64, reply: &Reply) -> CheckResult {
+        if self.in_flight[client]
+            .take_if(|pending| *pending == request_id)
+            .is_none()
+        {
+            return Ok(());
+        }
+        if !matches!(reply, Reply::Unknown | Reply::Rejected) {
+            self.stats.requests_completed += 1;
+        }
+        self.sequence += 1;
+        let mut client_context = ClientContext {
+            now_ms: self.now / 1000,
+            sequence: self.sequence,
+            random: &mut self.random,
+            histories: &mut self.histories,
+            locks: &mut self.locks,
+            queues: &mut self.queues,
+        };
+        self.clients[client].on_reply(reply, &mut client_context)?;
+        let pause = match reply {
+            Reply::Rejected => 20_000 + self.random.below(50_000),
+            _ => self.random.below(30_000),
+        };
+        self.schedule(pause, Event::Client(client));
+        Ok(())
+    }
+
+    fn check_leases(&mut self) -> CheckResult {
+        let members = self.servers.values().filter_map(|server| {
+            let status = server.status()?;
+            Some((server.id, status.term, status.is_leader, server.has_lease()))
+        });
+        let members: Vec<_> = members.collect();
+        for (id, term, _, _) in members.iter().filter(|member| member.2) {
+            self.stats.elections += u64::from(self.raft.check_leader(*id, *term)?);
+        }
+        RaftChecker::check_leases(&members)
+    }
+}
+
+/// Returns a random clock rate between 95 and 105 percent.
+fn random_clock_rate(random: &mut SplitMix) -> u32 {
+    95 + u32::try_from(random.below(11)).unwrap_or(0)
+}

@@ -1,0 +1,253 @@
+//! The binary encoding of rows in checkpoints and snapshots.
+//!
+//! | rows | key | value |
+//! |---|---|---|
+//! | [`KvRow`] | the KV key | see below |
+//! | [`IndexedKey`] | a key, prefix or name | the index, 8 bytes |
+//! | messages in `command.proto` | [`Keyed::key`] | the encoded message |
+//! | `meta` | empty | `MetaRow` |
+//!
+//! Integers are big-endian. Catalog names are converted to lowercase. In a composite key, each name is
+//! terminated by `00 01`, and a `00` inside it is escaped as `00 FF`, so that keys sort name by name.
+//!
+//! The value of a [`KvRow`] has this layout:
+//!
+//! | offset | length | field |
+//! |---|---|---|
+//! | 0 | 8 | CreateIndex |
+//! | 8 | 8 | ModifyIndex; the highest bit is set if an author is recorded |
+//! | 16 | 8 | LockIndex |
+//! | 24 | 8 | flags |
+//! | 32 | 1 | length S of the session ID; 0 if the key is not locked |
+//! | 33 | S | the session ID as sent by the client |
+//! | 33 + S | 24 | only with an author: the token's accessor ID (16 bytes) and Unix time in milliseconds |
+//! | next | rest | the value |
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::Table;
+use crate::indexed_table::Keyed;
+use crate::row::{Author, IndexedKey, KvFields, KvRow};
+
+const KV_HEADER_BYTES: usize = 33;
+/// The flag bit that is set in the stored `ModifyIndex` if the row records its author (the ACL token and time
+/// of the last write). Real indexes never reach this bit.
+const HAS_AUTHOR: u64 = 1 << 63;
+
+/// The error returned when stored bytes are not a valid row.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum CodecError {
+    /// The value does not match the row format of its table.
+    #[error("corrupt row in table {}: {detail}", table.name())]
+    Corrupt {
+        /// The table that contains the row.
+        table: Table,
+        /// A description of the corruption.
+        detail: String,
+    },
+    /// The key under which the row is stored does not match the row's contents.
+    #[error("corrupt row in table {}: the stored key does not match the row", table.name())]
+    KeyMismatch {
+        /// The table that contains the row.
+        table: Table,
+    },
+}
+
+/// A row that can be encoded as a key and a value.
+pub(crate) trait Stored: Sized {
+    fn key_bytes(&self) -> Bytes;
+    fn value_bytes(&self) -> Vec<u8>;
+    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError>;
+}
+
+impl<T: Keyed> Stored for Arc<T> {
+    fn key_bytes(&self) -> Bytes {
+        self.key().into_bytes().into()
+    }
+
+    fn value_bytes(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+
+    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+        let row = T::decode(value).map_err(|error| corrupt_row(table, &error.to_string()))?;
+        if *row.key() != *key || T::KEY_BYTES.is_some_and(|len| key.len() != len) {
+            return Err(CodecError::KeyMismatch { table });
+        }
+        Ok(Self::new(row))
+    }
+}
+
+impl Stored for IndexedKey {
+    fn key_bytes(&self) -> Bytes {
+        Bytes::copy_from_slice(self.key())
+    }
+
+    fn value_bytes(&self) -> Vec<u8> {
+        self.index().to_be_bytes().to_vec()
+    }
+
+    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+        let index = value
+            .try_into()
+            .map_err(|_| corrupt_row(table, "index is not 8 bytes long"))?;
+        Ok(Self::new(key, u64::from_be_bytes(index)))
+    }
+}
+
+impl Stored for KvRow {
+    fn key_bytes(&self) -> Bytes {
+        Bytes::copy_from_slice(self.key())
+    }
+
+    fn value_bytes(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(encoded_kv_len(self));
+        encode_kv(self, &mut bytes);
+        bytes
+    }
+
+    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+        let corrupt = |detail| corrupt_row(table, detail);
+        let (header, rest) = value
+            .split_first_chunk::<KV_HEADER_BYTES>()
+            .ok_or_else(|| corrupt("truncated header"))?;
+        let (numbers, _) = header.as_chunks::<8>();
+        let number = |at: usize| u64::from_be_bytes(numbers[at]);
+        let (session, value) = rest
+            .split_at_checked(usize::from(header[KV_HEADER_BYTES - 1]))
+            .ok_or_else(|| corrupt("truncated session ID"))?;
+        let session = std::str::from_utf8(session).map_err(|_| corrupt("session ID is not valid UTF-8"))?;
+        let (author, value) = if number(1) & HAS_AUTHOR == 0 {
+            (None, value)
+        } else {
+            let (author, value) = value
+                .split_first_chunk()
+                .ok_or_else(|| corrupt("truncated author"))?;
+            (Some(Author::from_bytes(author)), value)
+        };
+        Ok(Self::new(&KvFields {
+            key,
+            value,
+            flags: number(3),
+            session: Some(session),
+            create_index: number(0),
+            modify_index: number(1) & !HAS_AUTHOR,
+            lock_index: number(2),
+            author,
+        }))
+    }
+}
+
+/// Returns the length of the encoded value of a KV row.
+pub(crate) fn encoded_kv_len(row: &KvRow) -> usize {
+    let author = row.author().map_or(0, |_| Author::BYTES);
+    KV_HEADER_BYTES + row.session().unwrap_or_default().len() + author + row.value().len()
+}
+
+/// Appends the encoded value of a KV row to `bytes`.
+pub(crate) fn encode_kv(row: &KvRow, bytes: &mut Vec<u8>) {
+    let session = row.session().unwrap_or_default().as_bytes();
+    let author = row.author();
+    for number in [
+        row.create_index(),
+        row.modify_index() | author.map_or(0, |_| HAS_AUTHOR),
+        row.lock_index(),
+        row.flags(),
+    ] {
+        bytes.extend_from_slice(&number.to_be_bytes());
+    }
+    bytes.push(u8::try_from(session.len()).unwrap_or(0));
+    bytes.extend_from_slice(session);
+    if let Some(author) = author {
+        bytes.extend_from_slice(&author.to_bytes());
+    }
+    bytes.extend_from_slice(row.value());
+}
+
+pub(crate) fn corrupt_row(table: Table, detail: &str) -> CodecError {
+    CodecError::Corrupt {
+        table,
+        detail: detail.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::TableRow;
+
+    #[test]
+    fn kv_row_encoding_matches_the_documented_layout() {
+        let row = KvRow::new(&KvFields {
+            key: b"a",
+            value: b"xy",
+            flags: 4,
+            session: Some("S"),
+            create_index: 1,
+            modify_index: 0x0203,
+            lock_index: 5,
+            author: None,
+        });
+
+        let bytes = row.value_bytes();
+
+        let mut expected = vec![
+            0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 2, 3, 0, 0, 0, 0, 0, 0, 0, 5,
+        ];
+        expected.extend([0, 0, 0, 0, 0, 0, 0, 4, 1, b'S', b'x', b'y']);
+        assert_eq!(bytes, expected);
+        let decoded = TableRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        assert_eq!(
+            (decoded.key_bytes(), decoded.value_bytes()),
+            (Bytes::from_static(b"a"), expected)
+        );
+    }
+
+    #[test]
+    fn author_is_stored_with_the_row() {
+        let author = Author {
+            accessor: [0xAB; 16],
+            at_ms: 0x0102,
+        };
+        let row = KvRow::new(&KvFields {
+            key: b"a",
+            value: b"xy",
+            modify_index: 3,
+            author: Some(author),
+            ..KvFields::default()
+        });
+
+        let bytes = row.value_bytes();
+
+        assert_eq!((bytes.len(), encoded_kv_len(&row)), (33 + 24 + 2, 33 + 24 + 2));
+        assert_eq!((bytes[8], &bytes[33..49]), (0x80, &[0xAB; 16][..]));
+        let decoded = KvRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        assert_eq!(
+            (decoded.author(), decoded.modify_index(), decoded.value()),
+            (Some(author), 3, &b"xy"[..])
+        );
+        assert!(KvRow::decode(Table::Kv, b"a", &bytes[..56]).is_err());
+    }
+
+    #[test]
+    fn corrupt_rows_are_rejected() {
+        for (table, key, value) in [
+            (Table::Kv, &b"k"[..], &[0u8; 32][..]),
+            (Table::Kv, b"k", &[1u8; 33]),
+            (Table::KvTomb, b"k", &[0u8; 7]),
+            (Table::Session, b"k", &[]),
+            (Table::Session, b"", &[]),
+            (Table::Node, b"n", &[0xff, 0xff]),
+            (Table::Node, b"other", &[]),
+            (Table::Queue, b"n\0\x01\0\0\0\0\0\0\0\x02", &[]),
+            (Table::QueueFree, b"n", &[0; 9]),
+            (Table::LockWait, b"k\0\x01\0\0\0\0\0\0\0\x02", &[]),
+            (Table::Meta, b"", &[]),
+        ] {
+            assert!(TableRow::decode(table, key, value).is_err(), "{table:?}");
+        }
+    }
+}

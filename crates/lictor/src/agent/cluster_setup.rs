@@ -1,0 +1,363 @@
+//! Sets up the peer transport, and bootstraps, joins or rejoins the cluster at startup.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, bail};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use lictor_config::{RetryJoin, RuntimeConfig, read_pem};
+use lictor_node::{AutopilotConfig, Bootstrapper, Identity, JoinRetry, Node, NodeOptions};
+use lictor_peer::{ClusterId, Peers, Security};
+use lictor_proto::go_compat;
+use lictor_proto::v1::NodeRow;
+use lictor_store::DataDir;
+use tokio::net::TcpListener;
+use uuid::Uuid;
+
+use super::raft_kv_demo;
+use super::storage_backend::Backend;
+
+/// Maximum number of concurrent blocking queries.
+const BLOCKING_QUERIES_MAX: usize = 250_000;
+
+/// Default port of `retry_join` addresses: Consul's LAN gossip port.
+const JOIN_PORT: u16 = 8301;
+/// Consul's default for `retry_interval`.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A server whose storage and peer transport are open, but which does not run Raft yet.
+pub(super) struct PendingServer {
+    pub(super) node: Node,
+    bootstrap: Arc<Bootstrapper>,
+    /// The transport for connections to other agents. It is `None` in development mode if its ports are in
+    /// use; the server then runs standalone.
+    peers: Option<Peers>,
+    /// The configured addresses of other servers.
+    join_addresses: Vec<String>,
+    join_policy: JoinRetry,
+    raft: lictor_raft::Config,
+    backend: Backend,
+}
+
+impl PendingServer {
+    /// Opens the storage backend and starts listening for peer connections.
+    pub(super) async fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
+        let me = dir.identity().raft_id;
+        let backend = Backend::open(config, dir)?;
+        let node = Node::new(NodeOptions {
+            identity: identity(config, dir),
+            raft_id: me,
+            limit_watches: BLOCKING_QUERIES_MAX,
+            staging_dir: dir.path().join("restore"),
+        })?;
+        node.configure_autopilot(autopilot(config));
+        node.set_session_ttl_min(config.limits.session_ttl_min);
+        raft_kv_demo::check(config, &node, backend.members())?;
+        let bootstrap = Bootstrapper::new(
+            node.identity().to_member(me),
+            config.bootstrap_expect,
+            dir.bootstrap_file(),
+        )
+        .with_context(|| {
+            format!(
+                "failed to read bootstrap record {}; restore the file from a backup, or empty \
+                     the data directory so that the server rejoins as a new member",
+                dir.path().join("CLUSTER").display()
+            )
+        })?;
+        let bootstrap = Arc::new(bootstrap);
+        // With `-bootstrap`, create a single-server cluster immediately only in development mode or if no
+        // join addresses are configured. Otherwise contact them first: the cluster may already exist, and
+        // this server's data directory may have been wiped.
+        let is_alone = config.bootstrap && (config.dev || configured_join_addresses(config).is_empty());
+        if is_alone && backend.members().is_none() && bootstrap.outcome().is_none() {
+            bootstrap
+                .record_sole_member(&dir.identity().cluster_id)
+                .context("failed to write the bootstrap record (CLUSTER) in the data directory")?;
+        }
+        let peers = match connect(config, dir, &node, &bootstrap).await {
+            Ok(peers) => Some(peers),
+            Err(error) if config.dev => {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to start the peer transport; running as a standalone development server"
+                );
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        let raft = lictor_raft::Config::new(me, incarnation()).with_tick_multiplier(config.raft_multiplier);
+        Ok(Self {
+            node,
+            bootstrap,
+            peers,
+            join_addresses: configured_join_addresses(config),
+            join_policy: join_policy(&config.retry_join),
+            raft,
+            backend,
+        })
+    }
+
+    /// Returns whether the server can start without waiting for peers, because it has stored state or has
+    /// already recorded which cluster it belongs to.
+    pub(super) fn can_start(&self) -> bool {
+        self.backend.members().is_some() || self.bootstrap.outcome().is_some()
+    }
+
+    /// Waits until this server has bootstrapped or joined a cluster, then starts its Raft, log and apply
+    /// threads.
+    pub(super) async fn start(self) -> anyhow::Result<()> {
+        let formed = match (self.bootstrap.outcome(), &self.peers) {
+            (Some(formed), _) => formed,
+            (None, Some(peers)) => {
+                self.bootstrap
+                    .run(peers, &self.join_addresses, self.join_policy)
+                    .await?
+            }
+            (None, None) => {
+                bail!("cannot bootstrap or join a cluster because the server RPC port is not open")
+            }
+        };
+        if let Some(peers) = &self.peers {
+            let cluster = Uuid::parse_str(formed.cluster_id()).context("cluster ID is not a valid UUID")?;
+            peers.set_cluster(ClusterId(cluster));
+            let (node, bootstrap, join_addresses) = (self.node.clone(), self.bootstrap, self.join_addresses);
+            tokio::spawn(async move { node.run_rejoin_loop(&bootstrap, &join_addresses).await });
+        }
+        let (node, raft, backend) = (self.node, self.raft, self.backend);
+        tokio::task::spawn_blocking(move || backend.start(&node, raft, formed))
+            .await
+            .context("failed to start the Raft, log and apply threads")?
+    }
+}
+
+/// Creates the [`Node`] of a client agent. It has no Raft state, and registers the catalog node `me` through
+/// the configured servers.
+pub(super) fn start_client(
+    config: &RuntimeConfig,
+    dir: &DataDir,
+    me: NodeRow,
+) -> anyhow::Result<(Node, Peers)> {
+    let node = Node::new(NodeOptions {
+        identity: identity(config, dir),
+        raft_id: dir.identity().raft_id,
+        limit_watches: BLOCKING_QUERIES_MAX,
+        staging_dir: dir.path().join("restore"),
+    })?;
+    let peers_config = peers_config(config, dir, &node)?;
+    let peers = node.start_client_agent(me, configured_join_addresses(config), |handler| {
+        Peers::new(peers_config, handler)
+    });
+    Ok((node, peers))
+}
+
+async fn connect(
+    config: &RuntimeConfig,
+    dir: &DataDir,
+    node: &Node,
+    bootstrap: &Arc<Bootstrapper>,
+) -> anyhow::Result<Peers> {
+    let mut listeners = Vec::new();
+    let [lan, wan] = config.join_addrs;
+    let addresses = [
+        (config.bind_addr, Some(config.ports.server)),
+        (lan, config.ports.serf_lan),
+        (wan, config.ports.serf_wan),
+    ];
+    for (address, port) in addresses {
+        let Some(port) = port else { continue };
+        let address = std::net::SocketAddr::new(address, port);
+        let bound = TcpListener::bind(address).await;
+        listeners.push(bound.with_context(|| {
+            format!(
+                "failed to listen for peer connections on {address}; choose other ports (ports.server, \
+             ports.serf_lan, ports.serf_wan)"
+            )
+        })?);
+    }
+    let peers_config = peers_config(config, dir, node)?;
+    let peers = node.connect(Arc::clone(bootstrap), |handler| Peers::new(peers_config, handler));
+    for listener in listeners {
+        peers.serve(listener);
+    }
+    Ok(peers)
+}
+
+/// Builds the peer transport's configuration: this agent's identity and its authentication settings.
+fn peers_config(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result<lictor_peer::Config> {
+    let identity = node.identity();
+    let server = identity.to_member(node.raft_id());
+    let host = if server.address.contains(':') {
+        format!("[{}]", server.address)
+    } else {
+        server.address.clone()
+    };
+    Ok(lictor_peer::Config {
+        identity: lictor_peer::Identity {
+            node_id: Uuid::parse_str(&identity.node_id).context("node ID is not a valid UUID")?,
+            raft_id: node.raft_id(),
+            name: identity.node.clone(),
+            address: format!("{host}:{}", server.port),
+            datacenter: identity.datacenter.clone(),
+            version: server.version,
+        },
+        cluster: None,
+        security: security(config, dir)?,
+        limits: lictor_peer::Limits::default(),
+    })
+}
+
+/// Returns how peer connections are authenticated and encrypted.
+///
+/// The `encrypt` key decides whether a keyring is used and provides its first key. After that, the keyring
+/// persisted in the data directory takes precedence.
+fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
+    if let Some(certificates) = certificates(config)? {
+        if config.encrypt.is_some() {
+            tracing::info!("ignoring the encryption key (encrypt) because peer connections use mutual TLS");
+        }
+        return Ok(certificates);
+    }
+    let Some(key) = &config.encrypt else {
+        return Ok(Security::plaintext());
+    };
+    let configured_key = go_compat::decode_base64(key, |text| BASE64_STANDARD.decode(text))
+        .context("encrypt: the encryption key is not valid base64")?;
+    if !config.persist_keyring {
+        return Security::keyring(&[configured_key], |_| Ok(())).context("encrypt: invalid encryption key");
+    }
+    let file = dir.keyring();
+    let stored = file.load().with_context(|| {
+        format!(
+            "failed to read keyring file {}; remove it to start over with the configured encryption \
+             key (encrypt)",
+            dir.path().join("KEYRING").display()
+        )
+    })?;
+    if stored
+        .as_ref()
+        .is_some_and(|keys| !keys.contains(&configured_key))
+    {
+        tracing::warn!(
+            "ignoring the configured encryption key (encrypt) because the keyring in the data \
+             directory does not contain it and takes precedence"
+        );
+    }
+    let keys = stored.unwrap_or_else(|| vec![configured_key]);
+    Security::keyring(&keys, move |keys| file.save(keys))
+        .context("encrypt: invalid encryption key in the configuration or the keyring file")
+}
+
+/// Loads the certificates for peer connections, if mutual TLS is enabled.
+///
+/// # Errors
+///
+/// Returns a one-line error that names the unreadable or invalid file.
+pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Option<Security>> {
+    let Some(tls) = &config.peer_tls else {
+        return Ok(None);
+    };
+    let read = |key: &str, file: &Path| {
+        read_pem(file).with_context(|| format!("{key}: failed to read {}", file.display()))
+    };
+    let ca_certs = read("ca_file", &tls.ca_file)?;
+    let certificate = read("cert_file", &tls.cert_file)?;
+    let key = read("key_file", &tls.key_file)?;
+    let constructor = if config.server {
+        Security::certificates
+    } else {
+        Security::agent_certificates
+    };
+    let security = constructor(&ca_certs, &certificate, &key, &config.datacenter, &tls.domain);
+    let security = security.with_context(|| {
+        format!(
+            "invalid TLS configuration for peer connections (CA {}, certificate {}, key {})",
+            tls.ca_file.display(),
+            tls.cert_file.display(),
+            tls.key_file.display()
+        )
+    })?;
+    Ok(Some(security))
+}
+
+pub(super) fn identity(config: &RuntimeConfig, dir: &DataDir) -> Identity {
+    let stored = || dir.identity().node_id.clone();
+    let raft_kv_demo = config.raft_kv_demo.as_ref();
+    let advertised = || config.advertise_addr.to_string();
+    Identity {
+        node: config.node_name.clone(),
+        node_id: config.node_id.clone().unwrap_or_else(stored),
+        datacenter: config.datacenter.clone(),
+        address: raft_kv_demo.map_or_else(advertised, |raft_kv_demo| raft_kv_demo.raddr.host.clone()),
+        server_port: config.ports.server,
+        http_address: raft_kv_demo
+            .map(|raft_kv_demo| raft_kv_demo.haddr.to_string())
+            .unwrap_or_default(),
+    }
+}
+
+fn autopilot(config: &RuntimeConfig) -> AutopilotConfig {
+    let settings = &config.autopilot;
+    AutopilotConfig {
+        cleanup_dead_servers: settings.cleanup_dead_servers,
+        last_contact_threshold: settings.last_contact_threshold,
+        max_trailing_logs: settings.max_trailing_logs,
+        min_quorum: settings.min_quorum,
+        server_stabilization_time: settings.server_stabilization_time,
+    }
+}
+
+pub(super) fn configured_join_addresses(config: &RuntimeConfig) -> Vec<String> {
+    let port = config.ports.serf_lan.unwrap_or(JOIN_PORT);
+    let addresses = config.retry_join.addresses.iter();
+    addresses.map(|address| with_port(address, port)).collect()
+}
+
+/// Returns the retry policy for joining. By default, a server retries several times per second. If only
+/// `retry_max` is set, Consul's default interval is used, so that the attempts cover the same time as in
+/// Consul.
+fn join_policy(settings: &RetryJoin) -> JoinRetry {
+    let max = (settings.max > 0).then_some(settings.max);
+    JoinRetry {
+        interval: settings.interval.or(max.map(|_| RETRY_INTERVAL)),
+        attempts_max: max,
+    }
+}
+
+/// Appends `port` to `address` unless the address already has a port.
+fn with_port(address: &str, port: u16) -> String {
+    let has_port = match address.strip_prefix('[') {
+        Some(rest) => rest.contains("]:"),
+        None => address.matches(':').count() == 1,
+    };
+    if has_port {
+        address.to_owned()
+    } else if address.contains(':') && !address.starts_with('[') {
+        format!("[{address}]:{port}")
+    } else {
+        format!("{address}:{port}")
+    }
+}
+
+/// Returns a number that differs for each start of the process.
+fn incarnation() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_port_is_added_only_if_missing() {
+        assert_eq!(with_port("10.0.0.1", 8301), "10.0.0.1:8301");
+        assert_eq!(with_port("10.0.0.1:99", 8301), "10.0.0.1:99");
+        assert_eq!(with_port("::1", 8301), "[::1]:8301");
+        assert_eq!(with_port("[::1]", 8301), "[::1]:8301");
+        assert_eq!(with_port("[::1]:99", 8301), "[::1]:99");
+        assert_eq!(with_port("server.example", 8301), "server.example:8301");
+    }
+}

@@ -1,0 +1,181 @@
+//! The storage backend of a server's Raft log and state: disk, or memory in development mode.
+
+use anyhow::bail;
+use lictor_config::{self as config, RuntimeConfig};
+use lictor_node::{BootstrapOutcome, ClusterMembership, InitialState, MemCheckpoint, Node, ReadWatermark};
+use lictor_raft::MemLog;
+use lictor_state::State;
+use lictor_store::DataDir;
+
+#[cfg(feature = "durable")]
+use disk::DiskBackend;
+
+/// An open storage backend.
+pub(super) enum Backend {
+    /// In-memory storage, which is lost when the process exits.
+    Memory,
+    #[cfg(feature = "durable")]
+    Disk(Box<DiskBackend>),
+}
+
+/// Rejects a server that needs persistent storage if this binary was built without the `durable` feature.
+pub(super) fn check(config: &RuntimeConfig) -> anyhow::Result<()> {
+    if cfg!(feature = "durable") || !config.server || config.data_dir == config::DataDir::Temporary {
+        return Ok(());
+    }
+    reject_non_durable_build()
+}
+
+pub(crate) fn reject_non_durable_build() -> anyhow::Result<()> {
+    bail!(
+        "data_dir: this development build cannot persist data because it lacks the `durable` \
+         feature; run `make install` to build and install the full binary"
+    )
+}
+
+impl Backend {
+    #[cfg_attr(
+        not(feature = "durable"),
+        expect(
+            unused_variables,
+            reason = "the in-memory backend does not use the data directory"
+        )
+    )]
+    pub(super) fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
+        match config.data_dir {
+            #[cfg(feature = "durable")]
+            config::DataDir::Persistent(_) => {
+                crate::recover::recover_from_peers_json(dir)?;
+                DiskBackend::open(dir).map(Box::new).map(Self::Disk)
+            }
+            _ => Ok(Self::Memory),
+        }
+    }
+
+    /// Returns the encoded cluster membership from the data directory, or `None` if the server has no stored
+    /// state.
+    pub(super) fn members(&self) -> Option<&[u8]> {
+        match self {
+            Self::Memory => None,
+            #[cfg(feature = "durable")]
+            Self::Disk(disk) => disk.members(),
+        }
+    }
+
+    /// Starts the server's Raft, log and apply threads on this storage backend.
+    pub(super) fn start(
+        self,
+        node: &Node,
+        raft: lictor_raft::Config,
+        formed: BootstrapOutcome,
+    ) -> anyhow::Result<()> {
+        match self {
+            Self::Memory => {
+                let initial = initial_state(raft, formed);
+                Ok(node.start(initial, MemLog::default(), MemCheckpoint::default())?)
+            }
+            #[cfg(feature = "durable")]
+            Self::Disk(disk) => disk.start(node, raft, formed),
+        }
+    }
+}
+
+/// Returns the initial state of a server that has no stored state.
+fn initial_state(raft: lictor_raft::Config, formed: BootstrapOutcome) -> InitialState {
+    match formed {
+        BootstrapOutcome::InitialMember { servers, .. } => InitialState::bootstrap(raft, servers),
+        BootstrapOutcome::Joined { servers, .. } => InitialState {
+            raft,
+            state: State::default(),
+            membership: ClusterMembership::joining(servers),
+            installed: true,
+            read_watermark: ReadWatermark::default(),
+        },
+    }
+}
+
+#[cfg(feature = "durable")]
+mod disk {
+    use std::path::PathBuf;
+
+    use anyhow::Context as _;
+    use lictor_proto::LogIndex;
+    use lictor_raft::LogPosition;
+    use lictor_store::log::{LogOptions, RocksLog};
+    use lictor_store::{OpenedState, StateStore, WatermarkFile};
+
+    use super::{
+        BootstrapOutcome, ClusterMembership, DataDir, InitialState, Node, ReadWatermark, initial_state,
+    };
+
+    pub(crate) struct DiskBackend {
+        store: StateStore,
+        opened: OpenedState,
+        log: PathBuf,
+        watermark: PathBuf,
+    }
+
+    impl DiskBackend {
+        pub(super) fn open(dir: &DataDir) -> anyhow::Result<Self> {
+            let (store, opened) = dir.open_state()?;
+            Ok(Self {
+                store,
+                opened,
+                log: dir.raft_log_path(),
+                watermark: dir.read_watermark_path(),
+            })
+        }
+
+        pub(super) fn members(&self) -> Option<&[u8]> {
+            self.opened.members.as_deref()
+        }
+
+        pub(super) fn start(
+            mut self,
+            node: &Node,
+            raft: lictor_raft::Config,
+            formed: BootstrapOutcome,
+        ) -> anyhow::Result<()> {
+            let (index, term) = self.opened.state.applied();
+            let position = LogPosition { index, term };
+            let is_first = position <= LogPosition::BOOTSTRAP;
+            let watermark = WatermarkFile::open(&self.watermark, (!is_first).then_some(position))
+                .with_context(|| {
+                    format!(
+                        "failed to open read watermark file {}, which records the highest index served \
+                     to readers",
+                        self.watermark.display()
+                    )
+                })?;
+            let mut initial = if let Some(members) = self.opened.members {
+                InitialState {
+                    raft,
+                    membership: ClusterMembership::decode(&members)
+                        .context("the cluster membership in the state checkpoint is corrupt")?,
+                    installed: self.opened.is_installed || is_first,
+                    state: self.opened.state,
+                    read_watermark: ReadWatermark::default(),
+                }
+            } else {
+                let is_initial_member = matches!(formed, BootstrapOutcome::InitialMember { .. });
+                let initial = initial_state(raft, formed);
+                if is_initial_member {
+                    self.store
+                        .bootstrap(&initial.state, initial.membership.encode())?;
+                }
+                initial
+            };
+            initial.read_watermark = watermark;
+            // Determine the index that the Raft log must reach to be intact. A state installed from a
+            // snapshot may be ahead of the log; any other state was built from log entries, so the log must
+            // reach its applied index.
+            let required_index = if initial.installed {
+                LogIndex(0)
+            } else {
+                initial.state.applied().0
+            };
+            let log = RocksLog::open(&self.log, LogOptions::default(), required_index)?;
+            Ok(node.start(initial, log, self.store)?)
+        }
+    }
+}
