@@ -43,24 +43,29 @@ pub fn persist(file: &File, temp_path: &Path, path: &Path) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Fsyncs the directory that contains `path`, which makes the creation, renaming or removal of `path` durable.
-///
-/// Does nothing if the directory cannot be fsynced at all, because it is write-only or its file system lacks
-/// the operation. Users may save snapshots and tokens to such directories.
+/// Like [`persist`], for a file that the user has named, such as a saved snapshot. Its directory may be
+/// write-only or on a file system that cannot fsync directories; the last step is then omitted.
 ///
 /// # Errors
 ///
-/// Returns any other I/O error from opening or fsyncing the directory.
+/// Returns any other I/O error, as [`persist`] does.
+pub fn persist_user_file(file: &File, temp_path: &Path, path: &Path) -> io::Result<()> {
+    file.sync_all()?;
+    fs::rename(temp_path, path)?;
+    sync_parent(path).or_else(|error| match error.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported => Ok(()),
+        _ => Err(error),
+    })
+}
+
+/// Fsyncs the directory that contains `path`, which makes the creation, renaming or removal of `path` durable.
+///
+/// # Errors
+///
+/// Returns the I/O error from opening or fsyncing the directory.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let dir = match File::open(parent.unwrap_or(Path::new("."))) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
-        opened => opened?,
-    };
-    match dir.sync_all() {
-        Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
-        synced => synced,
-    }
+    File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 #[cfg(test)]
@@ -97,6 +102,12 @@ mod tests {
         fs::create_dir(dir.path().join("state.new")).unwrap();
         write_atomic(&path, b"new").unwrap_err();
         assert_eq!(fs::read(&path).unwrap(), b"old");
+    }
+
+    #[test]
+    fn directory_that_cannot_be_fsynced_is_an_error() {
+        let error = sync_parent(Path::new("/proc/version")).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput);
     }
 
     #[test]

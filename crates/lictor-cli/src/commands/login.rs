@@ -88,7 +88,7 @@ fn write_token_file(file: &Path, secret: &str) -> std::io::Result<()> {
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
     let mut temp_file = tempfile::NamedTempFile::new_in(dir.unwrap_or(Path::new(".")))?;
     temp_file.write_all(secret.as_bytes())?;
-    lictor_fs::persist(temp_file.as_file(), temp_file.path(), file)?;
+    lictor_fs::persist_user_file(temp_file.as_file(), temp_file.path(), file)?;
     temp_file.disable_cleanup(true);
     Ok(())
 }

@@ -164,7 +164,7 @@ impl TempSnapshot {
     fn persist(self, file: &str) -> Result<(), CommandError> {
         let unverified = &self.0;
         let persisted = File::open(unverified)
-            .and_then(|temp| lictor_fs::persist(&temp, unverified.as_ref(), file.as_ref()));
+            .and_then(|temp| lictor_fs::persist_user_file(&temp, unverified.as_ref(), file.as_ref()));
         persisted.map_err(|error| {
             let reason = os_error(&error);
             CommandError(format!("Error renaming {unverified:?} to {file:?}: {reason}"))
