@@ -1062,7 +1062,7 @@ paths:
         "200":
           description: |
             A snapshot as a gzip-compressed tar archive. With `log`, the line `LICTOR-LOG 1` followed by the binary records
-            that `crates/lictor-archive/src/log.rs` specifies; this response has none of the headers below.
+            that `crates/lictor-archive/src/backup_log.rs` specifies; this response has none of the headers below.
           headers:
             X-Consul-Index:
               description: The snapshot's index.

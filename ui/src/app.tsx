@@ -6,10 +6,10 @@ import { type ApiError, parseJson, request, resetLatestIndex, useLatestIndex, us
 import { Dialog, Toast } from "./components/dialog";
 import { EmptyState, Notice } from "./components/primitives";
 import { Icon, type IconName, Logo } from "./components/icons";
-import { navigate, useRoute, viewUrl } from "./route";
+import { navigate, useRoute, viewUrl } from "./router";
 import { currentToken, type Theme, updateSettings, useSettings } from "./settings";
 import { AclView } from "./views/acls";
-import { ConnectionDialog, LoginBar } from "./views/connection";
+import { ConnectionDialog, LoginBar } from "./views/connection-settings";
 import { ClusterView } from "./views/cluster";
 import { KeysView } from "./views/keys";
 import { LocksView } from "./views/locks";

@@ -1,6 +1,6 @@
 // Client for the KV API.
 import { ApiError, type ApiResponse, parseJson, request } from "./api";
-import { fromBase64, toBase64 } from "./bytes";
+import { fromBase64, toBase64 } from "./value-encoding";
 
 export type Entry = {
   key: string;

@@ -10,8 +10,8 @@ async function load(name, type = "ts") {
   return import(`data:text/javascript;base64,${Buffer.from(outputFiles[0].contents).toString("base64")}`);
 }
 
-const { fromHex, valueKind, formatSize, toHex, toText } = await load("bytes");
-const { formatJson } = await load("json");
+const { fromHex, valueKind, formatSize, toHex, toText } = await load("value-encoding");
+const { formatJson } = await load("json-format");
 const { diff } = await load("diff");
 const { parseLinks, formatLinks } = await load("acl-objects");
 const { formatDuration } = await load("components/countdown", "tsx");

@@ -48,8 +48,8 @@ mod authorizer;
 mod permission_checks;
 mod policy;
 mod rule_table;
-mod template;
+mod templated_policy;
 
 pub use authorizer::{Authorizer, Decision, DefaultPolicy, RuleId, ScanCursor};
 pub use policy::{Access, Policy, RULES_BYTES_MAX, Resource, Rule, RulesError};
-pub use template::Template;
+pub use templated_policy::Template;

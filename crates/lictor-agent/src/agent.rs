@@ -25,14 +25,14 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::catalog_diff::SelfEntries;
 use crate::connect_ca::CertificateAuthority;
-use crate::definition::{
-    CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
-};
 use crate::local_state::{
     LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, ScriptPolicy, Source,
 };
-use crate::reconcile::SelfEntries;
+use crate::service_definition::{
+    CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
+};
 use crate::state_files::{Store, StoredCheck};
 use crate::tokens::{Secret, TokenKind, TokenMap, Tokens};
 use crate::user_events::Events;

@@ -3,8 +3,8 @@
 use lictor_proto::v1::CheckRow;
 
 use crate::agent::Shared;
-use crate::definition::{Alias, Health};
 use crate::probe::CheckResult;
+use crate::service_definition::{Alias, Health};
 
 impl Shared {
     /// Evaluates the alias check `id` from the health checks of the aliased service or node.

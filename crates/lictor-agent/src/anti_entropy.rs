@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::agent::Shared;
-use crate::reconcile::{self, DesiredState};
+use crate::catalog_diff::{self, DesiredState};
 
 /// Interval between full syncs. Matches Consul's anti-entropy interval for small clusters.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -93,7 +93,7 @@ pub(crate) async fn register_self(shared: &Shared) -> Result<(), ProposeError> {
 }
 
 async fn sync_self(shared: &Shared) -> Result<(), ProposeError> {
-    let commands = reconcile::self_registration(&shared.self_entries(), &shared.node.view());
+    let commands = catalog_diff::self_registration(&shared.self_entries(), &shared.node.view());
     for command in commands {
         propose(&shared.node, &shared.token_for(&command), command).await?;
     }

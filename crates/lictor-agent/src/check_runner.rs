@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 use crate::agent::Shared;
-use crate::definition::{CheckDefinition, CheckKind};
 use crate::local_state::Action;
 use crate::probe::{self, CheckResult};
+use crate::service_definition::{CheckDefinition, CheckKind};
 
 /// Maximum number of concurrent check runs.
 const RUNS_MAX: usize = 128;

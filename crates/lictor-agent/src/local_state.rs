@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use lictor_proto::go_compat::quote;
 use lictor_proto::v1::{CheckRow, ServiceRow};
 
-use crate::definition::{CheckDefinition, CheckKind, Health, ServiceDefinition, nanos};
+use crate::service_definition::{CheckDefinition, CheckKind, Health, ServiceDefinition, nanos};
 use crate::tokens::Secret;
 
 /// Default delay before an output-only change is synced to the catalog (Consul's `check_update_interval`).

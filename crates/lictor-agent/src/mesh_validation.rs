@@ -3,8 +3,8 @@
 
 use serde_json::Value;
 
-use crate::decode::{DecodeError, Object};
-use crate::definition::ServiceDefinition;
+use crate::json_decode::{DecodeError, Object};
+use crate::service_definition::ServiceDefinition;
 
 /// Returns all violations in a service's mesh settings, with Consul's messages and in Consul's order.
 ///

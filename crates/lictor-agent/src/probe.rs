@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::net::{TcpStream, UdpSocket};
 
-use crate::definition::{CheckDefinition, CheckKind, CheckTarget, Health};
+use crate::service_definition::{CheckDefinition, CheckKind, CheckTarget, Health};
 
 /// The result of one check run.
 #[derive(Debug, Clone, PartialEq, Eq)]

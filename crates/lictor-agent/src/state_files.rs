@@ -21,8 +21,8 @@ use lictor_proto::Sha256;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::definition::{CheckDefinition, Health, ServiceDefinition};
 use crate::local_state::{LocalCheck, RestoredStatus, Source};
+use crate::service_definition::{CheckDefinition, Health, ServiceDefinition};
 
 /// Access to the agent's state files. Without a data directory, every operation is a no-op.
 #[derive(Debug, Clone)]

@@ -8,7 +8,7 @@ use lictor_state::snapshot::{DecodeStatus, Decoder, SnapshotError, SnapshotRecor
 
 use crate::consul::{self, KVS};
 use crate::msgpack::{MsgpackReader, Value};
-use crate::read::{RECORD_MAX_BYTES, read_last_index};
+use crate::snapshot_reader::{RECORD_MAX_BYTES, read_last_index};
 use crate::{ArchiveError, LICTOR_RECORD, SnapshotMetadata, UNCOMPRESSED_MAX_BYTES};
 
 /// The count and total size of the rows of one record type or key prefix.

@@ -27,24 +27,24 @@
 //! A snapshot file is read in a single pass, with bounded memory in addition to the rows. No result is
 //! returned until all checksums have been verified.
 
+pub mod backup_log;
 mod consul;
 mod error;
 mod inspect;
-pub mod log;
-mod meta;
+mod log_replay;
 mod msgpack;
-mod read;
-mod replay;
+mod snapshot_metadata;
+mod snapshot_reader;
+mod snapshot_writer;
 mod tar_container;
-mod write;
 
 pub use consul::ConsulExport;
 pub use error::ArchiveError;
 pub use inspect::{KvBreakdownOptions, RecordStats, SnapshotStats, inspect};
-pub use meta::{SnapshotMetadata, SnapshotServer};
-pub use read::{SnapshotContents, read};
-pub use replay::{ReplayError, RestorePoint, RestoreTarget, first_restore_point, replay};
-pub use write::SnapshotWriter;
+pub use log_replay::{ReplayError, RestorePoint, RestoreTarget, first_restore_point, replay};
+pub use snapshot_metadata::{SnapshotMetadata, SnapshotServer};
+pub use snapshot_reader::{SnapshotContents, read};
+pub use snapshot_writer::SnapshotWriter;
 
 /// Record type byte of Lictor's own records in `state.bin`.
 const LICTOR_RECORD: u8 = 200;

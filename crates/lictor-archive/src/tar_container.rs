@@ -6,7 +6,7 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use flate2::bufread::GzDecoder;
 use lictor_proto::Sha256;
 
-use crate::meta::{CONSUL_VERSION, VERSION};
+use crate::snapshot_metadata::{CONSUL_VERSION, VERSION};
 use crate::{ArchiveError, SnapshotMetadata, UNCOMPRESSED_MAX_BYTES};
 
 /// Read limit for `meta.json` and `SHA256SUMS`, which are normally a few hundred bytes.

@@ -4,7 +4,7 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use lictor_archive::log::{BackupLogPosition, MAGIC, UNKNOWN_TIME};
+use lictor_archive::backup_log::{BackupLogPosition, MAGIC, UNKNOWN_TIME};
 use lictor_archive::{
     ReplayError, RestorePoint, RestoreTarget, SnapshotMetadata, SnapshotWriter, first_restore_point, read,
     replay,

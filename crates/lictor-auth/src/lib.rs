@@ -14,7 +14,7 @@ mod method;
 mod name_validation;
 mod resolver;
 mod rule_sources;
-mod secret;
+mod secret_comparison;
 mod settings;
 mod token;
 
@@ -24,6 +24,6 @@ pub use method::{AUTH_METHOD_TYPES, Authenticator};
 pub use name_validation::{is_valid_identity_name, is_valid_policy_name, is_valid_role_name};
 pub use resolver::TokenResolver;
 pub use rule_sources::{RuleSource, SourcedRule, TokenPermissions};
-pub use secret::Secret;
+pub use secret_comparison::Secret;
 pub use settings::{AclSettings, DownPolicy};
 pub use token::{ResolvedToken, TokenError, is_expired, now_ns};

@@ -16,7 +16,7 @@ use lictor_state::State;
 use parking_lot::{Mutex, RwLock};
 
 use crate::rule_sources::RuleSource;
-use crate::secret::Secret;
+use crate::secret_comparison::Secret;
 use crate::settings::{AclSettings, DownPolicy};
 use crate::token::{ResolvedToken, TokenError, is_expired};
 

@@ -8,7 +8,9 @@ use crate::client_scripts::{Get, List, Put, Register};
 use crate::http_client::{BlockingConnection, add_token, request};
 use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::phases::{Bench, CLIENTS, LIST, PAUSE, SETTLE_TIME, SMALL, Scripts, clients, percentiles};
+use crate::scenario_runner::{
+    Bench, CLIENTS, LIST, PAUSE, SETTLE_TIME, SMALL, Scripts, clients, percentiles,
+};
 use crate::scenarios::SCENARIOS;
 use crate::server_process::{Binary, Product, Server, ServerMode};
 

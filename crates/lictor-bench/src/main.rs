@@ -21,8 +21,8 @@ mod http_client;
 mod load_generator;
 mod lock_handoff;
 mod metrics;
-mod phases;
 mod report;
+mod scenario_runner;
 mod scenarios;
 mod server_process;
 
@@ -39,7 +39,7 @@ use clap::Parser;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::load_generator::LoadOptions;
-use crate::phases::Bench;
+use crate::scenario_runner::Bench;
 use crate::server_process::{Binary, Product};
 
 /// Number of file descriptors that the load generator and each server need for 10,000 watchers.

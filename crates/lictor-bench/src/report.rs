@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::metrics::{Metric, Sample, Verdict};
-use crate::phases::Bench;
+use crate::scenario_runner::Bench;
 use crate::scenarios::SCENARIOS;
 use crate::server_process::Product;
 

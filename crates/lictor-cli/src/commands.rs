@@ -27,7 +27,7 @@ pub(crate) mod services;
 pub(crate) mod session;
 pub(crate) mod signals;
 pub(crate) mod snapshot;
-mod table;
+mod table_output;
 pub(crate) mod tls;
 pub(crate) mod validate;
 pub(crate) mod version;

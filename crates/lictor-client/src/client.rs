@@ -13,7 +13,7 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rustls::pki_types::CertificateDer;
 
-use crate::endpoint::{Address, Endpoint};
+use crate::connection_settings::{Address, Endpoint};
 use crate::error::{ClientError, TransportError};
 use crate::request_body::RequestBody;
 use crate::{dial, tls};

@@ -14,7 +14,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::endpoint::Address;
+use crate::connection_settings::Address;
 use crate::error::TransportError;
 use crate::request_body::RequestBody;
 

@@ -12,8 +12,8 @@
 //! Start reading at [`Endpoint::resolve`] and [`Client::send`].
 
 mod client;
+mod connection_settings;
 mod dial;
-mod endpoint;
 mod error;
 mod kv;
 mod raft_kv_demo_join;
@@ -24,7 +24,7 @@ mod tls;
 pub mod watch;
 
 pub use client::{ApiRequest, ApiResponse, Client, ResponseStream};
-pub use endpoint::{Address, Endpoint, EndpointOptions, parse_bool};
+pub use connection_settings::{Address, Endpoint, EndpointOptions, parse_bool};
 pub use error::{ClientError, TransportError, os_error};
 pub use kv::{DecodeValueError, KvEntry, strip_leading_slash};
 pub use raft_kv_demo_join::{JoinError, request_join};

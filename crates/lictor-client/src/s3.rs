@@ -24,8 +24,8 @@ use rustls::ClientConfig;
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
+use crate::connection_settings::{Address, TlsSettings, parse_address};
 use crate::dial;
-use crate::endpoint::{Address, TlsSettings, parse_address};
 use crate::request_body::RequestBody;
 use crate::tls;
 

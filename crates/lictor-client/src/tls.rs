@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::ClientError;
-use crate::endpoint::TlsSettings;
+use crate::connection_settings::TlsSettings;
 
 /// Builds a rustls client configuration from the settings.
 ///
@@ -94,7 +94,7 @@ mod tests {
     use tokio_rustls::TlsAcceptor;
 
     use super::*;
-    use crate::endpoint::{Address, Endpoint};
+    use crate::connection_settings::{Address, Endpoint};
     use crate::{ApiRequest, Client};
 
     /// Creates a self-signed certificate for `localhost`. Returns the server configuration and the path of

@@ -11,7 +11,7 @@ use lictor_proto::v1::{AutopilotRow, CheckRow, Deregister, MembersContext, NodeR
 use lictor_proto::{Command, RaftId};
 use lictor_raft::{MemberChange, PeerProgress};
 
-use crate::health::NodeKind;
+use crate::member_health::NodeKind;
 use crate::{ALIVE_WITHIN, AutopilotInput, ClusterHealth, ClusterMembership, DEAD_AFTER, LastContacts};
 
 /// A gap this long between autopilot runs means that the leader stalled. Heartbeats missed during a stall are

@@ -22,8 +22,9 @@
 
 mod acl;
 mod autopilot;
-mod event;
-mod health;
+mod event_and_action;
+mod expiry_timers;
+mod member_health;
 mod membership;
 mod proposal_batcher;
 mod read_index;
@@ -31,14 +32,14 @@ mod read_watermark;
 mod server;
 mod snapshot_pins;
 mod storage;
-mod timers;
 
 pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use autopilot::{
     AddMemberRequest, AutopilotConfig, REMOVED_BY_OPERATOR, deregister_command, updated_member,
 };
-pub use event::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
-pub use health::{
+pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
+pub use expiry_timers::Timers;
+pub use member_health::{
     ALIVE_WITHIN, AutopilotInput, ClusterHealth, DEAD_AFTER, HEALTH_CHECK, LastContacts, MonitoredNodes,
     client_agents, former_servers,
 };
@@ -47,4 +48,3 @@ pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore};
 pub use server::Server;
 pub use storage::{BootstrapStore, Checkpoint, CheckpointError, WriteSet};
-pub use timers::Timers;

@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 
 use crate::MAX_REGEX_BYTES;
 use crate::expression::{Comparison, Expression, Operator};
-use crate::row::{Field, FieldType, Row, Value};
+use crate::row_fields::{Field, FieldType, Row, Value};
 
 /// A compiled filter expression. The parser limits the nesting depth, so recursion over this tree cannot
 /// overflow the stack.

@@ -15,12 +15,12 @@ pub mod catalog;
 mod compile;
 mod expression;
 mod parse;
-mod row;
+mod row_fields;
 #[cfg(test)]
 mod tests;
 
 pub use compile::{RegexError, compile_regex};
-pub use row::{Field, FieldType, Row, Value};
+pub use row_fields::{Field, FieldType, Row, Value};
 
 /// Maximum nesting depth of parentheses and `not`.
 pub const MAX_DEPTH: usize = 64;

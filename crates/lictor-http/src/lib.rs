@@ -29,10 +29,10 @@ mod wire;
 
 pub use ipnet::IpNet;
 pub use lictor_auth::{AclSettings, DownPolicy};
+pub use request::api_options::{Monitor, Options};
 pub use request::audit::{Audit, AuditSettings, AuditSink};
 pub use request::cors::Cors;
 pub use request::limits::Limits;
-pub use request::options::{Monitor, Options};
 pub use request::origin_check::AllowedHosts;
 pub use request::rate_limit::{RequestLimits, RequestMode};
 pub use server::{Api, Handle, Listener, serve};

@@ -1,6 +1,7 @@
 //! Request parsing and authorization, and the state that all requests share.
 
 pub(crate) mod acl;
+pub(crate) mod api_options;
 pub(crate) mod api_state;
 pub(crate) mod audit;
 pub(crate) mod body;
@@ -13,9 +14,8 @@ pub(crate) mod kv_extensions;
 pub(crate) mod limits;
 pub(crate) mod metrics;
 pub(crate) mod network_coordinates;
-pub(crate) mod options;
 pub(crate) mod origin_check;
 pub(crate) mod path;
-pub(crate) mod query;
+pub(crate) mod query_string;
 pub(crate) mod rate_limit;
 pub(crate) mod response_cache;

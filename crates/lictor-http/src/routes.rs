@@ -19,10 +19,10 @@ pub(crate) mod operator_usage;
 pub(crate) mod prepared_query;
 mod query_meta;
 pub(crate) mod raft_kv_demo;
+pub(crate) mod route_table;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod status;
-pub(crate) mod table;
 pub(crate) mod txn;
 pub(crate) mod web_ui;
 

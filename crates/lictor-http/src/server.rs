@@ -32,11 +32,11 @@ use tokio_util::task::TaskTracker;
 use self::client_agent_proxy::Upstream;
 use self::connection_limit::{ConnLimiter, ConnPermit};
 use self::worker_threads::Workers;
+use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
 use crate::request::limits::Limits;
-use crate::request::options::Options;
-use crate::routes::{event, table};
+use crate::routes::{event, route_table};
 
 /// A bound socket to serve the API on.
 pub enum Listener {
@@ -109,7 +109,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         options,
         audit,
         limits,
-        table::labels(),
+        route_table::labels(),
     )?);
     let upstream = api.node.is_client().then(|| Upstream::new(&api));
     let server = Arc::new(Server {

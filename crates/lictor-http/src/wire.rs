@@ -5,7 +5,7 @@ pub(crate) mod agent_json;
 pub(crate) mod audit_log_json;
 pub(crate) mod catalog_decode;
 pub(crate) mod catalog_json;
-pub(crate) mod framing;
+pub(crate) mod http1_framing;
 pub(crate) mod json;
 pub(crate) mod json_decode;
 pub(crate) mod kv_json;

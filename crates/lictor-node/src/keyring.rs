@@ -19,7 +19,7 @@ use lictor_state::{State, fold_name};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::transport::{Transport, rpc_kind};
 
 /// Timeout for a keyring RPC to one server.

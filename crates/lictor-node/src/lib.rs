@@ -18,19 +18,17 @@
 //!
 //! The top-level modules form layers, and a repository test checks that each uses only earlier ones:
 //!
-//! 1. Building blocks: `busy_poll`, `clock`, `identity`, `mailbox`, `metrics`.
-//! 2. `replica`, the published state and Raft status, and `transport`, the connections to other servers.
+//! 1. Building blocks: `busy_poll`, `clock`, `node_identity`, `mailbox`, `metrics`.
+//! 2. `published_state`, the published state and Raft status, and `transport`, the connections to other servers.
 //! 3. One module per subject, whose types own its state and logic: `read`, `write`, `session`, `lock_queue`,
-//!    `consistency_check`, `snapshot`, `membership`, `keyring`, `broadcast`, `client_agent`.
-//! 4. `subsystems` connects the subjects, and `pipeline`, `peer_handler` and `metrics_export` call them.
+//!    `state_hash_check`, `snapshot`, `membership`, `keyring`, `event_broadcast`, `client_agent`.
+//! 4. `subsystem_wiring` connects the subjects, and `pipeline`, `peer_handler` and `metrics_export` call them.
 //! 5. `node` is the public facade, and `sim_node` runs it without threads for the simulator.
 
-mod broadcast;
 mod busy_poll;
 mod client_agent;
 mod clock;
-mod consistency_check;
-mod identity;
+mod event_broadcast;
 mod keyring;
 mod lock_queue;
 mod mailbox;
@@ -38,22 +36,22 @@ mod membership;
 mod metrics;
 mod metrics_export;
 mod node;
+mod node_identity;
 mod peer_handler;
 mod pipeline;
+mod published_state;
 mod read;
-mod replica;
 mod session;
 mod sim_node;
 mod snapshot;
-mod subsystems;
+mod state_hash_check;
+mod subsystem_wiring;
 mod transport;
 mod write;
 
 pub use busy_poll::BusyPoll;
+pub use client_agent::server_connection::UpstreamError;
 pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, Tunnel};
-pub use client_agent::upstream::UpstreamError;
-pub use consistency_check::ConsistencyReport;
-pub use identity::Identity;
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
     AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, Checkpoint, CheckpointError, ClusterHealth,
@@ -69,14 +67,16 @@ pub use membership::wan::{WanJoinError, WanMember};
 pub use metrics::entry_timings::EntryTimings;
 pub use metrics_export::QueueStats;
 pub use node::{Node, NodeOptions};
+pub use node_identity::Identity;
 pub use peer_handler::PeerHandler;
 pub use pipeline::mem_checkpoint::MemCheckpoint;
 pub use pipeline::{InitialState, StartError};
+pub use published_state::Status;
 pub use read::{Consistency, ReadError, ReadMeta};
-pub use replica::Status;
 pub use session::remaining_ttl::TTL_QUERY_MAX;
 pub use sim_node::SimNode;
 pub use snapshot::backup_log_stream::{LogTail, LogUnavailable};
 pub use snapshot::restore_error::RestoreError;
 pub use snapshot::staging_dir::SnapshotUpload;
+pub use state_hash_check::ConsistencyReport;
 pub use transport::peer_transport::PeerTransport;

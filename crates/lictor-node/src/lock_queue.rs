@@ -14,8 +14,8 @@ use lictor_proto::v1::WaiterReport;
 use tokio::sync::oneshot;
 
 use crate::lock_queue::waiters::LocalWaiters;
+use crate::published_state::Replica;
 use crate::read::Reads;
-use crate::replica::Replica;
 use crate::transport::Transport;
 use crate::write::Proposer;
 

@@ -3,7 +3,7 @@
 
 pub(crate) mod add_member;
 pub(crate) mod bootstrap;
-pub(crate) mod operator;
+pub(crate) mod operator_rpc;
 pub(crate) mod rejoin;
 pub(crate) mod wan;
 
@@ -26,7 +26,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 
 use crate::membership::bootstrap::Bootstrapper;
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::{Transport, rpc_kind};
 use crate::write::Proposer;

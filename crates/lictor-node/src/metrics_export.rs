@@ -10,8 +10,8 @@ use lictor_telemetry::{MetricKind, MetricsEncoder};
 
 use crate::pipeline::StageBacklogs;
 use crate::pipeline::checkpoint::BACKLOG_BYTES;
-use crate::replica::INBOX_MAX;
-use crate::subsystems::Subsystems;
+use crate::published_state::INBOX_MAX;
+use crate::subsystem_wiring::Subsystems;
 use crate::transport::Transport;
 
 /// How long a metrics scrape waits for the Raft thread to report follower progress.

@@ -21,21 +21,21 @@ use lictor_watch::Registry;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-use crate::client_agent::upstream::Upstream;
+use crate::client_agent::server_connection::Upstream;
 use crate::clock::Clock;
-use crate::consistency_check::run_consistency_checks;
-use crate::identity::Identity;
 use crate::lock_queue::lock_attempt::{LockAttempt, LockRequest};
 use crate::lock_queue::waiter_report::run_waiter_reporter;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::membership::wan::run_wan_probes;
+use crate::node_identity::Identity;
 use crate::peer_handler::PeerHandler;
 use crate::pipeline::mem_checkpoint::MemCheckpoint;
 use crate::pipeline::standby_raft_thread::Standby;
 use crate::pipeline::{InitialState, Pipeline, StageBacklogs, StartError};
+use crate::published_state::{Replica, Status};
 use crate::read::{Consistency, ReadError, ReadMeta};
-use crate::replica::{Replica, Status};
-use crate::subsystems::Subsystems;
+use crate::state_hash_check::run_consistency_checks;
+use crate::subsystem_wiring::Subsystems;
 use crate::write::pending_proposals::ResultDetail;
 
 /// A handle to a running server or client agent. Clones refer to the same node.

@@ -13,8 +13,8 @@ use prost::Message;
 
 use crate::membership::bootstrap::Bootstrapper;
 use crate::pipeline::standby_raft_thread::Standby;
-use crate::replica::INBOX_MAX;
-use crate::subsystems::Subsystems;
+use crate::published_state::INBOX_MAX;
+use crate::subsystem_wiring::Subsystems;
 use crate::transport::rpc_kind;
 use crate::write::pending_proposals::ResultDetail;
 

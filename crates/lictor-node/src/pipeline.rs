@@ -3,11 +3,11 @@
 //!
 //! They are dedicated OS threads, because their work blocks or is CPU-bound, and a stalled request task must
 //! never delay them. Each thread owns its data. They communicate only through mailboxes and the values that
-//! they publish in [`Replica`](crate::replica::Replica).
+//! they publish in [`Replica`](crate::published_state::Replica).
 
+pub(crate) mod abort_on_failure;
 pub(crate) mod apply;
 pub(crate) mod checkpoint;
-pub(crate) mod fatal;
 pub(crate) mod log;
 pub(crate) mod mem_checkpoint;
 pub(crate) mod raft;
@@ -33,7 +33,7 @@ use crate::pipeline::log::{LogWork, LogWorker};
 use crate::pipeline::raft::RaftThread;
 use crate::pipeline::stage::Stage;
 use crate::pipeline::standby_raft_thread::Standby;
-use crate::subsystems::Subsystems;
+use crate::subsystem_wiring::Subsystems;
 
 /// The state from which a node starts.
 #[derive(Debug)]

@@ -10,9 +10,9 @@ use lictor_proto::LogIndex;
 use lictor_telemetry::request_trace;
 
 use crate::clock::now;
+use crate::published_state::raft_status::Stopped;
+use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT, Replica};
 use crate::read::read_index::ReadIndexWaiters;
-use crate::replica::raft_status::Stopped;
-use crate::replica::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT, Replica};
 
 /// The consistency mode of a read, as in Consul.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -15,8 +15,8 @@ use lictor_state::WatchScope;
 use lictor_watch::Topic;
 use prost::Message as _;
 
+use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::read::{Consistency, Reads};
-use crate::replica::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{Transport, rpc_kind};
 use crate::write::forward::{log_position, to_error, to_refusal};
 

@@ -19,7 +19,7 @@ use lictor_proto::RaftId;
 use lictor_raft::{Input, PeerMessage};
 use tokio::runtime;
 
-use crate::replica::{RPC_HOLD_TIMEOUT, Replica};
+use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::network::Network;
 use crate::transport::peer_transport::PeerTransport;
 

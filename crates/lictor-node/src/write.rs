@@ -17,8 +17,8 @@ use lictor_state::{KvRow, KvWriteDetails, Outcome, RefusalReason};
 use lictor_telemetry::request_trace;
 use parking_lot::Mutex;
 
+use crate::published_state::Replica;
 use crate::read::Reads;
-use crate::replica::Replica;
 use crate::transport::Transport;
 use crate::write::pending_proposals::{PendingProposals, ProposalClass, ProposalResult, ResultDetail};
 

@@ -4,7 +4,7 @@
     reason = "a panic on unwrap is the intended way to fail a test"
 )]
 
-use lictor_archive::log::{Decoder, Record};
+use lictor_archive::backup_log::{Decoder, Record};
 use lictor_node::{Consistency, Identity, LogTail, LogUnavailable, Node};
 use lictor_proto::v1::KvSet;
 use lictor_proto::{Command, LogIndex};

@@ -29,7 +29,7 @@ const ENTRY_VERSION_OFFSET: u32 = 1;
 const KIND_FIELD_TAG: u8 = 1 << 3;
 
 /// The field number and name of every command in `command.proto`.
-const KINDS: &[(u32, &str)] = include!("generated/kinds.rs");
+const KINDS: &[(u32, &str)] = include!("generated/command_kinds.rs");
 
 /// The error returned when a log entry does not contain a command that this build can apply.
 #[derive(Debug, thiserror::Error)]

@@ -27,7 +27,7 @@ fn generated_code_matches_the_proto_files() {
     }
 }
 
-/// Generates `lictor.v1.rs` (the messages) and `kinds.rs` (the field number and name of each command).
+/// Generates `lictor.v1.rs` (the messages) and `command_kinds.rs` (the field number and name of each command).
 fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
     let files = ["command", "handshake", "peer"].map(|name| format!("lictor/v1/{name}.proto"));
     let descriptors = protox::compile(files, [proto])?;
@@ -38,7 +38,7 @@ fn generate(proto: &Path, out: &Path) -> Result<(), Box<dyn Error>> {
         .filter(|field| field.oneof_index.is_some());
     let names = commands.map(|field| format!("    ({}, \"{}\"),\n", field.number(), field.name()));
     fs::write(
-        out.join("kinds.rs"),
+        out.join("command_kinds.rs"),
         format!("&[\n{}]\n", names.collect::<String>()),
     )?;
     prost_build::Config::new()

@@ -52,7 +52,7 @@ mod log_reversion;
 mod peer_progress;
 mod proposals;
 mod read_index;
-mod ready;
+mod ready_handler;
 mod snapshots;
 
 #[cfg(test)]

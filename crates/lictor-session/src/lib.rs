@@ -60,9 +60,9 @@ mod lock_queue_leases;
 mod manager;
 mod session_timers;
 mod stall_detector;
-mod state_effects;
 #[cfg(test)]
 mod tests;
+mod timer_updates;
 
 pub use manager::{InitialTimers, RemainingTtls, SessionManager};
 pub use session_timers::{RenewOutcome, SessionTtl};

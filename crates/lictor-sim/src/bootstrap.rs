@@ -17,7 +17,7 @@ use lictor_raft::SplitMix;
 use parking_lot::Mutex;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::check::{CheckResult, InvariantViolation, ensure};
+use crate::invariants::{CheckResult, InvariantViolation, ensure};
 use crate::server::member;
 
 /// Duration of the fault phase. The servers then have `RECOVERY_TIMEOUT` to bootstrap.

@@ -10,8 +10,8 @@ mod watchers;
 
 use lictor_raft::SplitMix;
 
-use crate::check::linearizability::Operation;
-use crate::check::{CheckResult, LockChecker, QueueChecker};
+use crate::invariants::linearizability::Operation;
+use crate::invariants::{CheckResult, LockChecker, QueueChecker};
 use crate::request::{Reply, Request};
 use bytes::Bytes;
 use std::collections::BTreeMap;

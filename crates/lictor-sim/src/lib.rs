@@ -31,14 +31,14 @@
 //! ```
 //!
 //! `make sim SEEDS=1000` runs many seeds and prints those that fail. Seeds that found bugs are kept in
-//! [`seeds`].
+//! [`regression_seeds`].
 
 mod bootstrap;
-pub mod check;
 mod client;
+pub mod invariants;
 mod network;
+pub mod regression_seeds;
 mod request;
-pub mod seeds;
 mod server;
 mod simulation;
 

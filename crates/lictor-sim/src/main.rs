@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::thread;
 
-use lictor_sim::{Report, run, seeds};
+use lictor_sim::{Report, regression_seeds, run};
 use parking_lot::Mutex;
 
 const USAGE: &str = "usage: lictor-sim [--from FIRST] [--seeds COUNT] | --seed SEED";
@@ -24,7 +24,7 @@ fn main() -> ExitCode {
         println!("{USAGE}");
         return ExitCode::from(2);
     };
-    let regression_seeds = seeds::REGRESSIONS
+    let regression_seeds = regression_seeds::REGRESSIONS
         .iter()
         .map(|(seed, _)| *seed)
         .filter(|_| !options.verbose);

@@ -27,7 +27,7 @@ use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
 use lictor_raft::{Config, EntryKind, LogEntry, LogPosition, MemLog, SimDisk, SplitMix, Status};
 use lictor_state::State;
 
-use crate::check::{
+use crate::invariants::{
     CheckResult, INITIAL_MANAGEMENT, InvariantViolation, LockChecker, QueueChecker, RaftChecker,
     ReferenceModel, ensure,
 };

@@ -15,8 +15,10 @@ use slab::Slab;
 use tokio::runtime::Runtime;
 
 use crate::bootstrap::simulate_bootstrap;
-use crate::check::{CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel};
 use crate::client::{Client, ClientContext, Histories};
+use crate::invariants::{
+    CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel,
+};
 use crate::network::Network;
 use crate::request::{PeerMessage, Reply};
 use crate::server::{Micros, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};

@@ -1,6 +1,6 @@
 //! Runs a few simulation seeds as part of the test suite. Use `make sim SEEDS=1000` to run more.
 
-use lictor_sim::{RunStats, run, seeds};
+use lictor_sim::{RunStats, regression_seeds, run};
 
 /// Number of seeds to run. Each takes about a second in an unoptimized build.
 const RUNS: u64 = 30;
@@ -46,7 +46,7 @@ fn invariants_hold_under_faults() {
 
 #[test]
 fn regression_seeds_pass() {
-    run_seeds(seeds::REGRESSIONS.iter().map(|(seed, _)| *seed));
+    run_seeds(regression_seeds::REGRESSIONS.iter().map(|(seed, _)| *seed));
 }
 
 #[test]

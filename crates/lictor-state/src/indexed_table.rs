@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use prost::Message;
 
+use crate::btree::{Row as _, Tree};
 use crate::composite_key::Key;
 use crate::row::KeyedRow;
-use crate::tree::{Row as _, Tree};
 
 /// A protobuf message that can be stored in an [`IndexedTable`].
 pub(crate) trait Keyed: Message + Clone + Default {

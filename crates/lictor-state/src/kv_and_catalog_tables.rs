@@ -8,6 +8,7 @@ use lictor_proto::v1::{
     TableIndexes,
 };
 
+use crate::btree::{Row, Tree};
 use crate::composite_key::{Key, fold_name};
 use crate::indexed_table::IndexedTable;
 use crate::row::{IndexedKey, KvRow};
@@ -15,7 +16,6 @@ use crate::schema::{
     CHECKS_BY_SERVICE, NODES_BY_ID, QUERIES_BY_NAME, QUERIES_BY_SESSION, SERVICES_BY_NAME, SESSIONS_BY_CHECK,
     SESSIONS_BY_NODE,
 };
-use crate::tree::{Row, Tree};
 
 /// The KV table and its auxiliary tables.
 #[derive(Clone, Debug, Default)]

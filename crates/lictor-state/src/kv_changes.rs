@@ -7,8 +7,8 @@
 use bytes::Bytes;
 use lictor_proto::ConsulIndex;
 
+use crate::btree::Row;
 use crate::row::IndexedKey;
-use crate::tree::Row;
 use crate::{KvRow, State, prefix_end};
 
 /// The key or prefix that a client watches.

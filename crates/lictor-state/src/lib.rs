@@ -34,7 +34,9 @@
 //! A command that changes no data only advances the applied index.
 
 mod acl;
+mod btree;
 mod cmd;
+mod command_outcome;
 mod composite_key;
 mod indexed_table;
 mod kv_and_catalog_tables;
@@ -42,28 +44,26 @@ mod kv_changes;
 mod kv_write_details;
 mod loader;
 mod lock_queue;
-mod outcome;
 mod restore;
 mod row;
 mod row_codec;
 mod schema;
 pub mod snapshot;
 mod state_hash;
-mod tree;
 
+pub use btree::prefix_end;
+pub use command_outcome::{
+    ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
+};
 pub use composite_key::fold_name;
 pub use kv_changes::{KeySelector, KvChange};
 pub use kv_write_details::{KvWriteDetails, RefusalReason};
 pub use loader::{IndexMismatch, KvPartition, LoadError, Loader};
 pub use lock_queue::{QueueLease, QueueOutcome};
-pub use outcome::{
-    ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
-};
 pub use restore::{InvalidRestoreState, RESTORE_INDEX_MAX};
 pub use row::{Author, IndexedKey, KvFields, KvRow};
 pub use row_codec::CodecError;
 pub use schema::{Table, TableRow};
-pub use tree::prefix_end;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -77,12 +77,12 @@ use lictor_proto::v1::{
 use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId, Term, v1};
 
 use acl::AclTables;
+use btree::Row;
 use composite_key::Key;
 use indexed_table::IndexedTable;
 use kv_and_catalog_tables::{Catalog, KvTables};
 use lock_queue::FairLockTables;
 use schema::SESSIONS_BY_NODE;
-use tree::Row;
 
 /// The entire replicated state at one applied index. Cloning is cheap and yields a consistent snapshot.
 #[derive(Clone, Debug, Default)]

@@ -3,10 +3,10 @@
 use lictor_proto::v1::MetaRow;
 use lictor_proto::{LogIndex, SessionId, Term};
 
+use crate::btree::{Builder, Row, Tree};
 use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::Stored as _;
-use crate::tree::{Builder, Row, Tree};
 use crate::{CodecError, State, Table, TableRow};
 
 /// The error returned when rows cannot be loaded into a state.

@@ -12,11 +12,11 @@ use lictor_proto::v1::{FairLockEntryRow, LockWaiterRow};
 use lictor_proto::{ConsulIndex, SessionId};
 
 use crate::State;
+use crate::btree::{Row, Tree};
 use crate::composite_key::{Key, queue_entry_key};
 use crate::indexed_table::{IndexedTable, Keyed};
 use crate::row::IndexedKey;
 use crate::schema::{ENTRIES_BY_VALUE, QUEUE_ROWS_BY_REQUEST, WAITERS_BY_SESSION};
-use crate::tree::{Row, Tree};
 
 /// A row in the wait queue of a lock. Its key is the name of the lock followed by the index at which the row
 /// was added.

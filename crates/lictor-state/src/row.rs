@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lictor_proto::v1;
 use triomphe::ThinArc;
 
-use crate::tree::Row;
+use crate::btree::Row;
 
 /// A KV row. Cloning only increments a reference count.
 ///

@@ -9,7 +9,7 @@
 //! `crash_leaves_a_consistent_applied_index`). Log replay resumes right after that index, so no command is
 //! applied twice.
 
-mod current_dir;
+mod directory_switch;
 mod load;
 mod open;
 #[cfg(test)]
@@ -38,7 +38,7 @@ const INSTALL_BATCH_BYTES: usize = 1 << 20;
 pub struct StateStore {
     db: Db,
     /// The path of the initial checkpoint directory, from which later directory names are derived. See
-    /// [`current_dir`].
+    /// [`directory_switch`].
     base_path: PathBuf,
     /// The path of the current checkpoint directory.
     path: PathBuf,
@@ -74,7 +74,7 @@ impl StateStore {
     /// Verifies all rows without modifying the checkpoint, and returns its meta row. Returns `None` if there
     /// is no checkpoint.
     pub(crate) fn inspect(base_path: &Path) -> Result<Option<MetaRow>, StoreError> {
-        let path = current_dir::resolve(base_path)?;
+        let path = directory_switch::resolve(base_path)?;
         if !open::has_current(&path)? {
             return Ok(None);
         }
@@ -83,7 +83,7 @@ impl StateStore {
     }
 
     fn open_with(base_path: &Path, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
-        let path = &current_dir::resolve_and_clean_up(base_path)?;
+        let path = &directory_switch::resolve_and_clean_up(base_path)?;
         let (db, existed) = open::open(path, memtables_bytes)?;
         let (meta, state) = load::load(&db, path)?;
         if existed {
@@ -126,7 +126,7 @@ impl StateStore {
     /// Writes a complete new checkpoint next to the current one, without making it the current checkpoint
     /// yet.
     fn write_new_checkpoint(&self, state: &State, members: Option<&[u8]>) -> Result<Self, CheckpointError> {
-        let path = current_dir::next_dir(&self.base_path, &self.path);
+        let path = directory_switch::next_dir(&self.base_path, &self.path);
         match fs::remove_dir_all(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(from_io_error(&error)),
             _ => {}
@@ -244,7 +244,8 @@ impl Checkpoint for StateStore {
 
     fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError> {
         let checkpoint = self.write_new_checkpoint(state, members)?;
-        current_dir::activate(&self.base_path, &checkpoint.path).map_err(|error| from_io_error(&error))?;
+        directory_switch::activate(&self.base_path, &checkpoint.path)
+            .map_err(|error| from_io_error(&error))?;
         let replaced = std::mem::replace(self, checkpoint);
         let old = replaced.path.clone();
         drop(replaced);

@@ -35,7 +35,7 @@
 //! Lock order: a table, then a slot. Wakers are never invoked or dropped under either lock, because that may
 //! drop the task that owns a waiter, which locks the table.
 
-mod notifier;
+mod notifier_thread;
 #[cfg(test)]
 mod tests;
 mod waiter_signal;
@@ -52,7 +52,7 @@ use lictor_state::{Dirty, WatchScope};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use self::notifier::Notifier;
+use self::notifier_thread::Notifier;
 use self::waiter_signal::Slot;
 use self::waiter_table::{Registration, Span, WaiterTable, Wakers};
 

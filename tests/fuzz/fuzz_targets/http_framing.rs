@@ -20,10 +20,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 // Include the source file by path, because the module is private to `lictor-http`. It depends on nothing else
 // in that crate.
-#[path = "../../../crates/lictor-http/src/wire/framing.rs"]
-mod framing;
+#[path = "../../../crates/lictor-http/src/wire/http1_framing.rs"]
+mod http1_framing;
 
-use framing::{BodyLength, Framing};
+use http1_framing::{BodyLength, Framing};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     let expected = parse_requests(data, 1);

@@ -7,7 +7,7 @@ import { type AclObject, formatLinks, type LinkField, parseLinks } from "../acl-
 import { Chip, CopyButton, Detail, Field, Notice, useAction } from "../components/primitives";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { SidePane } from "../components/side-pane";
-import { navigate, viewUrl } from "../route";
+import { navigate, viewUrl } from "../router";
 import { type AclKind, objectId, objectName } from "./acls";
 
 type FieldSpec = { field: keyof AclObject; name: string; hint?: string; isNew?: boolean };

@@ -7,7 +7,7 @@ import { type AclObject, formatLinks, type LinkField } from "../acl-objects";
 import { Chip, EmptyState, formatCount, Notice, shortId } from "../components/primitives";
 import { Icon } from "../components/icons";
 import { VirtualTable } from "../components/virtual-table";
-import { viewUrl } from "../route";
+import { viewUrl } from "../router";
 import { AclObjectPane } from "./acl-object";
 import { Permissions } from "./permissions";
 

@@ -3,18 +3,18 @@ import type { JSX } from "preact";
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { usePermissions } from "../acl";
 import { useWatch } from "../api";
-import { formatSize, preview, valueKind } from "../bytes";
+import { formatSize, preview, valueKind } from "../value-encoding";
 import * as kv from "../kv";
 import type { Entry } from "../kv";
 import { ConfirmDialog, showToast } from "../components/dialog";
 import { Chip, EmptyState, formatCount, Notice } from "../components/primitives";
 import { Icon } from "../components/icons";
 import { VirtualTable } from "../components/virtual-table";
-import { navigate, viewUrl } from "../route";
+import { navigate, viewUrl } from "../router";
 import { type Session, sessionName, useSessions } from "../sessions";
 import { currentToken } from "../settings";
-import { drafts } from "./draft";
-import { EntryPane, NewKeyPane } from "./entry";
+import { drafts } from "./unsaved-edits";
+import { EntryPane, NewKeyPane } from "./key-details";
 
 const COLUMNS = ["Key", "Value", "Session", "Flags", "ModifyIndex"].map((name) => ({ name, class: `col-${name.toLowerCase()}` }));
 

@@ -8,9 +8,9 @@ import { Icon } from "../components/icons";
 import { Countdown, formatDuration, useSecondTick } from "../components/countdown";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
-import { viewUrl } from "../route";
+import { viewUrl } from "../router";
 import { destroySession, type FairLockEntry, formatLockDelay, type Lock, type Session, useFairLocks, useLocks, useSessions } from "../sessions";
-import { type Deadlines, type Targets, useDeadlines } from "../deadlines";
+import { type Deadlines, type Targets, useDeadlines } from "../expiry-times";
 
 const column = (name: string, className: string) => ({ name, class: `col-${className}` });
 const LOCK_COLUMNS = [column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Acquired", "acquired"), column("ModifyIndex", "modifyindex")];

@@ -5,7 +5,7 @@ import { AclContext } from "../acl";
 import { errorMessage, parseJson, request } from "../api";
 import type { Link } from "../acl-objects";
 import { Chip, Field, Notice, useAction } from "../components/primitives";
-import { viewUrl } from "../route";
+import { viewUrl } from "../router";
 
 /** A rule and its source. `Rule` is absent if the default policy applies. */
 type RuleSource = { Rule?: string; Source: string; Policy?: Link; Role?: Link };

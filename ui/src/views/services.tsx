@@ -5,7 +5,7 @@ import { type ApiResponse, parseJson, useWatch } from "../api";
 import { Chip, EmptyState, formatCount, Notice, type Tone } from "../components/primitives";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
-import { viewUrl } from "../route";
+import { viewUrl } from "../router";
 
 type Check = {
   Node: string; CheckID: string; Name: string; Status: string; Notes: string; Output: string;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::definition::OUTPUT_MAX_BYTES;
+use crate::service_definition::OUTPUT_MAX_BYTES;
 
 const SECOND: Duration = Duration::from_secs(1);
 

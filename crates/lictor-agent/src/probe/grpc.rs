@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{CheckResult, tls};
-use crate::definition::{CheckTarget, Health};
+use crate::service_definition::{CheckTarget, Health};
 
 /// Maximum response size. A normal health response is 7 bytes.
 const RESPONSE_MAX_BYTES: usize = 64 * 1024;

@@ -4,7 +4,7 @@ use h2::{Ping, client};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{CheckResult, tls};
-use crate::definition::{CheckTarget, Health};
+use crate::service_definition::{CheckTarget, Health};
 
 /// Runs the check once.
 pub(super) async fn ping(target: &CheckTarget) -> CheckResult {

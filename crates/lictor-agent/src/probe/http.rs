@@ -10,7 +10,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
 use super::{CheckResult, tls};
-use crate::definition::{Health, HttpRequest};
+use crate::service_definition::{Health, HttpRequest};
 
 /// Maximum number of redirects to follow, as in Go's HTTP client.
 const REDIRECTS_MAX: usize = 10;

@@ -12,7 +12,7 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 
 use super::CheckResult;
-use crate::definition::Health;
+use crate::service_definition::Health;
 use crate::umask;
 
 /// Runs a program with its arguments, and kills it after `timeout`.

@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::definition::{HttpRequest, OUTPUT_MAX_BYTES};
+use crate::service_definition::{HttpRequest, OUTPUT_MAX_BYTES};
 
 async fn run(definition: &CheckDefinition) -> CheckResult {
     super::run(definition, OUTPUT_MAX_BYTES).await

@@ -17,9 +17,9 @@ use super::{
     AUTH_METHOD, BINDING_RULE, BOOTSTRAP_INDEX, INDEX, KVS, POLICY, QUERY, REGISTER, ROLE, SESSION,
     TABLE_INDEXES, TOKEN, TOMBSTONE, catalog,
 };
-use crate::meta::CONSUL_VERSION;
 use crate::msgpack::Value;
-use crate::write::{encode_last_index, write_tar};
+use crate::snapshot_metadata::CONSUL_VERSION;
+use crate::snapshot_writer::{encode_last_index, write_tar};
 use crate::{SnapshotContents, SnapshotMetadata};
 
 /// A snapshot export that Consul 1.14 can inspect and restore.

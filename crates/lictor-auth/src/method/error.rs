@@ -1,6 +1,6 @@
 //! Errors of auth methods. Their messages are returned to clients, and use Consul's texts where it has them.
 
-use lictor_agent::decode::DecodeError;
+use lictor_agent::json_decode::DecodeError;
 use lictor_filter::FilterError;
 
 /// An invalid auth method configuration.

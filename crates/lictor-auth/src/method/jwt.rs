@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jsonwebtoken::Algorithm;
-use lictor_agent::decode::{DecodeError, Object, strings};
+use lictor_agent::json_decode::{DecodeError, Object, strings};
 use serde_json::Value;
 
 use super::error::ConfigError;
@@ -386,7 +386,7 @@ impl JwtConfig {
                 continue;
             };
             let text = claim_to_string(value).ok_or_else(|| {
-                let kind = lictor_agent::decode::type_name(value);
+                let kind = lictor_agent::json_decode::type_name(value);
                 format!("error converting claim '{claim}' to string from unknown type {kind}")
             })?;
             identity.values.insert(name.clone(), text);

@@ -1,7 +1,7 @@
 //! The `kubernetes` auth method: verifies a service account token with the Kubernetes `TokenReview` API.
 
-use lictor_agent::decode::Object;
-use lictor_agent::definition::HttpRequest;
+use lictor_agent::json_decode::Object;
+use lictor_agent::service_definition::HttpRequest;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

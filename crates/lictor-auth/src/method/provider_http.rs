@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
-use lictor_agent::definition::HttpRequest;
+use lictor_agent::service_definition::HttpRequest;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 

@@ -2,12 +2,12 @@
 //!
 //! Objects are handled as raw JSON, so that an update preserves fields that this client does not know.
 
-mod attachments;
 mod auth_method;
 mod binding_rule;
 mod explain;
 mod output;
 mod policy;
+mod policy_and_role_flags;
 mod role;
 mod templated_policy;
 #[cfg(test)]

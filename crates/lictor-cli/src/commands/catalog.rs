@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lictor_client::ApiRequest;
 use serde::Deserialize;
 
-use super::table::{WIDE_GAP, align_columns, print_table};
+use super::table_output::{WIDE_GAP, align_columns, print_table};
 use super::{CommandError, CommandResult, Ui, reject_arguments};
 use crate::args::catalog::{CatalogCommand, DatacentersArgs, NodesArgs, ServicesArgs};
 

@@ -6,7 +6,7 @@ use lictor_client::ApiRequest;
 use regex::Regex;
 use serde::Deserialize;
 
-use super::table::print_table;
+use super::table_output::print_table;
 use super::{CommandError, ExitCodeResult, Ui};
 use crate::args::cluster::MembersArgs;
 

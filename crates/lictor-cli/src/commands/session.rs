@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use lictor_client::{ApiRequest, ApiResponse, ClientError};
 use serde_json::{Map, Value, json};
 
-use super::table::print_table;
+use super::table_output::print_table;
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::OutputFormat;
 use crate::args::connection::ClientArgs;

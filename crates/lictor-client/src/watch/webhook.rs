@@ -6,7 +6,7 @@ use std::time::Duration;
 use hyper::header::{self, HeaderMap};
 use hyper::{Method, Request, StatusCode, Uri};
 
-use crate::endpoint::{Address, TlsSettings, parse_address};
+use crate::connection_settings::{Address, TlsSettings, parse_address};
 use crate::{ClientError, TransportError, dial, tls};
 
 /// The reason a watch's HTTP handler was not notified.

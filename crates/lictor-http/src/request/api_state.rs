@@ -12,11 +12,11 @@ use lictor_state::WatchScope;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::acl::Acl;
+use super::api_options::Options;
 use super::audit::Audit;
 use super::limits::Limits;
 use super::metrics::Metrics;
 use super::network_coordinates::Coordinates;
-use super::options::Options;
 use super::rate_limit::RateLimiter;
 use super::response_cache::ResponseCache;
 use crate::response::encoder_thread_pool::WriterPool;

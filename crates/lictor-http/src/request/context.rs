@@ -18,7 +18,7 @@ use crate::request::body::{self, UnreadBody};
 use crate::request::enterprise_params::{EnterpriseCheck, EnterpriseHeaders};
 use crate::request::form_body;
 use crate::request::limits::Limits;
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::request::response_cache::ResponseCacheKey;
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, Indent};

@@ -3,7 +3,7 @@
 
 use hyper::header::{HeaderMap, HeaderName};
 
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 
 pub(crate) const X_NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");

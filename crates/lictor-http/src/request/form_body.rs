@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use hyper::header::{self, HeaderMap};
 
-use super::query::Query;
+use super::query_string::Query;
 
 /// The supported form encodings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use lictor_proto::go_compat;
 use lictor_proto::limits::{KV_TTL_MAX, KV_TTL_MIN};
 
 use crate::request::key_glob::Glob;
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 
 /// Maximum page size that a client can request.

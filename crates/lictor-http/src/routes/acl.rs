@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::is_valid_identity_name;
 use lictor_node::Topic;
 use lictor_proto::v1::{AclDelete, AclIdentity, AclSet, AclTemplate, acl_delete, acl_set};

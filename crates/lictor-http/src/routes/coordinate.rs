@@ -5,7 +5,7 @@
 //! nothing else.
 
 use hyper::StatusCode;
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_node::Topic;
 use lictor_state::{State, WatchScope};
 use serde_json::{Value, json};

@@ -18,7 +18,7 @@ use lictor_node::ProposeError;
 
 use crate::request::context::RequestContext;
 use crate::request::form_body::{self, Form};
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 

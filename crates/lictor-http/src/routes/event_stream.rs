@@ -25,7 +25,7 @@ use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, JsonBody, Reply};
 use crate::routes::kv::changes_since_index;
-use crate::routes::table::Route;
+use crate::routes::route_table::Route;
 
 /// Maximum number of body chunks queued for the connection.
 const CHUNKS_MAX: usize = 2;

@@ -17,20 +17,20 @@ use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
 use crate::request::kv_extensions::{self, KvExtensions};
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::blocking_query::{self, View};
 use crate::routes::lock_queue;
-use crate::routes::table::HandlerFuture;
+use crate::routes::route_table::HandlerFuture;
 use crate::wire::kv_json::{push_row, push_row_with, row_len_bound};
 use lictor_proto::go_compat;
 
 pub(crate) mod changes_since_index;
-mod explain_param;
 mod export;
 mod import;
 mod list;
+mod write_diagnostics;
 
 /// Path prefix of the KV endpoints.
 pub(crate) const PATH: &str = "/v1/kv/";
@@ -261,7 +261,7 @@ impl KvView<'_> {
                     let mut out = vec![b'['];
                     push_row_with(&mut out, row, !extensions.no_value);
                     if extensions.explain {
-                        explain_param::push_author(&mut out, row, state, &self.reader);
+                        write_diagnostics::push_author(&mut out, row, state, &self.reader);
                     }
                     out.push(b']');
                     Reply::json_bytes(out)
@@ -477,7 +477,7 @@ async fn acquire_queued(ctx: &RequestContext, lock: v1::KvLock, wait: Duration) 
 fn write_response(ctx: &RequestContext, outcome: Outcome) -> Result<Reply, ApiError> {
     match outcome {
         Outcome::Bool(done) => Ok(Reply::bool(done)),
-        Outcome::Explained(explained) if ctx.explain => Ok(explain_param::reply(&explained)),
+        Outcome::Explained(explained) if ctx.explain => Ok(write_diagnostics::reply(&explained)),
         Outcome::Explained(explained) => Ok(Reply::bool(explained.done)),
         Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         outcome => {

@@ -26,10 +26,10 @@ use self::write_body::Entry;
 use crate::request::acl::{Access, RequiredPermission, Resource};
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post};
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
-use crate::routes::table::{FIRST_DEMO_NUMBER, HandlerFuture, Route};
+use crate::routes::route_table::{FIRST_DEMO_NUMBER, HandlerFuture, Route};
 
 /// Timeout for finding a leader, and separately for the read or write itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -15,10 +15,10 @@ use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, FnView, View};
 use crate::wire::json;
 
-mod adopt_from_cluster;
+mod import_from_cluster;
 mod request;
 
-pub(crate) use adopt_from_cluster::adopt;
+pub(crate) use import_from_cluster::adopt;
 
 /// Maximum body size of a create request. A session with 100 checks needs a few KiB.
 const BODY_MAX_BYTES: usize = 512 * 1024;

@@ -26,7 +26,7 @@ use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
 use crate::request::context;
 use crate::request::path;
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::wire::audit_log_json as wire;

@@ -44,7 +44,7 @@ use super::timeouts::RequestProgress;
 use crate::request::api_state::ApiState;
 use crate::request::body::{self, ForwardedRequestBody};
 use crate::request::context::Verb;
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::reply::AclPolicyHeader;

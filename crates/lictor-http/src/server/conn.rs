@@ -27,7 +27,7 @@ use super::worker_threads::{self, WorkerEvent};
 use super::{Server, ShutdownStage};
 use crate::request::api_state::ApiState;
 use crate::response::body::Body;
-use crate::wire::framing::BodyLength;
+use crate::wire::http1_framing::BodyLength;
 
 /// Maximum concurrent requests on one HTTP/2 connection, including blocking queries.
 const H2_STREAMS_MAX: u32 = 250;

@@ -29,13 +29,13 @@ use crate::request::kv_extensions;
 use crate::request::metrics::{self, RequestLabels};
 use crate::request::origin_check;
 use crate::request::path::{self, BadPath};
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, BodyFormat, Reply};
 use crate::routes::event_stream;
 use crate::routes::operator::keyring;
-use crate::routes::table::{self, HandlerFuture, Route, RouteMatch};
+use crate::routes::route_table::{self, HandlerFuture, Route, RouteMatch};
 use crate::routes::web_ui;
 use crate::routes::{kv, raft_kv_demo};
 
@@ -203,7 +203,7 @@ fn dispatch_with_cors(
 fn preflight(api: &ApiState, request: Request<Incoming>, is_allowed: bool) -> ResponseFuture {
     let (parts, _) = request.into_parts();
     let decoded = path::decoded(parts.uri.path());
-    let mut reply = match decoded.as_deref().map(table::find) {
+    let mut reply = match decoded.as_deref().map(route_table::find) {
         Ok(RouteMatch::Route(route, _)) => wrong_method(route, &parts),
         _ => Reply::empty(StatusCode::OK),
     };
@@ -241,7 +241,7 @@ fn dispatch(
         timing.labels.route = route.number;
         return dispatch_demo(api, route, &parts, body, caller, timing);
     }
-    let (route, param_at) = match table::find(&decoded) {
+    let (route, param_at) = match route_table::find(&decoded) {
         RouteMatch::Route(route, at) => (route, at),
         RouteMatch::Redirect => {
             let reply = redirect(&parts.method, &format!("{path}/"), parts.uri.query());

@@ -14,7 +14,7 @@ use tracing::Span;
 use crate::request::api_state::ApiState;
 use crate::request::metrics::RequestLabels;
 use crate::response::reply::Reply;
-use crate::routes::table;
+use crate::routes::route_table;
 
 /// Maximum number of key bytes included in a log line.
 const KEY_LOGGED_BYTES: usize = 64;
@@ -48,7 +48,10 @@ impl Trace {
         target: (Arc<[u8]>, u32),
     ) -> Self {
         let span = tracing::enabled!(tracing::Level::TRACE).then(|| {
-            let (route, key) = (table::label(labels.route.into()), loggable_param(labels, &target));
+            let (route, key) = (
+                route_table::label(labels.route.into()),
+                loggable_param(labels, &target),
+            );
             Box::new(tracing::trace_span!("request", method = labels.method(), route, %key))
         });
         Self {
@@ -116,7 +119,7 @@ impl Trace {
         if status.is_server_error()
             && let Some(suppressed) = metrics.error_log_limiter.try_acquire(now)
         {
-            let (method, route) = (self.labels.method(), table::label(self.labels.route.into()));
+            let (method, route) = (self.labels.method(), route_table::label(self.labels.route.into()));
             let key = self.key();
             tracing::error!(
                 method,
@@ -199,7 +202,7 @@ fn log_slow_request(
     if let Some(suppressed) = api.metrics.slow_log_limiter.try_acquire(now) {
         tracing::warn!(
             method = labels.method(),
-            route = table::label(labels.route.into()),
+            route = route_table::label(labels.route.into()),
             key,
             status = status.as_u16(),
             duration_ms = took.as_secs_f64() * 1000.0,
@@ -212,7 +215,7 @@ fn log_slow_request(
 
 fn loggable_param(labels: RequestLabels, (target, len): &(Arc<[u8]>, u32)) -> String {
     // Users sometimes pass a token's secret ID in place of its accessor ID, so ACL paths are never logged.
-    if table::label(labels.route.into()).starts_with("/v1/acl/") {
+    if route_table::label(labels.route.into()).starts_with("/v1/acl/") {
         return String::new();
     }
     let key = target.get(..*len as usize).unwrap_or_default();

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 use crate::request::metrics::Metrics;
-use crate::wire::framing::{BodyLength, Framing};
+use crate::wire::http1_framing::{BodyLength, Framing};
 
 /// Request progress on one HTTP/1 connection, shared between the service and the socket wrapper. Only the
 /// connection's task accesses it.

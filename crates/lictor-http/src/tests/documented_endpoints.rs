@@ -1,7 +1,7 @@
 //! Checks that `docs/reference/compatibility.md` lists every endpoint with its actual support status.
 
 use super::TestServer;
-use crate::routes::table::{KV, ROUTES, Route};
+use crate::routes::route_table::{KV, ROUTES, Route};
 
 /// Determines an endpoint's support status from its responses to empty requests.
 async fn support(server: &TestServer, route: &Route) -> &'static str {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::routes::table::{KV, ROUTES};
+use crate::routes::route_table::{KV, ROUTES};
 
 /// Path prefixes of the Consul endpoints that `docs/openapi.yaml` does not describe. A new route must be
 /// described there or match one of these.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lictor_agent::definition;
+use lictor_agent::service_definition;
 use lictor_proto::{go_compat, v1};
 use serde_json::{Map, Value};
 
@@ -88,7 +88,7 @@ pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, 
         }
     }
     if let Some(ports) = ports {
-        row.port = definition::default_port(row.port, &ports);
+        row.port = service_definition::default_port(row.port, &ports);
         row.ports_json = to_raw_json(&ports);
     }
     Ok(row)
@@ -105,16 +105,16 @@ pub(crate) enum InvalidService {
     Meta {
         node: String,
         id: String,
-        reason: definition::MetaError,
+        reason: service_definition::MetaError,
     },
 }
 
 /// Validates a service that is to be registered on `node`. Returns the first error, if any.
 pub(crate) fn service_error(service: &v1::ServiceRow, node: &str) -> Option<InvalidService> {
-    if definition::is_wildcard_address(&service.address) {
+    if service_definition::is_wildcard_address(&service.address) {
         return Some(InvalidService::Address);
     }
-    let reason = definition::validate_meta(&service.meta).err()?;
+    let reason = service_definition::validate_meta(&service.meta).err()?;
     Some(InvalidService::Meta {
         node: node.to_owned(),
         id: service.id.clone(),

@@ -59,7 +59,7 @@ fn error_message(error: &serde_json::Error) -> String {
 
 /// Formats Go's error message for a field with the wrong JSON type.
 pub(crate) fn type_error(value: &Value, field: &str, expected: &str) -> String {
-    let found = lictor_agent::decode::type_name(value);
+    let found = lictor_agent::json_decode::type_name(value);
     format!("json: cannot unmarshal {found} into Go struct field {field} of type {expected}")
 }
 

@@ -25,11 +25,11 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::broadcast::Broadcasts;
+use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
 use crate::membership::bootstrap::Bootstrapper;
+use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
-use crate::replica::Replica;
 use crate::transport::{Transport, rpc_kind};
 use crate::write::Proposer;
 use crate::write::forward::{encode_refusal, rejection_reply, to_refusal};

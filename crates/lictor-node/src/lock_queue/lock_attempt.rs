@@ -27,8 +27,8 @@ use uuid::Uuid;
 use crate::clock::now;
 use crate::lock_queue::LockQueues;
 use crate::lock_queue::waiters::has_queue_entry;
+use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
 use crate::read::Consistency;
-use crate::replica::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
 use crate::write::pending_proposals::ResultDetail;
 
 /// How long an API client that gives up on a fair (FIFO) lock waits for its lock queue entry to be removed.

@@ -119,8 +119,8 @@ mod tests {
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
     use super::*;
+    use crate::published_state::Replica;
     use crate::read::Reads;
-    use crate::replica::Replica;
     use crate::transport::Transport;
     use crate::transport::peer_transport::PeerTransport;
     use crate::write::Proposer;

@@ -16,7 +16,7 @@ use lictor_proto::v1::{ServerRow, WanHello, WanServer};
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::transport::{Transport, rpc_kind};
 
 /// Interval between probes of each WAN member.

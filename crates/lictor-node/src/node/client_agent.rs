@@ -8,10 +8,10 @@ use lictor_proto::v1::{NodeRow, ResolveTokenReply, ServerRow};
 use lictor_proto::{LogIndex, RaftId};
 use tokio::sync::mpsc;
 
+use crate::client_agent::server_connection::{RejectAllHandler, Upstream, UpstreamError};
 use crate::client_agent::server_side::{AgentAuthorizer, Tunnel};
-use crate::client_agent::upstream::{RejectAllHandler, Upstream, UpstreamError};
 use crate::node::Node;
-use crate::subsystems::Subsystems;
+use crate::subsystem_wiring::Subsystems;
 
 /// Methods for a node that runs as a client agent.
 impl Node {

@@ -11,7 +11,6 @@ use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::MemberChange;
 use lictor_telemetry::MetricsEncoder;
 
-use crate::consistency_check::ConsistencyReport;
 use crate::keyring::{KeyringChange, KeyringResponse};
 use crate::membership::add_member::{AddMemberError, NewMember};
 use crate::membership::bootstrap::Bootstrapper;
@@ -22,6 +21,7 @@ use crate::node::Node;
 use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::SnapshotUpload;
+use crate::state_hash_check::ConsistencyReport;
 
 /// Membership, keyrings and consistency checks.
 impl Node {

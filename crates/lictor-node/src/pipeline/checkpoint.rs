@@ -12,13 +12,13 @@ use lictor_raft::{Input, LogPosition};
 use lictor_state::{RowWrite, State, TableRow};
 
 use crate::mailbox::{DrainResult, Mailbox};
-use crate::pipeline::fatal::fatal;
-use crate::replica::Replica;
-use crate::replica::raft_status::SPACE_MIN_BYTES;
+use crate::pipeline::abort_on_failure::fatal;
+use crate::published_state::Replica;
+use crate::published_state::raft_status::SPACE_MIN_BYTES;
 use crate::snapshot::backup_log_stream::LogTails;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::staging_dir::SnapshotChecksum;
-use crate::subsystems::Subsystems;
+use crate::subsystem_wiring::Subsystems;
 
 /// Maximum time that written rows stay unflushed, so that the log is compacted even under light load.
 const FLUSH_AFTER: Duration = Duration::from_secs(30);

@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use lictor_raft::{Input, LogPosition, LogTask, LogWriter};
 
-use crate::pipeline::fatal::fatal;
+use crate::pipeline::abort_on_failure::fatal;
 use crate::pipeline::stage::Worker;
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::transport::Transport;
 
 /// Size at which a batch is synced even if more entries are queued, so that Raft sees steady progress from a

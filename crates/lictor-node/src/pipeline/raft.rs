@@ -13,13 +13,13 @@ use tokio::sync::oneshot;
 use crate::busy_poll::BusyPoll;
 use crate::clock::now;
 use crate::mailbox::Mailbox;
+use crate::pipeline::abort_on_failure::fatal;
 use crate::pipeline::apply::{ApplyWork, ApplyWorker};
 use crate::pipeline::checkpoint::CheckpointWork;
-use crate::pipeline::fatal::fatal;
 use crate::pipeline::log::{LogWork, LogWorker};
 use crate::pipeline::stage::{Stage, Worker as _};
 use crate::pipeline::standby_raft_thread::{CoreSlot, Standby};
-use crate::subsystems::Subsystems;
+use crate::subsystem_wiring::Subsystems;
 
 /// After a batch of at most this many events, the thread busy-polls for the next one before it sleeps. Larger
 /// batches indicate enough load to make polling unnecessary.

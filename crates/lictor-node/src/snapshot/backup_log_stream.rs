@@ -1,5 +1,5 @@
 //! Streams applied Raft log entries to an API client for continuous backup, in the format of
-//! [`lictor_archive::log`].
+//! [`lictor_archive::backup_log`].
 //!
 //! Each stream ([`LogTail`]) reads from the Raft log at its own pace, so the feature costs nothing when
 //! unused. While a stream is active, log compaction is delayed by one checkpoint flush. A stream that lags
@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use lictor_archive::log::{BackupLogPosition, MAGIC, UNKNOWN_TIME};
+use lictor_archive::backup_log::{BackupLogPosition, MAGIC, UNKNOWN_TIME};
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogError, LogReader};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
-use crate::replica::Replica;
 
 /// Maximum number of bytes read from the log at once.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -27,7 +27,7 @@ use lictor_state::State;
 use parking_lot::Mutex;
 use prost::Message as _;
 
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::transport::state_stream::{SnapshotThrottle, stream_state};
 use crate::transport::{Transport, rpc_kind};
 

@@ -26,7 +26,7 @@ use lictor_proto::Command;
 use lictor_proto::v1::Restore;
 use lictor_state::Outcome;
 
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::{SnapshotUpload, StagedSnapshot, StagingDir};
 use crate::transport::Transport;

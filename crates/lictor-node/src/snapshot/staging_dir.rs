@@ -11,7 +11,7 @@ use lictor_state::State;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::replica::raft_status::SPACE_MIN_BYTES;
+use crate::published_state::raft_status::SPACE_MIN_BYTES;
 use crate::snapshot::restore_error::RestoreError;
 
 /// SHA-256 checksum of a snapshot file.

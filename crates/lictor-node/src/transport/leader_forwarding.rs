@@ -12,7 +12,7 @@ use lictor_telemetry::request_trace;
 use tokio::sync::watch;
 
 use crate::clock::now;
-use crate::replica::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
+use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
 use crate::transport::Transport;
 
 /// How long to wait for the old leader's response after a leader change, if the old leader is unreachable.

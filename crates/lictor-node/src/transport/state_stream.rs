@@ -11,7 +11,7 @@ use lictor_state::snapshot::{LoadedSnapshot, SnapshotLoader};
 use lictor_state::{State, snapshot};
 use tokio::sync::mpsc;
 
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::transport::stream_timeout::with_idle_timeout;
 
 /// Maximum pause between two chunks of a snapshot. It is far below the follower's stream idle timeout.

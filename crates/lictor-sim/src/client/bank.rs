@@ -5,7 +5,7 @@ use lictor_proto::Command;
 use lictor_proto::v1::{KvTxnOp, KvVerb, Txn, TxnOp, txn_op};
 
 use super::ClientContext;
-use crate::check::{CheckResult, InvariantViolation, ensure};
+use crate::invariants::{CheckResult, InvariantViolation, ensure};
 use crate::request::{Query, ReadMode, Reply, Request, Row};
 
 const ACCOUNTS: u64 = 4;

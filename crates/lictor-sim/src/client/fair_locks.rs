@@ -7,7 +7,7 @@ use lictor_proto::v1::{FairLockAcquire, FairLockRelease, FairLockRenew, KvSet, K
 use lictor_state::{Outcome, QueueOutcome};
 
 use super::ClientContext;
-use crate::check::CheckResult;
+use crate::invariants::CheckResult;
 use crate::request::{Reply, Request};
 
 const NAMES: u64 = 2;

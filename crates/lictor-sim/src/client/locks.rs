@@ -10,7 +10,7 @@ use lictor_proto::{Command, SessionId};
 use lictor_state::{ApplyError, KvWriteDetails, Outcome};
 
 use super::ClientContext;
-use crate::check::CheckResult;
+use crate::invariants::CheckResult;
 use crate::request::{Reply, Request};
 
 const KEYS: u64 = 3;

@@ -10,8 +10,8 @@ use lictor_proto::v1::{AclDelete, AclPolicyRow, AclSet, KvDelete, KvSet, acl_del
 use lictor_state::Outcome;
 
 use super::ClientContext;
-use crate::check::linearizability::{Action, Operation, Value};
-use crate::check::{CheckResult, InvariantViolation};
+use crate::invariants::linearizability::{Action, Operation, Value};
+use crate::invariants::{CheckResult, InvariantViolation};
 use crate::request::{Query, ReadMode, Reply, Request, Row};
 
 const REGISTERS: u64 = 5;

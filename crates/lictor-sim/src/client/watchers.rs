@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::ClientContext;
-use crate::check::{CheckResult, ensure};
+use crate::invariants::{CheckResult, ensure};
 use crate::request::{Query, Reply, Request, ResultVersion};
 
 /// The keys and prefixes that blocking queries watch: single keys first, followed by prefixes of different

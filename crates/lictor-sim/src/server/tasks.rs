@@ -12,7 +12,7 @@ use lictor_state::State;
 use parking_lot::Mutex;
 
 use super::request_handlers::{CompletedRequest, serve, version};
-use crate::check::{CheckResult, ensure};
+use crate::invariants::{CheckResult, ensure};
 use crate::request::{Query, Request, ResultVersion};
 
 #[derive(Default)]

@@ -4,7 +4,7 @@ use lictor_node::ClusterMembership;
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 
 use super::{Event, SECOND, World, random_clock_rate};
-use crate::check::CheckResult;
+use crate::invariants::CheckResult;
 use crate::server::{Process, SimServer, member};
 
 /// The state of the simulated operator.

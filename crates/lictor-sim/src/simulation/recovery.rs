@@ -5,9 +5,9 @@ use bytes::Bytes;
 use lictor_proto::CLUSTER_VERSION_MAX;
 
 use super::{Event, SECOND, World};
-use crate::check::linearizability::{self, Action, Operation, Verdict};
-use crate::check::{CheckResult, InvariantViolation, ensure, state_hash};
 use crate::client::check_total;
+use crate::invariants::linearizability::{self, Action, Operation, Verdict};
+use crate::invariants::{CheckResult, InvariantViolation, ensure, state_hash};
 use crate::request::{Query, Row};
 use crate::server::request_handlers::rows;
 use crate::server::{Micros, SimServer};

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use lictor_proto::SessionId;
 
 use super::Apply;
+use crate::btree::{Row, Tree};
 use crate::composite_key::{Key, TombstoneKind, reap_key, split_reap_key};
 use crate::row::{IndexedKey, KvFields, KvRow};
-use crate::tree::{Row, Tree};
 use crate::{Dirty, Effect, Table, TableRow};
 
 impl Apply<'_> {

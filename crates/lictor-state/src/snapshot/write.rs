@@ -11,8 +11,8 @@ use super::{
     BASELINE_FORMAT, FORMAT, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES,
     VALUE_TAG, table_count,
 };
+use crate::btree::Tree;
 use crate::row_codec::{encode_kv, encoded_kv_len};
-use crate::tree::Tree;
 use crate::{KvRow, State, Table};
 
 /// Computes part of the size of the stream that [`write()`] would produce, without writing it.

@@ -667,7 +667,7 @@ fn crash_during_install_leaves_the_old_or_the_new_state() {
 
     // Simulate a crash after the new checkpoint has become current, but before the old one is removed.
     let checkpoint = harness.store.write_new_checkpoint(&other_state(), None).unwrap();
-    current_dir::activate(&base, &checkpoint.path).unwrap();
+    directory_switch::activate(&base, &checkpoint.path).unwrap();
     drop(checkpoint);
     drop(harness);
     harness = Harness::open(&base);

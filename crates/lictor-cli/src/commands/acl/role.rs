@@ -1,6 +1,6 @@
 //! Implements the `acl role` subcommands.
 
-use super::{AclObjectKind, CommandResult, Ui, attachments, clear_fields, fields, output};
+use super::{AclObjectKind, CommandResult, Ui, clear_fields, fields, output, policy_and_role_flags};
 use crate::args::acl::{RoleCommand, RoleCreateArgs, RoleUpdateArgs, RolesArgs};
 
 pub(super) const KIND: AclObjectKind = AclObjectKind {
@@ -23,10 +23,10 @@ pub(super) async fn run(command: RoleCommand, ui: &mut Ui<'_>) -> CommandResult 
 async fn create(args: RoleCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.output.client)?;
     let mut row = fields([("Name", Some(args.name)), ("Description", args.description)]);
-    let grants = attachments::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
-    attachments::require_any(&KIND, &grants)?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
+    policy_and_role_flags::require_any(&KIND, &grants)?;
     for (field, new) in grants {
-        attachments::add(&mut row, field, new);
+        policy_and_role_flags::add(&mut row, field, new);
     }
     let written = KIND.create(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
@@ -34,7 +34,7 @@ async fn create(args: RoleCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.output.client)?;
-    let grants = attachments::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
     let mut row = KIND.find(&args.target, &mut client).await?;
     if args.no_merge == Some(true) {
         clear_fields(&mut row);
@@ -42,7 +42,7 @@ async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let name = Some(args.target.name).filter(|name| !name.is_empty());
     row.extend(fields([("Name", name), ("Description", args.description)]));
     for (field, new) in grants {
-        attachments::add(&mut row, field, new);
+        policy_and_role_flags::add(&mut row, field, new);
     }
     let written = KIND.update(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)

@@ -3,7 +3,7 @@
 use lictor_client::{ApiRequest, Client};
 use serde_json::{Map, Value};
 
-use super::{AclObjectKind, CommandError, CommandResult, Ui, attachments, fields, output};
+use super::{AclObjectKind, CommandError, CommandResult, Ui, fields, output, policy_and_role_flags};
 use crate::args::acl::{
     TokenCloneArgs, TokenCommand, TokenCreateArgs, TokenIdArgs, TokenReadArgs, TokenUpdateArgs,
 };
@@ -109,10 +109,10 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     if args.local == Some(true) {
         row.insert("Local".to_owned(), true.into());
     }
-    let grants = attachments::from_args(&args.grants, &args.roles, &mut client).await?;
-    attachments::require_any(&KIND, &grants)?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &mut client).await?;
+    policy_and_role_flags::require_any(&KIND, &grants)?;
     for (field, new) in grants {
-        attachments::add(&mut row, field, new);
+        policy_and_role_flags::add(&mut row, field, new);
     }
     let written = KIND.create(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
@@ -121,9 +121,9 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
 async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.output.client)?;
     let id = required_id(&args.target, &mut client).await?;
-    let grants = attachments::from_args(&args.grants, &args.roles, &mut client).await?;
+    let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &mut client).await?;
     let (appended, appended_roles) = args.append.into_parts();
-    let appended = attachments::from_args(&appended, &appended_roles, &mut client).await?;
+    let appended = policy_and_role_flags::from_args(&appended, &appended_roles, &mut client).await?;
     let mut row = fetch(&id, false, &mut client).await?;
     row.extend(fields([("Description", args.description)]));
     let merge = [
@@ -136,8 +136,8 @@ async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
         if !new.is_empty() && merge != Some(true) {
             row.remove(field);
         }
-        attachments::add(&mut row, field, new);
-        attachments::add(&mut row, field, appended);
+        policy_and_role_flags::add(&mut row, field, new);
+        policy_and_role_flags::add(&mut row, field, appended);
     }
     let written = KIND.update(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)

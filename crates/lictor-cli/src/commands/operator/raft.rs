@@ -6,7 +6,7 @@ use serde::Deserialize;
 use super::{CommandError, CommandResult, Ui};
 use crate::args::agent_admin::ConnectionOnlyArgs;
 use crate::args::operator::{RaftCommand, RemovePeerArgs, TransferLeaderArgs};
-use crate::commands::table::print_table;
+use crate::commands::table_output::print_table;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

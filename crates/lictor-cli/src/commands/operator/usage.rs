@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::operator::{InstancesArgs, UsageCommand};
-use crate::commands::table::{WIDE_GAP, print_table_with_gap};
+use crate::commands::table_output::{WIDE_GAP, print_table_with_gap};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

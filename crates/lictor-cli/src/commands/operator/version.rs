@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::{CommandResult, Ui};
 use crate::args::agent_admin::ConnectionOnlyArgs;
 use crate::commands::query_failed;
-use crate::commands::table::print_table;
+use crate::commands::table_output::print_table;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

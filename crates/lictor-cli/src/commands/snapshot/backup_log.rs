@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use indicatif::ProgressBar;
-use lictor_archive::log::{BackupLogPosition, Decoder, MAGIC};
+use lictor_archive::backup_log::{BackupLogPosition, Decoder, MAGIC};
 use lictor_client::{ApiRequest, Client, ClientError, ResponseStream};
 use tokio::time::{sleep, timeout};
 

@@ -3,7 +3,7 @@
 use lictor_archive::{RecordStats, SnapshotStats};
 use serde_json::{Value, json};
 
-use crate::commands::table::{self, WIDE_GAP};
+use crate::commands::table_output::{self, WIDE_GAP};
 
 /// Formats the statistics as the lines of a table.
 pub(super) fn pretty(snapshot: &SnapshotStats, with_keys: bool) -> Vec<String> {
@@ -87,7 +87,7 @@ fn stats_table(heading: &str, stats: &[RecordStats]) -> Vec<String> {
 
 /// Formats rows as a table that is indented by one space.
 fn indented_table(rows: &[impl AsRef<[String]>]) -> Vec<String> {
-    table::align_columns(rows, WIDE_GAP)
+    table_output::align_columns(rows, WIDE_GAP)
         .iter()
         .map(|line| format!(" {line}"))
         .collect()

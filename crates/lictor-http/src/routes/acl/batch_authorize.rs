@@ -32,7 +32,7 @@ pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError
         ApiError::bad_request(format!("Failed to decode request body: {cause}"))
     };
     let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| decode_error(&cause))?;
-    let mut checks = lictor_agent::decode::Object::new(json!({ "Checks": value }), "")
+    let mut checks = lictor_agent::json_decode::Object::new(json!({ "Checks": value }), "")
         .map_err(|cause| decode_error(&cause))?;
     let checks = checks.objects("Checks").map_err(|cause| decode_error(&cause))?;
     if checks.len() > CHECKS_MAX {
@@ -42,7 +42,7 @@ pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError
     ctx.check_datacenter()?;
     let mut responses = Vec::with_capacity(checks.len());
     for mut check in checks {
-        let text = |check: &mut lictor_agent::decode::Object, name| {
+        let text = |check: &mut lictor_agent::json_decode::Object, name| {
             check.string(name).map_err(|cause| decode_error(&cause))
         };
         let (resource, access) = (text(&mut check, "Resource")?, text(&mut check, "Access")?);

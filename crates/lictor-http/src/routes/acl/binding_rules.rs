@@ -2,7 +2,7 @@
 //! permissions.
 
 use bytes::Bytes;
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::Authenticator;
 use lictor_proto::v1::{AclBindingRuleRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};

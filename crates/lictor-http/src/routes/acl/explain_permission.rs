@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::{Link, check_enabled, format_id, parse_id};
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
-use crate::request::query::Query;
+use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, Reply};
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::{Authenticator, Identity, is_expired};
 use lictor_node::Consistency;
 use lictor_proto::v1::acl_delete;

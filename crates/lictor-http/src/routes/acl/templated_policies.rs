@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use lictor_acl::Template;
-use lictor_agent::decode::DecodeError;
+use lictor_agent::json_decode::DecodeError;
 use lictor_auth::is_valid_identity_name;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::{DownPolicy, RuleSource, is_expired, now_ns};
 use lictor_proto::builtin_acl::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID};
 use lictor_proto::v1::{AclBootstrap, AclTokenRow, acl_delete, acl_set};

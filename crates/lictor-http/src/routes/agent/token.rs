@@ -1,7 +1,7 @@
 //! Handler for `PUT /v1/agent/token/:kind`, which sets one of the agent's own ACL tokens.
 
 use hyper::StatusCode;
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_agent::{Secret, TokenKind};
 
 use super::json_body;

@@ -7,7 +7,7 @@ use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result
 use crate::request::acl::Access;
 use crate::request::context::{RequestContext, Verb};
 use crate::response::reply::Reply;
-use crate::routes::table::HandlerFuture;
+use crate::routes::route_table::HandlerFuture;
 
 /// Dispatches a `/mod/v2/leader` request by HTTP method.
 pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {

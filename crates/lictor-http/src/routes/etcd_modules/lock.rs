@@ -17,7 +17,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::{RequestContext, Verb};
 use crate::response::reply::Reply;
 use crate::routes::lock_queue;
-use crate::routes::table::HandlerFuture;
+use crate::routes::route_table::HandlerFuture;
 
 /// A lock acquisition timeout of this many seconds or more is treated as infinite and needs no timer.
 const TIMEOUT_MAX_SECONDS: u64 = 10 * 365 * 24 * 60 * 60;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_state::{KvRow, State};
 
-use super::explain_param;
+use super::write_diagnostics;
 use crate::request::acl::{RequestAuthorizer, Resource, SortedKeyFilter};
 use crate::request::key_glob::Glob;
 use crate::response::json_list_encoder::{self, ListWriter};
@@ -131,7 +131,7 @@ impl KvList {
         }
         push_row_with(out, row, !self.no_value);
         if self.is_explained {
-            explain_param::push_author(out, row, state, &self.reader);
+            write_diagnostics::push_author(out, row, state, &self.reader);
         }
     }
 
@@ -213,7 +213,7 @@ mod tests {
 
     use super::*;
     use crate::request::kv_extensions::KvExtensions;
-    use crate::request::query::Query;
+    use crate::request::query_string::Query;
 
     const KEYS: [&str; 8] = ["a", "d/", "d/1", "d/2/x", "d/2/y", "d/3", "e/1", "e/2"];
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use hyper::StatusCode;
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_node::AutopilotConfig;
 use lictor_proto::go_compat;
 use serde_json::{Map, Value, json};
@@ -116,7 +116,7 @@ fn decode_config(value: Value) -> Result<AutopilotConfig, DecodeError> {
 
 fn type_error(value: &Value, name: &str, expected: &'static str) -> DecodeError {
     DecodeError::WrongType {
-        found: lictor_agent::decode::type_name(value),
+        found: lictor_agent::json_decode::type_name(value),
         field: format!("AutopilotConfiguration.{name}"),
         wanted: expected,
     }

@@ -131,7 +131,7 @@ fn key_from_body(body: &str) -> Result<String, String> {
         }
         other => Err(format!(
             "json: cannot unmarshal {} into Go value of type agent.keyringArgs",
-            lictor_agent::decode::type_name(&other)
+            lictor_agent::json_decode::type_name(&other)
         )),
     }
 }

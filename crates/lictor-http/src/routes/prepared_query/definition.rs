@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use lictor_agent::decode::{DecodeError, Object};
+use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_proto::go_compat;
 use lictor_proto::v1::PreparedQueryRow;
 use serde::{Deserialize, Serialize};

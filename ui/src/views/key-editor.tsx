@@ -2,15 +2,15 @@
 // user chooses one.
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { formatSize, toText, valueKind } from "../bytes";
+import { formatSize, toText, valueKind } from "../value-encoding";
 import { diff, type DiffLines } from "../diff";
-import { formatJson } from "../json";
+import { formatJson } from "../json-format";
 import type { Entry } from "../kv";
 import { write } from "../kv";
 import { Field, Notice, useAction } from "../components/primitives";
 import { showToast } from "../components/dialog";
-import { defaultFormat, draftError, type Format, FormatSelector, toDraftText } from "../components/value";
-import { createDraft, type Draft, draftBytes, drafts, flagsError, isChanged, NEW_KEY } from "./draft";
+import { defaultFormat, draftError, type Format, FormatSelector, toDraftText } from "../components/value-viewer";
+import { createDraft, type Draft, draftBytes, drafts, flagsError, isChanged, NEW_KEY } from "./unsaved-edits";
 
 type Props = {
   name: string;

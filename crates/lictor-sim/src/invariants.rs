@@ -3,17 +3,17 @@
 
 mod acl;
 pub mod linearizability;
+mod lock_queues;
 mod locks;
-mod model;
-mod queues;
 mod raft;
+mod reference_model;
 
 pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
+pub use lock_queues::QueueChecker;
 pub use locks::LockChecker;
-pub use model::ReferenceModel;
-pub(crate) use model::state_hash;
-pub use queues::QueueChecker;
 pub use raft::RaftChecker;
+pub use reference_model::ReferenceModel;
+pub(crate) use reference_model::state_hash;
 
 /// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

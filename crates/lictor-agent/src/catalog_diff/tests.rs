@@ -4,8 +4,8 @@ use lictor_proto::{LogIndex, Term};
 use lictor_state::{Effects, Outcome};
 
 use super::*;
-use crate::definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
 use crate::local_state::{ScriptPolicy, Source};
+use crate::service_definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
 
 /// An in-memory catalog that applies the computed commands.
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Point-in-time restore. Replaying the [`log`](crate::log) on top of a snapshot reconstructs any state
+//! Point-in-time restore. Replaying the [backup log](crate::backup_log) on top of a snapshot reconstructs any state
 //! between the snapshot and the end of the log.
 
 use std::io::{self, Read};
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lictor_proto::{Command, DecodeError};
 use lictor_state::{Effects, State};
 
-use crate::log::{BackupLogPosition, Decoder, Record, UNKNOWN_TIME};
+use crate::backup_log::{BackupLogPosition, Decoder, Record, UNKNOWN_TIME};
 use crate::{ArchiveError, SnapshotContents, SnapshotMetadata, SnapshotWriter};
 
 const READ_BUFFER_BYTES: usize = 256 << 10;
@@ -132,7 +132,7 @@ pub fn first_restore_point(mut log: impl Read) -> io::Result<RestorePoint> {
     }
 }
 
-fn invalid_data(error: crate::log::InvalidLogError) -> io::Error {
+fn invalid_data(error: crate::backup_log::InvalidLogError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 

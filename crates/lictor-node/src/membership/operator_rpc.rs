@@ -16,7 +16,7 @@ use lictor_state::Outcome;
 
 use crate::clock::now;
 use crate::membership::Members;
-use crate::replica::RPC_HOLD_TIMEOUT;
+use crate::published_state::RPC_HOLD_TIMEOUT;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::rpc_kind;
 

@@ -14,10 +14,10 @@ use lictor_state::State;
 use lictor_watch::Registry;
 
 use crate::clock::Clock;
-use crate::identity::Identity;
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
-use crate::replica::raft_status::RaftStatus;
+use crate::node_identity::Identity;
+use crate::published_state::raft_status::RaftStatus;
 
 /// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
 pub(crate) const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);

@@ -27,7 +27,7 @@ use lictor_state::State;
 use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 
-use crate::replica::Replica;
+use crate::published_state::Replica;
 use crate::transport::state_stream::{SnapshotThrottle, stream_state};
 use crate::transport::{Transport, rpc_kind};
 use crate::write::Proposer;

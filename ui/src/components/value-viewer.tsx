@@ -1,8 +1,8 @@
 // Displays a KV value as text, highlighted JSON or a hex dump.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { fromHex, jsonError, toHex, toText, valueKind } from "../bytes";
-import { indent, tokenize } from "../json";
+import { fromHex, jsonError, toHex, toText, valueKind } from "../value-encoding";
+import { indent, tokenize } from "../json-format";
 
 export type Format = "text" | "json" | "hex";
 

@@ -1,8 +1,8 @@
 // Unsaved edits. Drafts are stored outside the components, so they survive navigation within the UI.
 import { getSettings } from "../settings";
-import { fromHex, fromText, toText } from "../bytes";
+import { fromHex, fromText, toText } from "../value-encoding";
 import type { Entry } from "../kv";
-import { defaultFormat, type Format, toDraftText } from "../components/value";
+import { defaultFormat, type Format, toDraftText } from "../components/value-viewer";
 
 export type Draft = {
   text: string;

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::tokens::Secret;
 
-use crate::decode::{self, DecodeError, Object};
+use crate::json_decode::{self, DecodeError, Object};
 use crate::mesh_validation;
 
 /// Minimum interval between two runs of a check, as in Consul.
@@ -588,7 +588,7 @@ impl CheckDefinition {
         let request = HttpRequest {
             url: http,
             method: object.string("Method")?,
-            header: object.map("Header", decode::strings)?.unwrap_or_default(),
+            header: object.map("Header", json_decode::strings)?.unwrap_or_default(),
             body: object.string("Body")?,
             disable_redirects: object.flag("DisableRedirects")?,
             tls_server_name: object.string("TLSServerName")?,

@@ -26,8 +26,8 @@ use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-use crate::broadcast::Broadcasts;
-use crate::replica::{RPC_HOLD_TIMEOUT, Replica};
+use crate::event_broadcast::Broadcasts;
+use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::rpc_kind;
 use crate::write::forward::decode_write_reply;
 

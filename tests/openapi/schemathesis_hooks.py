@@ -49,7 +49,7 @@ def before_call(context, case, kwargs):
     query = case.query or {}
     # A generated datacenter name gets 500 before the request reaches the code under test.
     query.pop("dc", None)
-    # The log stream never ends. scenario.py tests it.
+    # The log stream never ends. successful_requests.py tests it.
     if case.operation.label == "GET /v1/snapshot":
         query.pop("log", None)
         query.pop("from", None)

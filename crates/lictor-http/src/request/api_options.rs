@@ -13,7 +13,7 @@ use tracing::level_filters::LevelFilter;
 
 use super::cors::Cors;
 use super::origin_check::AllowedHosts;
-use super::query::Query;
+use super::query_string::Query;
 
 /// Settings that control the API's behaviour.
 #[derive(Debug, Clone, Default)]

@@ -1,4 +1,4 @@
-"""Usage: scenario.py DOCUMENT BASE_URL TOKEN
+"""Usage: successful_requests.py DOCUMENT BASE_URL TOKEN
 
 Sends a fixed sequence of requests and checks each response against the OpenAPI document. Random requests rarely produce a
 held lock, a change list or a committed transaction, so the schemas of these responses need requests written by hand.
@@ -168,5 +168,5 @@ def acls_and_migration():
 for part in [keys, sessions_and_locks, fair_locks, transactions, acls_and_migration]:
     part()
 if missing := sorted(operation.label for operation in OPERATIONS if operation.label not in succeeded):
-    sys.exit(f"tests/openapi/scenario.py has no successful request for: {', '.join(missing)}")
+    sys.exit(f"tests/openapi/successful_requests.py has no successful request for: {', '.join(missing)}")
 print(f"scenario: the responses of {len(succeeded)} operations match the document")

@@ -4,19 +4,19 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::broadcast::Broadcasts;
 use crate::client_agent::server_side::AgentService;
-use crate::consistency_check::ConsistencyChecker;
+use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
 use crate::lock_queue::LockQueues;
 use crate::membership::Members;
 use crate::membership::wan::Wan;
+use crate::published_state::Replica;
 use crate::read::Reads;
-use crate::replica::Replica;
 use crate::session::Sessions;
 use crate::snapshot::backup_log_stream::LogTails;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
+use crate::state_hash_check::ConsistencyChecker;
 use crate::transport::Transport;
 use crate::write::Proposer;
 
