@@ -727,7 +727,7 @@ mod tests {
     /// `LICTOR_WRITE_DOCS=1 cargo test -p lictor-config` to regenerate the table.
     #[test]
     fn configuration_docs_table_is_up_to_date() {
-        const BEGIN: &str = "/schema.rs -->\n\n";
+        const BEGIN: &str = "<!-- Generated from the schema in lictor-config -->\n\n";
         let root = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR");
         let path = std::path::PathBuf::from(root).join("../../docs/reference/configuration.md");
         let description =

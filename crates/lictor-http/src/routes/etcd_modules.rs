@@ -17,7 +17,7 @@ use hyper::header::{self, HeaderName, HeaderValue};
 use lictor_node::ProposeError;
 
 use crate::request::context::RequestContext;
-use crate::request::form_body::{self, Form};
+use crate::request::form_body::Form;
 use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -228,7 +228,7 @@ mod tests {
         Params {
             query: Query::new(query.as_bytes()),
             form: Form::new(
-                form_body::Encoding::UrlEncoded,
+                crate::request::form_body::Encoding::UrlEncoded,
                 Bytes::from_static(form.as_bytes()),
             ),
         }
