@@ -17,7 +17,7 @@
 //! Only the [`Timers`] are shared with other threads. A session renewal or a lock-delay check is a single
 //! lookup there, which is much cheaper than waking the Raft thread.
 //!
-//! The crate also defines the storage interfaces ([`Checkpoint`], [`BootstrapStore`] and [`WatermarkStore`]),
+//! The crate also defines the storage interfaces ([`CheckpointStore`], [`BootstrapStore`] and [`WatermarkStore`]),
 //! so that `lictor-node` and `lictor-store` do not depend on each other.
 
 mod acl;
@@ -47,4 +47,4 @@ pub use membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore};
 pub use server::Server;
-pub use storage::{BootstrapStore, Checkpoint, CheckpointError, WriteSet};
+pub use storage::{BootstrapStore, CheckpointStore, CheckpointError, WriteSet};

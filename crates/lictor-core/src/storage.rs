@@ -34,7 +34,7 @@ pub enum CheckpointError {
 
 /// Durable storage for the state machine. The rows of a [`WriteSet`] and its applied index become durable
 /// atomically.
-pub trait Checkpoint: Send + 'static {
+pub trait CheckpointStore: Send + 'static {
     /// Writes a batch of row changes. It need not be durable until the next [`Self::flush`].
     ///
     /// # Errors

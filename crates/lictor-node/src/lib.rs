@@ -1,7 +1,7 @@
 //! The runtime of a Lictor server: the threads and tasks that execute the actions of `lictor-core`, and the
 //! [`Node`] handle that request handlers use.
 //!
-//! Storage is accessed through the `LogStore` trait of `lictor-raft` and the [`Checkpoint`] trait, so this
+//! Storage is accessed through the `LogStore` trait of `lictor-raft` and the [`CheckpointStore`] trait, so this
 //! crate builds and tests without RocksDB. The binary supplies the implementations from `lictor-store`. This
 //! crate does not depend on HTTP.
 //!
@@ -54,7 +54,7 @@ pub use client_agent::server_connection::UpstreamError;
 pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, Tunnel};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
-    AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, Checkpoint, CheckpointError, ClusterHealth,
+    AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointStore, CheckpointError, ClusterHealth,
     ClusterMembership, ProposeError, ReadWatermark, WriteSet,
 };
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_core::{AclConfig, Checkpoint, ClusterMembership, Event, ProposeError, Role, deregister_command};
+use lictor_core::{AclConfig, CheckpointStore, ClusterMembership, Event, ProposeError, Role, deregister_command};
 use lictor_peer::Peers;
 use lictor_proto::v1::{RemainingTtlRequest, RemainingTtlsMessage, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
@@ -144,7 +144,7 @@ impl Node {
     ///
     /// Returns [`StartError::Log`] if the log is unusable or inconsistent with the state, and
     /// [`StartError::Thread`] if a thread cannot be spawned.
-    pub fn start<S: LogStore, C: Checkpoint>(
+    pub fn start<S: LogStore, C: CheckpointStore>(
         &self,
         initial: InitialState,
         log: S,
@@ -156,7 +156,7 @@ impl Node {
     }
 
     /// Builds the pipeline stages without spawning their threads.
-    pub(crate) fn build_pipeline<S: LogStore, C: Checkpoint>(
+    pub(crate) fn build_pipeline<S: LogStore, C: CheckpointStore>(
         &self,
         initial: InitialState,
         log: S,

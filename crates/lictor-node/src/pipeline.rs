@@ -20,7 +20,7 @@ use std::sync::atomic::AtomicUsize;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use lictor_core::{Checkpoint, ClusterMembership, ReadWatermark, Server};
+use lictor_core::{CheckpointStore, ClusterMembership, ReadWatermark, Server};
 use lictor_proto::v1::ServerRow;
 use lictor_raft::{LogPosition, LogStore, StateMetadata};
 use lictor_state::State;
@@ -94,7 +94,7 @@ pub(crate) struct StageBacklogs {
     pub(crate) checkpoint: Arc<Mailbox<CheckpointWork>>,
 }
 
-impl<S: LogStore, C: Checkpoint> Pipeline<S, C> {
+impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
     /// Makes the initial state visible to readers and builds the pipeline stages, without spawning their
     /// threads.
     pub(crate) fn new(

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_core::{AclCheckInputs, AclConfig, BootstrapStore, Checkpoint, Event, ReadWatermark};
+use lictor_core::{AclCheckInputs, AclConfig, BootstrapStore, CheckpointStore, Event, ReadWatermark};
 use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as PeerRole};
 use lictor_proto::v1::{BootstrapRecord, ServerRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
@@ -60,7 +60,7 @@ impl BootstrapStore for NullStore {
     }
 }
 
-impl<S: LogStore, C: Checkpoint> SimNode<S, C> {
+impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     /// Starts a simulated server whose clock runs at `percent` of the simulated time (100 means no drift).
     ///
     /// # Errors

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use lictor_node::{
-    Checkpoint, CheckpointError, Consistency, Identity, InitialState, Node, NodeOptions, ProposeError, Topic,
+    CheckpointStore, CheckpointError, Consistency, Identity, InitialState, Node, NodeOptions, ProposeError, Topic,
     WriteSet,
 };
 use lictor_proto::v1::{KvLock, KvSet, NodeRow, Register, SessionCreate, SessionRow};
@@ -37,7 +37,7 @@ struct FullDisk {
     accepts_writes: bool,
 }
 
-impl Checkpoint for FullDisk {
+impl CheckpointStore for FullDisk {
     fn write(&mut self, _: &WriteSet) -> Result<(), CheckpointError> {
         if self.accepts_writes {
             return Ok(());

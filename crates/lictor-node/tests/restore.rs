@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use lictor_node::{
-    Checkpoint, CheckpointError, Consistency, Identity, InitialState, MemCheckpoint, Node, NodeOptions,
+    CheckpointStore, CheckpointError, Consistency, Identity, InitialState, MemCheckpoint, Node, NodeOptions,
     RestoreError, SnapshotUpload, Topic, WriteSet,
 };
 use lictor_proto::v1::{
@@ -22,12 +22,12 @@ use lictor_state::{Outcome, State};
 
 const SESSION: &str = "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee";
 
-fn start(dir: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
+fn start(dir: &Path, disk: &SimDisk, checkpoint: impl CheckpointStore) -> Node {
     start_at(CLUSTER_VERSION_MAX, dir, disk, checkpoint)
 }
 
 /// Starts a single-server cluster at the given cluster version.
-fn start_at(version: u32, dir: &Path, disk: &SimDisk, checkpoint: impl Checkpoint) -> Node {
+fn start_at(version: u32, dir: &Path, disk: &SimDisk, checkpoint: impl CheckpointStore) -> Node {
     let me = RaftId(1);
     let options = NodeOptions {
         identity: Identity {
@@ -248,7 +248,7 @@ struct BlockingCheckpoint {
     resume: mpsc::Receiver<()>,
 }
 
-impl Checkpoint for BlockingCheckpoint {
+impl CheckpointStore for BlockingCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         self.inner.write(set)
     }

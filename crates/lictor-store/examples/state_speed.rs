@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command as Process;
 use std::time::{Duration, Instant};
 
-use lictor_core::{Checkpoint, WriteSet};
+use lictor_core::{CheckpointStore, WriteSet};
 use lictor_proto::v1::KvSet;
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Effects, State};

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use lictor_core::{Checkpoint, CheckpointError, WriteSet};
+use lictor_core::{CheckpointStore, CheckpointError, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_state::{RowWrite, State, Table, TableRow, prefix_end};
@@ -113,7 +113,7 @@ impl StateStore {
     ///
     /// # Errors
     ///
-    /// Returns a [`CheckpointError`] if the write or [`Checkpoint::flush`] fails.
+    /// Returns a [`CheckpointError`] if the write or [`CheckpointStore::flush`] fails.
     pub fn bootstrap(&mut self, state: &State, members: Vec<u8>) -> Result<(), CheckpointError> {
         self.write(&WriteSet {
             meta: state.meta(),
@@ -197,7 +197,7 @@ impl StateStore {
     }
 }
 
-impl Checkpoint for StateStore {
+impl CheckpointStore for StateStore {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         let mut meta = set.meta.clone();
         meta.format = crate::data_dir::FORMAT;

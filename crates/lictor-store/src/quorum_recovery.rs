@@ -204,7 +204,7 @@ impl<'a> SurvivingServer<'a> {
 
 #[cfg(test)]
 mod tests {
-    use lictor_core::Checkpoint as _;
+    use lictor_core::CheckpointStore as _;
     use lictor_proto::Term;
     use lictor_proto::v1::KvSet;
     use lictor_raft::{LogReader as _, Membership};

@@ -1,5 +1,5 @@
 //! The checkpoint thread: writes the state to disk in the background, trailing the Raft log. It owns the
-//! [`Checkpoint`].
+//! [`CheckpointStore`].
 //!
 //! No request waits for this thread unless its mailbox is full, which blocks the apply stage. Each flush
 //! allows the log to be compacted.
@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lictor_core::{Checkpoint, CheckpointError, WriteSet};
+use lictor_core::{CheckpointStore, CheckpointError, WriteSet};
 use lictor_raft::{Input, LogPosition};
 use lictor_state::{RowWrite, State, TableRow};
 
@@ -109,7 +109,7 @@ pub(super) fn weight(write: &RowWrite) -> usize {
     }
 }
 
-impl<C: Checkpoint> CheckpointThread<C> {
+impl<C: CheckpointStore> CheckpointThread<C> {
     pub(crate) fn new(subsystems: &Subsystems, inbox: Arc<Mailbox<CheckpointWork>>, checkpoint: C) -> Self {
         Self {
             replica: Arc::clone(&subsystems.replica),

@@ -2,17 +2,17 @@
 
 use std::io;
 
-use lictor_core::{Checkpoint, CheckpointError, WriteSet};
+use lictor_core::{CheckpointStore, CheckpointError, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_state::State;
 
-/// A [`Checkpoint`] that discards all writes and tracks only the applied index.
+/// A [`CheckpointStore`] that discards all writes and tracks only the applied index.
 #[derive(Debug, Default)]
 pub struct MemCheckpoint {
     applied: LogIndex,
 }
 
-impl Checkpoint for MemCheckpoint {
+impl CheckpointStore for MemCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         self.applied = LogIndex(set.meta.applied_index);
         Ok(())

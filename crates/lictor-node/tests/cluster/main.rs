@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_node::{
-    AutopilotConfig, BootstrapStore, Bootstrapper, Checkpoint, CheckpointError, Consistency,
+    AutopilotConfig, BootstrapStore, Bootstrapper, CheckpointStore, CheckpointError, Consistency,
     ConsistencyReport, Identity, InitialState, Node, NodeOptions, ProposeError, WriteSet,
 };
 use lictor_peer::{ClusterId, Limits, Peers, Security};
@@ -49,7 +49,7 @@ impl BootstrapStore for NullStore {
 /// restart from an empty state.
 struct NullCheckpoint;
 
-impl Checkpoint for NullCheckpoint {
+impl CheckpointStore for NullCheckpoint {
     fn write(&mut self, _: &WriteSet) -> Result<(), CheckpointError> {
         Ok(())
     }
@@ -115,7 +115,7 @@ impl ServerSpec {
         initial_members: &[ServerRow],
         incarnation: u64,
         corrupt: impl FnOnce(&mut State),
-        checkpoint: impl Checkpoint,
+        checkpoint: impl CheckpointStore,
     ) -> Server {
         let node = Node::new(NodeOptions {
             identity: self.identity.clone(),

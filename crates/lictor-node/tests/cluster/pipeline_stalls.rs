@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use lictor_node::{Checkpoint, CheckpointError, Consistency, MemCheckpoint, Node, WriteSet};
+use lictor_node::{CheckpointStore, CheckpointError, Consistency, MemCheckpoint, Node, WriteSet};
 use lictor_proto::v1::KvSet;
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::MemberChange;
@@ -23,7 +23,7 @@ struct StallingCheckpoint {
     stalled: Arc<AtomicBool>,
 }
 
-impl Checkpoint for StallingCheckpoint {
+impl CheckpointStore for StallingCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         while self.stalled.load(Ordering::Relaxed) {
             std::thread::sleep(Duration::from_millis(1));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lictor_node::{Checkpoint, CheckpointError, ClusterMembership, WriteSet};
+use lictor_node::{CheckpointStore, CheckpointError, ClusterMembership, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_raft::{
@@ -88,7 +88,7 @@ impl SimCheckpoint {
     }
 }
 
-impl Checkpoint for SimCheckpoint {
+impl CheckpointStore for SimCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         let CheckpointData { meta, rows } = &mut self.written;
         *meta = MetaRow {

@@ -2,7 +2,7 @@ use std::collections::BTreeSet;
 use std::process::Command as Process;
 use std::time::{Duration, Instant};
 
-use lictor_core::{Checkpoint, WriteSet};
+use lictor_core::{CheckpointStore, WriteSet};
 use lictor_proto::v1::{
     FairLockAcquire, FairLockRelease, KvDelete, KvDeleteTree, KvSet, NodeRow, Register, SessionCreate,
     SessionRow,
