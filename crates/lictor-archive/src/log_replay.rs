@@ -23,7 +23,7 @@ pub enum RestoreTarget {
     Time(u64),
 }
 
-/// The index and time of a state that a snapshot and its backup log can restore.
+/// The index and time of a point in the cluster's history that a snapshot and its backup log can restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestorePoint {
     /// Index of the last applied Raft entry, as API clients see it in `X-Consul-Index`.

@@ -19,7 +19,7 @@ const RECORD_QUEUE_CAPACITY: usize = 4;
 /// Size of a tar block, in bytes.
 const BLOCK_BYTES: usize = 512;
 
-/// A snapshot of a state, ready to be streamed as a snapshot file.
+/// A snapshot of the state machine, ready to be streamed as a snapshot file.
 ///
 /// `meta.json` and the tar header need the size of `state.bin` before its contents. The rows are therefore
 /// encoded twice, first only to measure them. Encoding is deterministic, and this avoids buffering the file

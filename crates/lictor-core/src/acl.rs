@@ -96,8 +96,9 @@ impl AclCheck {
 pub(crate) struct AclTasks {
     /// `None` while ACLs are disabled.
     config: Option<AclConfig>,
-    /// The last term in which this server, as the leader, found all built-in policies and tokens. It does not
-    /// create the initial management token again in that term, so that an operator can delete the token.
+    /// The last term in which this server, as the leader, found all built-in policies and tokens. This server
+    /// does not create the initial management token again in that term, so that an operator can delete the
+    /// token.
     initialized_term: Option<Term>,
     /// Time of the next check, and the index that must be applied before it. `None` while a check is in
     /// progress, and until this server first leads.
@@ -140,8 +141,8 @@ impl AclTasks {
         Some(AclCheck { epoch, config })
     }
 
-    /// Processes the result of a check, and returns the command to propose. If the command reaches the log,
-    /// the caller must call [`Self::record_proposed`].
+    /// Processes the result of an ACL check, and returns the command to propose. If the command reaches the
+    /// log, the caller must call [`Self::record_proposed`].
     pub(crate) fn finish_check(
         &mut self,
         due: Option<&DueAclCommand>,
@@ -175,7 +176,8 @@ impl AclTasks {
         Some(due.command.clone())
     }
 
-    /// Records that `due` was appended to the log at `index`. The next check runs as soon as it is applied.
+    /// Records that the ACL command in `due` was appended to the log at `index`. The next ACL check runs as
+    /// soon as that command is applied.
     pub(crate) fn record_proposed(&mut self, due: &DueAclCommand, index: LogIndex) {
         self.next_check = Some((Duration::ZERO, index));
         self.proposed_builtin = due.builtin;

@@ -323,8 +323,8 @@ impl Autopilot {
     }
 }
 
-/// Returns, for each key in `current`, the time since which it has been present: its time in `before`, or
-/// `now` if the key is new.
+/// Returns the time since which each key in `current` has been present. A key keeps its time from the map
+/// `before`. A new key gets the time `now`.
 fn track_since<K: Ord>(
     before: &BTreeMap<K, Duration>,
     current: impl Iterator<Item = K>,
@@ -388,8 +388,8 @@ pub(crate) fn plan_add_member(
     } else {
         if let Some(old) = predecessor(&server, membership, health, &last_contacts)? {
             plan.changes.push(MemberChange::Remove(RaftId(old.raft_id)));
-            // Bar the replaced server from rejoining: if it is still running, it could take its name back
-            // while the new server restarts.
+            // Bar the replaced server from rejoining. If the replaced server is still running, it could
+            // otherwise take the node name back while the new server restarts.
             plan.context.removed_by_operator.push(old.raft_id);
             // Deregister the replaced server's catalog node. Otherwise it would block the name, and the new
             // server's health would keep the old sessions alive.
@@ -418,8 +418,8 @@ pub(crate) fn plan_add_member(
     Ok(plan)
 }
 
-/// Returns the member that a new server replaces: an unreachable one with the same name or node ID, as after
-/// a wiped data directory. Rejects the join if that member is still alive.
+/// Returns the member that a new server replaces, as after a wiped data directory. That member has the same
+/// name or node ID and is unreachable. Rejects the join if the member is still alive.
 fn predecessor<'a>(
     new: &ServerRow,
     membership: &'a ClusterMembership,
@@ -465,8 +465,8 @@ fn noop_change(membership: &ClusterMembership, id: RaftId) -> MemberChange {
     }
 }
 
-/// Returns the membership record `current` updated with the name, addresses and version that the server
-/// itself reported, or `None` if nothing changed.
+/// Returns a copy of a membership record, updated with the name, addresses and version that the server itself
+/// reported. Returns `None` if the record is already up to date.
 pub fn updated_member(current: &ServerRow, reported: &ServerRow) -> Option<ServerRow> {
     let mut new = ServerRow {
         name: reported.name.clone(),

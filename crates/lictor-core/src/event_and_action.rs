@@ -43,18 +43,19 @@ pub enum Event {
     EnableAcls(AclConfig),
     /// The result of [`Action::CheckAcls`].
     AclsChecked(LeadershipEpoch, Option<Box<DueAclCommand>>),
-    /// The result of [`Action::PinSnapshot`]: the snapshot's ID, its last log position and its Raft
-    /// membership.
+    /// The state machine has been copied for a lagging follower, as [`Action::PinSnapshot`] requested. Holds
+    /// the Raft snapshot's ID, last log position and Raft membership.
     SnapshotPinned(u64, LogPosition, Membership),
     /// The follower has started to fetch the Raft snapshot with this ID.
     SnapshotFetchStarted(u64),
     /// The transfer of the Raft snapshot with this ID has ended; `true` means success. Also sent, with
     /// `false`, if [`Action::PinSnapshot`] fails.
     SnapshotFetchFinished(u64, bool),
-    /// The consistency check found that the local state differs from that of a quorum.
+    /// The consistency check found that the hash of this server's state machine differs from the hash that a
+    /// quorum of voters reported.
     StateMismatch,
-    /// The local state, which failed the consistency check, has been replaced with the state of another
-    /// server.
+    /// This server's state machine failed the consistency check and has now been replaced with a copy from
+    /// another server.
     Resynced,
     /// A request to transfer leadership to the given server, or to the most up-to-date voter if `None`.
     TransferLeadership(Option<RaftId>),
@@ -95,12 +96,13 @@ pub enum Action {
     CollectHealth(LeadershipEpoch),
     /// Call [`AclCheck::run`] with the published state, and send the event that it returns.
     CheckAcls(AclCheck),
-    /// After the work already queued for the apply stage, pin the state as a Raft snapshot with this ID for
-    /// this follower.
+    /// Retain a copy of the state machine in memory until this lagging follower has fetched it as the Raft
+    /// snapshot with this ID. The copy is taken after the work already queued for the apply stage.
     PinSnapshot(u64, RaftId),
-    /// Release the pinned Raft snapshot with this ID.
+    /// Free the Raft snapshot with this ID, which the leader retained in memory for a lagging follower.
     UnpinSnapshot(u64),
-    /// Stop applying entries, fetch the state from another server, then send [`Event::Resynced`].
+    /// Replace this server's state machine, because it failed the consistency check. Stop applying entries,
+    /// fetch a copy from another server, then send [`Event::Resynced`].
     Resync,
     /// Respond to [`Event::QueryHealth`].
     ReportHealth(HealthCallback, Box<ClusterHealth>),
@@ -124,7 +126,8 @@ pub struct StepContext<'a> {
     pub now: Duration,
     /// Whether the disk is too full to accept more entries.
     pub is_disk_full: bool,
-    /// Returns whether an API client of this server is waiting on the lock queue entry with the given index.
+    /// Returns whether this server has an open HTTP request waiting on the lock queue entry with the given
+    /// index.
     pub has_local_waiter: &'a dyn Fn(u64) -> bool,
 }
 

@@ -55,8 +55,8 @@ impl Timers {
         std::mem::replace(&mut *self.0.lock(), TimersInner { epoch, manager: None }).manager
     }
 
-    /// Returns the expiry commands that are due, if `may_propose` is set, and the next deadline. Never
-    /// blocks: if the manager is locked, the next deadline is in 1 ms.
+    /// Returns the expiry commands that are due, and the next deadline. Returns no commands unless
+    /// `may_propose` is set. Never blocks: if the session manager is locked, the next deadline is in 1 ms.
     pub(crate) fn due(
         &self,
         now: MonoTime,

@@ -47,4 +47,4 @@ pub use membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore};
 pub use server::Server;
-pub use storage::{BootstrapStore, CheckpointStore, CheckpointError, WriteSet};
+pub use storage::{BootstrapStore, CheckpointError, CheckpointStore, WriteSet};

@@ -111,8 +111,8 @@ impl MonitoredNodes {
                 state.node(&server.name)?,
             ))
         });
-        // Do not mark a former server's node as failed while it still has a TTL session: the session's owner
-        // has moved to this cluster and is renewing it.
+        // Do not mark a former server's node as failed while the node still has a TTL session. The session's
+        // owner has moved to this cluster and is renewing the session.
         let former = former_servers(state, membership)
             .filter(|node| {
                 !state

@@ -60,8 +60,8 @@ impl ClusterMembership {
         }
     }
 
-    /// Returns the membership of a server that has joined but has no state yet: it holds peer addresses and
-    /// an empty Raft configuration.
+    /// Returns the membership of a server that has joined but has not received the replicated state yet. The
+    /// result holds peer addresses and an empty Raft configuration.
     pub fn joining(servers: impl IntoIterator<Item = ServerRow>) -> Self {
         Self {
             servers: servers
@@ -136,8 +136,8 @@ impl ClusterMembership {
         self.version
     }
 
-    /// Checks that the server `name`, which supports cluster versions up to `version`, can take part in this
-    /// cluster.
+    /// Checks that a server can take part in this cluster. `name` is its node name, and `version` is the
+    /// highest cluster version that it supports.
     ///
     /// # Errors
     ///

@@ -78,8 +78,9 @@ impl ReadWatermark {
         self.acknowledged.lock().0.clone()
     }
 
-    /// Updates the members' acknowledged log positions in memory, without disk I/O. Returns whether they
-    /// newly show that server `me` has lost entries, which means that its data directory is stale.
+    /// Updates the members' acknowledged log positions in memory, without disk I/O. Returns `true` if the
+    /// positions newly show that this server (Raft ID `me`) has lost entries. Its data directory is then
+    /// stale.
     pub fn update_acknowledged(&self, acknowledged: &AckedPositions, me: RaftId) -> bool {
         let mut known = self.acknowledged.lock();
         let is_newly_stale = acknowledged.contains(me) && !known.0.contains(me);

@@ -1,7 +1,7 @@
 //! The server state machine: drives Raft and performs the leader's background work. The Raft thread owns it.
 //!
 //! ```text
-//! elected ── no-op applied ── ArmTimers ── TimersArmed ── serving ── deposed, quarantined or stopping: timers cleared
+//! elected ── no-op applied ── ArmTimers ── TimersArmed ── serving ── deposed, corrupt or stopping: no timers
 //!                                                           └─ timer due ── lease or ReadIndex ── expiry proposed
 //! ```
 
@@ -73,7 +73,8 @@ pub struct Server<R: LogReader> {
     epoch: LeadershipEpoch,
     leader_state: LeaderState,
     acl: AclTasks,
-    /// Whether the local state failed the consistency check and is being fetched from another server.
+    /// Whether this server's state machine failed the consistency check and is being replaced with a copy
+    /// from another server.
     is_resyncing: bool,
     stopping_since: Option<Duration>,
     batcher: ProposalBatcher,

@@ -1,5 +1,5 @@
-//! Tracks the Raft snapshots that the leader has pinned (retained in memory) for followers that are too far
-//! behind to catch up from the log. Each follower has at most one.
+//! Tracks the Raft snapshots that the leader retains in memory ("pins") for followers that are too far behind
+//! to catch up from the log. Each follower has at most one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,7 +40,8 @@ impl SnapshotPins {
             .and_modify(|(_, deadline)| *deadline = None);
     }
 
-    /// Releases a snapshot and returns its follower, or `None` if it was already released.
+    /// Stops tracking a Raft snapshot that the leader retained for a follower. Returns that follower, or
+    /// `None` if the snapshot was already released.
     pub(crate) fn unpin(&mut self, id: u64, actions: &mut Vec<Action>) -> Option<RaftId> {
         actions.push(Action::UnpinSnapshot(id));
         self.snapshots.remove(&id).map(|(to, _)| to)

@@ -20,7 +20,7 @@ pub struct WriteSet {
     pub writes: Vec<RowWrite>,
 }
 
-/// The reason why a checkpoint operation failed.
+/// The reason why an operation on a [`CheckpointStore`] failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum CheckpointError {
     /// The disk is full. No data is lost, because the Raft log still has the entries, and the call can be
@@ -32,8 +32,8 @@ pub enum CheckpointError {
     Failed(String),
 }
 
-/// Durable storage for the state machine. The rows of a [`WriteSet`] and its applied index become durable
-/// atomically.
+/// Stores the checkpoint, the on-disk copy of the state machine. The rows of a [`WriteSet`] and its applied
+/// index become durable atomically.
 pub trait CheckpointStore: Send + 'static {
     /// Writes a batch of row changes. It need not be durable until the next [`Self::flush`].
     ///

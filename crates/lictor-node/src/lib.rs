@@ -54,8 +54,8 @@ pub use client_agent::server_connection::UpstreamError;
 pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, Tunnel};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
-    AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointStore, CheckpointError, ClusterHealth,
-    ClusterMembership, ProposeError, ReadWatermark, WriteSet,
+    AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
+    ClusterHealth, ClusterMembership, ProposeError, ReadWatermark, WriteSet,
 };
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};

@@ -1,6 +1,6 @@
-//! Queues of API clients that wait for a lock, as seen from one server: `lock_attempt` follows one client's
-//! request, `waiters` counts this server's clients on each queue entry, and `waiter_report` reports them to
-//! the leader.
+//! Lock queues, as seen from one server. A queue entry is a replicated position in a lock's queue, and open
+//! HTTP requests wait on it. `lock_attempt` follows one such request. `waiters` counts this server's requests
+//! on each entry. `waiter_report` reports those entries to the leader, so that they do not expire.
 
 pub(crate) mod lock_attempt;
 pub(crate) mod waiter_report;
@@ -19,7 +19,8 @@ use crate::read::Reads;
 use crate::transport::Transport;
 use crate::write::Proposer;
 
-/// Tracks this server's lock waiters and, on the leader, those of all servers.
+/// Tracks this server's open HTTP requests that wait for a lock. On the leader, also processes the other
+/// servers' reports about their waiting requests.
 #[derive(Debug)]
 pub(crate) struct LockQueues {
     replica: Arc<Replica>,
@@ -45,8 +46,9 @@ impl LockQueues {
         })
     }
 
-    /// Removes an API client that stops waiting without the lock. The receiver yields whether the leader is
-    /// removing the lock queue entry, or is closed if other clients of this server still wait on it.
+    /// Records that an HTTP request stopped waiting on a lock queue entry without getting the lock. The
+    /// receiver yields whether the leader is removing the entry. The channel is closed instead if other
+    /// requests on this server still wait on the entry.
     pub(crate) fn leave_lock_queue(&self, index: u64) -> oneshot::Receiver<bool> {
         let (sender, receiver) = oneshot::channel();
         if let Some(joined) = self.waiters.remove_ungranted(index, sender) {
@@ -58,8 +60,9 @@ impl LockQueues {
         receiver
     }
 
-    /// Processes a server's report of its lock waiters. Returns the indexes of the lock queue entries to be
-    /// removed, or `None` if this server is not the leader.
+    /// Processes a server's report of the lock queue entries on which its HTTP requests are waiting or have
+    /// stopped waiting. Returns the indexes of the entries to be removed, or `None` if this server is not the
+    /// leader.
     pub(crate) fn handle_waiter_report(&self, from: RaftId, report: &WaiterReport) -> Option<Vec<u64>> {
         let waiting = report.waiting.iter().copied();
         self.replica
@@ -72,8 +75,9 @@ impl LockQueues {
         Some(removing)
     }
 
-    /// Records that all `count` API clients of `server` have stopped waiting on a lock queue entry. Returns
-    /// whether the entry will be removed, or `None` if this server is not the leader.
+    /// Records that all HTTP requests on one server have stopped waiting on a lock queue entry. `count` is
+    /// the number of those requests. Returns whether the entry will be removed, or `None` if this server is
+    /// not the leader.
     fn record_departure(&self, server: RaftId, index: u64, count: u64) -> Option<bool> {
         let is_removing = self
             .replica

@@ -103,8 +103,8 @@ impl<T> Mailbox<T> {
         queue.weight <= self.weight_limit
     }
 
-    /// Moves all queued items to `into`. Blocks until there is an item, the mailbox is closed, or `until` has
-    /// passed.
+    /// Moves all queued items to the vector `into`. Blocks until there is an item, the mailbox is closed, or
+    /// the deadline `until` has passed.
     pub(crate) fn drain(&self, into: &mut Vec<T>, until: Option<Instant>) -> DrainResult {
         debug_assert!(
             into.is_empty(),
@@ -133,7 +133,7 @@ impl<T> Mailbox<T> {
     }
 
     /// Spins until [`Self::drain`] would not block, yielding the CPU on each iteration. Returns `false` if
-    /// `until` passes first.
+    /// the deadline `until` passes first.
     pub(crate) fn poll_until(&self, until: Instant) -> bool {
         loop {
             if self.is_ready.load(Ordering::Relaxed) {

@@ -163,8 +163,8 @@ impl Members {
                 let text = "the last server of a cluster cannot leave it".to_owned();
                 return Err(ProposeError::Storage(text));
             }
-            // The leader cannot remove itself, so it transfers leadership and the caller retries on the next
-            // leader. If the transfer fails, the retry attempts it again.
+            // The leader cannot remove itself. It transfers leadership, and the caller retries the removal on
+            // the next leader. If the transfer fails, the retry starts another transfer.
             let _ = self.transfer_and_wait(RaftId(0)).await;
             return Err(ProposeError::NoLeader);
         }
@@ -327,8 +327,8 @@ impl Members {
             .await
     }
 
-    /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`, without waiting for
-    /// it. Does nothing if this server is not the leader.
+    /// Starts a leadership transfer and returns immediately. The target is the server in `to`, or the most
+    /// up-to-date voter if `to` is `None`. Does nothing if this server is not the leader.
     pub(crate) fn transfer_leadership(&self, to: Option<RaftId>) {
         self.replica.notify(Event::TransferLeadership(to));
     }

@@ -11,7 +11,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_core::{AclConfig, CheckpointStore, ClusterMembership, Event, ProposeError, Role, deregister_command};
+use lictor_core::{
+    AclConfig, CheckpointStore, ClusterMembership, Event, ProposeError, Role, deregister_command,
+};
 use lictor_peer::Peers;
 use lictor_proto::v1::{RemainingTtlRequest, RemainingTtlsMessage, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
@@ -111,9 +113,9 @@ impl Node {
         Ok(node)
     }
 
-    /// Attaches the peer transport, which `peers` builds from the handler for incoming messages. Call it
-    /// before [`Self::start`]. Also enables autopilot, consistency checks, lock waiter reports and WAN
-    /// probes.
+    /// Attaches the peer transport. The function `peers` builds the transport from the handler for incoming
+    /// messages. Call this method before [`Self::start`]. Also starts autopilot, consistency checks, WAN
+    /// probes and the reporting of waiting lock requests to the leader.
     pub fn connect(
         &self,
         bootstrapper: Arc<Bootstrapper>,
@@ -137,8 +139,8 @@ impl Node {
         }
     }
 
-    /// Starts the pipeline threads on an open log and checkpoint. A sole voter becomes leader immediately,
-    /// without an election timeout; use [`Self::read`] to wait for that.
+    /// Starts the pipeline threads on an open Raft log and checkpoint store. A sole voter becomes leader
+    /// immediately, without an election timeout; use [`Self::read`] to wait for that.
     ///
     /// # Errors
     ///
@@ -273,9 +275,9 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns [`ReadError::NoLeader`] if that takes longer than the RPC hold timeout,
-    /// [`ReadError::Resyncing`] if the server is still replacing a corrupt state by then, and
-    /// [`ReadError::Stopping`] during shutdown.
+    /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
+    /// during shutdown. Returns [`ReadError::Resyncing`] if this server failed the consistency check and has
+    /// not replaced its state machine before that timeout.
     pub async fn read(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
         self.subsystems().reads.read(consistency).await
     }

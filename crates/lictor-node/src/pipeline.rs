@@ -44,8 +44,8 @@ pub struct InitialState {
     pub state: State,
     /// Membership as of the last entry applied to `state`.
     pub membership: ClusterMembership,
-    /// Whether `state` was installed as a whole, as from a snapshot, instead of being built from this
-    /// server's log.
+    /// Whether the state machine was loaded as a whole, for example from a Raft snapshot, instead of being
+    /// built from this server's log.
     pub installed: bool,
     /// The highest log position served to readers before the restart.
     pub read_watermark: ReadWatermark,

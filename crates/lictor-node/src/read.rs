@@ -44,8 +44,8 @@ pub enum ReadError {
     /// No leader confirmed the read before the timeout.
     #[error("No cluster leader")]
     NoLeader,
-    /// The local state failed the consistency check and has not yet been replaced with another server's
-    /// state.
+    /// This server's state machine failed the consistency check and has not yet been replaced with a copy
+    /// from another server.
     #[error("this server is resyncing its state after a failed consistency check; retry on another server")]
     Resyncing,
     /// The server is shutting down.
@@ -82,10 +82,10 @@ impl Reads {
 
     /// Returns whether a read of the locally applied state is linearizable now, without a ReadIndex request.
     ///
-    /// That holds on a leader with a valid lease that has applied every entry that other members, including
-    /// learners, may have served. They learn of a commit only after the leader has published its commit
-    /// index. A server without peers need not wait for apply, because it acknowledges a write only after it
-    /// is visible to readers.
+    /// A local read is linearizable on a leader that has a valid lease and has applied every entry that other
+    /// members, including learners, may have served. Those members learn of a commit only after the leader
+    /// has published its commit index. A server without peers need not wait for apply, because it
+    /// acknowledges a write only after the write is visible to readers.
     pub(crate) fn can_serve_lease_read(&self) -> bool {
         let raft_status = &self.replica.raft_status;
         raft_status.is_serving()
@@ -155,9 +155,9 @@ impl Reads {
         }
     }
 
-    /// Waits until this server has applied every entry that it served before its restart or, if it never
-    /// served reads, has caught up with the leader. Otherwise stale reads would make existing data appear
-    /// deleted.
+    /// Waits until this server has applied every entry that it served before its restart. A server that never
+    /// served reads waits until it has caught up with the leader. Without this wait, stale reads would make
+    /// existing data appear deleted.
     async fn wait_for_stale_reads(&self) -> Result<(), ReadError> {
         if let Some(index) = self.replica.raft_status.stale_reads_from() {
             return Ok(self.replica.raft_status.wait_applied(index).await?);

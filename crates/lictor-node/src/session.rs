@@ -75,8 +75,8 @@ impl Sessions {
                 Ok(true)
             }
             RenewOutcome::Expiring => {
-                // The session's expiry cannot be written to the Raft log while the disk is full, which may
-                // last indefinitely, so fail now instead of waiting for it.
+                // Fail now instead of waiting for the session to expire. The expiry cannot be written to the
+                // Raft log while the disk is full, and the disk may stay full indefinitely.
                 self.replica.raft_status.check_disk()?;
                 match tokio::time::timeout(RPC_HOLD_TIMEOUT, self.wait_for_expiry(id)).await {
                     Ok(ended) => ended.map(|()| false),

@@ -1,4 +1,5 @@
-//! Consistency check: compares the state hashes of all servers and resyncs any server whose state differs.
+//! Consistency check: compares the hashes of all servers' state machines. A server whose hash differs from
+//! the majority's replaces its state machine with a copy from another server (a "resync").
 //!
 //! ```text
 //! leader: proposes ComputeStateHash ──log──> every server hashes its state as of that entry, in the background
@@ -10,8 +11,9 @@
 //! does not delay the apply stage and uses little CPU. A resync leaves the Raft log untouched: the server
 //! still has every entry that it acknowledged, and only the state derived from the entries was wrong.
 //!
-//! The majority decides, not the leader. Otherwise a leader with a corrupt state would spread it to all
-//! servers. If there is no majority, the leader only logs an error.
+//! The hash that a majority of voters reports counts as correct, even if the leader's hash differs. Otherwise
+//! a leader would spread its own corrupt data to all servers. If no hash has a majority, the leader only logs
+//! an error.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -48,7 +50,7 @@ const SLEEP_FACTOR: u32 = 4;
 /// Delay before retrying when no server provided its state.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// SHA-256 hash of a state.
+/// SHA-256 hash of the contents of a server's state machine.
 type StateHash = [u8; 32];
 
 /// The hash of this server's state as of one log entry.
@@ -75,7 +77,8 @@ struct HasherStatus {
 pub struct ConsistencyReport {
     /// Log index as of which the states were compared.
     pub index: LogIndex,
-    /// Servers whose state differs from that of a quorum of voters. They were asked to resync.
+    /// Servers whose state hash differs from that of a quorum of voters. Each was asked to replace its state
+    /// machine with a copy from another server.
     pub differing: Vec<RaftId>,
     /// Time that this server took to compute its state hash.
     pub duration: Duration,
@@ -96,8 +99,8 @@ impl StateHasher {
     }
 
     /// Waits until no state hash is being computed and returns the latest one. The apply stage starts hashing
-    /// before it reports the `ComputeStateHash` entry as applied, so a caller that waited for that entry gets
-    /// its hash.
+    /// before reporting the `ComputeStateHash` entry as applied. A caller that waited for that entry
+    /// therefore gets the hash as of that entry.
     async fn wait_for_hash(&self) -> Option<ComputedHash> {
         let mut latest = self.0.subscribe();
         let idle = latest.wait_for(|latest| !latest.is_busy);
@@ -152,7 +155,8 @@ pub(crate) async fn run_consistency_checks(weak: Weak<ConsistencyChecker>) {
     }
 }
 
-/// Runs consistency checks on the leader, and resyncs this server's state if it fails one.
+/// Runs consistency checks on the leader. If this server fails a check, replaces its state machine with a
+/// copy from another server.
 #[derive(Debug)]
 pub(crate) struct ConsistencyChecker {
     replica: Arc<Replica>,
@@ -215,8 +219,9 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Runs a consistency check: compares the state hashes of all servers, and asks each server that differs
-    /// from a quorum of voters to resync. The leader also does this automatically, at most once a minute.
+    /// Runs a consistency check, which compares the state hashes of all servers. A server whose hash differs
+    /// from that of a quorum of voters is asked to replace its state machine with a copy from another server.
+    /// The leader also runs the check automatically, at most once a minute.
     pub(crate) async fn check_consistency(&self) -> Result<ConsistencyReport, ProposeError> {
         if !self.replica.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
@@ -282,7 +287,8 @@ impl ConsistencyChecker {
             .ok()
     }
 
-    /// Notifies the `differing` servers that their state hash does not match the quorum's.
+    /// Notifies each listed server that its state hash does not match the hash that a quorum of voters
+    /// reported.
     async fn notify_mismatch(&self, index: LogIndex, hash: StateHash, differing: &[RaftId]) {
         for &server in differing {
             tracing::error!(
@@ -346,8 +352,8 @@ impl ConsistencyChecker {
         Bytes::new()
     }
 
-    /// Stops serving reads and starts to fetch another server's state if the local state hash at the given
-    /// log index differs from the quorum's.
+    /// Compares the local state hash at the given log index with the quorum's hash. If they differ, stops
+    /// serving reads and starts to fetch a copy of the state machine from another server.
     fn resync_on_mismatch(&self, mismatch: &StateHashRequest) {
         let last = self.hasher.last();
         let is_mismatch = last
@@ -363,14 +369,15 @@ impl ConsistencyChecker {
         self.replica.notify(Event::StateMismatch);
     }
 
-    /// Fetches a replacement state from any other server and delivers it to the apply stage. `paused_at` yields
-    /// the index at which the apply stage paused. Runs on the transport's runtime.
+    /// Fetches a copy of the state machine from any other server, and passes it to the apply stage to replace
+    /// the corrupt local one. `paused_at` yields the index at which the apply stage paused. Runs on the
+    /// transport's runtime.
     pub(crate) async fn resync(
         self: Arc<Self>,
         paused_at: oneshot::Receiver<LogIndex>,
         deliver: impl FnOnce(Box<State>) -> bool + Send,
     ) {
-        // The apply stage drops the sender only during shutdown, when no resync is needed.
+        // The apply stage drops the sender only during shutdown. The state machine then need not be replaced.
         let Ok(min_index) = paused_at.await else { return };
         while !self.replica.raft_status.is_stopping() {
             if let Some(state) = self.transport.fetch_state_from_any(min_index).await {
@@ -383,8 +390,8 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Sends this server's whole state to a server whose own state failed the consistency check or is missing
-    /// a restore.
+    /// Sends a copy of this server's state machine to another server. That server either failed the
+    /// consistency check or cannot obtain the snapshot file for a restore.
     pub(crate) async fn send_state(self: Arc<Self>, to: RaftId, head: Bytes, stream: BulkStream) {
         let Ok(request) = StateHashRequest::decode(head) else {
             return;
@@ -392,7 +399,8 @@ impl ConsistencyChecker {
         let min_index = LogIndex(request.min_index);
         let applied =
             tokio::time::timeout(CHECK_TIMEOUT, self.replica.raft_status.wait_applied(min_index)).await;
-        // Closing the stream signals to the peer that no suitable state is available.
+        // Closing the stream signals to the peer that this server cannot supply a suitable copy of the state
+        // machine.
         if !matches!(applied, Ok(Ok(()))) || self.replica.raft_status.is_quarantined() {
             return;
         }

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use lictor_node::{
-    CheckpointStore, CheckpointError, Consistency, Identity, InitialState, Node, NodeOptions, ProposeError, Topic,
-    WriteSet,
+    CheckpointError, CheckpointStore, Consistency, Identity, InitialState, Node, NodeOptions, ProposeError,
+    Topic, WriteSet,
 };
 use lictor_proto::v1::{KvLock, KvSet, NodeRow, Register, SessionCreate, SessionRow};
 use lictor_proto::{Command, LogIndex, RaftId, SessionId};
@@ -31,7 +31,7 @@ fn node() -> Node {
     Node::in_memory(identity()).unwrap()
 }
 
-/// A checkpoint on a full disk.
+/// A checkpoint store on a full disk.
 struct FullDisk {
     /// Whether writes still succeed, as on a disk that is only nearly full.
     accepts_writes: bool,

@@ -10,7 +10,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use lictor_node::{
-    CheckpointStore, CheckpointError, Consistency, Identity, InitialState, MemCheckpoint, Node, NodeOptions,
+    CheckpointError, CheckpointStore, Consistency, Identity, InitialState, MemCheckpoint, Node, NodeOptions,
     RestoreError, SnapshotUpload, Topic, WriteSet,
 };
 use lictor_proto::v1::{
@@ -241,7 +241,7 @@ async fn lock(node: &Node, id: SessionId) -> bool {
     matches!(node.propose(Command::KvLock(lock)).await, Ok(Outcome::Bool(true)))
 }
 
-/// A checkpoint whose `install` blocks until the test releases it.
+/// A checkpoint store whose `install` blocks until the test releases it.
 struct BlockingCheckpoint {
     inner: MemCheckpoint,
     reached: mpsc::Sender<()>,

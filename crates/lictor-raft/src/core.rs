@@ -114,7 +114,7 @@ pub struct Core<R: LogReader> {
     log_size: LogSizeTracker,
     /// Whether the disk has no free space for entries from the leader.
     disk_full: bool,
-    /// Log index of the latest user-requested snapshot restore whose state is durable on this member.
+    /// Log index of the latest user-requested snapshot restore whose restored data is durable on this member.
     restored: LogIndex,
     /// Tasks sent to the log thread and not yet reported as persisted, oldest first.
     pending_writes: VecDeque<PendingWrite>,

@@ -178,9 +178,9 @@ pub enum Output {
         /// The exclusive deadline, or `None` if there is no lease. `u64::MAX` for a sole voter.
         until: Option<MonoTime>,
     },
-    /// A follower needs entries that were compacted. Pin a view of the state and respond with
-    /// [`Input::SnapshotReady`], or with [`Input::SnapshotSent`] and `ok: false`. The request is not repeated
-    /// before that.
+    /// A follower needs entries that were compacted. Retain a copy of the state machine as that follower's
+    /// Raft snapshot, and respond with [`Input::SnapshotReady`], or with [`Input::SnapshotSent`] and `ok:
+    /// false`. The request is not repeated before that.
     WantSnapshot {
         /// The follower that needs the snapshot.
         to: RaftId,

@@ -1,13 +1,14 @@
 //! Groups the expiry times of tombstones and empty lock queues into time buckets, so that one Raft log entry
-//! can delete all of them up to a Consul index.
+//! can delete all of them up to a Consul index (the index that clients see: the log index, plus an offset
+//! after a restore).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_proto::{ConsulIndex, MonoTime};
 
-/// Time buckets of pending deletions. Each bucket, keyed by its expiry time, holds the highest Consul index
-/// that may be deleted then.
+/// Time buckets of pending deletions. Each bucket, keyed by its expiry time, holds the highest client-visible
+/// index that may be deleted then.
 #[derive(Debug)]
 pub(crate) struct ExpiryBuckets {
     ttl_ms: u64,

@@ -118,8 +118,9 @@ impl QueueLeases {
         }
     }
 
-    /// Records that all requests that waited on lock queue entry `index` through `server`, `callers` in
-    /// total, have left without the lock. Returns `true` if no request on any server remains.
+    /// Records that all HTTP requests on one server have stopped waiting on a lock queue entry without
+    /// getting the lock. `callers` is the number of those requests. Returns `true` if no request on any
+    /// server remains.
     pub(crate) fn record_departures(
         &mut self,
         server: RaftId,

@@ -27,8 +27,8 @@ pub struct InitialTimers {
     /// The lease (TTL period) of every holder and waiter of a fair lock (FIFO lock with a TTL), and of every
     /// waiter for a KV lock.
     pub queues: Vec<QueueLease>,
-    /// The highest Consul index at which the last holder or waiter left a fair lock (FIFO lock with a TTL).
-    /// Such unused locks are deleted after a delay.
+    /// The highest client-visible index at which the last holder or waiter left a fair lock (FIFO lock with a
+    /// TTL). Such unused locks are deleted after a delay.
     pub empty_queue: Option<ConsulIndex>,
     /// The client-visible (Consul) index at which the state was read.
     pub index: ConsulIndex,
@@ -165,14 +165,14 @@ impl SessionManager {
         self.empty_queues.add(index, now);
     }
 
-    /// Restarts the expiry timers of the given lock waiters, because a server has reported that their clients
-    /// are still waiting.
+    /// Restarts the expiry timers of the given lock queue entries, because a server has reported that open
+    /// HTTP requests are still waiting on them.
     pub fn renew_waiters(&mut self, indexes: impl IntoIterator<Item = u64>, now: MonoTime) {
         self.queues.renew_waiters(indexes, now);
     }
 
-    /// Records that all requests that waited on lock queue entry `index` through `server`, `callers` in
-    /// total, have left without acquiring the lock.
+    /// Records that all HTTP requests on one server have stopped waiting on a lock queue entry without
+    /// getting the lock. `callers` is the number of those requests.
     ///
     /// Returns `true` if no request on any server remains, so that [`Self::expired_queue_entries`] returns
     /// the entry for eviction.
@@ -246,8 +246,8 @@ impl SessionManager {
         self.queues.expired(now, max, has_local_waiter)
     }
 
-    /// Returns the Consul index up to which fair locks (FIFO locks with a TTL) that have no holder or waiter
-    /// should now be deleted. Each index is returned only once.
+    /// Returns the client-visible index up to which fair locks (FIFO locks with a TTL) that have no holder or
+    /// waiter should now be deleted. Each index is returned only once.
     pub fn expired_empty_queues(&mut self, now: MonoTime) -> Option<ConsulIndex> {
         self.empty_queues.take_expired(now)
     }

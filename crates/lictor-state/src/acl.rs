@@ -53,8 +53,8 @@ impl AclTables {
 }
 
 impl State {
-    /// Returns whether any ACL object exists. If so, older builds (cluster version below 2) cannot read this
-    /// state.
+    /// Returns whether any ACL object exists. If so, builds that predate ACL support (cluster version below
+    /// 2) cannot read this state machine.
     pub fn has_acl(&self) -> bool {
         !self.acl.is_empty()
     }

@@ -36,8 +36,8 @@ use separator_keys::{Separators, shortest_separator};
 pub(crate) trait Row: Clone {
     /// Returns the key by which the row is ordered and looked up.
     fn key(&self) -> &[u8];
-    /// Returns the Consul index of the row's last change, or 0 if the table does not need it. The tree tracks
-    /// the highest such index in each subtree.
+    /// Returns the client-visible index of the row's last change, or 0 if the table does not need it. The
+    /// tree tracks the highest such index in each subtree.
     fn index(&self) -> u64;
 }
 
@@ -137,8 +137,8 @@ impl<R: Row> Tree<R> {
         removed
     }
 
-    /// Returns the highest Consul index among the rows whose key starts with `prefix`, or 0 if there are
-    /// none.
+    /// Returns the highest client-visible index among the rows whose key starts with `prefix`, or 0 if there
+    /// are none.
     pub(crate) fn max_index_under(&self, prefix: &[u8]) -> u64 {
         let Some(root) = &self.root else { return 0 };
         root.max_index_in(prefix, prefix_end(prefix).as_deref(), 0)

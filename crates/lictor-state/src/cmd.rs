@@ -25,8 +25,8 @@ use crate::{
 
 pub(crate) use txn::{txn_first_oversized_read, txn_read};
 
-/// The context for applying one command: the state, the Consul index assigned to all of the command's writes,
-/// and the buffer that collects its side effects.
+/// The context for applying one command: the state, the client-visible index assigned to all of the command's
+/// writes, and the buffer that collects its side effects.
 pub(crate) struct Apply<'a> {
     state: &'a mut State,
     index: u64,

@@ -130,7 +130,7 @@ pub enum Effect {
     LockDelaySet {
         /// The key that cannot be acquired.
         key: Bytes,
-        /// The Consul index at which the lock-delay was set.
+        /// The client-visible index at which the lock-delay was set.
         set_index: u64,
         /// The duration in milliseconds, already capped at the maximum.
         delay_ms: u64,
@@ -139,14 +139,14 @@ pub enum Effect {
     LockDelayRemoved {
         /// The key that had the lock-delay.
         key: Bytes,
-        /// The Consul index at which the removed lock-delay was set.
+        /// The client-visible index at which the removed lock-delay was set.
         set_index: u64,
     },
     /// A TTL was set on a key.
     KvTtlSet {
         /// The key to delete when the TTL expires.
         key: Bytes,
-        /// The Consul index at which the TTL was set.
+        /// The client-visible index at which the TTL was set.
         set_index: u64,
         /// The TTL in milliseconds.
         ttl_ms: u64,
@@ -155,19 +155,20 @@ pub enum Effect {
     KvTtlRemoved {
         /// The key that had the TTL.
         key: Bytes,
-        /// The Consul index at which the removed TTL was set.
+        /// The client-visible index at which the removed TTL was set.
         set_index: u64,
     },
     /// A tombstone was written and must be reaped later.
     Tombstone {
-        /// The Consul index of the tombstone.
+        /// The client-visible index of the tombstone.
         index: u64,
     },
     /// The TTL of a lock queue entry started or restarted.
     QueueLease(QueueLease),
     /// An entry was removed from the wait queue of a KV lock or of a fair lock (etcd-style FIFO lock).
     QueueEntryRemoved {
-        /// The Consul index at which the removed lock queue entry had been added, which identifies it.
+        /// The client-visible index at which the removed lock queue entry had been added, which identifies
+        /// it.
         index: u64,
     },
     /// A KV lock was granted to a request that asked to be queued if the lock was held.
@@ -183,7 +184,7 @@ pub enum Effect {
     /// The queue of a fair lock (etcd-style FIFO lock) became empty, so the lock may be garbage collected
     /// later.
     FairLockIdle {
-        /// The Consul index at which the lock's queue became empty.
+        /// The client-visible index at which the lock's queue became empty.
         index: u64,
     },
 }

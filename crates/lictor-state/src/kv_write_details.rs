@@ -43,7 +43,7 @@ pub enum RefusalReason {
     },
     /// The lock is free, but other sessions are already queued for it.
     Queued {
-        /// The number of waiters.
+        /// The number of entries in the key's lock queue.
         waiting: u64,
     },
 }

@@ -30,8 +30,9 @@
 //! assert!(before.kv_get(b"a/b").is_none());
 //! ```
 //!
-//! All writes of a command share one *Consul index*, which is the command's log index plus the index offset.
-//! A command that changes no data only advances the applied index.
+//! All writes of a command share one *Consul index*, the index that clients see. It is the command's log
+//! index plus an offset, which a snapshot restore or a migration can raise. A command that changes no data
+//! only advances the applied index.
 
 mod acl;
 mod btree;
@@ -92,8 +93,8 @@ pub struct State {
     /// The log index at which a snapshot last replaced the entire state; 0 if that has not happened since the
     /// process started.
     replaced_at: LogIndex,
-    /// The Consul index of the last snapshot restore; 0 if there was none. Indexes from before the restore do
-    /// not describe the current rows.
+    /// The client-visible index of the last snapshot restore; 0 if there was none. Indexes from before the
+    /// restore do not describe the current rows.
     restored_at: u64,
     /// The minimum session TTL in milliseconds, as last replicated by a leader; 0 if it has never been set.
     session_ttl_min_ms: u64,

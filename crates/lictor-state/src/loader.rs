@@ -9,7 +9,7 @@ use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::Stored as _;
 use crate::{CodecError, State, Table, TableRow};
 
-/// The error returned when rows cannot be loaded into a state.
+/// The error returned when rows cannot be loaded into the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {

@@ -93,17 +93,17 @@ impl IndexedTable<LockWaiterRow> {
 pub enum QueueOutcome {
     /// The lock was granted to this request.
     Granted {
-        /// The Consul index at which the lock queue entry was added, which identifies the entry.
+        /// The client-visible index at which the lock queue entry was added, which identifies the entry.
         index: u64,
     },
     /// A queue entry with the same value as the request already held the lock, and its TTL was restarted.
     AlreadyHeld {
-        /// The Consul index at which the lock queue entry was added, which identifies the entry.
+        /// The client-visible index at which the lock queue entry was added, which identifies the entry.
         index: u64,
     },
     /// The request is waiting in the queue.
     Waiting {
-        /// The Consul index at which the lock queue entry was added, which identifies the entry.
+        /// The client-visible index at which the lock queue entry was added, which identifies the entry.
         index: u64,
     },
     /// The lock is not available and the request did not want to wait, so no entry was added.
@@ -118,13 +118,14 @@ pub enum QueueOutcome {
     ValueTaken,
 }
 
-/// The lease (current TTL period) of a lock queue entry, from which the leader sets the entry's expiry timer.
-/// It is reported when the entry is added, shared by another request, renewed or granted the lock.
+/// The lease (current TTL period) of a lock queue entry. The leader sets the entry's expiry timer from the
+/// lease. Apply reports the lease when the entry is added, shared by another HTTP request, renewed or granted
+/// the lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueLease {
     /// The name of the lock: the key for a KV lock, or the name of a fair lock (etcd-style FIFO lock).
     pub name: Bytes,
-    /// The Consul index at which the lock queue entry was added, which identifies the entry.
+    /// The client-visible index at which the lock queue entry was added, which identifies the entry.
     pub index: u64,
     /// The sequence number of this TTL period. It increases whenever the entry is granted the lock or
     /// renewed, so that the expiry of an earlier period is ignored.
@@ -150,8 +151,8 @@ impl QueueLease {
         }
     }
 
-    /// Returns the lease (TTL period) of a waiter in the queue for a KV lock. A waiter belongs to exactly one
-    /// request, lasts while that request waits, and leaves the queue when it gets the lock.
+    /// Returns the lease (TTL period) of an entry in the queue for a KV lock. Exactly one HTTP request waits
+    /// on such an entry. The entry is removed when that request stops waiting or gets the lock.
     pub fn from_waiter(row: &LockWaiterRow) -> Self {
         Self {
             name: row.key.clone(),

@@ -16,7 +16,7 @@ use crate::indexed_table::IndexedTable;
 /// The highest index that a restored snapshot may contain. It leaves ample headroom before `u64` overflows.
 pub const RESTORE_INDEX_MAX: u64 = 1 << 60;
 
-/// The reason why a state that was loaded from a snapshot file cannot be restored.
+/// The reason why the data in a snapshot file cannot be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRestoreState {
     /// An index is above [`RESTORE_INDEX_MAX`].
@@ -88,7 +88,7 @@ impl State {
         self.replaced_at
     }
 
-    /// Returns the highest Consul index anywhere in the state.
+    /// Returns the highest client-visible index anywhere in the state.
     pub fn newest_index(&self) -> u64 {
         let all = &self.indexes;
         let tables = [
@@ -115,7 +115,7 @@ impl State {
         tables.into_iter().chain(rows).fold(applied, u64::max)
     }
 
-    /// Checks that a state loaded from an untrusted snapshot file is safe to restore.
+    /// Checks that the data loaded from an untrusted snapshot file is safe to restore.
     ///
     /// # Errors
     ///

@@ -230,8 +230,8 @@ impl Row for KvRow {
     }
 }
 
-/// A key paired with a Consul index, used for tombstones and secondary indexes. Cloning only increments a
-/// reference count.
+/// A key paired with a client-visible index, used for tombstones and secondary indexes. Cloning only
+/// increments a reference count.
 #[derive(Debug, Clone)]
 pub struct IndexedKey(ThinArc<u64, u8>);
 
@@ -246,7 +246,7 @@ impl IndexedKey {
         &self.0.slice
     }
 
-    /// Returns the Consul index associated with the key, such as the index of its deletion.
+    /// Returns the client-visible index associated with the key, such as the index of its deletion.
     pub fn index(&self) -> u64 {
         self.0.header.header
     }

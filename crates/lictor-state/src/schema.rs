@@ -77,9 +77,9 @@ macro_rules! tables {
                 }
             }
 
-            /// Returns whether every build knows this table, including the oldest (cluster version 0). Other
-            /// tables are created on disk only when their first row is written, so that older builds can open
-            /// a data directory that does not use them.
+            /// Returns whether every build knows this table, including builds that predate cluster versions
+            /// (and count as version 0). Other tables are created on disk only when their first row is
+            /// written, so that older builds can open a data directory that does not use them.
             pub fn is_baseline(self) -> bool {
                 self.format() <= BASELINE_FORMAT
             }

@@ -34,10 +34,10 @@ use crate::{LoadError, Table};
 /// The newest snapshot format that this build reads and writes.
 ///
 /// Older formats can also be read. Format 2 added fair locks, prepared queries and key TTLs, format 3 added
-/// KV lock queues, and format 4 added ACLs. A state without ACL objects is written as format 3, so that older
-/// builds can read it.
+/// KV lock queues, and format 4 added ACLs. A state machine without ACL objects is written as format 3, so
+/// that builds without ACL support can read it.
 pub const FORMAT: u32 = 4;
-/// The snapshot format of builds that only support cluster version 0.
+/// The snapshot format of builds that predate cluster versions (and count as version 0).
 pub(crate) const BASELINE_FORMAT: u32 = 3;
 
 /// The magic bytes at the start of a snapshot stream.
@@ -104,7 +104,7 @@ pub enum SnapshotError {
         /// The limit on the uncompressed size.
         limit_bytes: u64,
     },
-    /// The rows could not be loaded into a state.
+    /// The rows could not be loaded into the state machine.
     #[error("the snapshot is corrupt: {0}")]
     Rows(#[from] LoadError),
 }

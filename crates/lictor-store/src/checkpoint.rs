@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use lictor_core::{CheckpointStore, CheckpointError, WriteSet};
+use lictor_core::{CheckpointError, CheckpointStore, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_state::{RowWrite, State, Table, TableRow, prefix_end};
@@ -34,7 +34,8 @@ type Db = DBWithThreadMode<MultiThreaded>;
 /// The size of each write batch when a complete state is installed.
 const INSTALL_BATCH_BYTES: usize = 1 << 20;
 
-/// The checkpoint of the state in RocksDB. The checkpoint thread owns it.
+/// The checkpoint store: keeps the on-disk copy of the state machine in RocksDB. The checkpoint thread owns
+/// this store.
 pub struct StateStore {
     db: Db,
     /// The path of the initial checkpoint directory, from which later directory names are derived. See
@@ -60,7 +61,7 @@ pub struct OpenedState {
 }
 
 impl StateStore {
-    /// Opens or creates the checkpoint and loads the state.
+    /// Opens or creates the checkpoint store and loads the state.
     ///
     /// # Errors
     ///

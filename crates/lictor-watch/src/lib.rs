@@ -18,8 +18,8 @@
 //!
 //! # Correctness
 //!
-//! A query registers (R) and then reads the published state (V). The apply thread publishes a state (P) and
-//! then searches the tables (S). R and S lock the same table, so one of them happens first.
+//! A query registers (R) and then reads the published state (V). The apply thread publishes the new state (P)
+//! and then searches the tables (S). R and S lock the same table, so one of them happens first.
 //!
 //! * R before S: S finds the waiter and signals it, or defers the whole span to the watch thread, which
 //!   searches it later (`many_waiters_are_woken_by_the_watch_thread`). Only its owner can remove a waiter

@@ -34,7 +34,7 @@ pub enum WatchParamsError {
     /// The named parameter is required for the watch type.
     #[error("Must specify a single {0} to watch")]
     MissingParameter(&'static str),
-    /// A watch of checks selects both a service and a state.
+    /// A watch of checks selects both a service and a health status.
     #[error("Cannot specify service and state")]
     ServiceAndState,
     /// The watch type exists in Consul's API, but is not supported here.

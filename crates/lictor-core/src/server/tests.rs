@@ -33,7 +33,7 @@ fn row(raft_id: u64) -> ServerRow {
     }
 }
 
-/// Returns a state with `sessions` sessions that expire 2 s after the election.
+/// Returns a state machine with the given number of sessions. They expire 2 s after the election.
 fn state(sessions: u128) -> State {
     let (mut state, mut effects) = (State::default(), Effects::default());
     let node = Some(NodeRow {

@@ -1,5 +1,5 @@
-//! [`RequestContext`], the parsed request that handlers receive. It owns its data, so a blocking query
-//! does not pin hyper's read buffer.
+//! [`RequestContext`], the parsed request that handlers receive. It owns its data, so a blocking query does
+//! not keep hyper's read buffer allocated.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,8 +10,8 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 
-/// Waits for the outcome of a lock attempt. Removes the waiter from the queue if `until` passes or the token
-/// loses write permission.
+/// Waits for the outcome of a lock attempt. The request leaves the lock queue if the deadline `until` passes
+/// or the token loses write permission.
 pub(super) async fn wait_for_lock<E>(
     ctx: &RequestContext,
     mut attempt: LockAttempt,

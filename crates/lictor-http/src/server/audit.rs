@@ -98,8 +98,8 @@ fn is_denied(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-/// The raw request fields that an audit entry needs. Must not be held while the request waits, because it
-/// pins hyper's read buffer.
+/// The raw request fields that an audit entry needs. Must not be held while the request waits, because the
+/// fields keep hyper's read buffer allocated.
 struct RequestSummary {
     method: Method,
     uri: Uri,

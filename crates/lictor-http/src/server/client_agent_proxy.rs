@@ -57,11 +57,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a forwarded request may still wait for its response from the previous server after the client
 /// agent has switched to another one.
 const OLD_SERVER_GRACE: Duration = Duration::from_millis(500);
-/// After a forwarded write has been pending for this long, a half-close by its client is treated as a
-/// disconnect. Before that, the half-close may only mark the end of the request.
+/// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
+/// counts as a disconnect only after a forwarded write has been pending for this long.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
-/// Largest request body for which a forwarded write counts as [`RequestClass::Small`] and uses that class's
-/// connections.
+/// Largest request body for which a forwarded write counts as [`RequestClass::Small`]. Such writes use the
+/// pooled connections for small requests.
 const SMALL_MAX_BYTES: u64 = 64 * 1024;
 
 /// Forwards a client agent's requests to its upstream server.
@@ -139,9 +139,9 @@ impl Upstream {
         }
     }
 
-    /// Forwards a request to the upstream server and returns its response. Writes, coalesced reads and other
-    /// reads each get their own boxed future, so that the future of a blocking query, of which there can be
-    /// thousands, stays small.
+    /// Forwards a request to the upstream server and returns the response. Writes, coalesced reads and other
+    /// reads each get their own boxed future. This keeps the future of a blocking query small, because
+    /// thousands of blocking queries can be open at once.
     pub(crate) fn forward(
         self: &Arc<Self>,
         api: &Arc<ApiState>,
@@ -323,8 +323,8 @@ impl Upstream {
         };
         let response = permit.send_read(request.to_request()).map_err(conn_error)?;
         if class == RequestClass::Blocking {
-            // A blocking query need not watch for the agent switching servers: the pool closes its connection
-            // shortly after a switch, which fails the request and causes a retry.
+            // A blocking query need not detect that the agent has switched servers. The pool closes the
+            // query's connection shortly after a switch. The request then fails and is retried.
             return response.await.map_err(conn_error);
         }
         let server_changed = Box::pin(self.node.upstream_changed(server));
@@ -343,8 +343,7 @@ fn box_body(response: Response<UpstreamBody>) -> Response<Body> {
     response.map(|body| Body::Forwarded(body.boxed_unsync()))
 }
 
-/// Classifies a request as small, large or blocking, which determines the pooled connections that it is
-/// forwarded on.
+/// Classifies a request as small, large or blocking. Each class is forwarded on its own pooled connections.
 fn classify(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
     if conn::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
         return RequestClass::Blocking;

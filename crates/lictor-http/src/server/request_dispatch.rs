@@ -288,7 +288,7 @@ fn dispatch(
         return api_response(api, reply, parts.headers);
     }
     let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent());
-    // The handler must not retain `parts`, because they pin hyper's read buffer.
+    // The handler must not retain `parts`, because they keep hyper's read buffer allocated.
     start_handler(route, ctx, is_stream.then_some(&parts.headers), timing)
 }
 

@@ -174,7 +174,8 @@ impl Handler for RejectAllHandler {
 }
 
 impl Upstream {
-    /// Creates the connection of an agent that registers `me` through the servers at `contacts`.
+    /// Creates a client agent's connection to the cluster. `me` is the agent's own catalog registration, and
+    /// `contacts` are the addresses of the servers to try.
     pub(crate) fn new(
         replica: &Arc<Replica>,
         broadcasts: &Arc<Broadcasts>,
@@ -223,15 +224,17 @@ impl Upstream {
         self.peers.key_epoch()
     }
 
-    /// Waits until this client agent's upstream server is no longer `known`.
+    /// Waits until this client agent disconnects from the server whose Raft ID is passed as `known`. Returns
+    /// immediately if that server is not the current upstream server.
     pub(crate) async fn server_changed(&self, known: RaftId) {
         let mut current = self.current.subscribe();
         // The wait fails only if the sender was dropped together with the `Node`.
         let _ = current.wait_for(|current| *current != Some(known)).await;
     }
 
-    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID. If
-    /// there is no upstream server, waits for one, unless no server was ever known.
+    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID.
+    /// Waits if the agent currently has no upstream server. Fails without waiting if the agent has never
+    /// known a server.
     pub(crate) async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
         let wait = if self.servers.lock().is_empty() {
             Duration::ZERO
@@ -584,7 +587,7 @@ impl Upstream {
     }
 }
 
-/// Builds a state that contains one node with its services and checks.
+/// Builds a client agent's local state machine, which contains one node with its services and checks.
 fn state_from_rows(rows: NodeRows, applied: LogIndex) -> State {
     let mut state = State::default();
     state.apply_empty(applied, Term(0));

@@ -2,10 +2,10 @@
 //! server.
 //!
 //! A client agent sends a heartbeat to its upstream server every second ([`rpc_kind::AGENT_HEARTBEAT`]). That
-//! server relays it to the leader, which alone decides on liveness. After ten seconds without a heartbeat,
-//! the leader sets the agent's `serfHealth` check to critical, which invalidates the node's sessions. A new
-//! leader gives every agent the full ten seconds. All other data about an agent is stored in its catalog
-//! node.
+//! server relays the heartbeat to the leader. Only the leader decides whether an agent is alive. After ten
+//! seconds without a heartbeat, the leader sets the agent's `serfHealth` check to critical, which invalidates
+//! the node's sessions. A new leader gives every agent the full ten seconds. All other data about an agent is
+//! stored in its catalog node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;

@@ -6,10 +6,10 @@
 //!              │ LockAttempt: registered with the watch registry, counted in `LocalWaiters`
 //!              ├ granted by apply ───────────> woken, responds to the client
 //!              └ disconnected or timed out ──> leaves ──> the leader removes the entry once all its waiters have left
-//! ```
-//! A fair lock is held by the entry at the head of its queue. A KV lock is held by a session, whose entry
-//! leaves the queue when the lock is granted. The state therefore does not record the result of a KV lock
-//! request, so the apply stage delivers it to the local waiters before it makes the new state visible.
+//! A fair lock is held by the entry at the head of its queue. A KV lock is held by a session, and the
+//! session's entry leaves the queue when the lock is granted. The state machine therefore does not record the
+//! result of a KV lock request. Instead, the apply stage delivers the result to the waiting HTTP request
+//! before making the new state visible.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub enum LockRequest {
     Key(KvLock),
 }
 
-/// One API client's pending request for a lock. Dropping it gives up its place in the lock queue, unless
-/// other clients share that queue entry.
+/// One open HTTP request for a lock. Dropping this value gives up the request's position in the lock queue,
+/// unless other requests wait on the same queue entry.
 #[derive(Debug)]
 pub struct LockAttempt {
     queues: Arc<LockQueues>,
@@ -76,8 +76,8 @@ impl LockQueues {
     ) -> Result<LockAttempt, ProposeError> {
         let (sender, receiver) = oneshot::channel();
         let queues = Arc::clone(self);
-        // Propose from a task that outlives the API request: a command that was sent takes effect even if the
-        // client disconnects, and its lock queue entry must then be removed.
+        // Propose from a task that outlives the HTTP request. A command that was sent takes effect even if
+        // the client disconnects. The task must then remove the lock queue entry that the command created.
         self.transport.spawn(async move {
             queues.enqueue_lock_request(lock_request, sender).await;
         });
@@ -179,9 +179,10 @@ impl LockQueues {
         result
     }
 
-    /// Returns the index of the lock queue entry of a request whose outcome is unknown, if one exists. It
-    /// commits a no-op command as a barrier and then reads the state. It waits for a leader indefinitely, but
-    /// such waits cannot pile up, because no lock requests are proposed while there is no leader.
+    /// Finds the lock queue entry, if any, that a request with an unknown outcome created, and returns its
+    /// index. Commits a no-op command as a barrier and then reads the state machine. The wait for a leader
+    /// has no timeout. Such waits cannot pile up, because no lock requests are proposed while there is no
+    /// leader.
     async fn find_queue_entry(&self, attempt: &LockAttempt) -> Option<u64> {
         while !self.replica.raft_status.is_stopping() && !self.replica.was_removed() {
             let empty = Command::EvictQueueEntries(EvictQueueEntries::default());

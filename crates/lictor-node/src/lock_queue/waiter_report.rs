@@ -1,4 +1,5 @@
-//! Reports this server's lock waiters to the leader. Reports are not written to the Raft log.
+//! Reports to the leader the lock queue entries on which this server has open HTTP requests waiting. The
+//! leader evicts entries on which no request waits. Reports are not written to the Raft log.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -12,15 +13,18 @@ use crate::clock::now;
 use crate::lock_queue::LockQueues;
 use crate::transport::rpc_kind;
 
-/// Timeout for the RPC that reports this server's lock waiters to the leader.
+/// Timeout for the RPC that reports to the leader which lock queue entries have HTTP requests waiting on this
+/// server.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay before retrying a lock waiter report that did not reach the leader.
+/// Delay before resending a report about waiting lock requests that did not reach the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Sleep time while there are no lock waiters to report. Any change ends the sleep early.
+/// Sleep time of the reporting task while it has no lock queue entries to report to the leader. Any change
+/// ends the sleep early.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Reports this server's lock waiters to the leader when they change, when the leader changes, and before a
-/// waiter's TTL expires. Returns when the node stops.
+/// Reports to the leader which lock queue entries have HTTP requests waiting on this server, so that the
+/// leader does not evict them. Sends a report when there is a change to report, when the leader changes, and
+/// before an entry's TTL expires. Returns when the node stops.
 pub(crate) async fn run_waiter_reporter(weak: Weak<LockQueues>) {
     let Some((changed, mut roles)) = weak.upgrade().map(|queues| {
         (
@@ -38,8 +42,8 @@ pub(crate) async fn run_waiter_reporter(weak: Weak<LockQueues>) {
             *role
         };
         let queues = weak.upgrade();
-        // Treat every role change as a new leader: even a re-elected server has discarded the earlier lock
-        // waiter reports.
+        // Treat every role change as a new leader. Even a re-elected server has discarded the earlier reports
+        // about waiting lock requests.
         if let (true, Some(queues)) = (std::mem::take(&mut role_changed), &queues) {
             queues.waiters.leader_changed();
         }
@@ -64,8 +68,8 @@ pub(crate) async fn run_waiter_reporter(weak: Weak<LockQueues>) {
 }
 
 impl LockQueues {
-    /// Reports this server's lock waiters to the leader, which may be this server. Returns the delay until
-    /// the next report.
+    /// Reports to the leader which lock queue entries have HTTP requests waiting on this server. The leader
+    /// may be this server. Returns the delay until the next report.
     async fn report_to_leader(&self, leader: RaftId) -> Duration {
         let report = self.waiters.report(&self.replica.view.load());
         let removing = if leader == self.replica.me {
@@ -80,8 +84,9 @@ impl LockQueues {
         self.waiters.next_report().unwrap_or(IDLE_INTERVAL)
     }
 
-    /// Sends a lock waiter report to a remote leader. Returns the indexes of the lock queue entries that the
-    /// leader is removing, or `None` if it is unreachable or no longer the leader.
+    /// Sends the report about this server's waiting lock requests to a remote leader. Returns the indexes of
+    /// the lock queue entries that the leader is removing. Returns `None` if that server is unreachable or is
+    /// no longer the leader.
     async fn send_report(&self, leader: RaftId, report: &WaiterReport) -> Option<Vec<u64>> {
         if report.waiting.is_empty() && report.abandoned.is_empty() {
             return Some(Vec::new());
@@ -93,7 +98,7 @@ impl LockQueues {
         reply.await.ok().map(|reply: WaiterReportReply| reply.evicted)
     }
 
-    /// Handles a lock waiter report that another server sent with [`Self::send_report`].
+    /// Handles another server's report about its waiting lock requests, sent with [`Self::send_report`].
     pub(crate) fn handle_report(&self, from: RaftId, report: &WaiterReport) -> WaiterReportReply {
         let removing = self.handle_waiter_report(from, report);
         WaiterReportReply {
@@ -125,7 +130,7 @@ mod tests {
     use crate::transport::peer_transport::PeerTransport;
     use crate::write::Proposer;
 
-    /// A mock leader that accepts every lock waiter report and passes it to the test.
+    /// A mock leader that accepts every report about waiting lock requests and passes the report to the test.
     #[derive(Debug)]
     struct MockLeader(UnboundedSender<WaiterReport>);
 

@@ -1,11 +1,12 @@
-//! Tracks this server's API clients that are waiting in lock queues, and whether the leader knows about those
-//! that stopped waiting.
+//! Tracks this server's open HTTP requests that wait in lock queues ("local waiters"). Also tracks whether
+//! the leader has been notified of the requests that stopped waiting.
 //!
-//! The presence of a waiter is not written to the Raft log; only the leader's timers track it. Before a queue
-//! entry expires, the leader checks its own waiters here, and other servers report theirs (see
-//! `lock_queue::waiter_report`). Several requests can share a queue entry. The entry counts all requests that
-//! joined it, and this module counts the local ones for as long as the entry exists. When all of those have
-//! left without the lock, the leader is notified. It removes the entry once that is true on every server.
+//! A queue entry is a replicated position in a lock's queue. Several HTTP requests can wait on one entry. The
+//! Raft log does not record whether those requests are still open; only the leader's timers do. Before an
+//! entry expires, the leader looks here for its own open requests. Other servers report theirs (see
+//! `lock_queue::waiter_report`). The entry counts all requests that joined it, and this module counts the
+//! local ones for as long as the entry exists. This server notifies the leader when all local requests have
+//! left without the lock. The leader removes the entry once the requests on every server have left.
 //!
 //! Lock order: the session manager in `Timers`, then [`LocalWaiters`].
 
@@ -20,9 +21,11 @@ use lictor_state::{Effect, KvWriteDetails, State};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-/// Number of times that a lock waiter is reported to the leader within its TTL.
+/// Number of times per TTL that this server reports to the leader that an HTTP request is still waiting on a
+/// lock queue entry.
 const REPORTS_PER_TTL: u64 = 3;
-/// Upper and lower bounds of the interval between lock waiter reports to the leader.
+/// Upper and lower bounds of the interval at which this server reports its waiting lock requests to the
+/// leader.
 const REPORT_EVERY_MAX_MS: u64 = 20_000;
 const REPORT_EVERY_MIN_MS: u64 = 300;
 /// Minimum number of tracked lock queue entries before those that no longer exist in the state are pruned.
@@ -32,8 +35,8 @@ const PRUNE_MIN: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct LocalWaiters {
     inner: Mutex<Inner>,
-    /// Wakes the task that reports waiters to the leader, when there is a change to report or the report
-    /// interval has become shorter.
+    /// Wakes the task that reports waiting lock requests to the leader. Signalled when there is a change to
+    /// report or the report interval has become shorter.
     changed: Arc<Notify>,
 }
 
@@ -42,34 +45,40 @@ struct Inner {
     /// The lock queue entries that this server's clients have joined, by index. Each is kept until it is
     /// removed from the replicated state.
     entries: BTreeMap<u64, EntryWaiters>,
-    /// Size of `entries` at which those that no longer exist in the state are next pruned.
+    /// When the `entries` map reaches this size, lock queue entries that no longer exist in the state machine
+    /// are pruned from the map.
     prune_at: usize,
-    /// Current interval between waiter reports to the leader; 0 if no periodic report is scheduled.
+    /// Current interval at which waiting lock requests are reported to the leader; 0 if no periodic report is
+    /// scheduled.
     report_every_ms: u64,
     /// In-flight KV lock requests by request ID, each with its result once it has acquired the lock.
     locks: BTreeMap<Bytes, Option<KvWriteDetails>>,
 }
 
-/// The local waiters of one lock queue entry.
+/// Counts this server's HTTP requests that wait, or have waited, on one lock queue entry.
 #[derive(Debug)]
 struct EntryWaiters {
     /// Name of the fair (FIFO) lock, or the key of the KV lock.
     name: Bytes,
     ttl_ms: u64,
-    /// Number of clients that are waiting now. `joined` counts all that ever did.
+    /// Number of HTTP requests that are waiting on the entry now. The `joined` field also counts those that
+    /// have left.
     waiting: usize,
     joined: u64,
     /// Whether a client has, or may have, acquired the lock through this queue entry. The entry is then
     /// removed only when its TTL expires, even if other clients join and leave.
     is_granted: bool,
-    /// Whether the current leader knows that all local waiters have left. Reset when the leader changes.
+    /// Whether the current leader has acknowledged that all of this server's HTTP requests stopped waiting on
+    /// the entry. Reset when the leader changes.
     is_acked: bool,
-    /// Notifies the last client that stopped waiting whether the leader is removing the lock queue entry.
+    /// Channel to the last HTTP request that stopped waiting. It carries whether the leader is removing the
+    /// lock queue entry.
     on_removal: Option<oneshot::Sender<bool>>,
 }
 
 impl EntryWaiters {
-    /// Returns whether all local clients have left without the lock.
+    /// Returns whether all of this server's HTTP requests stopped waiting on the entry without getting the
+    /// lock.
     fn is_abandoned(&self) -> bool {
         self.waiting == 0 && !self.is_granted
     }
@@ -80,7 +89,7 @@ impl EntryWaiters {
 }
 
 impl LocalWaiters {
-    /// Returns whether a client of this server is waiting on the queue entry at `index`.
+    /// Returns whether this server has an open HTTP request waiting on the lock queue entry at `index`.
     pub(crate) fn has_waiter(&self, index: u64) -> bool {
         let inner = self.inner.lock();
         inner.entries.get(&index).is_some_and(|entry| entry.waiting > 0)
@@ -90,12 +99,12 @@ impl LocalWaiters {
         Arc::clone(&self.changed)
     }
 
-    /// Wakes the task that reports this server's lock waiters to the leader.
+    /// Wakes the task that reports this server's waiting lock requests to the leader.
     pub(super) fn wake_reporter(&self) {
         self.changed.notify_one();
     }
 
-    /// Adds a local waiter to the queue entry at `index`.
+    /// Records that one more HTTP request on this server is waiting on the lock queue entry at `index`.
     pub(crate) fn add(&self, name: &Bytes, index: u64, ttl_ms: u64, state: &State) {
         let mut inner = self.inner.lock();
         if inner.entries.len() >= inner.prune_at {
@@ -119,15 +128,16 @@ impl LocalWaiters {
         let was_abandoned = entry.joined > 0 && entry.is_abandoned();
         entry.waiting += 1;
         entry.joined += 1;
-        // An earlier client may still be waiting for this queue entry to be removed. Dropping the sender
-        // signals to it that the entry stays, because it has a waiter again.
+        // An earlier HTTP request may still be waiting for this queue entry to be removed. The entry now
+        // stays, because a new request waits on it. Dropping the sender signals that to the earlier request.
         entry.on_removal = None;
         if was_abandoned || is_sooner {
             self.changed.notify_one();
         }
     }
 
-    /// Removes a waiter that has, or may have, been granted the lock.
+    /// Records that an HTTP request stopped waiting on a lock queue entry because the lock was, or may have
+    /// been, granted.
     pub(crate) fn remove_granted(&self, index: u64) {
         if let Some(entry) = self.inner.lock().entries.get_mut(&index) {
             entry.waiting -= 1;
@@ -135,9 +145,10 @@ impl LocalWaiters {
         }
     }
 
-    /// Removes a client that stops waiting without the lock. If it was the last local waiter of a queue entry
-    /// that never got the lock, returns the number of local clients that ever joined that entry, and
-    /// `on_removal` later receives whether the leader is removing it.
+    /// Records that an HTTP request stopped waiting on a lock queue entry without getting the lock. Returns
+    /// `None` if other local requests still wait on the entry, or if the entry may have been granted the
+    /// lock. Otherwise returns the number of local requests that ever waited on the entry. The `on_removal`
+    /// channel then later receives whether the leader is removing the entry.
     pub(super) fn remove_ungranted(&self, index: u64, on_removal: oneshot::Sender<bool>) -> Option<u64> {
         let mut inner = self.inner.lock();
         let entry = inner.entries.get_mut(&index)?;
@@ -150,8 +161,9 @@ impl LocalWaiters {
         Some(entry.joined)
     }
 
-    /// Records the leader's acknowledgement that `joined` clients have left a lock queue entry, and whether
-    /// the leader is removing the entry.
+    /// Records that the leader acknowledged the departure of this server's HTTP requests from a lock queue
+    /// entry. `joined` is the number of requests that was reported. Also passes on whether the leader is
+    /// removing the entry.
     pub(super) fn record_ack(&self, index: u64, joined: u64, is_removing: bool) {
         let mut inner = self.inner.lock();
         let entry = inner.entries.get_mut(&index);
@@ -199,16 +211,17 @@ impl LocalWaiters {
         }
     }
 
-    /// Marks every lock queue entry whose local waiters have all left as unreported, because a new leader
-    /// does not know that they left.
+    /// Schedules a new report for every lock queue entry that this server's HTTP requests have abandoned. A
+    /// new leader has not received the earlier reports.
     pub(crate) fn leader_changed(&self) {
         for entry in self.inner.lock().entries.values_mut() {
             entry.is_acked = false;
         }
     }
 
-    /// Builds the report for the leader: the lock queue entries with local waiters, and those whose waiters
-    /// have all left without the leader acknowledging it yet.
+    /// Builds the report for the leader. It lists the lock queue entries on which this server has open HTTP
+    /// requests waiting. It also lists the entries that all local requests have left, unless the leader has
+    /// already acknowledged that.
     pub(crate) fn report(&self, state: &State) -> WaiterReport {
         let mut inner = self.inner.lock();
         inner.prune(state);
@@ -224,7 +237,8 @@ impl LocalWaiters {
         report
     }
 
-    /// Records that the leader has accepted `report` and is removing the lock queue entries in `removing`.
+    /// Records that the leader has accepted a report about waiting lock requests. `removing` lists the lock
+    /// queue entries that the leader is evicting.
     pub(crate) fn record_report_ack(&self, report: &WaiterReport, removing: &[u64]) {
         for (index, joined) in report.abandoned.iter().zip(&report.abandoned_request_counts) {
             self.record_ack(*index, *joined, removing.contains(index));
@@ -248,7 +262,8 @@ impl LocalWaiters {
 }
 
 impl Inner {
-    /// Stops tracking the lock queue entries that have no local waiters and no longer exist in `state`.
+    /// Stops tracking the lock queue entries that no longer exist in the state machine and on which no local
+    /// HTTP request waits.
     fn prune(&mut self, state: &State) {
         self.entries
             .retain(|index, entry| entry.waiting > 0 || has_queue_entry(state, &entry.name, *index));
@@ -287,8 +302,9 @@ mod tests {
         waiters.add(&Bytes::from_static(b"n"), index, ttl_ms, &State::default());
     }
 
-    /// Removes one waiter from a lock queue entry. Returns the number of clients that ever joined the entry
-    /// if this was the last waiter, and a receiver for whether the leader removes the entry.
+    /// Makes one HTTP request stop waiting on a lock queue entry. If it was the last request, returns the
+    /// number of requests that ever waited on the entry. Also returns a receiver that yields whether the
+    /// leader removes the entry.
     fn leave(waiters: &LocalWaiters, index: u64) -> (Option<u64>, oneshot::Receiver<bool>) {
         let (sender, receiver) = oneshot::channel();
         (waiters.remove_ungranted(index, sender), receiver)

@@ -227,7 +227,7 @@ impl Members {
         since_contact.is_some_and(|since_contact| since_contact < CONTACT_TIMEOUT)
     }
 
-    /// Sends a discovery request (`HELLO` RPC), so that the server at `to` learns this server's address.
+    /// Sends a discovery request (`HELLO` RPC), so that the receiver learns this server's address.
     async fn send_hello(&self, to: &str) {
         let Some(peers) = self.transport.peers() else {
             return;

@@ -13,8 +13,8 @@
 //! A cluster starts only when all of its initial members have accepted the same bootstrap record, and each
 //! server durably holds at most one record at a time. Only the coordinator commits a record, so it can safely
 //! abort before that. Each attempt has a unique cluster ID, and an aborted attempt is never resumed. A member
-//! discards its record only if the coordinator, queried directly after the member accepted it, no longer
-//! holds that record. If two coordinators conflict, the one with the higher Raft ID aborts.
+//! discards an accepted record only after querying the coordinator itself and finding that the coordinator no
+//! longer holds the record. If two coordinators conflict, the one with the higher Raft ID aborts.
 
 use std::collections::BTreeMap;
 use std::fmt;

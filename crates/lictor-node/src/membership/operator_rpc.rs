@@ -58,15 +58,15 @@ impl Members {
         }
     }
 
-    /// Asks the leader to transfer leadership to `to`, or to the most up-to-date voter if `None`. Waits until
-    /// the leader has stepped down.
+    /// Asks the leader to transfer leadership, and waits until the leader has stepped down. The target is the
+    /// server in `to`, or the most up-to-date voter if `to` is `None`.
     pub(crate) async fn request_leadership_transfer(&self, to: Option<RaftId>) -> Result<(), ProposeError> {
         let to = to.map_or(0, |to| to.0);
         self.operator_rpc(Operation::TransferTo(to)).await.map(|_| ())
     }
 
-    /// Stores cluster-wide autopilot settings. With `cas`, does so only if it equals the settings' modify
-    /// index (0 if never set). Returns whether the settings were stored.
+    /// Stores cluster-wide autopilot settings, and returns whether they were stored. If `cas` is set, its
+    /// value must equal the modify index of the current settings (0 if never set).
     pub(crate) async fn set_autopilot(
         &self,
         config: &AutopilotConfig,
@@ -158,8 +158,8 @@ impl Members {
         })
     }
 
-    /// Transfers leadership to `to`, or to the most up-to-date voter if `to` is 0, and waits for the result.
-    /// Must be called on the leader.
+    /// Transfers leadership and waits for the result. The target is the server with Raft ID `to`, or the most
+    /// up-to-date voter if `to` is 0. Must be called on the leader.
     pub(crate) async fn transfer_and_wait(&self, to: RaftId) -> Done {
         let me = self.replica.me;
         let to = (to.0 != 0).then_some(to);

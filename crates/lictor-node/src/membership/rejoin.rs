@@ -124,8 +124,8 @@ impl Members {
         let (Ok(Some((_, reply))), membership) = (reply, self.replica.membership()) else {
             return false;
         };
-        // If the responder still lists servers that this server knows to be removed, the responder's
-        // membership is the outdated one.
+        // The responder may still list servers whose removal this server has applied. In that case the
+        // responder has the outdated membership, not this server.
         let is_outdated = reply
             .servers
             .iter()

@@ -15,8 +15,9 @@ use crate::subsystem_wiring::Subsystems;
 
 /// Methods for a node that runs as a client agent.
 impl Node {
-    /// Runs this node as a client agent; [`Node::start`] must not be called on it. The agent registers `me`
-    /// through the first server that it finds at `contacts` (`host:port`). `peers` builds the transport.
+    /// Runs this node as a client agent; [`Node::start`] must not be called on it. `me` is the agent's own
+    /// catalog registration. The agent registers through the first server that responds at an address in
+    /// `contacts` (`host:port`). The function `peers` builds the transport.
     pub fn start_client_agent(
         &self,
         me: NodeRow,
@@ -63,7 +64,8 @@ impl Node {
             .map_or(0, |upstream| upstream.key_generation())
     }
 
-    /// Waits until this client agent's upstream server is no longer `known`.
+    /// Waits until this client agent disconnects from the server whose Raft ID is passed as `known`. Returns
+    /// immediately if that server is not the current upstream server.
     pub async fn upstream_changed(&self, known: RaftId) {
         match self.0.upstream.get() {
             Some(upstream) => upstream.server_changed(known).await,
@@ -71,8 +73,9 @@ impl Node {
         }
     }
 
-    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID. If
-    /// there is no upstream server, waits for one, unless no server was ever known.
+    /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID.
+    /// Waits if the agent currently has no upstream server. Fails without waiting if the agent has never
+    /// known a server.
     ///
     /// # Errors
     ///

@@ -80,8 +80,8 @@ impl Node {
         self.subsystems().members.change_members(changes, servers).await
     }
 
-    /// Starts a leadership transfer to `to`, or to the most up-to-date voter if `None`, without waiting for
-    /// it. Does nothing if this server is not the leader.
+    /// Starts a leadership transfer and returns immediately. The target is the server in `to`, or the most
+    /// up-to-date voter if `to` is `None`. Does nothing if this server is not the leader.
     pub fn transfer_leadership(&self, to: Option<RaftId>) {
         self.subsystems().members.transfer_leadership(to);
     }
@@ -144,8 +144,8 @@ impl Node {
         self.subsystems().members.is_alive(id).await
     }
 
-    /// Asks the leader to transfer leadership to `to`, or to the most up-to-date voter if `None`. Waits until
-    /// the leader has stepped down.
+    /// Asks the leader to transfer leadership, and waits until the leader has stepped down. The target is the
+    /// server in `to`, or the most up-to-date voter if `to` is `None`.
     ///
     /// # Errors
     ///
@@ -155,8 +155,8 @@ impl Node {
         self.subsystems().members.request_leadership_transfer(to).await
     }
 
-    /// Stores cluster-wide autopilot settings. With `cas`, does so only if it equals the settings' modify
-    /// index (0 if never set). Returns whether the settings were stored.
+    /// Stores cluster-wide autopilot settings, and returns whether they were stored. If `cas` is set, its
+    /// value must equal the modify index of the current settings (0 if never set).
     ///
     /// # Errors
     ///
@@ -197,8 +197,9 @@ impl Node {
         self.subsystems().keyrings.change_cluster_keys(change).await
     }
 
-    /// Runs a consistency check: compares the state hashes of all servers, and asks each server that differs
-    /// from a quorum of voters to resync. The leader also does this automatically, at most once a minute.
+    /// Runs a consistency check, which compares the state hashes of all servers. A server whose hash differs
+    /// from that of a quorum of voters is asked to replace its state machine with a copy from another server.
+    /// The leader also runs the check automatically, at most once a minute.
     ///
     /// # Errors
     ///

@@ -58,8 +58,8 @@ pub(crate) enum ApplyWork {
         /// The Raft configuration that takes effect with that membership change.
         members: Membership,
     },
-    /// Retain a copy-on-write clone of the current state as the Raft snapshot with this ID, for this
-    /// follower.
+    /// Retain a copy-on-write clone of the state machine in memory, until this lagging follower has fetched
+    /// it as the Raft snapshot with this ID.
     PinSnapshot(u64, RaftId),
     /// Start the expiry timers from the current state, because this server is about to serve as leader.
     ArmTimers(LeadershipEpoch),
@@ -72,10 +72,11 @@ pub(crate) enum ApplyWork {
         /// Log position of the snapshot's last entry.
         position: LogPosition,
     },
-    /// The state failed the consistency check: pause, and send back the applied index.
+    /// The state machine failed the consistency check: stop applying entries, and send back the applied
+    /// index.
     Pause(oneshot::Sender<LogIndex>),
-    /// Another server's state, which replaces a local state that failed the consistency check. It includes at
-    /// least the entries applied before [`Self::Pause`].
+    /// A copy of another server's state machine. It replaces the local one, which failed the consistency
+    /// check. The copy includes at least the entries applied before [`Self::Pause`].
     ResyncedState(Box<State>),
 }
 
@@ -83,8 +84,8 @@ pub(crate) enum ApplyWork {
 enum Replacement {
     /// The contents of the snapshot file.
     SnapshotFile(Box<State>),
-    /// The state of a server that has applied the restore and possibly later entries. Used if no server has
-    /// the snapshot file.
+    /// A copy of the state machine of a server that has applied the restore and possibly later entries. Used
+    /// if no server has the snapshot file.
     PeerState(Box<State>),
 }
 
@@ -107,8 +108,8 @@ pub(crate) struct ApplyWorker {
     results: Vec<(ProposalId, LogIndex, ProposalResult)>,
     /// Start time and first log index of the batch that is being applied and is not yet visible to readers.
     batch_start: Option<(Instant, LogIndex)>,
-    /// Index of the last log entry taken from the apply queue. A state fetched from another server may be
-    /// ahead of it.
+    /// Index of the last log entry taken from the apply queue. A copy of the state machine that was fetched
+    /// from another server may already include later entries.
     consumed: LogIndex,
     /// The highest index that Raft knows to be applied.
     reported: LogIndex,
@@ -226,8 +227,8 @@ impl ApplyWorker {
         self.start_batch(index, proposal.is_some());
         let detail = proposal.map_or(ResultDetail::Plain, |id| self.proposer.pending.detail_of(id));
         let outcome = self.apply_command(index, term, data, detail);
-        // Applying a restore entry whose snapshot file is unavailable fetches another server's state, which
-        // may already include this entry.
+        // If the snapshot file of a restore entry is unavailable, this server fetches a copy of another
+        // server's state machine instead. That copy may already include this entry.
         if self.is_aborted || self.skip_if_included(index, proposal) {
             return;
         }
@@ -332,8 +333,8 @@ impl ApplyWorker {
             });
         }
         let writes = std::mem::take(&mut self.effects.writes);
-        // Skip the checkpoint write if nothing changed, or during a resync, which replaces the whole
-        // checkpoint.
+        // Skip the checkpoint write if nothing changed. Also skip it while the state machine is being
+        // replaced with another server's copy, because the whole checkpoint is rewritten afterwards.
         if writes.is_empty() && members.is_none() || matches!(self.resync, ResyncPhase::Skipping(_)) {
             return;
         }
@@ -381,7 +382,8 @@ impl ApplyWorker {
     }
 
     /// Returns the contents of a staged snapshot file. If the file is missing, blocks while a task fetches
-    /// it, or a replacement state, from another server. Returns `None` if the server shuts down first.
+    /// the file from another server. If no server has the file, the task fetches a copy of the state machine
+    /// instead. Returns `None` if the server shuts down first.
     fn load_snapshot(&self, index: LogIndex, digest: SnapshotChecksum) -> Option<Replacement> {
         loop {
             let error = match self.restorer.staging.take(&digest) {
@@ -511,8 +513,9 @@ impl ApplyWorker {
         self.replica.timers.with(|timers| *timers = new_manager());
     }
 
-    /// Allows reads again after a corrupt state was replaced. The Raft thread is notified first, because a
-    /// new state hash mismatch can be reported as soon as reads are allowed.
+    /// Allows reads again after the state machine that failed the consistency check has been replaced. The
+    /// Raft thread is notified first, because a new state hash mismatch can be reported as soon as reads are
+    /// allowed.
     fn end_quarantine(&self) {
         self.replica.notify(Event::Resynced);
         self.replica.raft_status.lift_quarantine();

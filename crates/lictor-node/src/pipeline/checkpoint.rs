@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lictor_core::{CheckpointStore, CheckpointError, WriteSet};
+use lictor_core::{CheckpointError, CheckpointStore, WriteSet};
 use lictor_raft::{Input, LogPosition};
 use lictor_state::{RowWrite, State, TableRow};
 
@@ -48,28 +48,31 @@ pub(crate) enum CheckpointWork {
     Write(WriteSet),
     /// Replace the whole checkpoint.
     Install(Box<InstallRequest>),
-    /// Drop a large value, such as an old state, that would be slow to free on another pipeline thread.
+    /// Drop a large value, such as an old copy of the state machine, that would be slow to free on another
+    /// pipeline thread.
     Drop(Arc<dyn std::fmt::Debug + Send + Sync>),
     /// Wake the thread to persist the members' acknowledged log positions without waiting for the next write.
     Wake,
 }
 
-/// A state that replaces the whole checkpoint.
+/// A copy of the state machine to be written to disk in place of the whole checkpoint.
 #[derive(Debug)]
 pub(crate) struct InstallRequest {
     pub(crate) state: State,
     /// The encoded membership, or `None` to keep the current one.
     pub(crate) members: Option<Vec<u8>>,
-    /// Whether the state comes from a restored snapshot, a resync or a Raft snapshot.
+    /// Whether the copy comes from a restored snapshot file, from another server's state machine or from a
+    /// Raft snapshot.
     pub(crate) source: InstallSource,
 }
 
-/// The origin of a state that replaces the checkpoint.
+/// The origin of a copy of the state machine that replaces the checkpoint.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum InstallSource {
     /// A restored snapshot. Its staged file is no longer needed locally once the checkpoint is durable.
     Restore(Option<SnapshotChecksum>),
-    /// Another server's state, fetched to replace a corrupt or incomplete local state.
+    /// A copy fetched from another server, because the local state machine was corrupt or could not apply a
+    /// restore.
     Resync,
     /// A Raft snapshot at this position. Raft waits until the checkpoint is durable.
     RaftSnapshot(LogPosition),
@@ -237,8 +240,8 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         self.replica.notify(durable);
     }
 
-    /// Runs `work` on the checkpoint and retries while the disk is full. Returns `None` if the server shuts
-    /// down first.
+    /// Calls the closure `work` on the checkpoint store, and retries while the disk is full. Returns `None`
+    /// if the server shuts down first.
     fn retry_while_disk_full<T>(
         &mut self,
         mut work: impl FnMut(&mut C) -> Result<T, CheckpointError>,

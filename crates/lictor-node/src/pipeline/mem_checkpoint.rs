@@ -1,8 +1,8 @@
-//! A checkpoint without storage, for development mode and for the tests of dependent crates.
+//! A checkpoint store that persists nothing, for development mode and for the tests of dependent crates.
 
 use std::io;
 
-use lictor_core::{CheckpointStore, CheckpointError, WriteSet};
+use lictor_core::{CheckpointError, CheckpointStore, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_state::State;
 

@@ -344,8 +344,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         };
         let started = Instant::now();
         let parked_at = self.subsystems.replica.clock.now();
-        // The log writer stays locked from before the standby Raft thread can take over, so any log writes of
-        // that thread are ordered after this one.
+        // Lock the log writer before the standby Raft thread can take over. Any log write of the standby
+        // thread is then ordered after this one.
         let mut reclaimed = slot.park_during(self, &standby, parked_at, || {
             writer.work(&mut work);
             drop(writer);

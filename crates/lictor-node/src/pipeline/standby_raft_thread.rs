@@ -48,8 +48,8 @@ impl Standby {
         since
     }
 
-    /// Records the end of the log write with token `since`. The token keeps a stalled thread that was
-    /// replaced from clearing the start time of its successor's write.
+    /// Records the end of the log write for which the token in `since` was issued. The token keeps a stalled
+    /// thread that was replaced from clearing the start time of its successor's write.
     fn end_write(&self, since: u64) {
         // The exchange fails, harmlessly, if the standby Raft thread was already woken or has started a log
         // write of its own.
@@ -123,8 +123,9 @@ impl<T> CoreSlot<T> {
     /// Runs one of the two Raft threads. The active one receives the consensus state machine in `first`; the
     /// standby receives `None`.
     ///
-    /// `work` drives the state machine and returns `true` on shutdown, or `false` if the other thread took it
-    /// over. Its second argument is `true` if it is taking over from a stalled thread.
+    /// The closure `work` drives the consensus state machine. It returns `true` on shutdown, or `false` if
+    /// the other thread took over. The closure's second argument is `true` if this thread is replacing a
+    /// stalled one.
     pub(crate) fn serve(&self, standby: &Standby, first: Option<T>, mut work: impl FnMut(T, bool) -> bool) {
         if first.is_some_and(|core| work(core, false)) {
             return standby.shutdown();

@@ -30,7 +30,7 @@ pub(crate) struct RaftStatus {
     /// Whether the pipeline has been built, so that the Raft thread will process its mailbox.
     is_started: AtomicBool,
     disk_full: AtomicBool,
-    /// Whether reads are blocked because the state failed the consistency check.
+    /// Whether reads are blocked because this server's state machine failed the consistency check.
     quarantined: AtomicBool,
     quarantine_lifted: Notify,
     /// End of the leader lease in milliseconds: 0 without a lease, and [`NEVER`] for a sole voter.
@@ -62,7 +62,7 @@ struct IndexWaiters {
 struct IndexWaiterMap {
     by_index: BTreeMap<u64, Vec<oneshot::Sender<()>>>,
     count: usize,
-    /// Number of waiters at which cancelled ones are next pruned.
+    /// When this many tasks are waiting for a log index to be applied, the cancelled ones are pruned.
     prune_at: usize,
 }
 
@@ -82,7 +82,8 @@ impl IndexWaiterMap {
         receiver
     }
 
-    /// Removes and returns the waiters for indexes up to `applied`, and the lowest index still awaited.
+    /// Removes and returns the tasks that wait for a log index no higher than the applied index. Also returns
+    /// the lowest index still awaited.
     fn take(&mut self, applied: LogIndex) -> (Vec<oneshot::Sender<()>>, u64) {
         let later = self.by_index.split_off(&(applied.0 + 1));
         let due: Vec<_> = std::mem::replace(&mut self.by_index, later)
@@ -148,7 +149,7 @@ impl RaftStatus {
         !self.quarantined.swap(true, Ordering::SeqCst)
     }
 
-    /// Allows reads again after the corrupt state has been replaced.
+    /// Allows reads again after the state machine that failed the consistency check has been replaced.
     pub(crate) fn lift_quarantine(&self) {
         self.quarantined.store(false, Ordering::SeqCst);
         self.quarantine_lifted.notify_waiters();
@@ -199,8 +200,8 @@ impl RaftStatus {
         self.lease_until.load(Ordering::SeqCst) == NEVER
     }
 
-    /// Returns whether the leader lease is valid at the time that `now` returns. `now` is called only for a
-    /// finite lease.
+    /// Returns whether the leader lease is currently valid. The closure `now` supplies the time, and is
+    /// called only if the lease can expire.
     pub(crate) fn has_lease(&self, now: impl FnOnce() -> MonoTime) -> bool {
         match self.lease_until.load(Ordering::SeqCst) {
             NEVER => true,
@@ -247,7 +248,8 @@ impl RaftStatus {
             let mut waiting = self.index_waiters.waiting.lock();
             let receiver = waiting.add(index);
             self.index_waiters.lowest.fetch_min(index.0, Ordering::SeqCst);
-            // Check again: the index may have been applied before the apply stage could see this waiter.
+            // Check again: the index may have been applied before the apply stage could see that this task is
+            // waiting.
             if self.applied_index() >= index {
                 return Ok(());
             }
@@ -270,7 +272,7 @@ impl RaftStatus {
             due
         };
         for done in due {
-            // Sending fails only if the waiter was cancelled.
+            // Sending fails only if the waiting task was cancelled.
             let _ = done.send(());
         }
     }
@@ -308,8 +310,8 @@ impl RaftStatus {
         self.disk_full.swap(full, Ordering::Relaxed) != full
     }
 
-    /// Publishes the Raft status. The Raft thread calls it after each step, before executing the actions.
-    /// `alone` means that there is no other member, not even a learner.
+    /// Publishes the Raft status. The Raft thread calls it after each step, before executing the actions. The
+    /// `alone` flag means that there is no other member, not even a learner.
     pub(crate) fn set_raft(&self, status: &lictor_raft::Status, alone: bool, now: MonoTime) {
         self.term.store(status.term.0, Ordering::Relaxed);
         self.last.store(status.last.0, Ordering::Relaxed);

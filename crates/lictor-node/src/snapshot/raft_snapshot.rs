@@ -2,15 +2,14 @@
 //!
 //! ```text
 //! leader                                                follower
-//! Raft requests a snapshot ─> apply pins its state
+//! Raft requests a snapshot ─> apply clones its state
 //!                     SnapshotReady{id} ─ Raft message ─> Install{id} ─> opens a stream for that ID
-//! pinned state ─> frames ──────────────── bulk stream ──> verified rows ─> apply replaces its state
+//! cloned state ─> frames ──────────────── bulk stream ──> verified rows ─> apply replaces its state
 //! SnapshotSent ─> Raft                                    Installed ─> Raft
-//! ```
-//! Pinning is a copy-on-write clone of the state, so writes continue. The leader releases the snapshot when
-//! the transfer ends or stalls, when the follower does not start it within a minute, or when the leader steps
-//! down. The follower also aborts a stalled transfer, because it accepts no entries while installing, which
-//! can block the quorum.
+//! ``` The leader retains ("pins") a copy-on-write clone of its state machine for the follower, so writes
+//! continue. The leader releases the snapshot when the transfer ends or stalls, when the follower does not
+//! start it within a minute, or when the leader steps down. The follower also aborts a stalled transfer,
+//! because it accepts no entries while installing, which can block the quorum.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -53,8 +52,8 @@ impl RaftSnapshots {
         })
     }
 
-    /// Retains a state and its encoded membership as the Raft snapshot with this ID, until follower `to` has
-    /// fetched it.
+    /// Retains a copy of the state machine and the encoded membership in memory, until a lagging follower has
+    /// fetched them as the Raft snapshot with this ID. `to` is the follower's Raft ID.
     pub(crate) fn pin(&self, snapshot_id: u64, to: RaftId, state: State, members: Vec<u8>) {
         self.pinned.lock().insert(snapshot_id, (to, state, members));
     }
@@ -64,8 +63,9 @@ impl RaftSnapshots {
         self.pinned.lock().remove(&snapshot_id)
     }
 
-    /// Looks up the pinned snapshot that `follower` requests in a stream header and marks its transfer as
-    /// started. Returns the ID, the state and the encoded membership.
+    /// Looks up the Raft snapshot that the leader retains for a follower, by the ID in the follower's stream
+    /// header. Marks the transfer as started. Returns the ID, the copy of the state machine and the encoded
+    /// membership.
     pub(crate) fn start_transfer(&self, follower: RaftId, head: &[u8]) -> Option<(u64, State, Vec<u8>)> {
         let snapshot_id = SnapshotDescriptor::decode(head).ok()?.id;
         let (_, state, members) = self
@@ -78,7 +78,7 @@ impl RaftSnapshots {
         Some((snapshot_id, state, members))
     }
 
-    /// Sends a pinned Raft snapshot to the follower that requests it.
+    /// Sends a lagging follower the Raft snapshot that the leader has retained in memory for it.
     pub(crate) async fn send(self: Arc<Self>, to: RaftId, head: Bytes, stream: BulkStream) {
         // Closing the stream signals to the follower that the snapshot is not available.
         let Some((snapshot_id, state, members)) = self.start_transfer(to, &head) else {

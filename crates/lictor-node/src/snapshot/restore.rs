@@ -10,9 +10,9 @@
 //! committed. After that, a restart reapplies the entry from the file, which is kept until the whole
 //! checkpoint has been replaced. The test `interrupted_restore_completes_after_restart` checks this.
 //!
-//! Only the apply stage changes the state, and it does no network I/O. If the file is missing, it blocks
-//! until a task has fetched it from another server (see `restore_transfer`). In a cluster, each
-//! server keeps the last two files for that purpose. A server that lags further fetches the whole state
+//! Only the apply stage changes the state, and it does no network I/O. If the file is missing, the apply
+//! stage blocks until a task has fetched the file from another server (see `restore_transfer`). In a cluster,
+//! each server keeps the last two files for that purpose. A server that lags further fetches the whole state
 //! instead.
 
 use std::io;

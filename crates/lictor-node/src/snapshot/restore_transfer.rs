@@ -5,11 +5,10 @@
 //!                                                       staged on a quorum: Restore{digest} is proposed
 //! a member reaches the entry without the file: apply blocks ─SNAPSHOT_FETCH─> any member that has the file
 //!                                                           ─FETCH_STATE────> else any member that applied the entry
-//! ```
-//! A blocked member always makes progress. A quorum persists the file before the entry is proposed, and each
-//! server keeps the last two files that it staged. The leader distributes no further files until it has
-//! applied the entry. So if every server has deleted the file, some server has a state that already includes
-//! the restore.
+//! ``` A blocked member always makes progress. A quorum persists the file before the entry is proposed, and
+//! each server keeps the last two files that it staged. The leader distributes no further files until it has
+//! applied the entry. So if every server has deleted the file, some server has already applied the restore
+//! and can supply a copy of its state machine.
 
 use std::io;
 use std::path::Path;
@@ -85,7 +84,8 @@ fn to_restore_reply(result: Result<(), RestoreError>) -> Done {
 pub(crate) enum RestoreSource {
     /// The snapshot file was fetched and is now staged.
     SnapshotFile,
-    /// No server had the file, so this is the state of a server that has applied the restore.
+    /// No server had the snapshot file, so this is a copy of the state machine of a server that has applied
+    /// the restore.
     State(Box<State>),
 }
 
@@ -293,8 +293,9 @@ impl Restorer {
         1 + staged_on.into_iter().flatten().filter(is_voter).count()
     }
 
-    /// Fetches the snapshot file for the restore entry at `index`, or else a state that includes the entry.
-    /// Retries until it succeeds. Returns `None` if the server shuts down.
+    /// Fetches the snapshot file for the restore entry at `index` from another server. If no server has the
+    /// file, fetches a copy of the state machine from a server that has applied the entry. Retries until one
+    /// of the two succeeds. Returns `None` if the server shuts down.
     pub(crate) async fn fetch(
         self: Arc<Self>,
         digest: SnapshotChecksum,

@@ -17,8 +17,8 @@ use crate::transport::Transport;
 
 /// How long to wait for the old leader's response after a leader change, if the old leader is unreachable.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(200);
-/// How long to wait for the old leader's response if it is still reachable. Within this time, it either
-/// learns the outcome of its last entries from the new leader or gives up.
+/// How long to wait for the old leader's response if it is still reachable. Within this time, the old leader
+/// either learns the outcome of its last entries from the new leader or gives up.
 const OLD_LEADER_GRACE_MAX: Duration = Duration::from_secs(3);
 /// A server is considered reachable if its last contact is more recent than this. It exceeds the transport's
 /// heartbeat interval.

@@ -37,8 +37,8 @@ pub(crate) struct Network {
 /// A peer's self-reported address that differs from its address in the membership.
 #[derive(Debug)]
 struct AddressOverride {
-    /// The address in the membership at the time of the report, or empty if it had none. If that address
-    /// changes, it supersedes the report.
+    /// The peer's address in the membership at the time when the peer reported a different one, or empty if
+    /// the membership had none. A later change in the membership supersedes the reported address.
     from: String,
     to: String,
 }
@@ -77,8 +77,8 @@ impl Network {
     /// Records the address from a peer's handshake, and reconnects if it has changed.
     pub(crate) fn record_address(&self, membership: &ClusterMembership, server: RaftId, address: &str) {
         let Some(known) = membership.get(server).map(self::address) else {
-            // Remember the address even though the peer is not a known member: it may connect before this
-            // server has loaded its membership, and does not report its address again.
+            // Remember the address even though the peer is not a known member. A peer may connect before this
+            // server has loaded the membership, and does not report its address again.
             let mut overrides = self.overrides.lock();
             if membership.servers().next().is_none() && overrides.len() < EARLY_ADDRESSES_MAX {
                 let (from, to) = (String::new(), address.to_owned());

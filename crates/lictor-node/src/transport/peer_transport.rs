@@ -42,7 +42,8 @@ pub trait PeerTransport: fmt::Debug + Send + Sync {
         CLUSTER_VERSION_MAX
     }
 
-    /// Opens a stream of the given `kind` to `from` and receives a complete state on it.
+    /// Opens a stream of the given `kind` to another server, and receives a complete copy of that server's
+    /// state machine.
     fn fetch(&self, from: RaftId, kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>>;
 
     /// Spawns a detached background task.

@@ -36,7 +36,8 @@ pub(crate) const STATE_HASH: u16 = 70;
 /// Notifies a server of a state hash mismatch. Request: `StateHashRequest` with the quorum's hash. The
 /// response is empty.
 pub(crate) const RESYNC: u16 = 71;
-/// Stream that fetches a server's whole state. Header: `StateHashRequest` with the minimum applied index.
+/// Stream that fetches a complete copy of a server's state machine. Header: `StateHashRequest` with the
+/// minimum applied index.
 pub(crate) const FETCH_STATE: u16 = 72;
 /// Heartbeat from a client agent. Request: `AgentHeartbeat`. Response: `AgentHeartbeatReply`.
 pub(crate) const AGENT_HEARTBEAT: u16 = 60;
@@ -69,7 +70,8 @@ pub(crate) const KEYRING: u16 = 80;
 /// Exchanges WAN member lists. It is the only RPC accepted from other datacenters. Request and response:
 /// `WanHello`.
 pub(crate) const WAN_HELLO: u16 = 81;
-/// Reports a server's lock waiters to the leader. Request: `WaiterReport`. Response: `WaiterReportReply`.
+/// Reports to the leader which lock queue entries have HTTP requests waiting on the sender. Request:
+/// `WaiterReport`. Response: `WaiterReportReply`.
 pub(crate) const WAITER_REPORT: u16 = 40;
 /// Queries remaining TTLs from the leader. Request: `RemainingTtlRequest`. Response: `RemainingTtlReply`.
 pub(crate) const REMAINING_TTL: u16 = 90;

@@ -1,5 +1,5 @@
-//! Fetches the whole state of another server, to replace a local state that failed the consistency check or
-//! to complete a restore whose snapshot file is lost.
+//! Fetches a complete copy of another server's state machine. The copy replaces a local state machine that
+//! failed the consistency check, or completes a restore whose snapshot file is lost.
 
 use std::io;
 
@@ -11,7 +11,8 @@ use prost::Message as _;
 use crate::transport::{Transport, rpc_kind};
 
 impl Transport {
-    /// Asks each other server once for a state that includes the entry at `min_index`.
+    /// Asks each other server once for a copy of its state machine. The copy must include the log entry at
+    /// `min_index`.
     pub(crate) async fn fetch_state_from_any(&self, min_index: LogIndex) -> Option<State> {
         for server in self.state_sources() {
             match self.fetch_state_from(server, min_index).await {
@@ -27,7 +28,7 @@ impl Transport {
         None
     }
 
-    /// Returns the servers from which to fetch the state, with the leader first.
+    /// Returns the servers from which a copy of the state machine can be fetched, with the leader first.
     fn state_sources(&self) -> Vec<RaftId> {
         let leader = self.replica.leader();
         let membership = self.replica.membership();

@@ -1,4 +1,5 @@
-//! Sends and receives a complete state on a bulk stream, for Raft snapshots and resyncs.
+//! Sends and receives a complete copy of the state machine on a bulk stream. The copy is either a Raft
+//! snapshot for a lagging follower, or a replacement for a server's corrupt or incomplete data.
 
 use std::io;
 use std::sync::Arc;
@@ -57,7 +58,7 @@ impl SnapshotThrottle {
     }
 }
 
-/// Streams the whole state and returns the number of bytes sent.
+/// Streams a complete copy of the state machine and returns the number of bytes sent.
 pub(crate) async fn stream_state(
     throttle: SnapshotThrottle,
     state: State,
@@ -105,7 +106,8 @@ impl io::Write for ChannelWriter {
     }
 }
 
-/// Opens a stream of the given `kind` to `from` and receives a complete state on it.
+/// Opens a stream of the given `kind` to another server, and receives a complete copy of that server's state
+/// machine.
 pub(crate) async fn fetch_state(
     peers: &Peers,
     from: RaftId,

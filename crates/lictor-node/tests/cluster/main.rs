@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_node::{
-    AutopilotConfig, BootstrapStore, Bootstrapper, CheckpointStore, CheckpointError, Consistency,
+    AutopilotConfig, BootstrapStore, Bootstrapper, CheckpointError, CheckpointStore, Consistency,
     ConsistencyReport, Identity, InitialState, Node, NodeOptions, ProposeError, WriteSet,
 };
 use lictor_peer::{ClusterId, Limits, Peers, Security};
@@ -45,8 +45,8 @@ impl BootstrapStore for NullStore {
     }
 }
 
-/// A checkpoint that never reports anything as durable. The log is thus never compacted, and a server can
-/// restart from an empty state.
+/// A checkpoint store that never reports anything as durable. The log is thus never compacted, and a server
+/// can restart from an empty state.
 struct NullCheckpoint;
 
 impl CheckpointStore for NullCheckpoint {
@@ -501,8 +501,8 @@ async fn server_fetches_state_if_no_peer_has_snapshot_file() {
     assert_eq!(check_consistency(&servers).await.differing, []);
     servers.pop().unwrap().stop().await;
 
-    // With all other servers stopped, the restarted server can fetch neither the snapshot file nor a peer's
-    // state, so it must block at the restore entry.
+    // With all other servers stopped, the restarted server can fetch neither the snapshot file nor a copy of
+    // a peer's state machine, so it must block at the restore entry.
     for server in servers {
         server.stop().await;
     }
@@ -615,7 +615,7 @@ async fn any_server_handles_operator_requests() {
     }
 }
 
-/// Corrupts a state by adding a key that the other servers do not have.
+/// Corrupts one server's state machine by adding a key that the other servers do not have.
 fn add_ghost_key(state: &mut State) {
     let ghost = KvSet {
         key: "ghost".into(),
@@ -694,8 +694,8 @@ async fn identical_states_pass_consistency_check() {
     }
 }
 
-/// Runs twice: with a corrupt state on a follower, and on the leader. The other servers outvote a corrupt
-/// leader, which then transfers leadership.
+/// Runs twice: with corrupt data on a follower, and on the leader. In the second run, the followers' matching
+/// state hashes form the majority. The leader is thus found to be corrupt and transfers leadership.
 #[tokio::test(flavor = "multi_thread")]
 async fn server_with_corrupt_state_serves_no_reads_until_resynced() {
     for leader_index in [1, 0] {
@@ -710,11 +710,11 @@ async fn server_with_corrupt_state_serves_no_reads_until_resynced() {
         let writes = tokio::spawn({
             let node = servers[2].node.clone();
             async move {
-                // Keep writing in the background, so that some writes arrive while the corrupt state is being
-                // replaced.
+                // Keep writing in the background, so that some writes arrive while the corrupt state machine
+                // is being replaced.
                 for n in 0..500 {
-                    // A write to a resyncing leader can have an unknown outcome. These writes are idempotent,
-                    // so retry them.
+                    // A write to the leader can have an unknown outcome while its state machine is being
+                    // replaced. These writes are idempotent, so retry them.
                     while try_set(&node, &format!("k/{n}"), "v").await.is_err() {}
                 }
             }
@@ -736,8 +736,8 @@ async fn server_with_corrupt_state_serves_no_reads_until_resynced() {
         set(&servers[0].node, "after", "v").await;
         assert_eq!(get(&servers[0].node, "k/499").await.as_deref(), Some("v"));
         assert_eq!(check_consistency(&servers).await.differing, []);
-        // The resynced server still has every entry that it acknowledged, so it can form a quorum with one
-        // other server.
+        // Replacing the state machine left the server's Raft log intact, so the server can form a quorum with
+        // one other server.
         servers.pop().unwrap().stop().await;
         set(&servers[0].node, "with two", "v").await;
         assert_eq!(get(&servers[1].node, "with two").await.as_deref(), Some("v"));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use lictor_node::{CheckpointStore, CheckpointError, Consistency, MemCheckpoint, Node, WriteSet};
+use lictor_node::{CheckpointError, CheckpointStore, Consistency, MemCheckpoint, Node, WriteSet};
 use lictor_proto::v1::KvSet;
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::MemberChange;
@@ -12,12 +12,12 @@ use lictor_state::State;
 
 use crate::{new_spec, set, wait_until};
 
-/// A write that takes longer than this is assumed to be blocked by the checkpoint.
+/// A write that takes longer than this is assumed to be blocked by the checkpoint store.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// Upper bound on the writes needed to fill the checkpoint's mailbox.
+/// Upper bound on the writes needed to fill the checkpoint thread's mailbox.
 const WRITES_MAX: usize = 1000;
 
-/// A checkpoint whose writes block while `stalled` is set, which eventually blocks the apply stage.
+/// A checkpoint store whose writes block while `stalled` is set, which eventually blocks the apply stage.
 struct StallingCheckpoint {
     inner: MemCheckpoint,
     stalled: Arc<AtomicBool>,

@@ -967,7 +967,7 @@ pub struct MetaRow {
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
-    /// The Consul index that clients see is the log index plus this offset.
+    /// The index that clients see (the "Consul index") is the log index plus this offset.
     #[prost(uint64, tag = "7")]
     pub index_offset: u64,
     #[prost(message, optional, tag = "8")]
@@ -1767,7 +1767,7 @@ pub struct UserEvent {
 // ---------------------------------------------------------------- consistency check
 
 /// The request of three RPCs: get a server's state hash at a log index, notify a server of a state hash
-/// mismatch, and fetch a server's state for a resync.
+/// mismatch, and fetch a copy of a server's state machine to replace the requester's own.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StateHashRequest {
     #[prost(uint64, tag = "1")]
@@ -1776,7 +1776,8 @@ pub struct StateHashRequest {
     /// otherwise.
     #[prost(bytes = "bytes", tag = "2")]
     pub expected_hash: ::prost::bytes::Bytes,
-    /// In a resync request, the requester's applied index. The returned state must be at least this recent.
+    /// The requester's applied index, when it fetches a copy of the state machine. The copy must include
+    /// the log entry at this index.
     #[prost(uint64, tag = "3")]
     pub min_index: u64,
 }

@@ -69,8 +69,8 @@ impl LogSizeTracker {
 impl<R: LogReader> Core<R> {
     /// Compacts the log after a snapshot restore at `index` has been flushed.
     ///
-    /// Earlier entries build a state that no longer exists, and the restored snapshot file may no longer be
-    /// available. A member that is this far behind receives a Raft snapshot instead. See
+    /// Entries before the restore produce data that the restore has replaced, and the restored snapshot file
+    /// may no longer be available. A member that is this far behind receives a Raft snapshot instead. See
     /// `docs/internals/invariants.md`.
     pub(super) fn on_restored(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         self.restored = self.restored.max(index);

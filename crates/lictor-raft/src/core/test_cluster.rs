@@ -389,8 +389,8 @@ impl TestCluster {
     pub(super) fn flush(&mut self, id: u64) {
         let mut view = self.view(id);
         let index = view.mark.applied.index;
-        // Keep the `installed` flag of a state that came from a snapshot or bootstrap, until a log entry is
-        // applied on top of it.
+        // Keep the `installed` flag of a state machine that came from a snapshot or bootstrap, until a log
+        // entry is applied on top of it.
         let flushed = self.flushed.get(&id).map(|flushed| &flushed.mark);
         view.mark.installed = flushed.is_some_and(|mark| mark.installed && mark.applied == view.mark.applied);
         self.flushed.insert(id, view);

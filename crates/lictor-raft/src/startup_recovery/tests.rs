@@ -216,8 +216,8 @@ fn invalid_record_before_a_sync_mark_is_corruption() {
         let corrupted = disk(20, 3);
         corrupted.corrupt_byte(at);
 
-        // Open with a state at index 1, so that only the synced indexes recorded in the log itself can reveal
-        // lost entries.
+        // Open with a state machine that has applied only index 1, so that only the synced indexes recorded
+        // in the log itself can reveal lost entries.
         match open_core(&corrupted, &state(1, 1, true)) {
             // A record proves only that the batches before it were synced, so corruption in the last two
             // batches may look like a torn write.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lictor_node::{CheckpointStore, CheckpointError, ClusterMembership, WriteSet};
+use lictor_node::{CheckpointError, CheckpointStore, ClusterMembership, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_raft::{
@@ -22,7 +22,7 @@ struct CheckpointData {
     rows: BTreeMap<(Table, Bytes), Vec<u8>>,
 }
 
-/// An in-memory stand-in for the checkpoint, the persisted copy of the state machine. A clone shares the
+/// An in-memory checkpoint store, which holds the persisted copy of the state machine. A clone shares the
 /// flushed data and discards unflushed writes, like a process restarted on the same disk.
 #[derive(Debug, Default)]
 pub(super) struct SimCheckpoint {

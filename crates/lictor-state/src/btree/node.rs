@@ -17,7 +17,7 @@ pub(super) const FAN_OUT: usize = 16;
 const MERGE_THRESHOLD: usize = 4;
 const MERGED_LEN_MAX: usize = 12;
 
-/// A B+tree node and the highest Consul index of any row in its subtree.
+/// A B+tree node and the highest client-visible index of any row in its subtree.
 #[derive(Clone)]
 pub(super) struct Child<R> {
     pub(super) max: u64,
@@ -67,8 +67,8 @@ impl<R: Row> Child<R> {
             Node::Leaf(leaf) => Arc::make_mut(leaf).insert(row),
             Node::Inner(inner) => Arc::make_mut(inner).insert(row),
         };
-        // Update the subtree's highest Consul index. A full recomputation is needed only after a split, or
-        // when the row with the highest index is replaced by one with a lower index.
+        // Update the subtree's highest client-visible index. A full recomputation is needed only after a
+        // split, or when the row with the highest index is replaced by one with a lower index.
         if split.is_some() || (index < self.max && old.as_ref().is_some_and(|old| old.index() == self.max)) {
             self.max = self.node.max();
         } else {
@@ -114,7 +114,8 @@ impl<R: Row> Child<R> {
         removed
     }
 
-    /// Returns the greater of `best` and the highest Consul index of any row in the key range `low..high`.
+    /// Returns the greater of `best` and the highest client-visible index of any row in the key range
+    /// `low..high`.
     pub(super) fn max_index_in(&self, low: &[u8], high: Option<&[u8]>, best: u64) -> u64 {
         if self.max <= best {
             return best;

@@ -34,9 +34,9 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Raises the offset between log indexes and Consul indexes, so that this command and all later ones
-    /// write Consul indexes above `index`. The last-change index of every table is raised too, so that
-    /// queries on unchanged data also return a higher index.
+    /// Raises the offset that is added to a log index to get the index that clients see. This command and all
+    /// later ones then write client-visible indexes above the `index` argument. The last-change index of
+    /// every table is raised too, so that queries on unchanged data also return a higher index.
     fn raise_indexes_above(&mut self, index: u64) {
         let Some(gap) = (index + 1).checked_sub(self.index).filter(|by| *by > 0) else {
             return;

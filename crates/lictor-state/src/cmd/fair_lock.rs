@@ -5,9 +5,9 @@
 //! of the command that added it, so indexes are unique and never reused.
 //!
 //! A lease is one TTL period of an entry, and leases are numbered. A command that expires a lease names its
-//! number, so a renewal or grant that is committed first takes precedence. An entry also counts the requests
-//! that have used it, and is treated as abandoned only when all of them have left without being granted the
-//! lock.
+//! number, so a renewal or grant that is committed first takes precedence. An entry also counts the HTTP
+//! requests that have waited on it or renewed it. The entry is abandoned only when all those requests have
+//! left without getting the lock.
 //!
 //! # Invariants
 //!
@@ -33,8 +33,9 @@ use crate::composite_key::queue_entry_key;
 use crate::row::IndexedKey;
 use crate::{Effect, QueueLease, QueueOutcome, Table, TableRow, WatchScope};
 
-/// Maximum number of request IDs that a shared lock queue entry remembers, so that a retried acquire request
-/// is not counted twice. Fewer requests than this are retried at the same time.
+/// Maximum number of request IDs that a lock queue entry remembers when several HTTP requests share it. The
+/// IDs prevent a retried acquire request from being counted twice. The limit exceeds the number of requests
+/// that are retried at the same time.
 const JOINED_REQUESTS_MAX: usize = 8;
 
 impl Apply<'_> {
@@ -145,8 +146,8 @@ impl Apply<'_> {
     }
 
     /// Starts a new lease (TTL period) for a lock queue entry. Renewing a held lock also increments the
-    /// entry's request count: the renewing client knows that it holds the lock, so the entry must not be
-    /// evicted as abandoned when the other requests leave.
+    /// entry's request count. The renewing client relies on holding the lock, so the entry must not be
+    /// evicted as abandoned when the other HTTP requests stop waiting.
     fn renew(&mut self, old: &FairLockEntryRow, ttl_ms: u64, value: Option<Bytes>) {
         let row = FairLockEntryRow {
             value,

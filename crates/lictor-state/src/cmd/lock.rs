@@ -16,8 +16,8 @@ impl Apply<'_> {
     /// Acquires a lock (Consul's `acquire` operation) and returns whether it succeeded.
     ///
     /// Only the leader times lock-delays, so it checks them before it proposes the command. `checked_at` is
-    /// the index of the state that it checked. A lock-delay that was set after that index makes the
-    /// acquisition fail.
+    /// the index of the leader's state machine at the time of that check. A lock-delay that was set after
+    /// that index makes the acquisition fail.
     pub(super) fn kv_lock(
         &mut self,
         key: &Bytes,

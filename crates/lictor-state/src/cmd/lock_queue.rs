@@ -1,8 +1,8 @@
 //! Commands on KV lock queues, in which sessions wait for a lock in log order.
 //!
-//! A queue contains only waiters. A session that is granted the lock leaves the queue and then holds an
-//! ordinary lock, which is released in the usual ways. At the end of the command that releases it, the lock
-//! is granted to the next waiter at the same index.
+//! A queue contains only sessions that are still waiting ("waiters"). A session that is granted the lock
+//! leaves the queue and holds an ordinary KV lock. The command that later releases the lock also grants it to
+//! the next waiter, at the same index.
 //!
 //! # Invariants
 //!
@@ -74,8 +74,8 @@ impl Apply<'_> {
         Ok(Outcome::Queue(QueueOutcome::Waiting { index: self.index }))
     }
 
-    /// Removes a waiter from the queue for a KV lock after its API client has stopped waiting. Does nothing
-    /// if `entry` names no such waiter.
+    /// Removes an entry from the queue for a KV lock, after the HTTP request that waited on the entry has
+    /// ended. Does nothing if the entry no longer exists.
     pub(super) fn evict_lock_waiter(&mut self, entry: &QueueEntryRef) {
         if let Some(row) = self
             .state

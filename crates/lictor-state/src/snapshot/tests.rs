@@ -7,7 +7,7 @@ use prost::Message as _;
 use super::*;
 use crate::{Effects, State};
 
-/// Returns a state with `keys` keys and one node.
+/// Returns a state machine with the given number of keys and one node.
 fn state(keys: u64) -> State {
     let mut state = State::default();
     let mut out = Effects::default();

@@ -1,4 +1,4 @@
-//! Encoding of a state as a snapshot stream.
+//! Encoding of the state machine as a snapshot stream.
 
 use std::io;
 

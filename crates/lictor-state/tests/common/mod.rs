@@ -1,4 +1,4 @@
-//! Test support: a harness that applies commands to a state, and constructors for commands.
+//! Test support: a harness that applies commands to a state machine, and constructors for commands.
 #![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 #![allow(clippy::expect_used, reason = "tests may panic")]
 
@@ -10,7 +10,7 @@ use lictor_proto::v1::{self, txn_op};
 use lictor_proto::{Command, LogIndex, SessionId, Term};
 use lictor_state::{Dirty, Effect, Effects, Outcome, QueueOutcome, RowWrite, State, Table, TxnOutcome};
 
-/// A state to which commands are applied at consecutive log indexes.
+/// A state machine to which commands are applied at consecutive log indexes.
 #[derive(Default)]
 pub(crate) struct Harness {
     pub(crate) state: State,
@@ -357,7 +357,7 @@ impl OutcomeExt for Outcome {
     }
 }
 
-/// Returns all rows of a state in encoded form.
+/// Returns all rows of a state machine in encoded form.
 pub(crate) fn rows(state: &State) -> Vec<(&'static str, Bytes, Vec<u8>)> {
     state
         .dump()

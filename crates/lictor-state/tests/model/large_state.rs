@@ -74,8 +74,8 @@ proptest! {
         }
         prop_assert_eq!(checkpoint.rows(), rows(&harness.state), "the row writes do not reproduce the state");
 
-        // A state reloaded from rows or from a snapshot must be equal, and must behave the same under further
-        // commands.
+        // A state machine reloaded from rows or from a snapshot must be equal, and must behave the same under
+        // further commands.
         let mut loader = Loader::new(&harness.state.meta());
         for row in harness.state.dump() {
             loader.push_bytes(row.table(), &row.key_bytes(), &row.value_bytes()).unwrap();

@@ -714,8 +714,8 @@ proptest! {
         let (mut one, mut other) = (Harness::default(), Harness::default());
         for (at, command) in commands.iter().enumerate() {
             one.apply(command);
-            // Cloning a state, or dumping and reloading it, must not affect the results. The second state is
-            // cloned before every command and reloaded midway.
+            // Cloning a state machine, or dumping and reloading it, must not affect the results. The second
+            // state machine is cloned before every command and reloaded midway.
             let shared = other.state.clone();
             other.apply(command);
             drop(shared);

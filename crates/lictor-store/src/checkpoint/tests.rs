@@ -14,7 +14,8 @@ use rocksdb::LiveFile;
 
 use super::*;
 
-/// Applies commands to a state and writes each batch to a store, as the apply and checkpoint threads do.
+/// Applies commands to a state machine and writes each batch to a checkpoint store, as the apply and
+/// checkpoint threads do.
 struct Harness {
     state: State,
     store: StateStore,

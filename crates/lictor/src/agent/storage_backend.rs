@@ -166,9 +166,9 @@ mod disk {
                 initial
             };
             initial.read_watermark = watermark;
-            // Determine the index that the Raft log must reach to be intact. A state installed from a
-            // snapshot may be ahead of the log; any other state was built from log entries, so the log must
-            // reach its applied index.
+            // Determine the index that the Raft log must reach to be intact. A state machine that was loaded
+            // from a snapshot may be ahead of the log. Otherwise the state machine was built from log
+            // entries, so the log must reach its applied index.
             let required_index = if initial.installed {
                 LogIndex(0)
             } else {

@@ -9,8 +9,8 @@
 //!
 //! HTTP/2 has a flow-control window per stream and one per connection. The connection window is the sum of
 //! all stream windows, so an API client that stops reading stalls only its own response. The pool enforces
-//! each connection's stream limit itself, because the `h2` library would queue requests above the limit and
-//! send them even if their clients had long since disconnected.
+//! each connection's stream limit itself. The `h2` library would queue requests above the limit, and would
+//! send them even after their clients had disconnected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -290,8 +290,8 @@ async fn connect(
         .initial_window_size(window)
         .initial_connection_window_size(window * streams)
         .initial_max_send_streams(streams as usize)
-        // Do not limit stream resets: every API client that disconnects during a response causes one, so a
-        // high count does not indicate a faulty server.
+        // Do not limit the number of HTTP/2 stream resets. Every API client that disconnects during a
+        // response causes a reset, so a high count does not indicate a faulty server.
         .max_local_error_reset_streams(None)
         .handshake(stream)
         .await;
@@ -304,9 +304,9 @@ async fn connect(
     tokio::spawn(async move {
         let pings = connection.ping_pong();
         let server_changed = async {
-            // When the agent switches servers, close a connection that carries blocking queries, so that they
-            // are retried on the new server. Other connections stay open, because their responses may still
-            // arrive.
+            // When the agent switches servers, close the connections that carry blocking queries. The queries
+            // are then retried on the new server. Other connections stay open, because their responses may
+            // still arrive.
             node.upstream_changed(server).await;
             tokio::time::sleep(OLD_SERVER_GRACE).await;
         };

@@ -46,8 +46,8 @@ pub(super) struct ForwardedRead {
 }
 
 impl ForwardedRead {
-    /// Copies the path, query and forwarded headers of a request. Keeping `parts` instead would hold its
-    /// connection's read buffer in memory for the whole blocking query.
+    /// Copies the path, query and forwarded headers of a request. Keeping hyper's parsed request instead
+    /// would hold the connection's read buffer in memory for the whole blocking query.
     pub(super) fn new(parts: &Parts) -> Arc<Self> {
         let headers = (0_u8..).zip(READ_HEADERS).filter_map(|(index, name)| {
             let value = parts.headers.get(&name)?;

@@ -19,8 +19,8 @@ use super::http2_exchange::UpstreamBody;
 use super::{ForwardError, Upstream};
 use crate::response::body::Body;
 
-/// Largest response that is buffered and shared between identical blocking queries. If it is larger, each
-/// waiting API client needs its own upstream request.
+/// Largest response that is buffered and shared between identical blocking queries. For a larger response,
+/// each waiting API client needs its own upstream request.
 const SHARED_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Largest response that is buffered when only one client is waiting for it. Larger ones are streamed.
 const UNSHARED_BUFFER_MAX_BYTES: usize = 64 * 1024;
@@ -71,8 +71,8 @@ impl InFlightGuard {
             .get(&self.request)
             .and_then(|(_, future)| future.upgrade());
         drop(requests);
-        // Each waiting client holds one reference and the upgrade above adds another, so more than two means
-        // at least two clients.
+        // Each waiting API client holds one reference to the shared request, and upgrading the weak reference
+        // added another. A count above two therefore means that at least two clients are waiting.
         future.is_some_and(|future| future.strong_count().is_some_and(|refs| refs > 2))
     }
 }
@@ -107,8 +107,8 @@ impl Upstream {
         };
         match large {
             Some(response) => Ok(super::box_body(response)),
-            // The response was too large to share and another waiting client took it, so send a separate
-            // request.
+            // The response was too large to share, and another waiting API client took it as a stream. Send a
+            // separate upstream request for this client.
             None => Box::pin(self.read(RequestClass::Large, &request))
                 .await
                 .map(super::box_body),

@@ -1,16 +1,15 @@
-//! Resync: replaces a state that failed the consistency check with another server's state, while the Raft log
-//! keeps growing.
+//! Resync: replaces a state machine that failed the consistency check with a copy from another server. The
+//! Raft log keeps growing in the meantime.
 //!
 //! ```text
 //! Pause ── apply stops at index a and buffers new work ── ResyncedState(at index p >= a) ── entries up to p are skipped,
 //!          later ones are applied ── the checkpoint is replaced, and the server serves reads again
-//! ```
-//! As usual, an entry is reported to Raft as applied when it is taken from the queue, so the applied index
-//! never exceeds the entries that Raft delivered. The checkpoint is unchanged until the apply stage reaches
-//! `p`, so a crash cannot leave it with rows from two states.
+//! ``` As usual, an entry is reported to Raft as applied when it is taken from the queue, so the applied
+//! index never exceeds the entries that Raft delivered. The checkpoint is unchanged until the apply stage
+//! reaches `p`, so a crash cannot leave it with a mix of rows from the old and the new state machine.
 //!
-//! A restore whose snapshot file no server has any more uses the same mechanism, without the pause. Reads
-//! continue in that case, because the published state is stale but not corrupt.
+//! The same mechanism, without the pause, completes a restore whose snapshot file is gone from all servers.
+//! Reads continue in that case, because the local data is stale but not corrupt.
 
 use std::sync::Arc;
 
@@ -23,15 +22,17 @@ use tokio::sync::oneshot;
 use crate::pipeline::apply::{ApplyWork, ApplyWorker};
 use crate::pipeline::checkpoint::{CheckpointWork, InstallRequest, InstallSource};
 
-/// The phase of a resync, which replaces the local state with that of another server.
+/// The phase of a resync, which replaces this server's state machine with a copy from another server.
 #[derive(Debug, Default)]
 pub(super) enum ResyncPhase {
-    /// No resync is in progress.
+    /// The state machine is not being replaced.
     #[default]
     None,
-    /// Another server's state is being fetched. Holds the apply work that arrived in the meantime.
+    /// A copy of another server's state machine is being fetched. Holds the apply work that arrived in the
+    /// meantime.
     Paused(Vec<ApplyWork>),
-    /// The fetched state includes all entries up to this index, so they are skipped.
+    /// The fetched copy of the state machine includes all entries up to this index, so the apply stage skips
+    /// them.
     Skipping(LogIndex),
 }
 
@@ -44,7 +45,8 @@ impl ApplyWorker {
         let _ = sender.send(self.state.applied().0);
     }
 
-    /// Buffers `work` while a state is being fetched. Returns the work if it must be processed now.
+    /// Buffers a work item while a copy of the state machine is being fetched from another server. Returns
+    /// the item if it must be processed now.
     pub(super) fn defer_if_paused(&mut self, work: ApplyWork) -> Option<ApplyWork> {
         match (&mut self.resync, work) {
             (ResyncPhase::Paused(_) | ResyncPhase::Skipping(_), ApplyWork::PinSnapshot(snapshot_id, _)) => {
@@ -67,12 +69,12 @@ impl ApplyWorker {
     /// Installs the fetched state and processes the buffered work.
     pub(super) fn handle_resynced_state(&mut self, state: State) {
         if state.applied().0 < self.consumed {
-            // Ignore an outdated state: it was requested by an earlier resync, which a Raft snapshot has
-            // superseded.
+            // Ignore this copy of the state machine. Since it was requested, a Raft snapshot from the leader
+            // has replaced the local state machine.
             return;
         }
         let ResyncPhase::Paused(buffered) = &mut self.resync else {
-            // A Raft snapshot from the leader has already ended the resync.
+            // A Raft snapshot from the leader has already replaced the corrupt state machine.
             return;
         };
         let buffered = std::mem::take(buffered);
@@ -81,7 +83,8 @@ impl ApplyWorker {
         self.process(buffered);
     }
 
-    /// Adopts the state of another server and starts to skip the entries that it includes.
+    /// Replaces the local state machine with a copy from another server. The apply stage then skips the log
+    /// entries that the copy already includes.
     pub(super) fn adopt_state(&mut self, state: State) {
         let at = state.applied().0;
         tracing::info!(
@@ -95,8 +98,8 @@ impl ApplyWorker {
         self.resync = ResyncPhase::Skipping(at);
     }
 
-    /// Skips the entry and returns `true` if the state already includes it. Its local proposal, if any,
-    /// completes with an unknown outcome.
+    /// Skips a log entry and returns `true` if the state machine fetched from another server already includes
+    /// the entry. A local proposal for a skipped entry completes with an unknown outcome.
     pub(super) fn skip_if_included(&mut self, index: LogIndex, proposal: Option<ProposalId>) -> bool {
         let is_included = matches!(self.resync, ResyncPhase::Skipping(through) if index <= through);
         if is_included {
@@ -108,7 +111,8 @@ impl ApplyWorker {
         is_included
     }
 
-    /// Ends the resync once all entries included in the fetched state have been skipped.
+    /// Completes the switch to a state machine fetched from another server, once the apply stage has skipped
+    /// all log entries that the fetched copy includes.
     pub(super) fn finish_resync(&mut self) {
         if !matches!(self.resync, ResyncPhase::Skipping(through) if self.consumed >= through) {
             return;
@@ -122,7 +126,7 @@ impl ApplyWorker {
             source: InstallSource::Resync,
         };
         self.send_to_checkpoint(CheckpointWork::Install(Box::new(install)), 1);
-        // Make the new state visible before allowing reads again, so that no read sees the corrupt one.
+        // Publish the new state machine before allowing reads again, so that no read sees corrupt data.
         self.replica.view.store(Arc::new(self.state.clone()));
         self.end_quarantine();
         self.publish();
@@ -132,8 +136,8 @@ impl ApplyWorker {
         );
     }
 
-    /// Cancels the resync, because a Raft snapshot replaces the state. Reads are allowed again once that
-    /// snapshot is installed.
+    /// Stops waiting for a copy of another server's state machine, because a Raft snapshot replaces the local
+    /// one instead. Reads are allowed again once that snapshot is installed.
     pub(super) fn cancel_resync(&mut self) {
         if let ResyncPhase::Paused(buffered) = std::mem::take(&mut self.resync) {
             let entries = buffered.into_iter().filter_map(|work| match work {
