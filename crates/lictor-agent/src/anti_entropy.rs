@@ -159,14 +159,17 @@ async fn propose(node: &lictor_node::Node, token: &str, command: Command) -> Res
         Ok(Outcome::Failed(error)) => error.to_string(),
         Err(ProposeError::Refused(reason)) => reason,
         outcome => {
-            tracing::debug!(change = description, "synced local change to the catalog");
+            tracing::debug!(
+                change = description,
+                "anti-entropy synced local change to the catalog"
+            );
             return outcome.map(drop);
         }
     };
     tracing::warn!(
         change = description,
         error = reason,
-        "failed to sync local change to the catalog; will retry at the next full sync"
+        "anti-entropy failed to sync local change to the catalog; will retry at the next full sync"
     );
     Ok(())
 }

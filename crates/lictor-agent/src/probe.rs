@@ -63,7 +63,8 @@ pub(crate) async fn run(definition: &CheckDefinition, output_max_bytes: usize) -
         CheckKind::Script(args) => script::run(args, timeout, max_bytes).await,
         CheckKind::Ttl(_) | CheckKind::Fixed | CheckKind::Alias(_) => CheckResult::new(
             Health::Critical,
-            "TTL, alias and maintenance checks cannot be executed",
+            "TTL, alias and maintenance checks cannot be executed: they have no endpoint to probe or \
+             script to run",
         ),
     }
 }

@@ -123,7 +123,11 @@ impl StatsCollector<'_> {
                 Some(LICTOR_RECORD) if progress == DecodeStatus::More => {}
                 None if progress != DecodeStatus::More => return Ok(()),
                 None => return Err(SnapshotError::Truncated.into()),
-                Some(_) => return Err(consul::corrupt("unexpected data after the last record")),
+                Some(_) => {
+                    return Err(consul::corrupt(
+                        "unexpected data after the last record of the snapshot",
+                    ));
+                }
             }
         }
     }

@@ -46,7 +46,10 @@ pub enum ReplayError {
     #[error(transparent)]
     Entry(#[from] DecodeError),
     /// The backup log does not continue from the snapshot, or has a gap between two segments.
-    #[error("the backup log does not continue from the snapshot")]
+    #[error(
+        "the backup log does not continue from the snapshot, or Raft log entries are missing between two \
+     of its segments"
+    )]
     LogMismatch,
     /// The snapshot is newer than the restore target.
     #[error("the snapshot at index {} is newer than the restore target", .0.index)]

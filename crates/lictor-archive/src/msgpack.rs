@@ -76,14 +76,16 @@ impl<'a> MsgpackReader<'a> {
                 let len = self.number(4)?;
                 self.fill(len, buffer)
             }
-            _ => Err(malformed("record is not a binary string")),
+            _ => Err(malformed("snapshot record is not a MessagePack binary value")),
         }
     }
 
     fn nested(&mut self, depth: u32) -> Result<Value, ArchiveError> {
         self.charge(ELEMENT_BYTES)?;
         if depth > DEPTH_MAX {
-            return Err(malformed("values are nested too deeply"));
+            return Err(malformed(
+                "MessagePack values in the snapshot are nested too deeply",
+            ));
         }
         let [tag] = self.array()?;
         Ok(match tag {
@@ -112,7 +114,7 @@ impl<'a> MsgpackReader<'a> {
             0xdd => self.sized(4, |source, len| source.list(len, depth))?,
             0xde => self.sized(2, |source, len| source.map(len, depth))?,
             0xdf => self.sized(4, |source, len| source.map(len, depth))?,
-            0xc1 => return Err(malformed("invalid MessagePack type byte")),
+            0xc1 => return Err(malformed("invalid MessagePack type byte in the snapshot")),
             0xe0..=0xff => Value::Int(i64::from(i8::from_be_bytes([tag]))),
         })
     }
@@ -184,7 +186,8 @@ impl<'a> MsgpackReader<'a> {
 
     fn charge(&mut self, bytes: u64) -> Result<(), ArchiveError> {
         let left = self.budget_bytes.checked_sub(bytes);
-        self.budget_bytes = left.ok_or_else(|| malformed("value is too large"))?;
+        self.budget_bytes =
+            left.ok_or_else(|| malformed("MessagePack value in the snapshot exceeds the size limit"))?;
         Ok(())
     }
 }
@@ -353,7 +356,7 @@ fn encode_len(out: &mut Vec<u8>, len: usize, small: (u8, u8), wide: u8) {
 }
 
 fn truncated() -> ArchiveError {
-    malformed("unexpected end of data")
+    malformed("unexpected end of data while decoding the snapshot")
 }
 
 fn malformed(reason: &str) -> ArchiveError {

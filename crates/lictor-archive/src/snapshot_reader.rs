@@ -96,7 +96,7 @@ pub(crate) fn read_last_index(source: &mut MsgpackReader<'_>) -> Result<u64, Arc
     index
         .uint()
         .filter(|_| !index.is_nil())
-        .ok_or_else(|| consul::corrupt("header has no LastIndex"))
+        .ok_or_else(|| consul::corrupt("snapshot header has no LastIndex field"))
 }
 
 /// Loads the state from Lictor's own records. The caller has already consumed the type byte of the first
@@ -111,7 +111,11 @@ fn read_lictor_records(source: &mut MsgpackReader<'_>) -> Result<State, ArchiveE
             Some(LICTOR_RECORD) if progress == DecodeStatus::More => {}
             None if progress == (DecodeStatus::Done { unused: 0 }) => return Ok(receiver.finish()?.state),
             None if progress == DecodeStatus::More => return Err(SnapshotError::Truncated.into()),
-            _ => return Err(consul::corrupt("unexpected data after the last record")),
+            _ => {
+                return Err(consul::corrupt(
+                    "unexpected data after the last record of the snapshot",
+                ));
+            }
         }
     }
 }

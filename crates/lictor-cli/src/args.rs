@@ -141,14 +141,14 @@ pub(crate) struct ManArgs {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ExecArgs {
-    /// Positional arguments and flags, which are ignored because the command always fails.
+    /// Arguments of `lictor exec`, which are ignored because remote execution is not supported.
     #[arg(hide = true, allow_hyphen_values = true)]
     pub(crate) rest: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct VersionArgs {
-    /// Output format.
+    /// Output format of the version information.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
 }

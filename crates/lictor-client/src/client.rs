@@ -369,7 +369,9 @@ impl Client {
                 self.connection = Some(connection);
             }
         }
-        Err(ClientError::InvalidResponse("too many redirects".to_owned()))
+        Err(ClientError::InvalidResponse(
+            "too many redirects in response to an HTTP API request".to_owned(),
+        ))
     }
 
     fn target(&self, api_request: &ApiRequest<'_>) -> String {

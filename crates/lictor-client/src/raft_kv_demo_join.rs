@@ -41,7 +41,7 @@ pub enum JoinError {
         reason: String,
     },
     /// The redirect limit was reached.
-    #[error("too many redirects; the last was to {0}")]
+    #[error("failed to join the cluster: too many redirects; the last was to {0}")]
     TooManyRedirects(String),
 }
 
@@ -86,7 +86,7 @@ pub async fn request_join(member: &HostPort, name: &str, raddr: &HostPort) -> Re
 }
 
 async fn get(uri: &Uri) -> Result<hyper::Response<hyper::body::Incoming>, String> {
-    let authority = uri.authority().ok_or("URL has no host")?;
+    let authority = uri.authority().ok_or("the join URL has no host")?;
     let address = authority.as_str();
     let stream = TcpStream::connect(address).await;
     let stream = stream.map_err(|error| os_error(&error))?;

@@ -157,7 +157,11 @@ impl Bucket {
         };
         let is_ip = match parse_address(&endpoint, true) {
             Ok((Address::Tcp { host, .. }, _)) => host.parse::<IpAddr>().is_ok(),
-            Ok((Address::Unix(_), _)) => return Err(invalid(&"the scheme must be http:// or https://")),
+            Ok((Address::Unix(_), _)) => {
+                return Err(invalid(
+                    &"the scheme must be http:// or https:// for an S3 endpoint",
+                ));
+            }
             Err(error) => return Err(invalid(&error)),
         };
         let url = if endpoint.contains("://") {
@@ -299,8 +303,10 @@ impl Bucket {
                 .get(header::ETAG)
                 .and_then(|etag| etag.to_str().ok());
             etags.push(
-                etag.ok_or_else(|| invalid_response(&"uploaded part has no ETag header"))?
-                    .to_owned(),
+                etag.ok_or_else(|| {
+                    invalid_response(&"the response to a part of an S3 multipart upload has no ETag header")
+                })?
+                .to_owned(),
             );
             self.transport.read(response).await?;
             offset = end;

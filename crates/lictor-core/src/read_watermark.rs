@@ -96,7 +96,8 @@ impl ReadWatermark {
         if let (true, Some(store)) = (is_dirty, &self.store)
             && let Err(error) = store.write_acknowledged(&self.acknowledged())
         {
-            tracing::debug!(%error, "failed to write the members' acknowledged log positions");
+            tracing::debug!(%error, "failed to persist the Raft log positions that cluster members have acknowledged (used \
+             to detect a stale data directory)");
         }
     }
 
@@ -119,7 +120,9 @@ impl ReadWatermark {
             .map_or(Ok(()), |store| store.write_position(position));
         match written {
             Ok(()) => *stored = position,
-            Err(error) => tracing::debug!(%error, "failed to write read watermark"),
+            Err(error) => {
+                tracing::debug!(%error, "failed to write read watermark (the highest log index served to readers)")
+            }
         }
     }
 }

@@ -78,7 +78,7 @@ pub(crate) enum ShutdownStage {
 
 /// A running HTTP server. Dropping it closes all sockets immediately; use [`Handle::shutdown`] for a graceful
 /// shutdown.
-#[must_use = "dropping the handle stops the server"]
+#[must_use = "keep this handle for as long as the HTTP server should run; dropping it stops the server"]
 pub struct Handle {
     server: Arc<Server>,
     conn_limiter: Arc<ConnLimiter>,

@@ -19,8 +19,9 @@ pub enum MirrorError {
     },
     /// Another mirror process is already proxying API clients for the same target cluster.
     #[error(
-        "Error! Another mirror is proxying clients at {address}, and starting this one would stop its \
-         replication. To replace it, start this mirror with -listen, or use -force without -switch"
+        "Error! Another mirror is proxying clients at {address}, and starting this one would stop \
+         its replication. To replace that `lictor mirror` process, start this mirror with -listen, \
+         or use -force without -switch"
     )]
     OtherProxy {
         /// The address of the other mirror's proxy.

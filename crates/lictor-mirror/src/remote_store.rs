@@ -315,7 +315,7 @@ impl EntryStream {
                 if !entry.key.starts_with(&self.store.prefix) {
                     return Err(stream_error(
                         &self.store,
-                        &"the response has keys outside the requested prefix",
+                        &"the key listing response has keys outside the requested prefix",
                     ));
                 }
                 entry.key.drain(..self.store.prefix.len());
@@ -337,7 +337,12 @@ impl EntryStream {
                     self.stream = None;
                 }
                 Ok(Err(error)) => return Err(stream_error(&self.store, &error)),
-                Err(_) => return Err(stream_error(&self.store, &"timed out waiting for more data")),
+                Err(_) => {
+                    return Err(stream_error(
+                        &self.store,
+                        &"timed out waiting for more data of the key listing",
+                    ));
+                }
             }
         }
         Ok(None)

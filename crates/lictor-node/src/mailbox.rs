@@ -108,7 +108,8 @@ impl<T> Mailbox<T> {
     pub(crate) fn drain(&self, into: &mut Vec<T>, until: Option<Instant>) -> DrainResult {
         debug_assert!(
             into.is_empty(),
-            "drain requires an empty vector: the previous batch was not fully processed"
+            "Mailbox::drain requires an empty vector: the previous batch of messages was not fully \
+             processed"
         );
         let mut queue = self.queue.lock();
         while queue.items.is_empty() {

@@ -75,8 +75,8 @@ impl Sessions {
                 Ok(true)
             }
             RenewOutcome::Expiring => {
-                // Fail now instead of waiting for the session to expire. The expiry cannot be written to the
-                // Raft log while the disk is full, and the disk may stay full indefinitely.
+                // The leader has already decided to expire this session, so the renewal waits for the expiry to
+                // be applied. A full disk could delay that indefinitely, so the renewal then fails at once.
                 self.replica.raft_status.check_disk()?;
                 match tokio::time::timeout(RPC_HOLD_TIMEOUT, self.wait_for_expiry(id)).await {
                     Ok(ended) => ended.map(|()| false),

@@ -184,7 +184,8 @@ async fn client_handshake(
         .ok_or(HandshakeError::UnknownProtocol)?;
     if expected.is_some_and(|expected| expected != remote.identity.raft_id) {
         let text = format!(
-            "the address belongs to server {}, which does not have the expected Raft ID",
+            "connected to the wrong peer: the address belongs to server {}, which does not have the \
+             expected Raft ID",
             remote.identity.name
         );
         return Err(HandshakeError::RejectedLocally(text));

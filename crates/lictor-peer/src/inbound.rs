@@ -244,7 +244,7 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     };
     let reason = registration.replaced.run_until_cancelled(served).await;
     let reason = reason.map_or_else(
-        || "replaced by a newer connection from the same peer".to_owned(),
+        || "the connection was replaced by a newer connection from the same peer".to_owned(),
         |error| error.to_string(),
     );
     debug!(peer = %remote.identity.name, address = %remote.socket, raft_id = from.0, ?stream_kind, reason = %reason, "inbound peer connection closed");

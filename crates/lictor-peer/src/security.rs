@@ -211,7 +211,7 @@ impl Security {
         let role = role_names.role(&chain[0]);
         let role = role.map_err(|error| SecurityError::Certificate(error.to_string()))?;
         if (role, own_role) == (Role::Agent, Role::Server) {
-            let text = "it was issued for a client agent".to_owned();
+            let text = "a server needs a server certificate, but it was issued for a client agent".to_owned();
             return Err(SecurityError::Certificate(text));
         }
         let provider = provider();

@@ -121,8 +121,8 @@ pub fn open<S: LogStore>(
 /// persisted commit index.
 fn check_log_end(log: &RecoveredLog) -> Result<(), OpenError> {
     let proofs = [
-        (log.synced_through, "its sync mark"),
-        (log.hard_state.commit, "its persisted commit index"),
+        (log.synced_through, "the log's record of its last fsynced index"),
+        (log.hard_state.commit, "the log's persisted commit index"),
     ];
     for (proven, proof) in proofs {
         if log.last.index < proven {
@@ -138,9 +138,9 @@ fn check_log_end(log: &RecoveredLog) -> Result<(), OpenError> {
 
 /// Returns `true` if the log contains, or has compacted, the state's last entry.
 ///
-/// Returns `false` if it does not and the state was installed: the process crashed between the installation
-/// and the log reset, so the state takes precedence. Any other state was built from durable entries, so a
-/// missing or different entry is an error.
+/// Returns `false` if it does not and the state was installed from a snapshot. The process then crashed between
+/// the installation and the log reset, so the state takes precedence. A state that was not installed from a
+/// snapshot was built from durable log entries, so a missing or different entry is an error.
 fn log_covers_state<R: LogReader>(
     log: &RecoveredLog,
     reader: &R,

@@ -20,7 +20,7 @@ pub const RESTORE_INDEX_MAX: u64 = 1 << 60;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRestoreState {
     /// An index is above [`RESTORE_INDEX_MAX`].
-    #[error("an index exceeds the supported maximum")]
+    #[error("a Raft index in the snapshot exceeds the supported maximum")]
     IndexTooLarge,
     /// A key's TTL is longer than the API accepts.
     #[error("the TTL of a key exceeds the maximum")]

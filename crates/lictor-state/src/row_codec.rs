@@ -93,7 +93,7 @@ impl Stored for IndexedKey {
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
         let index = value
             .try_into()
-            .map_err(|_| corrupt_row(table, "index is not 8 bytes long"))?;
+            .map_err(|_| corrupt_row(table, "the Raft index stored in the row is not 8 bytes long"))?;
         Ok(Self::new(key, u64::from_be_bytes(index)))
     }
 }
@@ -118,8 +118,9 @@ impl Stored for KvRow {
         let number = |at: usize| u64::from_be_bytes(numbers[at]);
         let (session, value) = rest
             .split_at_checked(usize::from(header[KV_HEADER_BYTES - 1]))
-            .ok_or_else(|| corrupt("truncated session ID"))?;
-        let session = std::str::from_utf8(session).map_err(|_| corrupt("session ID is not valid UTF-8"))?;
+            .ok_or_else(|| corrupt("the session ID in a stored KV entry is truncated"))?;
+        let session = std::str::from_utf8(session)
+            .map_err(|_| corrupt("the session ID in a stored KV entry is not valid UTF-8"))?;
         let (author, value) = if number(1) & HAS_AUTHOR == 0 {
             (None, value)
         } else {

@@ -116,7 +116,7 @@ macro_rules! tables {
             pub fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
                 match table {
                     $(Table::$table => Stored::decode(table, key, value).map(Self::$table),)+
-                    Table::Meta => Err(corrupt_row(table, "the meta row cannot be decoded as a state row")),
+                    Table::Meta => Err(corrupt_row(table, "a row of the metadata table cannot be decoded as a row of a state machine table")),
                 }
             }
         }

@@ -71,7 +71,10 @@ impl DataDir {
         let lock = lock(path)?;
         if has_format {
             let text = fs::read_to_string(&format_file).map_err(|cause| match cause.kind() {
-                ErrorKind::InvalidData => corrupt(&format_file, "the file is not valid UTF-8"),
+                ErrorKind::InvalidData => corrupt(
+                    &format_file,
+                    "the data directory's FORMAT file is not valid UTF-8",
+                ),
                 _ => StoreError::Io {
                     path: format_file.clone(),
                     cause,
@@ -109,7 +112,9 @@ impl DataDir {
             return Err(StoreError::Uninitialized { path });
         }
         Self::open(path, || {
-            unreachable!("the FORMAT file exists, so no new identity is needed")
+            unreachable!(
+                "the data directory has a FORMAT file, so opening it never generates a new node identity"
+            )
         })
     }
 
@@ -276,7 +281,10 @@ fn ensure_empty(path: &Path) -> Result<(), StoreError> {
     for entry in fs::read_dir(path).map_err(io_error)? {
         let name = entry.map_err(io_error)?.file_name();
         if name == "raft" || name.to_string_lossy().starts_with("state") {
-            return Err(corrupt(path, "the FORMAT file is missing"));
+            return Err(corrupt(
+                path,
+                "the FORMAT file is missing, although the data directory contains a Raft log or state",
+            ));
         }
         if !ALLOWED.iter().any(|allowed| name == *allowed) {
             let found = name.to_string_lossy().into_owned();
@@ -323,7 +331,12 @@ fn parse(dir: &Path, file: &Path, text: &str) -> Result<DirIdentity, StoreError>
         let found = text
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-        found.ok_or_else(|| corrupt(file, &format!("the {name} field is missing")))
+        found.ok_or_else(|| {
+            corrupt(
+                file,
+                &format!("the {name} field is missing from the data directory's FORMAT file"),
+            )
+        })
     };
     let format = value("format")?;
     if format != FORMAT.to_string() {
@@ -336,7 +349,12 @@ fn parse(dir: &Path, file: &Path, text: &str) -> Result<DirIdentity, StoreError>
     let raft_id = value("raft_id")?.parse().ok().filter(|id| *id != 0);
     Ok(DirIdentity {
         node_id: value("node_id")?.to_owned(),
-        raft_id: RaftId(raft_id.ok_or_else(|| corrupt(file, "raft_id is not a positive integer"))?),
+        raft_id: RaftId(raft_id.ok_or_else(|| {
+            corrupt(
+                file,
+                "raft_id is not a positive integer in the data directory's FORMAT file",
+            )
+        })?),
         cluster_id: value("cluster_id")?.to_owned(),
     })
 }

@@ -134,7 +134,7 @@ impl RocksLog {
             open_verified(path, &sync_markers, known_index)?;
         }
         let db = DB::open(&database_options(options), path)
-            .map_err(|error| log_error("failed to open the database", error))?;
+            .map_err(|error| log_error("failed to open the Raft log database", error))?;
         let recovered = recover_with_markers(&db, &sync_markers)?;
         if has_free_space(path, 2 * WAL_FILES_PREALLOCATED * options.preallocated_bytes)? {
             preallocate_wal_files(&db, options.preallocated_bytes)?;
@@ -215,7 +215,7 @@ fn open_verified(
 ) -> Result<RocksLog, LogError> {
     let options = database_options(LogOptions::default());
     let db = DB::open_for_read_only(&options, path, false)
-        .map_err(|error| log_error("failed to open the database read-only", error))?;
+        .map_err(|error| log_error("failed to open the Raft log database read-only", error))?;
     // Treat a used database without WAL files as corrupt. RocksDB creates the next WAL file before it deletes
     // the previous one, so one must exist, but RocksDB itself does not detect that all are missing.
     if db.latest_sequence_number() > 0 && wal::files(path).is_ok_and(|files| files.is_empty()) {
@@ -336,7 +336,7 @@ impl LogReader for RocksReader {
             let row = rows.item().filter(|(key, _)| *key == entry_key(index));
             let Some((_, value)) = row else {
                 rows.status()
-                    .map_err(|error| log_error("failed to read entries", error))?;
+                    .map_err(|error| log_error("failed to read Raft log entries", error))?;
                 return Err(missing_entry(index));
             };
             let entry = LogEntry::decode(index, value).map_err(|error| undecodable_entry(index, error))?;
@@ -355,7 +355,7 @@ impl LogReader for RocksReader {
         let value = self
             .db
             .get_pinned(entry_key(index))
-            .map_err(|error| log_error("failed to read the term of an entry", error))?;
+            .map_err(|error| log_error("failed to read the term of a Raft log entry", error))?;
         let value = value.ok_or_else(|| missing_entry(index))?;
         LogEntry::decode_term(&value).map_err(|error| undecodable_entry(index, error))
     }
@@ -478,7 +478,12 @@ fn recover(db: &DB) -> Result<RecoveredLog, LogError> {
     };
     let mark = read(meta_key(b'm'))?;
     let mark = mark.map_or(Ok(SyncMark::default()), |bytes| SyncMark::decode(&bytes));
-    let mark = mark.map_err(|error| LogError::Corrupt(format!("invalid sync marker: {error}")))?;
+    let mark = mark.map_err(|error| {
+        LogError::Corrupt(format!(
+            "failed to decode the Raft log's sync marker (term, vote, commit index and last fsynced index): \
+     {error}"
+        ))
+    })?;
     let truncated = read(meta_key(b't'))?.map_or(Ok(LogPosition::ZERO), |bytes| decode_position(&bytes))?;
 
     let mut options = ReadOptions::default();
@@ -497,7 +502,7 @@ fn recover(db: &DB) -> Result<RecoveredLog, LogError> {
         None => truncated,
     };
     rows.status()
-        .map_err(|error| log_error("failed to read the first and last entries", error))?;
+        .map_err(|error| log_error("failed to read the first and last entries of the Raft log", error))?;
     if first.is_some_and(|first| first.0 != truncated.index.0 + 1) {
         return Err(missing_entry(LogIndex(truncated.index.0 + 1)));
     }
@@ -526,9 +531,12 @@ fn decode_index(key: &[u8]) -> Result<LogIndex, LogError> {
         .get(4..)
         .and_then(|index| index.try_into().ok())
         .map(u64::from_be_bytes);
-    index
-        .map(LogIndex)
-        .ok_or_else(|| LogError::Corrupt(format!("entry key has an invalid length of {} bytes", key.len())))
+    index.map(LogIndex).ok_or_else(|| {
+        LogError::Corrupt(format!(
+            "the database key of a Raft log entry has an invalid length of {} bytes",
+            key.len()
+        ))
+    })
 }
 
 fn encode_position(position: LogPosition) -> [u8; 16] {
@@ -548,7 +556,8 @@ fn decode_position(bytes: &[u8]) -> Result<LogPosition, LogError> {
     match (word(0..8), word(8..16), bytes.len()) {
         (Some(index), Some(term), 16) => Ok(LogPosition::new(index, term)),
         _ => Err(LogError::Corrupt(format!(
-            "compaction position has an invalid length of {} bytes",
+            "the stored index and term of the last compacted Raft log entry have an invalid length \
+             of {} bytes",
             bytes.len()
         ))),
     }
@@ -565,9 +574,9 @@ fn log_error(operation: &'static str, error: rocksdb::Error) -> LogError {
 }
 
 fn missing_entry(index: LogIndex) -> LogError {
-    LogError::Corrupt(format!("entry {index} is missing"))
+    LogError::Corrupt(format!("log entry {index} is missing"))
 }
 
 fn undecodable_entry(index: LogIndex, error: DecodeError) -> LogError {
-    LogError::Corrupt(format!("failed to decode entry {index}: {error}"))
+    LogError::Corrupt(format!("failed to decode Raft log entry {index}: {error}"))
 }

@@ -41,7 +41,10 @@ pub enum RecoverError {
     State(#[from] CheckpointError),
     /// The `CLUSTER` file (cluster ID and initial members) or the `SHOWN` file (served and acknowledged log
     /// positions) could not be read or written.
-    #[error("failed to read or write the CLUSTER or SHOWN file in the data directory")]
+    #[error(
+        "failed to read or write the bootstrap record (file CLUSTER) or the highest served log index \
+     (file SHOWN) in the data directory"
+    )]
     Io(#[from] io::Error),
     /// The data directory contains no state to recover from.
     #[error("no cluster state was found, or this server is not a member of the stored cluster")]

@@ -96,7 +96,8 @@ pub fn start_wait(stage: Stage) -> WaitGuard {
 /// Records a wait when dropped; see [`start_wait`]. If the request is cancelled, the guard is dropped outside
 /// a poll and the time is not attributed to any request.
 #[derive(Debug)]
-#[must_use = "the wait is timed until this guard is dropped"]
+#[must_use = "keep this guard in a variable until the wait ends: the request trace records the wait time when the \
+ guard is dropped"]
 pub struct WaitGuard {
     stage: Stage,
     since: Instant,

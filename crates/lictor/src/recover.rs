@@ -91,7 +91,7 @@ fn recover_from(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow:
     }
     newest
         .force_new_cluster(&Uuid::new_v4().to_string())
-        .context("recovery did not complete; run the command again")?;
+        .context("quorum recovery did not complete; run `lictor recover` again")?;
     writeln!(
         out,
         "\n{} is now the only member of the cluster. Start it with its usual configuration. Empty \

@@ -62,7 +62,7 @@ pub async fn fetch(request: &HttpRequest, ca_pem: &str) -> Result<HttpResponse, 
         .await
         .map_err(failed)?;
     if response.body.len() > BODY_MAX_BYTES {
-        return Err(failed("response body exceeds 1 MiB".to_owned()));
+        return Err(failed("HTTP response body exceeds the limit of 1 MiB".to_owned()));
     }
     Ok(response)
 }
@@ -199,7 +199,7 @@ async fn send_once(
             .to_str()
             .ok()
             .and_then(|to| resolve(uri, to))
-            .ok_or("invalid Location header")?;
+            .ok_or("invalid Location header in HTTP redirect")?;
         return Ok(Hop::Redirect(to, status));
     }
     Ok(Hop::Response(HttpResponse {

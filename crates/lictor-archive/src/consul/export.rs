@@ -76,7 +76,7 @@ impl ConsulExport {
                     add("service mesh settings", has_mesh_settings);
                     add("additional service ports", !row.ports_json.is_empty());
                     add("service localities", !row.locality_json.is_empty());
-                    add("service AI blocks", !row.ai_json.is_empty());
+                    add("`AI` fields of service definitions", !row.ai_json.is_empty());
                 }
                 TableRow::AclAuthMethod(row) => {
                     add(

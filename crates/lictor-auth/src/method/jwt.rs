@@ -373,7 +373,7 @@ impl JwtConfig {
             return invalid("token is expired".to_owned());
         }
         if time(claims, "nbf")? > now.saturating_add(ID_TOKEN_CLOCK_SKEW_SECS) {
-            return invalid("token is not valid yet".to_owned());
+            return invalid("OIDC ID token is not valid yet".to_owned());
         }
         self.check_audience(&audiences)
     }

@@ -76,7 +76,7 @@ pub(crate) struct ExplainArgs {
     /// request.
     #[arg(long, value_name = "ID")]
     pub(crate) accessor_id: Option<String>,
-    /// Output format.
+    /// Output format of the permission check result.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     #[command(flatten)]
@@ -148,7 +148,7 @@ impl ResourceArgs {
 /// Output and connection flags of the commands that print ACL objects.
 #[derive(Debug, Args)]
 pub(crate) struct OutputArgs {
-    /// Output format.
+    /// Output format for ACL objects such as tokens, policies and roles.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     /// Include metadata in the output: the content hash and the Raft indexes.
@@ -242,7 +242,7 @@ pub(crate) struct PolicyCreateArgs {
 pub(crate) struct PolicyUpdateArgs {
     #[command(flatten)]
     pub(crate) target: IdOrNameArgs,
-    /// Clear all fields that are not specified, except the name.
+    /// Replace the policy instead of merging: clear all fields that are not specified, except the name.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
@@ -300,7 +300,7 @@ pub(crate) struct RoleUpdateArgs {
     /// Description of the role.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(crate) description: Option<String>,
-    /// Clear all fields that are not specified, except the name.
+    /// Replace the role instead of merging: clear all fields that are not specified, except the name.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]

@@ -12,7 +12,7 @@ use super::connection::ClientArgs;
 /// Arguments of commands that have only connection flags. Positional arguments are accepted, as in Consul.
 #[derive(Debug, Args)]
 pub(crate) struct ConnectionOnlyArgs {
-    /// Positional arguments, which are ignored.
+    /// Extra command-line arguments, which are accepted and ignored, as in Consul.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub(crate) struct MonitorArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DebugArgs {
-    /// Positional arguments, which this command rejects.
+    /// Extra command-line arguments, collected only to report an error: `lictor debug` takes only flags.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     /// Compress the output directory into PATH.tar.gz when the capture ends. Default: true.

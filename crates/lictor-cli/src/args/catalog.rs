@@ -16,7 +16,8 @@ pub(crate) enum CatalogCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct DatacentersArgs {
-    /// Positional arguments, which this command rejects.
+    /// Extra command-line arguments, collected only to report an error: `lictor catalog datacenters` takes
+    /// only flags.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -25,7 +26,8 @@ pub(crate) struct DatacentersArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct NodesArgs {
-    /// Positional arguments, which this command rejects.
+    /// Extra command-line arguments, collected only to report an error: `lictor catalog nodes` takes only
+    /// flags.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     /// Print full node IDs, tagged addresses and metadata.
@@ -49,7 +51,8 @@ pub(crate) struct NodesArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ServicesArgs {
-    /// Positional arguments, which this command rejects.
+    /// Extra command-line arguments, collected only to report an error: `lictor catalog services` takes only
+    /// flags.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     /// Print only the services on this node.

@@ -42,7 +42,7 @@ pub(crate) struct JoinArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
-    /// Positional arguments, which this command rejects.
+    /// Extra command-line arguments, collected only to report an error: `lictor leave` takes only flags.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]

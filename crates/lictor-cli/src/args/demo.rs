@@ -10,7 +10,7 @@ pub(crate) struct DemoArgs {
     /// How long to run the demo. With 0, the demo runs until interrupted.
     #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration, allow_hyphen_values = true)]
     pub(crate) duration: Option<SignedDuration>,
-    /// Run even if the server already has other keys. The demo does not modify them.
+    /// Write the sample data even if the server already has other keys. Those keys are not modified.
     #[arg(long)]
     pub(crate) force: Option<bool>,
     #[command(flatten)]

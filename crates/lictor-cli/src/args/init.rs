@@ -27,7 +27,7 @@ pub(crate) struct InitArgs {
     /// Validity period of the servers' certificates, in days.
     #[arg(long, default_value_t = 365)]
     pub(crate) days: u32,
-    /// Configure the servers to run on this host, directly from the generated directories.
+    /// Generate configurations that run all servers on this host, each directly from its generated directory.
     #[arg(long)]
     pub(crate) in_place: Option<bool>,
     /// Output directory. It must not exist yet.
@@ -40,7 +40,7 @@ pub(crate) struct DoctorArgs {
     /// Configuration files or directories to check instead of a running cluster.
     #[arg(value_name = "PATH")]
     pub(crate) paths: Vec<PathBuf>,
-    /// Output format.
+    /// Output format of the report on security and health problems.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     #[command(flatten)]

@@ -48,7 +48,7 @@ pub(crate) struct LockArgs {
     /// Deprecated alias of -timeout.
     #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration, allow_hyphen_values = true)]
     pub(crate) r#try: Option<SignedDuration>,
-    /// Print progress messages.
+    /// Print progress messages while acquiring and releasing the lock.
     #[arg(long)]
     pub(crate) verbose: Option<bool>,
     #[command(flatten)]

@@ -44,14 +44,15 @@ pub(crate) struct MirrorArgs {
     /// Serve Prometheus metrics on this address over plain HTTP.
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) metrics_addr: Option<String>,
-    /// Print the writes and deletions that would be made, without changing the target cluster.
+    /// Print the key writes and deletions that mirroring would make, without changing the target cluster.
     #[arg(long)]
     pub(crate) dry_run: Option<bool>,
     /// Compare the source and target clusters key by key. Exits with code 1 if they differ.
     #[arg(long)]
     pub(crate) verify: Option<bool>,
-    /// Cut over to the target cluster: copy the remaining changes and stop mirroring permanently. Other
-    /// mirrors to the same target also stop, and none can start again.
+    /// Finish the migration: copy the remaining changes from the source cluster to the target cluster, then
+    /// stop mirroring permanently. Other `lictor mirror` processes with the same target also stop, and none
+    /// can start again.
     #[arg(long)]
     pub(crate) switch: Option<bool>,
     /// Copy even if the target cluster already has keys under the prefix, and delete the keys that the source

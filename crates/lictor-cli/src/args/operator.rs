@@ -68,7 +68,7 @@ pub(crate) struct SetConfigArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct StateArgs {
-    /// Output format.
+    /// Output format of the autopilot state.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     #[command(flatten)]

@@ -45,7 +45,7 @@ pub(crate) struct CreateArgs {
     /// Service health check whose failure invalidates the session; may be repeated.
     #[arg(long, value_name = "CHECK")]
     pub(crate) service_check: Vec<String>,
-    /// Output format.
+    /// Output format of the new session's ID.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub(crate) struct SessionIdArgs {
     /// ID of the session.
     #[arg(value_name = "SESSION")]
     pub(crate) id: String,
-    /// Output format.
+    /// Output format of the command's result.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     #[command(flatten)]
@@ -66,7 +66,7 @@ pub(crate) struct SessionIdArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
-    /// Output format.
+    /// Output format of the session list.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     #[command(flatten)]
@@ -77,7 +77,7 @@ pub(crate) struct ListArgs {
 pub(crate) struct NodeArgs {
     /// Name of the node whose sessions are listed.
     pub(crate) node: String,
-    /// Output format.
+    /// Output format of the node's session list.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
     #[command(flatten)]

@@ -108,9 +108,9 @@ pub(crate) struct SaveArgs {
 /// The format of a snapshot file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SnapshotFormat {
-    /// Lictor's native format.
+    /// Lictor's native snapshot format.
     Lictor,
-    /// Consul's format, which both Consul and Lictor can restore.
+    /// Consul's snapshot format, which both Consul and Lictor can restore.
     Consul,
 }
 

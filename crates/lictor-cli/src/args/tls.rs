@@ -37,7 +37,7 @@ pub(crate) struct CaArgs {
     /// Validity period of the CA certificate, in days.
     #[arg(long, default_value_t = 1825)]
     pub(crate) days: u32,
-    /// Common name of the CA. A number is appended to it.
+    /// Common name of the CA certificate. The certificate's serial number is appended to it.
     #[arg(long, default_value = "Lictor Agent CA")]
     pub(crate) common_name: String,
     /// Restrict the CA to issuing certificates for localhost and names under the domain.
@@ -63,7 +63,7 @@ pub(crate) struct CertArgs {
     /// Datacenter to issue the certificate for.
     #[arg(long, default_value = "dc1")]
     pub(crate) dc: String,
-    /// Domain of the cluster.
+    /// Domain of the cluster, used in the certificate's DNS name and in the file names.
     #[arg(long, default_value = "lictor")]
     pub(crate) domain: String,
     /// Node name to add to a server certificate as a subject alternative name. Requires -server.

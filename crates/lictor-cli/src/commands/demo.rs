@@ -76,7 +76,8 @@ async fn run_steps(
 }
 
 async fn with_timeout<T>(step: impl Future<Output = T>) -> Result<T, CommandError> {
-    let timed_out = |_| CommandError::error("Timed out waiting for the server to respond");
+    let timed_out =
+        |_| CommandError::error("Timed out waiting for the server to respond to a request from the demo");
     timeout(STEP_TIMEOUT, step).await.map_err(timed_out)
 }
 
@@ -87,10 +88,10 @@ fn print_introduction(address: &Address, flag: Option<&str>, ui: &mut Ui<'_>) ->
     // environment already applies to them.
     let address_flag = flag.map(|flag| format!(" -http-addr={flag}")).unwrap_or_default();
     ui.line(
-        "Simulating a small shop until you press Ctrl-C: configuration keys, an order counter, a lock \
-     shared by two workers,",
+        "Simulating a small shop until you press Ctrl-C: configuration keys, an order counter, a \
+         lock shared by two workers, and three service instances, one of which fails periodically.",
     )?;
-    ui.line("and three service instances, one of which fails periodically. To explore it:")?;
+    ui.line("To explore the demo's data while it runs:")?;
     if let Address::Tcp { .. } = address {
         ui.line(format_args!("    {address}/ui/"))?;
     }

@@ -51,7 +51,7 @@ enum LockError {
     ContenderEntryFailed,
     #[error("failed to decode lock value: {0}")]
     InvalidValue(String),
-    #[error("timed out after {}s", RELEASE_TIMEOUT.as_secs())]
+    #[error("timed out after {}s while releasing the lock and cleaning up its session and keys", RELEASE_TIMEOUT.as_secs())]
     TimedOut,
 }
 

@@ -57,8 +57,9 @@ fn mode(args: &MirrorArgs) -> Result<Mode, CommandError> {
             "-dry-run, -verify and -switch are mutually exclusive",
         )),
         (Some(_), None, Some(_)) => Err(CommandError::error(
-            "-listen cannot be combined with -dry-run, -verify or -switch; run -switch as a separate \
-             command, and it finds the listening mirror automatically",
+            "-listen cannot be combined with -dry-run, -verify or -switch; to cut over, keep `lictor \
+             mirror -listen` running and run `lictor mirror -switch` as a second process with the \
+             same target cluster",
         )),
         (Some(mode), None, None) => Ok(mode),
         (None, None, Some(address)) => Ok(Mode::Proxy(address.clone())),

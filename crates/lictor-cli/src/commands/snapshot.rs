@@ -144,7 +144,8 @@ fn convert_to_consul_format(temp_file: &TempSnapshot, ui: &mut Ui<'_>) -> Comman
         .collect();
     if !skipped.is_empty() {
         ui.warn(format_args!(
-            "Omitted from the snapshot because Consul does not support them: {}",
+            "Omitted these kinds of data from the converted snapshot because Consul does not support \
+             them: {}",
             skipped.join(", ")
         ))?;
     }

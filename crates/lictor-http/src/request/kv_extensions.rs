@@ -107,9 +107,9 @@ impl<'a> KvExtensions<'a> {
     fn check_conflicts(&self) -> Result<(), ApiError> {
         let is_paged = self.limit.is_some() || self.after.is_some() || self.is_reverse || self.is_count;
         let conflict = if self.is_changed && (is_paged || self.is_export || self.matching.is_some()) {
-            "changed cannot be combined with limit, after, reverse, count, match or export"
+            "?changed cannot be combined with ?limit, ?after, ?reverse, ?count, ?match or ?export"
         } else if self.is_export && (is_paged || self.no_value || self.matching.is_some()) {
-            "export cannot be combined with limit, after, reverse, count, match or novalue"
+            "?export cannot be combined with ?limit, ?after, ?reverse, ?count, ?match or ?novalue"
         } else {
             return Ok(());
         };

@@ -79,7 +79,7 @@ impl hyper::body::Body for Body {
         match &mut *self {
             Self::Buffered(buffered) => Pin::new(buffered).poll_frame(cx).map_err(|never| match never {}),
             Self::PendingList(..) => Poll::Ready(Some(Err(io::Error::other(
-                "list body was polled before streaming was started; this is a bug",
+                "HTTP response body of a JSON list was polled before streaming was started; this is a bug",
             )))),
             Self::Chunked(receiver) | Self::Stream(receiver) => {
                 let chunk = receiver.0.lock().poll_recv(cx);

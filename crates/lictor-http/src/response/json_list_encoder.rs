@@ -111,7 +111,7 @@ impl ListWriter {
 }
 
 /// A future that yields once if the list encoder should pause here, and is ready immediately otherwise.
-#[must_use = "a list encoder that does not await its yield points starves other tasks"]
+#[must_use = "await this future, so that encoding a long JSON list yields to other tasks"]
 pub(crate) struct YieldPoint(bool);
 
 impl Future for YieldPoint {

@@ -112,7 +112,10 @@ pub(crate) async fn receive_events(api: &ApiState) {
             Ok(message) => handle_message(api, message),
             // Delivery is best effort, as with Consul's gossip.
             Err(RecvError::Lagged(count)) => {
-                tracing::warn!(count, "dropped user events because the receiver fell behind");
+                tracing::warn!(
+                    count,
+                    "dropped user events because they arrived faster than this agent could process them"
+                );
             }
             Err(RecvError::Closed) => return std::future::pending().await,
         }

@@ -160,7 +160,10 @@ impl KvExtensions<'_> {
             ReadMode::Keys { .. } if self.is_changed || self.is_export => "?recurse without ?keys",
             _ => return Ok(()),
         };
-        let text = format!("Conflicting parameters: these list options require {needs}\n");
+        let text = format!(
+            "Conflicting parameters: ?limit, ?after, ?match, ?reverse, ?count, ?changed and ?export \
+         apply only to key listings; this request requires {needs}\n"
+        );
         Err(ApiError::bad_request(text))
     }
 }
@@ -379,7 +382,7 @@ impl PutOptions {
         };
         if options.is_queued && options.acquire.is_none() {
             return Err(ApiError::bad_request(
-                "Conflicting parameters: queue requires acquire\n",
+                "Conflicting parameters: ?queue (wait in the lock queue) requires ?acquire\n",
             ));
         }
         if options.ttl_ms.is_some() && (options.acquire.is_some() || options.release.is_some()) {

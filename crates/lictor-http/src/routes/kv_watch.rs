@@ -58,10 +58,12 @@ fn parse_targets(ctx: &RequestContext) -> Result<Vec<WatchTarget<'_>>, ApiError>
         .take(SPANS_MAX + 1)
         .collect();
     if targets.is_empty() {
-        return Err(ApiError::bad_request("Missing key or prefix\n"));
+        return Err(ApiError::bad_request(
+            "Missing key or prefix to watch: specify at least one ?key or ?prefix parameter\n",
+        ));
     }
     if targets.len() > SPANS_MAX {
-        let text = format!("Too many keys and prefixes: the limit is {SPANS_MAX}\n");
+        let text = format!("Too many keys and prefixes: the limit is {SPANS_MAX} in one watch request\n");
         return Err(ApiError::bad_request(text));
     }
     if targets.iter().any(|(is_key, name)| *is_key && name.is_empty()) {

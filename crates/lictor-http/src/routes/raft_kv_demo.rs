@@ -110,7 +110,7 @@ async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let Some(level) = level(query) else {
         return Ok(error_response(
             StatusCode::BAD_REQUEST,
-            "level must be default, stale or consistent",
+            "read consistency level must be default, stale or consistent",
         ));
     };
     let Some(key) = text(query, "key") else {
@@ -291,7 +291,7 @@ fn name(query: Query<'_>) -> Result<String, &'static str> {
         query.is_valid() && name.len() <= NAME_MAX_BYTES && !name.chars().any(char::is_control)
     });
     name.map(std::borrow::Cow::into_owned)
-        .ok_or("id must be a valid node name")
+        .ok_or("query parameter id must be a valid node name")
 }
 
 /// Parses the consistency mode from `?level`. Returns `None` for an unknown value.
@@ -394,7 +394,8 @@ fn redirect(ctx: &RequestContext, to: &str) -> Reply {
         Ok(location) => Reply::empty(StatusCode::TEMPORARY_REDIRECT).with_header(header::LOCATION, location),
         Err(_) => error_response(
             StatusCode::BAD_REQUEST,
-            "the query string is not valid in a redirect",
+            "cannot redirect to the leader: the query string has characters that are not valid in a \
+             Location header",
         ),
     }
 }

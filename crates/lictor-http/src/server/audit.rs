@@ -184,7 +184,10 @@ impl AuditRecord {
         if !self.audit.is_enforced {
             self.audit.enqueue(&line);
         } else if !self.audit.write(&line).await {
-            return self.error_response("failed to write the audit log; the outcome is unknown");
+            return self.error_response(
+                "the request may have been executed, but the agent failed to write the audit log; the \
+             outcome is unknown",
+            );
         }
         response
     }

@@ -63,7 +63,10 @@ impl Mirror {
         self.print_status(console, &text)?;
         self.print_status(
             console,
-            &format!("Copying the final changes took {} ms", elapsed.as_millis()),
+            &format!(
+                "Copying the final changes from the source to the target took {} ms",
+                elapsed.as_millis()
+            ),
         )?;
         if self.source.list_keys("", None).await?.index <= self.synced_index {
             return Ok(Outcome::Success);
@@ -212,7 +215,7 @@ impl Mirror {
         };
         let timed_out = || {
             StepError::Transient(format!(
-                "copying the final changes timed out after {} s",
+                "copying the final changes from the source to the target timed out after {} s",
                 PAUSE_MAX.as_secs()
             ))
         };

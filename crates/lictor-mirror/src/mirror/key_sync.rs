@@ -71,7 +71,7 @@ impl Mirror {
         self.step_in_progress = false;
         self.synced_index = index;
         self.metrics.index.set(index);
-        self.show_progress(&format!("following, up to index {index}"));
+        self.show_progress(&format!("replicating changes; synced to source index {index}"));
         Ok(())
     }
 
@@ -90,7 +90,8 @@ impl Mirror {
             if !self.source.list_keys(prefix, None).await?.names.is_empty() {
                 let address = self.source.client.address();
                 return Err(StepError::Transient(format!(
-                    "{address} returned no entries for a prefix that has keys"
+                    "source {address} returned no KV entries for the mirrored prefix, although it \
+                     lists keys under that prefix"
                 )));
             }
         }

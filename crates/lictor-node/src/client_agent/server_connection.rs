@@ -445,7 +445,7 @@ impl Upstream {
                 () = tokio::time::sleep(pause) => {}
                 () = self.failover.notified() => {
                     if !is_only_server || misses > 0 {
-                        return "a request to the server failed";
+                        return "a request to the upstream server failed";
                     }
                 }
             }

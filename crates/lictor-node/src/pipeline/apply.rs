@@ -351,7 +351,7 @@ impl ApplyWorker {
         if self.checkpoint.push_weighted(work, weight).is_err() {
             fatal(
                 "failed to pass work to the checkpoint thread",
-                &"the thread has already stopped",
+                &"the checkpoint thread has already stopped",
             );
         }
     }
@@ -465,7 +465,8 @@ impl ApplyWorker {
     fn finish_conf_change(&mut self, index: LogIndex, members: Membership) {
         let Some(entry) = self.pending_conf_change.take_if(|entry| entry.index == index) else {
             fatal(
-                "apply stage is not paused at the membership change that Raft reported at index",
+                "the apply thread received the result of a Raft membership change that it was not \
+                 waiting for; this is a bug; log index",
                 &index,
             );
         };

@@ -312,7 +312,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 subsystems.transport.spawn(install);
             }
             other => fatal(
-                "unsupported Raft output; this is a bug",
+                "the Raft thread cannot handle an output of the Raft core; this is a bug",
                 &format_args!("{other:?}"),
             ),
         }
@@ -392,7 +392,7 @@ fn expect_sent<T>(sent: Result<(), T>) {
     sent.unwrap_or_else(|_| {
         fatal(
             "failed to pass work from the Raft thread to another pipeline thread",
-            &"the receiving thread has already stopped",
+            &"the pipeline thread that should receive the work has already stopped",
         )
     });
 }

@@ -78,7 +78,7 @@ impl MemLog {
         let mut at = 0;
         while let Some((payload, next)) = record_at(&bytes, at) {
             let record = Record::decode(payload).map_err(|DecodeError| {
-                LogError::Corrupt(format!("failed to decode the record at byte offset {at}"))
+                LogError::Corrupt(format!("failed to decode the log record at byte offset {at}"))
             })?;
             contents.apply_record(record);
             at = next;
@@ -257,7 +257,7 @@ impl LogContents {
     fn get(&self, index: LogIndex) -> Result<&LogEntry, LogError> {
         let at = index.0.checked_sub(self.truncated.index.0 + 1);
         at.and_then(|at| self.entries.get(usize::try_from(at).ok()?))
-            .ok_or_else(|| LogError::Corrupt(format!("entry {index} is missing")))
+            .ok_or_else(|| LogError::Corrupt(format!("log entry {index} is missing")))
     }
 
     /// Returns the record that stores `task`.

@@ -16,7 +16,7 @@ use crate::{Loader, State, Table};
 
 const HEADER_LEN: usize = MAGIC.len() + 4;
 const LENGTHS_LEN: usize = 8;
-const INVALID_RECORD: SnapshotError = SnapshotError::Corrupt("failed to decode a record");
+const INVALID_RECORD: SnapshotError = SnapshotError::Corrupt("failed to decode a snapshot record");
 
 /// One decoded record of a snapshot stream.
 #[derive(Debug)]
@@ -174,7 +174,11 @@ impl Decoder {
             uncompressed.resize(uncompressed_len, 0);
             match lz4_flex::block::decompress_into(stored, &mut uncompressed) {
                 Ok(len) if len == uncompressed_len => &uncompressed[..],
-                _ => return Err(SnapshotError::Corrupt("failed to decompress a frame")),
+                _ => {
+                    return Err(SnapshotError::Corrupt(
+                        "failed to decompress a frame of the snapshot",
+                    ));
+                }
             }
         };
         if self.phase == Phase::Meta {
@@ -198,10 +202,12 @@ impl Decoder {
             .enumerate()
             .find(|(_, table)| table.number() == number);
         let Some((at, table)) = found else {
-            return Err(SnapshotError::Corrupt("a row belongs to an unknown table"));
+            return Err(SnapshotError::Corrupt(
+                "a snapshot row belongs to an unknown table",
+            ));
         };
         if number < self.table {
-            return Err(SnapshotError::Corrupt("tables are out of order"));
+            return Err(SnapshotError::Corrupt("the snapshot's tables are out of order"));
         }
         self.table = number;
         self.rows[at] += 1;
@@ -210,13 +216,15 @@ impl Decoder {
 
     fn verify_trailer(&self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let Ok(trailer) = SnapshotTrailer::decode(bytes) else {
-            return Err(SnapshotError::Corrupt("failed to decode the trailer"));
+            return Err(SnapshotError::Corrupt("failed to decode the snapshot trailer"));
         };
         if trailer.sha256[..] != self.digest.clone().finalize()[..] {
             return Err(SnapshotError::Corrupt("SHA-256 checksum mismatch"));
         }
         if self.phase != Phase::Rows || trailer.rows != self.rows[..self.table_count] {
-            return Err(SnapshotError::Corrupt("row counts do not match the trailer"));
+            return Err(SnapshotError::Corrupt(
+                "the number of rows read does not match the counts in the snapshot trailer",
+            ));
         }
         Ok(())
     }
@@ -236,7 +244,7 @@ fn check_lengths(uncompressed_len: usize, len: usize) -> Result<(), SnapshotErro
     };
     is_valid
         .then_some(())
-        .ok_or(SnapshotError::Corrupt("invalid frame length"))
+        .ok_or(SnapshotError::Corrupt("a snapshot frame has an invalid length"))
 }
 
 /// Parses the next `SnapshotRow` without copying. Returns its table number, key and value.
@@ -302,7 +310,9 @@ impl SnapshotLoader {
                 (SnapshotRecord::Row(table, key, value), Some((_, loader))) => {
                     Ok(loader.push_bytes(table, key, value)?)
                 }
-                (SnapshotRecord::Row(..), None) => Err(SnapshotError::Corrupt("a row precedes the meta row")),
+                (SnapshotRecord::Row(..), None) => Err(SnapshotError::Corrupt(
+                    "a data row precedes the snapshot's metadata row, which must come first",
+                )),
             })
     }
 
@@ -324,7 +334,7 @@ impl SnapshotLoader {
             if matches!(self.push(&buffer[..len]).map_err(invalid)?, DecodeStatus::Done { unused } if unused > 0)
             {
                 return Err(invalid(SnapshotError::Corrupt(
-                    "unexpected data after the trailer",
+                    "unexpected data after the snapshot trailer",
                 )));
             }
         }

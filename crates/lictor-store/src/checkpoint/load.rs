@@ -49,8 +49,9 @@ impl CheckpointReader<'_> {
     fn meta(self) -> Result<Option<MetaRow>, StoreError> {
         let mut meta = None;
         self.scan(Table::Meta, FULL_RANGE, |_, value| {
-            let row = MetaRow::decode(value)
-                .map_err(|error| self.corrupt(format!("failed to decode the meta row: {error}")))?;
+            let row = MetaRow::decode(value).map_err(|error| {
+                self.corrupt(format!("failed to decode the checkpoint's metadata row: {error}"))
+            })?;
             if row.format != FORMAT {
                 let found = row.format.to_string();
                 let path = self.path.to_owned();

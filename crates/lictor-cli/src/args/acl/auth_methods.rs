@@ -88,7 +88,7 @@ pub(crate) struct AuthMethodUpdateArgs {
     /// Name of the auth method to update.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
-    /// Clear all fields that are not specified.
+    /// Replace the auth method's settings instead of merging: clear all fields that are not specified.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
@@ -175,7 +175,7 @@ pub(crate) struct BindingUpdateArgs {
     /// ID of the binding rule, or a unique prefix of the ID.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) id: String,
-    /// Clear all fields that are not specified.
+    /// Replace the binding rule's settings instead of merging: clear all fields that are not specified.
     #[arg(long)]
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]

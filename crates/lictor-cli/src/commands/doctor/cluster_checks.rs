@@ -20,8 +20,12 @@ const GLOBAL_MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001"
 
 /// Permissions to test without a token: the resource, the access level, and the consequence if it is allowed.
 const ANONYMOUS_PROBES: [(&str, &str, &str); 5] = [
-    ("acl", "write", "create a management token"),
-    ("operator", "write", "change the cluster configuration"),
+    ("acl", "write", "create an ACL management token"),
+    (
+        "operator",
+        "write",
+        "remove Raft peers and change the autopilot configuration",
+    ),
     ("key", "write", "write any key"),
     ("session", "write", "destroy any session and take over its locks"),
     ("key", "read", "read any key"),
@@ -279,7 +283,7 @@ impl ClusterChecker {
     async fn check_versions(&mut self) -> Result<(), CommandError> {
         let path = "operator/version";
         let Some(VersionReport { servers }) = self
-            .fetch_if_permitted("server versions (operator:read)", path)
+            .fetch_if_permitted("cluster version supported by each server (operator:read)", path)
             .await?
         else {
             return Ok(());

@@ -49,7 +49,7 @@ impl TryFrom<Map<String, Value>> for ExportedEntry {
 pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let prefix = strip_leading_slash(optional_argument(&args.prefix)?.unwrap_or_default());
     let mut client = ui.client(&args.client)?;
-    let spinner = progress_bar(ui, None, "waiting for the server");
+    let spinner = progress_bar(ui, None, "waiting for the server to send the keys to export");
     let path = format!("kv/{prefix}");
     let response = client
         .send(ApiRequest::get(&path).with("recurse", ""))

@@ -136,7 +136,9 @@ impl Semaphore {
         }
         let path = self.contender_path();
         let removed = self.client.send(ApiRequest::delete(&path)).await;
-        removed.map_err(LockError::context("remove contender entry"))?;
+        removed.map_err(LockError::context(
+            "remove this session's contender key from the semaphore",
+        ))?;
         Ok(())
     }
 

@@ -13,7 +13,9 @@ use super::{LockError, LossMonitor};
 /// Session TTL. Long enough to survive a leader election, and short enough that a crashed holder is replaced
 /// quickly.
 const TTL: Duration = Duration::from_secs(15);
-const RENEW_INTERVAL: Duration = TTL.checked_div(2).expect("the divisor is not zero");
+const RENEW_INTERVAL: Duration = TTL
+    .checked_div(2)
+    .expect("dividing the session TTL by 2 cannot fail");
 /// Delay before retrying a failed request.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -129,8 +129,8 @@ impl BackupLogWriter {
             .find(|log| log.id == id)
             .map(|log| log.start_index);
         if start_index.is_none_or(|start| start > index) {
-            let text = "Error writing the backup log: the snapshot is older than the start of its log; run the \
-             agent without -stale";
+            let text = "Error writing the backup log: the snapshot is older than the first Raft log entry \
+             streamed for the backup; run `lictor snapshot agent` without -stale";
             return Err(CommandError(text.to_owned()));
         }
         let catching_up = async {
@@ -239,7 +239,8 @@ impl BackupLogWriter {
                     continue;
                 }
                 return Err(failed(
-                    &"the log has diverged from the backup; a new snapshot is required",
+                    &"the server's Raft log has diverged from the entries already backed up; a new \
+                     snapshot is required",
                 ));
             }
             record.encode(&mut records);

@@ -36,7 +36,10 @@ const META_MAX_BYTES: usize = 1024;
 fn check_meta(meta: &BTreeMap<String, String>) -> Result<(), ApiError> {
     let bytes: usize = meta.iter().map(|(name, value)| name.len() + value.len()).sum();
     if bytes > META_MAX_BYTES {
-        let text = format!("Meta is too long: {bytes} bytes exceeds the limit of {META_MAX_BYTES}");
+        let text = format!(
+            "Meta is too long: {bytes} bytes exceeds the limit of {META_MAX_BYTES} bytes per ACL login \
+         request"
+        );
         return Err(ApiError::bad_request(text));
     }
     Ok(())

@@ -45,7 +45,10 @@ impl RemainingTimeRequest {
         let keys = param_values(ctx, "key");
         let fair_locks = param_values(ctx, "fair-lock");
         match sessions.len() + keys.len() + fair_locks.len() {
-            0 => Err(ApiError::bad_request("Missing session, key or fair-lock\n")),
+            0 => Err(ApiError::bad_request(
+                "Missing session, key or fair-lock query parameter: specify at least one to get its \
+             remaining time\n",
+            )),
             1..=TTL_QUERY_MAX => Ok(Self {
                 // Ignore malformed IDs, which cannot match any session.
                 sessions: sessions.into_iter().filter_map(with_id).collect(),
@@ -53,7 +56,9 @@ impl RemainingTimeRequest {
                 fair_locks,
             }),
             _ => {
-                let text = format!("Too many sessions, keys and fair locks: the limit is {TTL_QUERY_MAX}\n");
+                let text = format!(
+                    "Too many sessions, keys and fair locks: the limit is {TTL_QUERY_MAX} in one request\n"
+                );
                 Err(ApiError::bad_request(text))
             }
         }

@@ -45,7 +45,9 @@ pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let body_fields: AdoptRequest =
         json_decode::first(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     if body_fields.index_above > RESTORE_INDEX_MAX {
-        return Err(ApiError::bad_request("IndexAbove is out of range"));
+        return Err(ApiError::bad_request(
+            "IndexAbove is out of range: it exceeds the highest index that a session import accepts",
+        ));
     }
     let sessions = body_fields
         .sessions
@@ -68,7 +70,7 @@ pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 
 fn decode_session(value: &Value) -> Result<SessionRow, String> {
     let id = value["ID"].as_str().and_then(SessionId::parse);
-    let id = id.ok_or("session has a missing or invalid ID")?;
+    let id = id.ok_or("imported session has a missing or invalid ID")?;
     let mut row = request::decode(value.to_string().as_bytes(), "")?.into_row()?;
     row.id = bytes::Bytes::copy_from_slice(&id.0);
     Ok(row)
