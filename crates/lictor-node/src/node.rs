@@ -278,8 +278,9 @@ impl Node {
     /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
     /// during shutdown. Returns [`ReadError::Resyncing`] if this server failed the consistency check and has
     /// not replaced its state machine before that timeout.
-    pub async fn read(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
-        self.subsystems().reads.read(consistency).await
+    pub fn read(&self, consistency: Consistency) -> impl Future<Output = Result<ReadMeta, ReadError>> {
+        // An `async fn` would add its own state to the future of every blocking query.
+        self.subsystems().reads.read(consistency)
     }
 
     /// Proposes a command, forwarding it to the leader if necessary, and waits until it is committed and

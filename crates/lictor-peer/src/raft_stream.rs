@@ -43,7 +43,9 @@ async fn write_and_lend(socket: Arc<TcpStream>, send_queue: &SendQueue<Bytes>) -
             send_queue.lend(&socket);
         }
         tokio::select! {
-            () = send_queue.wait_non_empty(), if out.remaining() < WRITE_HIGH_BYTES => fill_write_buf(send_queue, &mut out),
+            () = send_queue.wait_non_empty(), if out.remaining() < WRITE_HIGH_BYTES => {
+                fill_write_buf(send_queue, &mut out);
+            }
             ready = socket.writable(), if out.has_remaining() => {
                 ready?;
                 let mut chunks = [IoSlice::new(&[]); CHUNKS_MAX];
@@ -102,7 +104,9 @@ async fn write_all(stream: Stream, send_queue: &SendQueue<Bytes>) -> io::Result<
             return Ok(());
         }
         tokio::select! {
-            () = send_queue.wait_non_empty(), if !is_draining && out.remaining() < WRITE_HIGH_BYTES => fill_write_buf(send_queue, &mut out),
+            () = send_queue.wait_non_empty(), if !is_draining && out.remaining() < WRITE_HIGH_BYTES => {
+                fill_write_buf(send_queue, &mut out);
+            }
             written = writer.step(&mut out), if writer.has_work(&out) => {
                 written?;
             }

@@ -4,7 +4,7 @@
 //! | entries retained below the flushed index | applies to |
 //! |---|---|
 //! | none | a sole voter without learners |
-//! | `trailing_entries`, but none from before a snapshot restore | all other members, since members restart and any voter may become leader |
+//! | `trailing_entries`, but none from before a snapshot restore | all others, because any of them may become leader |
 //! | those needed by the slowest live follower, or after a Raft snapshot in flight | the leader |
 //! | none for lagging followers while the disk is nearly full | the leader |
 //! | at most `max_retained_entries` and `max_retained_bytes` | all members |
