@@ -67,9 +67,9 @@ test: $(if $(LICTOR_BIN),,build)
 	$(CARGO) build --workspace --all-targets
 	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&cluster tests" "$(CARGO_TEST) --test cluster" \
-	    "&conformance tests" "scripts/conformance $(TEST_BIN)" \
+	    "&integration tests" "$(CARGO_TEST) $(addprefix --test ,$(OTHER_TESTS))" \
 	    "unit tests" "$(CARGO_TEST) --exclude lictor-fuzz --lib --bins" \
-	    "integration tests" "$(CARGO_TEST) $(addprefix --test ,$(OTHER_TESTS))" \
+	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "doc tests" "$(CARGO_TEST) --doc" \
 	    "web UI tests" "LICTOR_SHOTS=$(CARGO_TARGET_DIR)/ui-screenshots scripts/ui-test"
 
