@@ -58,9 +58,13 @@ enum FramingState {
     },
     /// In chunk data, with this many bytes left including the trailing CRLF.
     Chunk(u64),
+    /// In the trailers of a chunked body. `is_blank` is set at the start of a line. Unlike in the head, only
+    /// CRLF ends a line, as in hyper.
     Trailers {
         is_blank: bool,
     },
+    /// Between the CR and the LF that end a trailer line.
+    TrailerLineFeed,
     /// The request boundaries are unknown because the input is malformed, and hyper will reject it. All
     /// further bytes pass through unchanged.
     Desynced,
@@ -219,10 +223,13 @@ impl FramingState {
                 (consumed, 0) => (consumed, Self::CHUNK_SIZE),
                 (consumed, left) => (consumed, Self::Chunk(left)),
             },
-            Self::Trailers { is_blank } => match blank_line(bytes, is_blank) {
-                Ok(len) => (len, Self::Start),
-                Err(is_blank) => (bytes.len(), Self::Trailers { is_blank }),
+            Self::Trailers { is_blank } => match memchr(b'\r', bytes) {
+                // An empty line ends the body, of which only the final LF is left.
+                Some(0) if is_blank => (1, Self::Body(1)),
+                Some(at) => (at + 1, Self::TrailerLineFeed),
+                None => (bytes.len(), Self::Trailers { is_blank: false }),
             },
+            Self::TrailerLineFeed => (1, Self::Trailers { is_blank: true }),
             Self::HeadComplete | Self::Desynced => (bytes.len(), Self::Desynced),
         }
     }
@@ -366,6 +373,18 @@ mod tests {
                     EXPECTED.escape_ascii().to_string()
                 );
             }
+        }
+    }
+
+    /// hyper ends a trailer line only at CRLF, although it accepts a bare LF in the head.
+    #[test]
+    fn bare_line_feed_does_not_end_the_trailers() {
+        let first = "PUT /a HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\nT: 1\r\n\r\n";
+        let sent = format!("{first}GET /b#c HTTP/1.1\r\n\r\n");
+        let bodies = [BodyLength::Chunked, BodyLength::Exact(0)];
+        for read_len in 1..=sent.len() {
+            let read = run_framing(sent.as_bytes(), read_len, 4096, &bodies);
+            assert_eq!(read, format!("{first}GET /b%23c HTTP/1.1\r\n\r\n").as_bytes());
         }
     }
 
