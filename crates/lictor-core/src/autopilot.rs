@@ -340,8 +340,8 @@ fn track_since<K: Ord>(
 /// Returns the action of a membership change, for logs, and the server that it affects.
 fn describe(change: &MemberChange) -> (&'static str, RaftId) {
     match *change {
-        MemberChange::AddVoter(id) => ("set voter", id),
-        MemberChange::AddLearner(id) => ("set learner", id),
+        MemberChange::AddVoter(id) => ("make voter", id),
+        MemberChange::AddLearner(id) => ("make learner", id),
         MemberChange::Remove(id) => ("remove", id),
     }
 }

@@ -121,7 +121,7 @@ impl ReadWatermark {
         match written {
             Ok(()) => *stored = position,
             Err(error) => {
-                tracing::debug!(%error, "failed to write read watermark (the highest log index served to readers)")
+                tracing::debug!(%error, "failed to write read watermark (the highest log index served to readers)");
             }
         }
     }

@@ -337,7 +337,7 @@ impl<R: LogReader> Server<R> {
             is_leader = role.is_leader,
             leader = role.leader.and_then(|leader| self.membership.name(leader)),
             leader_id = role.leader.map(|leader| leader.0),
-            "Raft role changed"
+            "Raft term or leader changed"
         );
         self.actions.push(Action::Raft(Output::Role(role)));
         self.no_op = role.is_leader.then_some(role.no_op);

@@ -70,13 +70,13 @@ pub(crate) async fn read_more(stream: &mut (impl AsyncRead + Unpin), buf: &mut B
     if buf.capacity() - buf.len() < READ_BYTES / 4 {
         buf.reserve(buf.len().max(READ_BYTES));
     }
-    if stream.read_buf(buf).await? == 0 {
-        return Err(io::Error::new(
-            io::ErrorKind::UnexpectedEof,
-            "connection closed by peer",
-        ));
+    let closed = || io::Error::new(io::ErrorKind::UnexpectedEof, "connection closed by peer");
+    match stream.read_buf(buf).await {
+        Ok(0) => Err(closed()),
+        // rustls reports a killed peer as a missing `close_notify` alert, which reads like a TLS fault.
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(closed()),
+        result => result.map(drop),
     }
-    Ok(())
 }
 
 /// Reads one frame. If the future is cancelled, partial data stays in `buf`, so the next read must use the

@@ -62,7 +62,7 @@ fn recover_from(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow:
     for (dir, survivor) in dirs.iter().zip(&survivors) {
         writeln!(
             out,
-            "{}: server {}, last log entry {}, applied index {}, members: {}",
+            "{}: server {}, log ends with {}, applied index {}, members: {}",
             dir.path().display(),
             survivor.server.name,
             survivor.last,

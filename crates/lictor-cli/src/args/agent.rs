@@ -169,6 +169,7 @@ impl Args for AgentArgs {
             .arg(
                 Arg::new(FORMAT)
                     .long(FORMAT)
+                    .value_name("FORMAT")
                     .value_parser(clap::value_parser!(ConfigFormat))
                     .help("Parse all configuration files in this format, regardless of their extensions"),
             )

@@ -487,7 +487,10 @@ impl Bootstrapper {
             // A single server needs no agreement from others.
             is_complete: self.expect == 1,
         };
-        tracing::info!(servers = ?names(&record.servers), "starting cluster bootstrap as coordinator");
+        tracing::info!(
+            servers = names(&record.servers).join(","),
+            "starting cluster bootstrap as coordinator"
+        );
         let mut state = self.state.lock();
         // Check again: this server may have accepted another coordinator's bootstrap record in the meantime.
         if state.record.is_none() {
@@ -545,7 +548,10 @@ impl Bootstrapper {
             }
         }
         if all_accepted {
-            tracing::info!(servers = ?names(&record.servers), "cluster bootstrap complete");
+            tracing::info!(
+                servers = names(&record.servers).join(","),
+                "cluster bootstrap complete"
+            );
             return self.persist(
                 &mut self.state.lock(),
                 Some(BootstrapRecord {
@@ -615,7 +621,7 @@ impl Bootstrapper {
             };
             match reply.outcome() {
                 join_reply::Outcome::Joined => {
-                    tracing::info!(servers = ?names(&reply.servers), "joined the cluster");
+                    tracing::info!(servers = names(&reply.servers).join(","), "joined the cluster");
                     let record = BootstrapRecord {
                         cluster_id: reply.cluster_id,
                         coordinator: 0,

@@ -233,7 +233,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::DropTimers(timers) => self.drop_in_background(timers),
             Action::LogHealthChanges(nodes) => subsystems.transport.spawn(async move {
                 for (node, status) in nodes {
-                    tracing::warn!(node, status, "serfHealth status of node is changing");
+                    tracing::warn!(node, status, "updating the node's serfHealth check");
                 }
             }),
             Action::Resync => {
