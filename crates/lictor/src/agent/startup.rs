@@ -100,7 +100,7 @@ pub(crate) fn run(mut sources: ConfigSources) -> ExitCode {
 }
 
 /// Runs the agent for `lictor raft-kv-demo`, which emulates a node of the separate Raft-KV-Demo KV server.
-/// Returns the same exit codes as [`run`].
+/// Returns the same exit codes as [`run()`].
 pub(crate) fn run_demo(args: RaftKvDemoArgs) -> ExitCode {
     exit_code(
         args.into_sources()
