@@ -414,6 +414,6 @@ mod tests {
 
         let error = read(&bytes).unwrap_err();
 
-        assert!(error.to_string().contains("too large"), "{error}");
+        assert!(error.to_string().contains("size limit"), "{error}");
     }
 }
