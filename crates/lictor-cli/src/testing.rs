@@ -34,9 +34,12 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
         .map(|(status, body)| (*status, (*body).to_owned()))
         .collect();
     let (requests_tx, requests) = mpsc::channel();
+    let (accepted_tx, accepted) = mpsc::channel();
+    let expects_connection = !responses.is_empty();
     let server = std::thread::spawn(move || {
-        if !responses.is_empty() {
+        if expects_connection {
             let (stream, _) = listener.accept().expect("failed to accept a connection");
+            accepted_tx.send(()).expect("the test should still be running");
             serve(stream, &responses, &requests_tx);
         }
     });
@@ -60,8 +63,11 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
     ui.out.flush().expect("writing to a Vec cannot fail");
     drop(ui);
 
-    // Unblock the server's `accept` if the command sent no request.
-    let _ = TcpStream::connect(&address);
+    // Unblock the server's `accept` if the command sent no request. Otherwise the listener may be closed
+    // already, and its port may belong to another test's server.
+    if expects_connection && accepted.try_recv().is_err() {
+        let _ = TcpStream::connect(&address);
+    }
     server.join().expect("mock server thread panicked");
     CommandRun {
         requests: requests.into_iter().collect(),
