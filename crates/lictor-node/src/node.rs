@@ -352,7 +352,7 @@ impl Node {
     }
 
     /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
-    /// by the leader. Only the first [`TTL_QUERY_MAX`] are looked up. Returns `None` if the leader runs an
+    /// by the leader. Only the first `TTL_QUERY_MAX` are looked up. Returns `None` if the leader runs an
     /// older build without this RPC.
     ///
     /// # Errors

@@ -216,7 +216,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::ResourceBusy`] if too many uploads are in progress, or any I/O error from
+    /// Returns `ErrorKind::ResourceBusy` if too many uploads are in progress, or any I/O error from
     /// creating the file.
     pub fn upload(&self) -> io::Result<SnapshotUpload> {
         self.subsystems().restorer.upload()
