@@ -403,9 +403,9 @@ fn log_backup_resumes_after_crash_and_restarts_after_restore() -> Result<()> {
     wait_until("a new snapshot to be saved after the restore", TIMEOUT, || {
         Ok(file_names(&dir, ".snap")?.get(1).cloned())
     })?;
-    write(&server, "anew")?;
+    write(&server, "restored")?;
     wait_until("the write to appear in the backed-up log", TIMEOUT, || {
-        is_logged(&dir, "anew")
+        is_logged(&dir, "restored")
     })?;
     agent.stop()?;
     let restored = run(&mut snapshot_command(
