@@ -4,6 +4,7 @@
 mod consul_subcommands;
 mod demo;
 mod lock;
+mod lock_descendants;
 mod mirror;
 mod watch;
 

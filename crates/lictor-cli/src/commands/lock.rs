@@ -9,24 +9,25 @@
 //! same lock.
 
 mod contender;
+mod job;
 mod mutex;
 mod semaphore;
 mod session;
 
 use std::fmt;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use lictor_client::subprocess;
 use lictor_client::{ApiRequest, Client, ClientError};
 use rustix::process::Signal;
-use tokio::process::Child;
 use tokio::sync::watch;
 
-use super::signals::{GRACE_PERIOD, ShutdownSignals, send_signal};
+use super::signals::{GRACE_PERIOD, ShutdownSignals};
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
 use contender::{Cleanup, Contender};
+use job::Job;
 use mutex::Mutex;
 use session::Session;
 
@@ -204,7 +205,8 @@ enum ChildOutcome {
     Terminated,
 }
 
-/// Runs the child process until it exits, the lock is lost, or a shutdown signal arrives.
+/// Runs the child process until it exits, the lock is lost, or a shutdown signal arrives. Returns only after
+/// the child's descendants have exited too.
 async fn run_child(
     options: &LockOptions,
     contender: &Contender,
@@ -220,8 +222,8 @@ async fn run_child(
     if options.args.pass_stdin != Some(true) {
         command.stdin(Stdio::null());
     }
-    let mut child = match command.spawn() {
-        Ok(child) => child,
+    let mut job = match Job::spawn(&mut command) {
+        Ok(job) => job,
         Err(error) => {
             let program = command.as_std().get_program().to_string_lossy().into_owned();
             let reason = subprocess::start_error(&program, &error);
@@ -230,20 +232,24 @@ async fn run_child(
         }
     };
     let (status, outcome_on_error) = tokio::select! {
-        status = child.wait() => {
+        status = job.wait() => {
+            if job.has_descendants() {
+                options.print_verbose(ui, "Child left processes running, terminating them")?;
+            }
+            stop_job(options, &mut job, Signal::TERM, ui).await?;
             options.print_verbose(ui, "Child terminated, releasing lock")?;
-            (status, ChildOutcome::Failed)
+            (status?, ChildOutcome::Failed)
         }
         () = wait_for_loss(&mut monitor, session) => {
             options.print_verbose(ui, "Lock lost, killing child")?;
-            (terminate_child(options, &mut child, Signal::TERM, ui).await?, ChildOutcome::Terminated)
+            (terminate_child(options, &mut job, Signal::TERM, ui).await?, ChildOutcome::Terminated)
         }
         signal = signals.next() => {
             options.print_verbose(ui, "Shutdown triggered, killing child")?;
-            (terminate_child(options, &mut child, signal, ui).await?, ChildOutcome::Terminated)
+            (terminate_child(options, &mut job, signal, ui).await?, ChildOutcome::Terminated)
         }
     };
-    match subprocess::exit_error(status?) {
+    match subprocess::exit_error(status) {
         None => Ok(ChildOutcome::Succeeded),
         Some(reason) => {
             ui.warn(format_args!("Error running handler: {reason}"))?;
@@ -339,28 +345,41 @@ impl LossMonitor {
     }
 }
 
-/// Sends `signal` to the child, and kills the child if it does not exit within the grace period.
+/// Stops a job that is still running, and returns the child's status.
 async fn terminate_child(
     options: &LockOptions,
-    child: &mut Child,
+    job: &mut Job,
     signal: Signal,
     ui: &mut Ui<'_>,
-) -> std::io::Result<std::io::Result<std::process::ExitStatus>> {
-    let pid = child.id().unwrap_or_default();
-    options.print_verbose(ui, format_args!("Terminating child pid {pid}"))?;
-    send_signal(child, signal);
-    if let Ok(status) = tokio::time::timeout(GRACE_PERIOD, child.wait()).await {
-        options.print_verbose(ui, "Child terminated")?;
-        return Ok(status);
+) -> std::io::Result<ExitStatus> {
+    if let Some(pid) = job.child_id() {
+        options.print_verbose(ui, format_args!("Terminating child pid {pid}"))?;
+    }
+    let status = stop_job(options, job, signal, ui).await?;
+    options.print_verbose(ui, "Child terminated")?;
+    Ok(status)
+}
+
+/// Sends `signal` to all processes of the job, and kills those that do not exit within the grace period.
+async fn stop_job(
+    options: &LockOptions,
+    job: &mut Job,
+    signal: Signal,
+    ui: &mut Ui<'_>,
+) -> std::io::Result<ExitStatus> {
+    if let Ok(status) = tokio::time::timeout(GRACE_PERIOD, job.signal_and_wait(signal)).await {
+        return status;
     }
     let grace = GRACE_PERIOD.as_secs();
     options.print_verbose(
         ui,
         format_args!("Child did not exit after grace period of {grace}s"),
     )?;
-    options.print_verbose(ui, format_args!("Killing child pid {pid}"))?;
-    send_signal(child, Signal::KILL);
-    Ok(child.wait().await)
+    match job.child_id() {
+        Some(pid) => options.print_verbose(ui, format_args!("Killing child pid {pid}"))?,
+        None => options.print_verbose(ui, "Killing the remaining processes")?,
+    }
+    job.signal_and_wait(Signal::KILL).await
 }
 
 /// Releases the lock, destroys the session, and deletes the lock key unless another client is using it.
