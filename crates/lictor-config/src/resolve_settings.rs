@@ -339,6 +339,9 @@ fn limits(merged: &MergedConfig) -> Result<Limits> {
             None | Some(..=0) => None,
             Some(_) => Some(merged.number("http_config.max_header_bytes", (1024, 1 << 20))?),
         },
+        state_quota_bytes: merged
+            .int("limits.state_quota_bytes")
+            .map(|bytes| u64::try_from(bytes).unwrap_or(0)),
         session_ttl_min,
         default_query_time: merged.duration("default_query_time")?,
         max_query_time: merged.duration("max_query_time")?,

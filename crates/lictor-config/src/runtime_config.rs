@@ -309,6 +309,9 @@ pub struct Limits {
     pub leave_drain_time: Duration,
     /// Maximum size of a request's headers in bytes, or `None` for the HTTP server's default.
     pub max_header_bytes: Option<usize>,
+    /// Size of the state above which the leader rejects new data, or 0 for no limit. If `None`, the server
+    /// derives it from its memory limit.
+    pub state_quota_bytes: Option<u64>,
     /// Minimum session TTL.
     pub session_ttl_min: Duration,
     /// Timeout of a blocking query that has no `wait` parameter.

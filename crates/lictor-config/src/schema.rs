@@ -529,6 +529,10 @@ const LIMITS: &[Key] = &[
     key("https_handshake_timeout", Duration, "timeout of a TLS handshake on the HTTPS port; 0 means one minute").default("5s"),
     key("kv_max_value_size", Int, "maximum size of a KV value in bytes, at most 2 MiB").default("524288"),
     key("request_limits", Object(REQUEST_LIMITS), ""),
+    key("state_quota_bytes", Int,
+        "[size of the state](../operations/cluster.md#memory) above which the leader rejects new data; 0 or less disables the \
+         limit (Lictor extension)")
+        .default_description("derived from the memory limit").reloadable(),
     key("txn_max_ops", Int, "maximum number of operations in a transaction, at most 8192 (Lictor extension)").default("128"),
     key("txn_max_req_len", Int,
         "maximum size of a transaction's request body in bytes, at most 2 MiB")

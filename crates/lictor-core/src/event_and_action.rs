@@ -170,7 +170,7 @@ pub enum ProposeError {
     /// The entry may or may not be committed. The server never retries it on the caller's behalf.
     #[error("outcome unknown: leadership changed")]
     OutcomeUnknown,
-    /// The disk is full or failing. Nothing was proposed.
+    /// The disk is full or failing, or the state would exceed its quota. Nothing was proposed.
     #[error("{0}")]
     Storage(String),
     /// The encoded command, of this many bytes, exceeds the entry size limit.

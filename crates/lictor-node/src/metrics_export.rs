@@ -90,11 +90,13 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
         replica,
         transport,
         members,
+        proposer,
         ..
     } = subsystems;
     let membership = replica.membership();
     replica.metrics.encode(encoder);
     encode_peers(transport, encoder, &membership);
+    proposer.quota.encode_metrics(&replica.view(), encoder);
     encoder.gauge(
         "consul.session_ttl.active",
         "Number of sessions with a TTL that this server tracks as leader.",

@@ -333,6 +333,12 @@ impl Node {
         }
     }
 
+    /// Sets the limit on the state's size that this server enforces while it is the leader. `None` means no
+    /// limit.
+    pub fn set_state_quota(&self, limit_bytes: Option<u64>) {
+        self.subsystems().proposer.quota.set_limit(limit_bytes);
+    }
+
     /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers
     /// before it creates the next session.
     pub fn set_session_ttl_min(&self, min_ttl: Duration) {

@@ -4,6 +4,7 @@
 pub(crate) mod forward;
 pub(crate) mod pending_proposals;
 pub(crate) mod session_ttl;
+pub(crate) mod state_quota;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ use crate::published_state::Replica;
 use crate::read::Reads;
 use crate::transport::Transport;
 use crate::write::pending_proposals::{PendingProposals, ProposalClass, ProposalResult, ResultDetail};
+use crate::write::state_quota::StateQuota;
 
 /// Submits commands to the Raft log.
 #[derive(Debug)]
@@ -29,6 +31,7 @@ pub(crate) struct Proposer {
     transport: Arc<Transport>,
     reads: Arc<Reads>,
     pub(crate) pending: PendingProposals,
+    pub(crate) quota: StateQuota,
     /// Locally configured minimum session TTL. The effective value is the leader's, which is replicated in
     /// the state.
     session_ttl_min: Mutex<Duration>,
@@ -41,6 +44,7 @@ impl Proposer {
             transport: Arc::clone(transport),
             reads: Arc::clone(reads),
             pending: PendingProposals::new(),
+            quota: StateQuota::default(),
             session_ttl_min: Mutex::new(SESSION_TTL_MIN),
         })
     }
@@ -121,6 +125,7 @@ impl Proposer {
         {
             return rejection;
         }
+        let _reservation = self.quota.admit(&self.replica.view(), &command)?;
         let data = command.to_entry_bytes();
         if !Command::fits_in_entry(data.len()) {
             return Err(ProposeError::TooLarge(data.len()));

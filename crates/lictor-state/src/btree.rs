@@ -16,8 +16,8 @@
 //! needs this because its `X-Consul-Index` must also cover the keys that it skips.
 //!
 //! Nodes are modified only through [`Child::insert`], `remove` and `remove_range`, each of which updates the
-//! maximum before it returns. The tests check order, depth, separators, maxima and counts after random
-//! operations, and that clones never change.
+//! maximum and the size before it returns. The tests check order, depth, separators, maxima, sizes and counts
+//! after random operations, and that clones never change.
 
 mod iter;
 mod leaf;
@@ -39,6 +39,8 @@ pub(crate) trait Row: Clone {
     /// Returns the client-visible index of the row's last change, or 0 if the table does not need it. The
     /// tree tracks the highest such index in each subtree.
     fn index(&self) -> u64;
+    /// Returns an estimate of the memory that the row occupies. The tree tracks the total of each subtree.
+    fn size_bytes(&self) -> u64;
 }
 
 /// A copy-on-write ordered map of rows. See the module documentation.
@@ -70,6 +72,11 @@ impl<R: Row> Tree<R> {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
+    }
+
+    /// Returns the total [`Row::size_bytes`] of all rows, in constant time.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.root.as_ref().map_or(0, |root| root.size_bytes)
     }
 
     /// Returns the row with the given key.

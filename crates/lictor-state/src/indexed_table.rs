@@ -26,7 +26,21 @@ pub(crate) trait Keyed: Message + Clone + Default {
     /// Calls `each` once for every secondary index that contains this row, passing the position of that index
     /// in [`Self::Indexes`] and the row's key in it. Keys must be unique within an index.
     fn index_keys(&self, each: &mut dyn FnMut(usize, Key));
+
+    /// Returns the number of list items and map entries in the row. Each occupies much more memory than its
+    /// encoding does.
+    fn item_count(&self) -> usize {
+        0
+    }
+
+    /// Returns an estimate of the memory that the row occupies, without its keys.
+    fn size_bytes(&self) -> u64 {
+        (size_of::<Self>() + self.encoded_len() + self.item_count() * ITEM_BYTES) as u64
+    }
 }
+
+/// Estimated memory of a list item or map entry in a row, in addition to its encoded size.
+const ITEM_BYTES: usize = 64;
 
 /// A secondary index: the rows of a table, ordered by another key.
 pub(crate) type SecondaryIndex<T> = Tree<KeyedRow<T>>;
@@ -43,20 +57,28 @@ impl<T: Keyed> IndexedTable<T> {
         self.rows.is_empty()
     }
 
+    /// Returns an estimate of the memory that the rows and the secondary indexes occupy.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        let indexes = self.indexes.as_ref().iter().map(Tree::size_bytes);
+        self.rows.size_bytes() + indexes.sum::<u64>()
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Arc<T>> {
         self.rows.get(key).map(|entry| &entry.row)
     }
 
     /// Inserts a row and returns the row that it replaced, if any.
     pub(crate) fn add(&mut self, row: &Arc<T>) -> Option<Arc<T>> {
-        let old = self.rows.insert(KeyedRow::new(&row.key(), Arc::clone(row)));
+        let old = self
+            .rows
+            .insert(KeyedRow::new(&row.key(), Arc::clone(row), row.size_bytes()));
         let old = old.map(|entry| entry.row);
         if let Some(old) = &old {
             self.remove_from_indexes(old);
         }
         let indexes = self.indexes.as_mut();
         row.index_keys(&mut |at, key| {
-            indexes[at].insert(KeyedRow::new(&key, Arc::clone(row)));
+            indexes[at].insert(KeyedRow::new(&key, Arc::clone(row), 0));
         });
         old
     }

@@ -49,6 +49,7 @@ mod restore;
 mod row;
 mod row_codec;
 mod schema;
+mod size;
 pub mod snapshot;
 mod state_hash;
 
@@ -65,6 +66,7 @@ pub use restore::{InvalidRestoreState, RESTORE_INDEX_MAX};
 pub use row::{Author, IndexedKey, KvFields, KvRow};
 pub use row_codec::CodecError;
 pub use schema::{Table, TableRow};
+pub use size::Growth;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

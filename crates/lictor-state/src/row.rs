@@ -7,6 +7,19 @@ use triomphe::ThinArc;
 
 use crate::btree::Row;
 
+/// Estimated memory that a tree uses per row for its own nodes, which are rarely full.
+const TREE_BYTES_PER_ROW: u64 = 16;
+/// Size of a `ThinArc`'s reference count, header and length.
+const THIN_ARC_BYTES: usize = 24;
+
+/// Returns the estimated memory of a tree row that consists of one allocation with `len` bytes of data. The
+/// allocator rounds each size up to one of four steps between two powers of two.
+pub(crate) fn row_size_bytes(len: usize) -> u64 {
+    let len = (THIN_ARC_BYTES + len) as u64;
+    let step = (1 << (len.ilog2() - 2)).max(16);
+    len.next_multiple_of(step) + TREE_BYTES_PER_ROW
+}
+
 /// A KV row. Cloning only increments a reference count.
 ///
 /// One allocation holds the reference count, the `ModifyIndex` and the bytes below. Fields that most rows do
@@ -228,6 +241,9 @@ impl Row for KvRow {
     fn index(&self) -> u64 {
         self.modify_index()
     }
+    fn size_bytes(&self) -> u64 {
+        row_size_bytes(self.0.slice.len())
+    }
 }
 
 /// A key paired with a client-visible index, used for tombstones and secondary indexes. Cloning only
@@ -259,6 +275,9 @@ impl Row for IndexedKey {
     fn index(&self) -> u64 {
         Self::index(self)
     }
+    fn size_bytes(&self) -> u64 {
+        row_size_bytes(self.0.slice.len())
+    }
 }
 
 /// A shared protobuf row, paired with the key by which a tree orders it.
@@ -266,11 +285,17 @@ impl Row for IndexedKey {
 pub(crate) struct KeyedRow<T> {
     key: Arc<[u8]>,
     pub(crate) row: Arc<T>,
+    /// The estimated memory of `row`. It is 0 in a secondary index, which shares the row with its table.
+    row_bytes: u64,
 }
 
 impl<T> KeyedRow<T> {
-    pub(crate) fn new(key: &[u8], row: Arc<T>) -> Self {
-        Self { key: key.into(), row }
+    pub(crate) fn new(key: &[u8], row: Arc<T>, row_bytes: u64) -> Self {
+        Self {
+            key: key.into(),
+            row,
+            row_bytes,
+        }
     }
 }
 
@@ -279,6 +304,7 @@ impl<T> Clone for KeyedRow<T> {
         Self {
             key: Arc::clone(&self.key),
             row: Arc::clone(&self.row),
+            row_bytes: self.row_bytes,
         }
     }
 }
@@ -289,6 +315,9 @@ impl<T> Row for KeyedRow<T> {
     }
     fn index(&self) -> u64 {
         0
+    }
+    fn size_bytes(&self) -> u64 {
+        row_size_bytes(size_of::<Self>() + self.key.len()) + self.row_bytes
     }
 }
 

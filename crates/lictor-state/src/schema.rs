@@ -221,6 +221,10 @@ impl Keyed for SessionRow {
             );
         }
     }
+
+    fn item_count(&self) -> usize {
+        crate::kv_and_catalog_tables::bound_checks(self).count()
+    }
 }
 
 impl Keyed for LockDelayRow {
@@ -255,6 +259,10 @@ impl Keyed for NodeRow {
             each(NODES_BY_ID, Key::name(&self.id));
         }
     }
+
+    fn item_count(&self) -> usize {
+        self.tagged_addresses.len() + self.meta.len()
+    }
 }
 
 impl Keyed for ServiceRow {
@@ -267,6 +275,10 @@ impl Keyed for ServiceRow {
     fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
         let key = Key::name(&self.service).and_name(&self.node).and_name(&self.id);
         each(SERVICES_BY_NAME, key);
+    }
+
+    fn item_count(&self) -> usize {
+        self.tags.len() + self.tagged_addresses.len() + self.meta.len()
     }
 }
 
@@ -282,6 +294,10 @@ impl Keyed for CheckRow {
             .and_name(&self.service_id)
             .and_name(&self.check_id);
         each(CHECKS_BY_SERVICE, key);
+    }
+
+    fn item_count(&self) -> usize {
+        self.service_tags.len()
     }
 }
 
@@ -364,6 +380,11 @@ impl Keyed for AclTokenRow {
             );
         }
     }
+
+    fn item_count(&self) -> usize {
+        let identities = self.service_identities.len() + self.node_identities.len();
+        self.policies.len() + self.roles.len() + identities + self.templates.len()
+    }
 }
 
 impl Keyed for AclPolicyRow {
@@ -389,6 +410,11 @@ impl Keyed for AclRoleRow {
 
     fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
         each(ACL_BY_NAME, Key::name(&self.name));
+    }
+
+    fn item_count(&self) -> usize {
+        let identities = self.service_identities.len() + self.node_identities.len();
+        self.policies.len() + identities + self.templates.len()
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod cluster_setup;
 mod listeners;
+mod memory_limit;
 mod raft_kv_demo;
 mod reload;
 mod run;

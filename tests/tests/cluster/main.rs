@@ -26,6 +26,7 @@ mod rpc_port;
 mod security_guide;
 mod server_maintenance;
 mod sessions;
+mod state_quota;
 mod thread_and_clock_stalls;
 mod upgrade;
 mod wan_membership;

@@ -96,7 +96,9 @@ impl Restorer {
     ) -> Result<(), RestoreError> {
         let _restore_guard = self.restore_lock.lock().await;
         let restorer = Arc::clone(self);
-        let staged = tokio::task::spawn_blocking(move || restorer.staging.stage(upload)).await;
+        let staged =
+            tokio::task::spawn_blocking(move || restorer.staging.stage(upload, &restorer.proposer.quota))
+                .await;
         let (staged, version) = staged.map_err(io::Error::other)??;
         let restored = match self.replica.check_cluster_version(version) {
             Ok(()) => self.distribute_and_propose(&staged).await,

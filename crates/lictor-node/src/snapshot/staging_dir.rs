@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::published_state::raft_status::SPACE_MIN_BYTES;
 use crate::snapshot::restore_error::RestoreError;
+use crate::write::state_quota::StateQuota;
 
 /// SHA-256 checksum of a snapshot file.
 pub(crate) type SnapshotChecksum = [u8; 32];
@@ -114,12 +115,17 @@ impl StagingDir {
     }
 
     /// Verifies an upload, persists it and caches its contents. Also returns the cluster version that the
-    /// contents require. The caller must hold the restorer's lock.
-    pub(super) fn stage(&self, mut upload: SnapshotUpload) -> Result<(StagedSnapshot, u32), RestoreError> {
+    /// contents require. Fails if the contents exceed `quota`. The caller must hold the restorer's lock.
+    pub(super) fn stage(
+        &self,
+        mut upload: SnapshotUpload,
+        quota: &StateQuota,
+    ) -> Result<(StagedSnapshot, u32), RestoreError> {
         upload.temp_file.seek(io::SeekFrom::Start(0))?;
         let contents = lictor_archive::read(&mut upload.temp_file)?;
         let version = contents.min_cluster_version();
         let SnapshotContents { state, skipped, .. } = contents;
+        quota.admit_restore(state.size_bytes())?;
         if !skipped.is_empty() {
             let kinds: Vec<_> = skipped
                 .iter()

@@ -21,6 +21,9 @@ const MERGED_LEN_MAX: usize = 12;
 #[derive(Clone)]
 pub(super) struct Child<R> {
     pub(super) max: u64,
+    /// The total size of the rows in the subtree. With this total, a range deletion need not read the rows
+    /// that it removes.
+    pub(super) size_bytes: u64,
     pub(super) node: Node<R>,
 }
 
@@ -48,21 +51,23 @@ pub(super) type Inserted<R> = (Option<R>, Option<Split<R>>);
 
 impl<R: Row> Child<R> {
     pub(super) fn leaf(leaf: Leaf<R>) -> Self {
-        Self {
-            max: leaf.max(),
-            node: Node::Leaf(Arc::new(leaf)),
-        }
+        Self::new(Node::Leaf(Arc::new(leaf)))
     }
 
     pub(super) fn inner(inner: Inner<R>) -> Self {
+        Self::new(Node::Inner(Arc::new(inner)))
+    }
+
+    fn new(node: Node<R>) -> Self {
         Self {
-            max: inner.max(),
-            node: Node::Inner(Arc::new(inner)),
+            max: node.max(),
+            size_bytes: node.size_bytes(),
+            node,
         }
     }
 
     pub(super) fn insert(&mut self, row: R) -> Inserted<R> {
-        let index = row.index();
+        let (index, size_bytes) = (row.index(), row.size_bytes());
         let (old, split) = match &mut self.node {
             Node::Leaf(leaf) => Arc::make_mut(leaf).insert(row),
             Node::Inner(inner) => Arc::make_mut(inner).insert(row),
@@ -74,6 +79,10 @@ impl<R: Row> Child<R> {
         } else {
             self.max = self.max.max(index);
         }
+        self.size_bytes = match split {
+            Some(_) => self.node.size_bytes(),
+            None => self.size_bytes + size_bytes - old.as_ref().map_or(0, Row::size_bytes),
+        };
         (old, split)
     }
 
@@ -86,6 +95,7 @@ impl<R: Row> Child<R> {
         if self.max > 0 && row.as_ref().is_some_and(|row| row.index() == self.max) {
             self.max = self.node.max();
         }
+        self.size_bytes -= row.as_ref().map_or(0, Row::size_bytes);
         row
     }
 
@@ -110,6 +120,7 @@ impl<R: Row> Child<R> {
         };
         if removed > 0 {
             self.max = self.node.max();
+            self.size_bytes = self.node.size_bytes();
         }
         removed
     }
@@ -184,6 +195,13 @@ impl<R: Row> Node<R> {
         match self {
             Self::Leaf(leaf) => leaf.max(),
             Self::Inner(inner) => inner.max(),
+        }
+    }
+
+    pub(super) fn size_bytes(&self) -> u64 {
+        match self {
+            Self::Leaf(leaf) => leaf.rows().iter().map(Row::size_bytes).sum(),
+            Self::Inner(inner) => inner.children.iter().map(|child| child.size_bytes).sum(),
         }
     }
 
@@ -333,6 +351,7 @@ impl<R: Row> Inner<R> {
         let right = self.children.remove(at + 1);
         let left = &mut self.children[at];
         left.max = left.max.max(right.max);
+        left.size_bytes += right.size_bytes;
         match (&mut left.node, right.node) {
             (Node::Leaf(left), Node::Leaf(right)) => {
                 Arc::make_mut(left).append(Arc::unwrap_or_clone(right));

@@ -18,6 +18,9 @@ impl Row for Item {
     fn index(&self) -> u64 {
         self.index
     }
+    fn size_bytes(&self) -> u64 {
+        self.key.len() as u64 + self.index % 7
+    }
 }
 
 fn item(key: &[u8], index: u64) -> Item {
@@ -52,6 +55,7 @@ fn check_child<R: Row>(
     high: Option<&[u8]>,
     keys: &mut Vec<Vec<u8>>,
 ) -> u32 {
+    assert_eq!(child.size_bytes, child.node.size_bytes());
     match &child.node {
         Node::Leaf(leaf) => {
             leaf.check();

@@ -8,7 +8,7 @@ use lictor_peer::Peers;
 
 use super::listeners::{self, TlsConfigSender};
 use super::startup::StartContext;
-use super::{cluster_setup, run};
+use super::{cluster_setup, memory_limit, run};
 
 /// The components that a reload updates, and the configuration with which they were started.
 pub(super) struct Reloader<'a> {
@@ -59,6 +59,7 @@ impl<'a> Reloader<'a> {
         // No step after this point can fail, so a reload is never applied partially.
         self.context.log_level.set(config.log.level);
         self.node.set_slow_threshold(config.log.slow_threshold);
+        self.node.set_state_quota(memory_limit::state_quota(&config));
         self.http
             .set_options(run::http_options(&config, &self.context.monitors));
         self.http

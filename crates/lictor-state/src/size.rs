@@ -1,0 +1,200 @@
+//! Estimates the memory of the state, and how much a command would add to it. The leader enforces the state
+//! quota with these estimates before it proposes a command. Apply does not depend on them.
+
+use std::iter::Sum;
+
+use lictor_proto::Command;
+use lictor_proto::v1::{self, CatalogVerb, KvVerb, acl_set, txn_op};
+
+use crate::State;
+use crate::indexed_table::{IndexedTable, Keyed};
+use crate::row::row_size_bytes;
+
+/// The estimated effect of a command on [`State::size_bytes`]. Rows that the command removes are not
+/// subtracted, because the command may fail.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Growth {
+    /// The number of bytes that the command adds.
+    pub bytes: u64,
+    /// Whether the command creates a key, a lock, or a catalog, query or ACL object. Updates, sessions and
+    /// waiters for existing locks do not count as new data.
+    pub is_new_data: bool,
+}
+
+impl Sum for Growth {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |total, part| Self {
+            bytes: total.bytes + part.bytes,
+            is_new_data: total.is_new_data || part.is_new_data,
+        })
+    }
+}
+
+impl<T: Keyed> IndexedTable<T> {
+    /// Returns the effect of inserting or replacing `row`.
+    fn growth(&self, row: Option<&T>) -> Growth {
+        let Some(row) = row else {
+            return Growth::default();
+        };
+        let old = self.get(&row.key());
+        Growth {
+            bytes: row
+                .size_bytes()
+                .saturating_sub(old.map_or(0, |old| old.size_bytes())),
+            is_new_data: old.is_none(),
+        }
+    }
+}
+
+impl State {
+    /// Returns an estimate of the memory that all rows, tombstones and secondary indexes occupy. Takes constant
+    /// time.
+    pub fn size_bytes(&self) -> u64 {
+        let (kv, catalog, acl) = (&self.kv, &self.catalog, &self.acl);
+        let tables = [
+            kv.rows.size_bytes(),
+            kv.tombstones.size_bytes(),
+            kv.prefix_tombstones.size_bytes(),
+            kv.reap_index.size_bytes(),
+            kv.held.size_bytes(),
+            kv.lock_delays.size_bytes(),
+            kv.ttls.size_bytes(),
+            kv.lock_waiters.size_bytes(),
+            self.sessions.size_bytes(),
+            catalog.nodes.size_bytes(),
+            catalog.services.size_bytes(),
+            catalog.checks.size_bytes(),
+            catalog.service_indexes.size_bytes(),
+            catalog.node_indexes.size_bytes(),
+            self.queries.size_bytes(),
+            self.fair_locks.entries.size_bytes(),
+            self.fair_locks.idle.size_bytes(),
+            acl.tokens.size_bytes(),
+            acl.policies.size_bytes(),
+            acl.roles.size_bytes(),
+            acl.methods.size_bytes(),
+            acl.bindings.size_bytes(),
+        ];
+        tables.into_iter().sum()
+    }
+
+    /// Returns the estimated growth if `command` succeeds. A restore has none, because the command does not
+    /// contain the snapshot.
+    pub fn growth(&self, command: &Command) -> Growth {
+        match command {
+            Command::KvSet(set) | Command::KvSetTtl(v1::KvSetTtl { set: Some(set), .. }) => {
+                self.key_growth(&set.key, &set.value)
+            }
+            Command::KvLock(lock) => self.lock_growth(&lock.key, &lock.value),
+            Command::KvUnlock(unlock) => self.key_growth(&unlock.key, &unlock.value),
+            Command::KvLockEnqueue(v1::KvLockEnqueue { lock: Some(lock), .. }) => Growth {
+                // A waiter has its own copy of the key and the value.
+                bytes: row_size_bytes(lock.key.len() + lock.value.len()),
+                ..self.lock_growth(&lock.key, &lock.value)
+            },
+            Command::Txn(txn) => txn
+                .ops
+                .iter()
+                .flat_map(|op| &op.op)
+                .map(|op| self.txn_op_growth(op))
+                .sum(),
+            Command::SessionCreate(create) => Growth {
+                is_new_data: false,
+                ..self.sessions.growth(create.session.as_ref())
+            },
+            Command::FairLockAcquire(acquire) => {
+                let (locks, name) = (&self.fair_locks, &acquire.name);
+                Growth {
+                    bytes: row_size_bytes(name.len() + acquire.value.as_ref().map_or(0, |value| value.len())),
+                    is_new_data: locks.holder(name).is_none() && locks.idle.get(name).is_none(),
+                }
+            }
+            Command::Register(register) => {
+                let catalog = &self.catalog;
+                let checks = register
+                    .checks
+                    .iter()
+                    .map(|check| catalog.checks.growth(Some(check)));
+                let node = catalog.nodes.growth(register.node.as_ref());
+                checks
+                    .chain([node, catalog.services.growth(register.service.as_ref())])
+                    .sum()
+            }
+            Command::PreparedQuerySet(set) => self.queries.growth(set.query.as_ref()),
+            Command::AclSet(v1::AclSet { row: Some(row), .. }) => self.acl_growth(row),
+            Command::Adopt(adopt) => adopt
+                .sessions
+                .iter()
+                .map(|row| self.sessions.growth(Some(row)))
+                .sum(),
+            // These commands are malformed, remove rows, or maintain existing ones. ACL bootstrap adds one
+            // token, which an operator may need in order to delete data.
+            Command::KvSetTtl(_)
+            | Command::KvLockEnqueue(_)
+            | Command::AclSet(_)
+            | Command::KvDelete(_)
+            | Command::KvDeleteTree(_)
+            | Command::KvExpire(_)
+            | Command::SessionDestroy(_)
+            | Command::SessionTtlMinSet(_)
+            | Command::ReapTombstones(_)
+            | Command::LockDelayExpire(_)
+            | Command::Deregister(_)
+            | Command::Restore(_)
+            | Command::ComputeStateHash(_)
+            | Command::PreparedQueryDelete(_)
+            | Command::FairLockRenew(_)
+            | Command::FairLockRelease(_)
+            | Command::EvictQueueEntries(_)
+            | Command::ReapFairLocks(_)
+            | Command::AclDelete(_)
+            | Command::AclBootstrap(_) => Growth::default(),
+        }
+    }
+
+    fn key_growth(&self, key: &[u8], value: &[u8]) -> Growth {
+        let old = self.kv_get(key);
+        Growth {
+            bytes: match old {
+                Some(old) => value.len().saturating_sub(old.value().len()) as u64,
+                None => row_size_bytes(key.len() + value.len()),
+            },
+            is_new_data: old.is_none(),
+        }
+    }
+
+    /// Like [`Self::key_growth`], but a recently deleted key still counts as an existing lock. Sessions with
+    /// the `delete` behavior, and `lictor lock`, delete the key between two holders.
+    fn lock_growth(&self, key: &[u8], value: &[u8]) -> Growth {
+        let growth = self.key_growth(key, value);
+        Growth {
+            is_new_data: growth.is_new_data && self.kv.tombstones.get(key).is_none(),
+            ..growth
+        }
+    }
+
+    fn txn_op_growth(&self, op: &txn_op::Op) -> Growth {
+        let writes = |verb| matches!(verb, CatalogVerb::Set | CatalogVerb::Cas);
+        match op {
+            txn_op::Op::Kv(op) => match op.verb() {
+                KvVerb::Set | KvVerb::Cas | KvVerb::Unlock => self.key_growth(&op.key, &op.value),
+                KvVerb::Lock => self.lock_growth(&op.key, &op.value),
+                _ => Growth::default(),
+            },
+            txn_op::Op::Node(op) if writes(op.verb()) => self.catalog.nodes.growth(op.node.as_ref()),
+            txn_op::Op::Service(op) if writes(op.verb()) => self.catalog.services.growth(op.service.as_ref()),
+            txn_op::Op::Check(op) if writes(op.verb()) => self.catalog.checks.growth(op.check.as_ref()),
+            _ => Growth::default(),
+        }
+    }
+
+    fn acl_growth(&self, row: &acl_set::Row) -> Growth {
+        match row {
+            acl_set::Row::Token(row) => self.acl.tokens.growth(Some(row)),
+            acl_set::Row::Policy(row) => self.acl.policies.growth(Some(row)),
+            acl_set::Row::Role(row) => self.acl.roles.growth(Some(row)),
+            acl_set::Row::AuthMethod(row) => self.acl.methods.growth(Some(row)),
+            acl_set::Row::BindingRule(row) => self.acl.bindings.growth(Some(row)),
+        }
+    }
+}
