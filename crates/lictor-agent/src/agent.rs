@@ -25,6 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::anti_entropy::SyncProgress;
 use crate::catalog_diff::SelfEntries;
 use crate::connect_ca::CertificateAuthority;
 use crate::local_state::{
@@ -159,6 +160,7 @@ pub(crate) struct Shared {
     pub(crate) wake_sync: Notify,
     /// Triggers a full anti-entropy sync with the catalog.
     pub(crate) wake_full: Notify,
+    pub(crate) sync_progress: watch::Sender<SyncProgress>,
     pub(crate) wake_runner: Notify,
     pub(crate) wake_saver: Notify,
     pub(crate) stop: CancellationToken,
@@ -224,6 +226,7 @@ impl Agent {
                 tracing::warn!(check = id, %error, "failed to restore persisted check; skipping it");
             }
         }
+        local.sync.compare_all();
         let shared = Arc::new(Shared {
             node,
             self_entries: Mutex::new(Arc::new(self_entries)),
@@ -232,6 +235,7 @@ impl Agent {
             registrations: tokio::sync::Mutex::default(),
             wake_sync: Notify::new(),
             wake_full: Notify::new(),
+            sync_progress: watch::Sender::default(),
             wake_runner: Notify::new(),
             wake_saver: Notify::new(),
             stop: CancellationToken::new(),
@@ -261,6 +265,13 @@ impl Agent {
     /// Returns [`ProposeError::Stopping`] if the agent or the node shuts down first.
     pub async fn register_self(&self) -> Result<(), ProposeError> {
         anti_entropy::register_self(&self.shared).await
+    }
+
+    /// Waits until the catalog has the current state of `check`, or of all local services and checks if
+    /// `check` is `None`. As in Consul, a failure is not reported: without a leader, this returns after about
+    /// seven seconds, and anti-entropy syncs the state later.
+    pub async fn wait_for_sync(&self, check: Option<&str>) {
+        anti_entropy::wait_for_sync(&self.shared, check).await;
     }
 
     /// Stops the agent's tasks and waits for them to persist any pending state.
@@ -638,7 +649,7 @@ impl Shared {
             let result = change(&mut local);
             (
                 result,
-                local.has_pending(),
+                local.sync.has_pending(),
                 local.has_unsaved(),
                 local.must_rearm(),
             )

@@ -20,10 +20,52 @@ const INFLIGHT_MAX: usize = 64;
 const RETRY_INITIAL: Duration = Duration::from_millis(50);
 /// Maximum retry backoff.
 const RETRY_MAX: Duration = Duration::from_secs(15);
+/// How long a request waits for a sync that keeps failing. Matches Consul's `rpc_hold_timeout`.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(7);
+/// Maximum retry backoff while a request waits for the sync.
+const RETRY_MAX_WHILE_WAITED_FOR: Duration = Duration::from_millis(250);
 
-/// Runs the anti-entropy loop until the agent stops. A failed sync schedules a full sync, because the failed
-/// Raft command may or may not have been applied.
+/// The progress of the anti-entropy loop, for the requests that wait for it.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct SyncProgress {
+    /// The last batch of changes that succeeded, or that failed for a reason that a prompt retry cannot fix.
+    settled: u64,
+    /// The number of batches that failed.
+    failures: u64,
+}
+
+/// Waits until the current state of `check`, or of all services and checks, is synced. Gives up only after
+/// [`WAIT_TIMEOUT`] and a failure, so a leader that is merely slow does not end the wait.
+pub(crate) async fn wait_for_sync(shared: &Shared, check: Option<&str>) {
+    let Some(batch) = shared.local.lock().sync.batch_for(check) else {
+        return;
+    };
+    let (mut settled, mut failed) = (shared.sync_progress.subscribe(), shared.sync_progress.subscribe());
+    let failures = failed.borrow().failures;
+    // After a failure, do not wait for the backoff.
+    shared.wake_sync.notify_one();
+    let give_up = async {
+        tokio::time::sleep(WAIT_TIMEOUT).await;
+        // The wait fails only if the sender was dropped, and `shared` owns it.
+        let _ = failed.wait_for(|progress| progress.failures > failures).await;
+    };
+    tokio::select! {
+        _ = settled.wait_for(|progress| progress.settled >= batch) => {}
+        () = give_up => {}
+        () = shared.node.servers_unreachable() => {}
+    }
+}
+
+/// Runs the anti-entropy loop until the agent stops, then releases all requests that wait for it.
 pub(crate) async fn run(shared: &Shared) {
+    sync_until_stopped(shared).await;
+    shared
+        .sync_progress
+        .send_modify(|progress| progress.settled = u64::MAX);
+}
+
+/// A failed sync schedules a full sync, because the failed Raft command may or may not have been applied.
+async fn sync_until_stopped(shared: &Shared) {
     let mut retry = RETRY_INITIAL;
     let mut full_at = Instant::now();
     // Watch for snapshot restores, because a restored catalog may lack this node's services and checks. A
@@ -42,11 +84,11 @@ pub(crate) async fn run(shared: &Shared) {
             () = wait_for_restore(&mut restored) => full_at = Instant::now(),
         }
         let is_full = Instant::now() >= full_at;
-        match if is_full {
-            sync_full(shared).await
-        } else {
-            sync_changes(shared).await
-        } {
+        let mut result = sync_changes(shared, is_full).await;
+        if is_full && result.is_ok() {
+            result = sync_full(shared).await;
+        }
+        match result {
             Ok(()) if is_full => {
                 retry = RETRY_INITIAL;
                 full_at = Instant::now() + FULL_SYNC_INTERVAL;
@@ -55,6 +97,9 @@ pub(crate) async fn run(shared: &Shared) {
             Err(ProposeError::Stopping) => return,
             Err(error) => {
                 tracing::debug!(%error, ?retry, "failed to sync local services and checks to the catalog; will retry");
+                if shared.sync_progress.receiver_count() > 0 {
+                    retry = retry.min(RETRY_MAX_WHILE_WAITED_FOR);
+                }
                 full_at = Instant::now() + retry;
                 retry = (retry * 2).min(RETRY_MAX);
             }
@@ -101,30 +146,44 @@ async fn sync_self(shared: &Shared) -> Result<(), ProposeError> {
 }
 
 async fn sync_full(shared: &Shared) -> Result<(), ProposeError> {
-    sync_self(shared).await?;
     let view = shared.node.view();
-    let desired = {
-        let mut local = shared.local.lock();
-        // A full sync covers all pending changes.
-        local.take_pending();
-        DesiredState::for_node(&local, &shared.self_entries(), &view)
-    };
+    let desired = DesiredState::for_node(&shared.local.lock(), &shared.self_entries(), &view);
     propose_all(shared, desired.commands(&shared.self_entries(), &view)).await
 }
 
-async fn sync_changes(shared: &Shared) -> Result<(), ProposeError> {
-    let desired = {
+/// Syncs one batch of changes, after the node's own entries if `with_self` is set, and publishes the result.
+async fn sync_changes(shared: &Shared, with_self: bool) -> Result<(), ProposeError> {
+    let (pending, desired) = {
         let mut local = shared.local.lock();
-        let pending = local.take_pending();
-        DesiredState::for_pending(&pending, &local)
+        let pending = local.sync.start_batch();
+        let desired = DesiredState::for_pending(&pending, &local);
+        (pending, desired)
     };
-    // Read the catalog after the local services and checks. An older catalog view might lack a recently
-    // committed row, which would then not be updated or deregistered.
-    propose_all(
-        shared,
-        desired.commands(&shared.self_entries(), &shared.node.view()),
-    )
-    .await
+    let result: Result<(), ProposeError> = async {
+        if with_self {
+            sync_self(shared).await?;
+        }
+        // Read the catalog after the local services and checks. An older catalog view might lack a recently
+        // committed row, which would then not be updated or deregistered.
+        let self_entries = shared.self_entries();
+        let commands = catalog_diff::interruptions(&pending, &self_entries.node, &shared.node.view());
+        propose_all(shared, commands).await?;
+        let commands = desired.commands(&self_entries, &shared.node.view());
+        propose_all(shared, commands).await
+    }
+    .await;
+    let batch = shared.local.lock().sync.finish_batch(result.is_ok());
+    let is_transient = matches!(
+        result,
+        Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown | ProposeError::Overloaded)
+    );
+    shared.sync_progress.send_modify(|progress| {
+        progress.failures += u64::from(result.is_err());
+        if !is_transient {
+            progress.settled = batch;
+        }
+    });
+    result
 }
 
 /// Proposes independent commands concurrently. Returns the first error after all proposals in flight have
@@ -158,6 +217,7 @@ async fn propose(node: &lictor_node::Node, token: &str, command: Command) -> Res
     let reason = match node.propose_with_token(token, command).await {
         Ok(Outcome::Failed(error)) => error.to_string(),
         Err(ProposeError::Refused(reason)) => reason,
+        Err(error @ ProposeError::TooLarge(_)) => error.to_string(),
         outcome => {
             tracing::debug!(
                 change = description,

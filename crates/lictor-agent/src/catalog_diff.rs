@@ -7,7 +7,9 @@ use lictor_proto::Command;
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::State;
 
-use crate::local_state::{LocalState, PendingSync};
+use crate::local_state::LocalState;
+use crate::service_definition::Health;
+use crate::sync_queue::PendingSync;
 
 /// The catalog entries that an agent registers for itself, as opposed to those that clients register with it.
 #[derive(Debug, Clone)]
@@ -23,12 +25,19 @@ pub(crate) struct SelfEntries {
 pub(crate) struct DesiredState {
     services: BTreeMap<String, Option<Arc<ServiceRow>>>,
     checks: BTreeMap<String, Option<(Arc<CheckRow>, bool)>>,
+    /// The IDs that are written without a comparison with the catalog.
+    changed_services: BTreeSet<String>,
+    changed_checks: BTreeSet<String>,
 }
 
 impl DesiredState {
     /// Returns the desired state of the IDs in `pending`.
     pub(crate) fn for_pending(pending: &PendingSync, local: &LocalState) -> Self {
-        let mut desired = Self::default();
+        let mut desired = Self {
+            changed_services: pending.changed_services.clone(),
+            changed_checks: pending.changed_checks.clone(),
+            ..Self::default()
+        };
         for id in &pending.services {
             let service = local.services().get(id).map(|service| Arc::clone(&service.row));
             desired.services.insert(id.clone(), service);
@@ -100,23 +109,24 @@ impl DesiredState {
         for (id, service) in &self.services {
             if service.is_none() {
                 removed.insert(id.as_str());
-                if state.service(node, id).is_some() {
+                if state.service(node, id).is_some() || self.changed_services.contains(id) {
                     commands.push(deregister(node, id, ""));
                 }
             }
         }
         for (id, check) in &self.checks {
             let existing = state.check(node, id);
+            let has_changed = self.changed_checks.contains(id);
             match (check, existing) {
-                (None, None) => {}
+                (None, None) if !has_changed => {}
                 (None, Some(existing)) if removed.contains(existing.service_id.as_str()) => {}
-                (None, Some(_)) => commands.push(deregister(node, "", id)),
+                (None, _) => commands.push(deregister(node, "", id)),
                 (Some((check, deferred)), existing) => {
                     let service = self.services.get(&check.service_id).and_then(Option::as_deref);
                     let overridden = service.is_some_and(|service| service.enable_tag_override);
                     let differs =
                         |existing: &Arc<CheckRow>| check_differs(check, existing, *deferred, overridden);
-                    if existing.is_none_or(differs) {
+                    if has_changed || existing.is_none_or(differs) {
                         by_service
                             .entry(&check.service_id)
                             .or_default()
@@ -128,7 +138,12 @@ impl DesiredState {
         for (id, service) in &self.services {
             let Some(service) = service else { continue };
             let checks = by_service.remove(id.as_str()).unwrap_or_default();
-            let service = changed_service(service, state);
+            // A changed registration also replaces tags that were overridden in the catalog, as in Consul.
+            let service = if self.changed_services.contains(id) {
+                Some((**service).clone())
+            } else {
+                changed_service(service, state)
+            };
             if service.is_some() || !checks.is_empty() {
                 commands.push(register(&self_entries.node, service, checks));
             }
@@ -140,6 +155,21 @@ impl DesiredState {
         );
         commands
     }
+}
+
+/// Returns the commands that write the failures and deregistrations that were reverted before they were
+/// synced. Skips checks that are missing or critical in the catalog, because no session depends on those.
+pub(crate) fn interruptions(pending: &PendingSync, node: &NodeRow, state: &State) -> Vec<Command> {
+    let is_healthy = |row: &Arc<CheckRow>| row.status != Health::Critical.as_str();
+    pending
+        .interrupted
+        .iter()
+        .filter(|(id, _)| state.check(&node.node, id).is_some_and(is_healthy))
+        .map(|(id, row)| match row {
+            Some(row) => register(node, None, vec![(**row).clone()]),
+            None => deregister(&node.node, "", id),
+        })
+        .collect()
 }
 
 /// Returns the commands that register the agent's own node row, services and checks. Empty if the catalog is
@@ -233,6 +263,9 @@ fn check_differs(
 ) -> bool {
     let mut desired = desired.clone();
     (desired.create_index, desired.modify_index) = (existing.create_index, existing.modify_index);
+    // The catalog derives these fields from its own copy of the service.
+    desired.service_name.clone_from(&existing.service_name);
+    desired.service_tags_empty = existing.service_tags_empty;
     if tags_are_overridden {
         desired.service_tags.clone_from(&existing.service_tags);
     }

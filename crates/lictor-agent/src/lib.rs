@@ -29,6 +29,7 @@ mod mesh_validation;
 mod probe;
 pub mod service_definition;
 mod state_files;
+mod sync_queue;
 mod tokens;
 pub mod umask;
 mod user_events;

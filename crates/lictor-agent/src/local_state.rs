@@ -19,6 +19,7 @@ use lictor_proto::go_compat::quote;
 use lictor_proto::v1::{CheckRow, ServiceRow};
 
 use crate::service_definition::{CheckDefinition, CheckKind, Health, ServiceDefinition, nanos};
+use crate::sync_queue::SyncQueue;
 use crate::tokens::Secret;
 
 /// Default delay before an output-only change is synced to the catalog (Consul's `check_update_interval`).
@@ -160,19 +161,6 @@ pub(crate) enum Action {
     Removed { service: String, checks: Vec<String> },
 }
 
-/// IDs of the services and checks that may be out of sync with the catalog.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct PendingSync {
-    pub(crate) services: BTreeSet<String>,
-    pub(crate) checks: BTreeSet<String>,
-}
-
-impl PendingSync {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.services.is_empty() && self.checks.is_empty()
-    }
-}
-
 /// All services and checks registered with this agent.
 #[derive(Debug, Clone)]
 pub(crate) struct LocalState {
@@ -188,7 +176,7 @@ pub(crate) struct LocalState {
     checks: BTreeMap<String, LocalCheck>,
     timers: BinaryHeap<Timer>,
     generation: u64,
-    pending: PendingSync,
+    pub(crate) sync: SyncQueue,
     unsaved: BTreeSet<String>,
     ttl_updated: bool,
     /// The deadline until which the check runner task is currently sleeping.
@@ -216,7 +204,7 @@ impl LocalState {
             checks: BTreeMap::new(),
             timers: BinaryHeap::new(),
             generation: 0,
-            pending: PendingSync::default(),
+            sync: SyncQueue::default(),
             unsaved: BTreeSet::new(),
             ttl_updated: false,
             sleep_deadline: None,
@@ -261,19 +249,16 @@ impl LocalState {
         }
         let id = definition.id.clone();
         let row = Arc::new(definition.to_row(&self.node));
-        let checks = self
-            .services
-            .remove(&id)
-            .map(|existing| existing.checks)
-            .unwrap_or_default();
+        let existing = self.services.remove(&id);
+        let has_changed = existing.as_ref().is_none_or(|existing| existing.row != row);
+        let checks = existing.map(|existing| existing.checks).unwrap_or_default();
         for check in &checks {
             if let Some(check) = self.checks.get_mut(check) {
-                let check_row = Arc::make_mut(&mut check.row);
-                check_row.service_name.clone_from(&row.service);
-                check_row.service_tags.clone_from(&row.tags);
+                // As in Consul, a check keeps the name that its service had when the check was registered.
+                Arc::make_mut(&mut check.row).service_tags.clone_from(&row.tags);
             }
         }
-        self.pending.services.insert(id.clone());
+        self.sync.add_service(&id, has_changed);
         let service = LocalService {
             row,
             source,
@@ -372,7 +357,12 @@ impl LocalState {
             schedule(now + first_run_after, TimerKind::Run);
         }
         self.ttl_updated |= check.expires.is_some();
-        self.pending.checks.insert(id.clone());
+        let existing = self.checks.get(&id);
+        if existing.is_none() {
+            self.sync.note_recovery(&id, None);
+        }
+        self.sync
+            .add_check(&id, existing.is_none_or(|existing| existing.row != check.row));
         let service_id = check.row.service_id.clone();
         if let Some(old) = self.checks.insert(id.clone(), check)
             && old.row.service_id != service_id
@@ -401,9 +391,9 @@ impl LocalState {
         let checks: Vec<String> = service.checks.into_iter().collect();
         for check in &checks {
             self.checks.remove(check);
+            self.sync.add_check(check, true);
         }
-        self.pending.services.insert(id.to_owned());
-        self.pending.checks.extend(checks.iter().cloned());
+        self.sync.add_service(id, true);
         Ok(checks)
     }
 
@@ -420,7 +410,7 @@ impl LocalState {
         if let Some(service) = self.services.get_mut(&check.row.service_id) {
             service.checks.remove(id);
         }
-        self.pending.checks.insert(id.to_owned());
+        self.sync.add_check(id, true);
         Ok(())
     }
 
@@ -579,7 +569,7 @@ impl LocalState {
             TimerKind::Output => {
                 check.scheduled.output = false;
                 if std::mem::take(&mut check.output_deferred) {
-                    self.pending.checks.insert(id);
+                    self.sync.add_check(&id, false);
                 }
                 None
             }
@@ -598,6 +588,9 @@ impl LocalState {
         if !status_changed && check.row.output == output {
             return;
         }
+        if status_changed && check.health == Health::Critical {
+            self.sync.note_recovery(id, Some(&check.row));
+        }
         check.health = health;
         let row = Arc::make_mut(&mut check.row);
         health.as_str().clone_into(&mut row.status);
@@ -605,7 +598,7 @@ impl LocalState {
         self.unsaved.insert(id.to_owned());
         if status_changed || self.output_delay.is_zero() {
             check.output_deferred = false;
-            self.pending.checks.insert(id.to_owned());
+            self.sync.add_check(id, true);
             if status_changed {
                 self.on_status_change(id, now);
             }
@@ -672,16 +665,6 @@ impl LocalState {
                     .is_some_and(|check| check.generation == *generation)
             });
         }
-    }
-
-    /// Returns `true` if any service or check needs to be synced to the catalog.
-    pub(crate) fn has_pending(&self) -> bool {
-        !self.pending.is_empty()
-    }
-
-    /// Takes the IDs that need to be synced to the catalog.
-    pub(crate) fn take_pending(&mut self) -> PendingSync {
-        std::mem::take(&mut self.pending)
     }
 
     /// Returns `true` if any check status needs to be persisted.

@@ -96,6 +96,8 @@ pub struct ServiceDefinition {
     pub socket_path: String,
     /// User-defined key-value metadata.
     pub meta: BTreeMap<String, String>,
+    /// Whether the definition has a `Meta` object. Without one, the catalog returns `null` instead of `{}`.
+    pub has_meta: bool,
     /// Additional `(address, port)` pairs, keyed by network tag such as `wan_ipv4`.
     pub tagged_addresses: BTreeMap<String, (String, i32)>,
     /// Load-balancing weights as `(passing, warning)`.
@@ -309,6 +311,7 @@ impl ServiceDefinition {
 
     fn decode(value: Value, from_file: bool) -> Result<Self, DefinitionError> {
         let mut object = Object::new(value, "service")?;
+        let meta = object.string_map("Meta")?;
         let mut service = Self {
             id: object.string("ID")?,
             name: object.string("Name")?,
@@ -316,7 +319,8 @@ impl ServiceDefinition {
             address: object.string("Address")?,
             port: object.number("Port")?,
             socket_path: object.string("SocketPath")?,
-            meta: object.string_map("Meta")?.unwrap_or_default(),
+            has_meta: meta.is_some(),
+            meta: meta.unwrap_or_default(),
             tagged_addresses: object.map("TaggedAddresses", tagged_address)?.unwrap_or_default(),
             weights: object.take("Weights").map(weights).transpose()?,
             enable_tag_override: object.flag("EnableTagOverride")?,
@@ -406,7 +410,8 @@ impl ServiceDefinition {
             address: self.address.clone(),
             tagged_addresses: self.all_tagged_addresses(),
             meta: self.meta.clone(),
-            meta_null: self.meta.is_empty(),
+            meta_null: self.meta.is_empty() && !self.has_meta,
+            tags_null: self.tags.is_empty(),
             port: self.port,
             weight_passing,
             weight_warning,

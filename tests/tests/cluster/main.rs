@@ -6,6 +6,7 @@
 mod audit;
 mod bootstrap;
 mod catch_up;
+mod check_sync;
 mod client_agent_acl;
 mod client_agent_isolation;
 mod client_agents;

@@ -190,13 +190,13 @@ fn one_check_change_produces_one_command() {
     let mut catalog = Catalog::default();
     let mut local = local();
     catalog.reconcile(&local);
-    local.take_pending();
+    local.sync.start_batch();
 
     local
         .update_ttl("of-a", Health::Critical, "down", Instant::now())
         .unwrap();
-    let commands =
-        DesiredState::for_pending(&local.take_pending(), &local).commands(&self_entries(), &catalog.state);
+    let commands = DesiredState::for_pending(&local.sync.start_batch(), &local)
+        .commands(&self_entries(), &catalog.state);
 
     let [Command::Register(register)] = &commands[..] else {
         panic!("{commands:?}")
@@ -216,12 +216,12 @@ fn local_removals_are_deregistered_by_id() {
     let mut catalog = Catalog::default();
     let mut local = local();
     catalog.reconcile(&local);
-    local.take_pending();
+    local.sync.start_batch();
 
     local.remove_service("a").unwrap();
     local.remove_check("of-node").unwrap();
-    let commands =
-        DesiredState::for_pending(&local.take_pending(), &local).commands(&self_entries(), &catalog.state);
+    let commands = DesiredState::for_pending(&local.sync.start_batch(), &local)
+        .commands(&self_entries(), &catalog.state);
     assert_eq!(commands.len(), 2);
     catalog.apply(commands);
 

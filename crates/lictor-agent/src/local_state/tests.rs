@@ -29,7 +29,7 @@ fn state_with(definition: CheckDefinition, now: Instant) -> LocalState {
     local
         .put_check(definition, Source::Api, None, SECOND, now)
         .unwrap();
-    local.take_pending();
+    local.sync.start_batch();
     local
 }
 
@@ -58,7 +58,7 @@ fn ttl_check_starts_critical_and_expires_without_updates() {
     local.fire_timers(now + SECOND, 10);
 
     assert_eq!(health(&local, "c"), (Health::Critical, "TTL expired".into()));
-    assert!(local.take_pending().checks.contains("c"));
+    assert!(local.sync.start_batch().checks.contains("c"));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn identical_ttl_update_is_a_no_op() {
 
     local.update_ttl("c", Health::Passing, "", now).unwrap();
 
-    assert!(!local.has_pending());
+    assert!(!local.sync.has_pending());
     assert!(!local.has_unsaved());
 }
 
@@ -150,10 +150,10 @@ fn output_only_change_is_synced_after_a_delay() {
     local.update_ttl("c", Health::Passing, "1", now).unwrap();
     local.update_ttl("c", Health::Passing, "2", now).unwrap();
 
-    assert!(!local.has_pending());
+    assert!(!local.sync.has_pending());
     assert!(local.checks()["c"].output_is_deferred());
     local.fire_timers(now + OUTPUT_SYNC_DELAY, 10);
-    assert!(local.take_pending().checks.contains("c"));
+    assert!(local.sync.start_batch().checks.contains("c"));
     assert!(!local.checks()["c"].output_is_deferred());
 }
 

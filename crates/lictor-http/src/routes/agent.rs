@@ -28,6 +28,7 @@ use lictor_agent::{DefinitionError, Error, LocalError, Secret};
 
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
+use crate::response::reply::Reply;
 use crate::wire::json_decode;
 
 /// Maximum body size of a service or check registration.
@@ -62,6 +63,13 @@ impl From<DefinitionError> for ApiError {
     fn from(error: DefinitionError) -> Self {
         Self::bad_request(error.to_string())
     }
+}
+
+/// Returns the response to a change of `check`, or of any service or check if `check` is `None`, once the
+/// change is in the catalog. Clients rely on this: sessions depend on the catalog's checks.
+async fn reply_when_synced(ctx: &RequestContext, check: Option<&str>) -> Reply {
+    ctx.api.agent.wait_for_sync(check).await;
+    Reply::empty_json()
 }
 
 /// Reads the request body as JSON.

@@ -94,6 +94,8 @@ pub(crate) struct Upstream {
     servers: Mutex<BTreeMap<u64, ServerRow>>,
     /// The current upstream server.
     current: watch::Sender<Option<RaftId>>,
+    /// Whether the last attempt to connect to each known server failed.
+    is_isolated: watch::Sender<bool>,
     /// Signal that makes this client agent fail over to another upstream server.
     failover: Notify,
     local_node: Mutex<LocalNode>,
@@ -191,6 +193,7 @@ impl Upstream {
             contacts: Mutex::new(contacts),
             servers: Mutex::default(),
             current: watch::Sender::new(None),
+            is_isolated: watch::Sender::new(false),
             failover: Notify::new(),
             local_node: Mutex::default(),
             events: Mutex::default(),
@@ -230,6 +233,16 @@ impl Upstream {
         let mut current = self.current.subscribe();
         // The wait fails only if the sender was dropped together with the `Node`.
         let _ = current.wait_for(|current| *current != Some(known)).await;
+    }
+
+    /// Waits until this client agent has tried all known servers without success.
+    pub(crate) async fn isolated(&self) {
+        // The wait fails only if the sender was dropped together with the `Node`.
+        let _ = self
+            .is_isolated
+            .subscribe()
+            .wait_for(|is_isolated| *is_isolated)
+            .await;
     }
 
     /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID.
@@ -373,6 +386,7 @@ impl Upstream {
                     self.peers.remove(server);
                 }
                 Err(reason) => {
+                    self.is_isolated.send_replace(true);
                     if last_warning.is_none_or(|at: Instant| at.elapsed() > LOG_REPEAT_INTERVAL) {
                         tracing::warn!(error = reason, "failed to connect to any server; will retry");
                         last_warning = Some(Instant::now());
@@ -409,6 +423,7 @@ impl Upstream {
                         let server = remote.identity.raft_id;
                         self.peers.set_rpc_only_address(server, &at);
                         self.handle_heartbeat_reply(reply).await;
+                        self.is_isolated.send_replace(false);
                         self.current.send_replace(Some(server));
                         return Ok(server);
                     }

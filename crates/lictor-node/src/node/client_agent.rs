@@ -73,6 +73,15 @@ impl Node {
         }
     }
 
+    /// Waits until this client agent has tried all known servers without success. Returns immediately if that
+    /// was the result of its last attempt to connect. Never returns on a server.
+    pub async fn servers_unreachable(&self) {
+        match self.0.upstream.get() {
+            Some(upstream) => upstream.isolated().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID.
     /// Waits if the agent currently has no upstream server. Fails without waiting if the agent has never
     /// known a server.

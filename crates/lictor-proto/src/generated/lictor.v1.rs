@@ -778,6 +778,9 @@ pub struct CheckRow {
     pub create_index: u64,
     #[prost(uint64, tag = "16")]
     pub modify_index: u64,
+    /// Whether the service's tags are an empty list, as opposed to JSON null.
+    #[prost(bool, tag = "17")]
+    pub service_tags_empty: bool,
 }
 // ---------------------------------------------------------------- snapshot and meta records
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use lictor_agent::json_decode::Object;
-use lictor_agent::{CheckDefinition, Health};
+use lictor_agent::{CheckDefinition, Health, LocalError};
 use lictor_filter::{Filter, Validate, catalog};
 
-use super::{json_body, token};
+use super::{json_body, reply_when_synced, token};
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -23,7 +23,7 @@ pub(crate) async fn checks(ctx: RequestContext) -> Result<Reply, ApiError> {
     let rows = ctx.api.agent.checks();
     let mut response = BTreeMap::new();
     for row in &rows {
-        if filter.matches(&**row)? && authorize_check(&ctx, &row.service_name, Access::Read).is_ok() {
+        if filter.matches(&**row)? && ctx.authz().can_read(resource(&ctx, &row.service_name)) {
             response.insert(row.check_id.as_str(), wire::catalog_json::Check::for_list(row));
         }
     }
@@ -35,7 +35,11 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     ctx.reject_enterprise_params()?;
     let mut check = CheckDefinition::from_json(json_body(&mut ctx).await?)?;
     check.token = token(&ctx);
+    ctx.authz().check_token()?;
     let service = ctx.api.agent.service(&check.service_id);
+    if service.is_none() && !check.service_id.is_empty() {
+        return Err(LocalError::NoSuchService(check.service_id).into());
+    }
     let id = if check.id.is_empty() {
         &check.name
     } else {
@@ -49,7 +53,7 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
         authorize_update(&ctx, id)?;
     }
     ctx.api.agent.register_check(check).await?;
-    Ok(Reply::empty_json())
+    Ok(reply_when_synced(&ctx, None).await)
 }
 
 /// Handles `PUT /v1/agent/check/deregister/:id`.
@@ -58,22 +62,22 @@ pub(crate) async fn deregister(ctx: RequestContext) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     authorize_update(&ctx, &id)?;
     ctx.api.agent.deregister_check(&id).await?;
-    Ok(Reply::empty_json())
+    Ok(reply_when_synced(&ctx, None).await)
 }
 
 /// Handles `PUT /v1/agent/check/pass/:id`.
 pub(crate) async fn pass(ctx: RequestContext) -> Result<Reply, ApiError> {
-    report_with_note(&ctx, Health::Passing)
+    report_with_note(&ctx, Health::Passing).await
 }
 
 /// Handles `PUT /v1/agent/check/warn/:id`.
 pub(crate) async fn warn(ctx: RequestContext) -> Result<Reply, ApiError> {
-    report_with_note(&ctx, Health::Warning)
+    report_with_note(&ctx, Health::Warning).await
 }
 
 /// Handles `PUT /v1/agent/check/fail/:id`.
 pub(crate) async fn fail(ctx: RequestContext) -> Result<Reply, ApiError> {
-    report_with_note(&ctx, Health::Critical)
+    report_with_note(&ctx, Health::Critical).await
 }
 
 /// Handles `PUT /v1/agent/check/update/:id`.
@@ -86,37 +90,38 @@ pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let health = Health::parse(&status)
         .ok_or_else(|| ApiError::bad_request(format!("Invalid check status: '{status}'")))?;
     ctx.reject_enterprise_params()?;
-    report(&ctx, health, &output)
+    report(&ctx, health, &output).await
 }
 
-fn report_with_note(ctx: &RequestContext, health: Health) -> Result<Reply, ApiError> {
+async fn report_with_note(ctx: &RequestContext, health: Health) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
-    report(ctx, health, &ctx.query().text("note").unwrap_or_default())
+    report(ctx, health, &ctx.query().text("note").unwrap_or_default()).await
 }
 
-fn report(ctx: &RequestContext, health: Health, output: &str) -> Result<Reply, ApiError> {
+async fn report(ctx: &RequestContext, health: Health, output: &str) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     authorize_update(ctx, &id)?;
     ctx.api.agent.update_ttl(&id, health, output)?;
-    Ok(Reply::empty_json())
+    Ok(reply_when_synced(ctx, Some(&id)).await)
 }
 
 fn authorize_update(ctx: &RequestContext, check: &str) -> Result<(), ApiError> {
+    ctx.authz().check_token()?;
     let row = ctx.api.agent.check(check);
-    authorize_check(
-        ctx,
-        row.as_ref().map_or("", |row| &row.service_name),
-        Access::Write,
-    )
+    let row = row.ok_or_else(|| LocalError::UnknownCheck(check.to_owned()))?;
+    // Use the service's current name: the check has the old one if the service was renamed.
+    let service = ctx.api.agent.service(&row.service_id);
+    let name = service
+        .as_ref()
+        .map_or(&row.service_name, |service| &service.service);
+    ctx.authorize(resource(ctx, name), Access::Write)
 }
 
-/// Authorizes access to a check. A service check requires the permission on its service, a node check on the
-/// node.
-fn authorize_check(ctx: &RequestContext, service: &str, access: Access) -> Result<(), ApiError> {
-    let resource = if service.is_empty() {
+/// Returns the ACL resource of a check: its service, or the node if `service` is empty.
+fn resource<'a>(ctx: &'a RequestContext, service: &'a str) -> Resource<'a> {
+    if service.is_empty() {
         Resource::Node(&ctx.api.node.identity().node)
     } else {
         Resource::Service(service)
-    };
-    ctx.authorize(resource, access)
+    }
 }

@@ -6,7 +6,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use lictor_agent::{LocalError, ServiceDefinition};
 use lictor_filter::{Filter, Validate, catalog};
 
-use super::{enable, json_body, token};
+use super::{enable, json_body, reply_when_synced, token};
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -92,7 +92,7 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     let replace_checks = ctx.query().text("replace-existing-checks");
     let replace_checks = replace_checks.is_some_and(|value| ["", "true"].contains(&&*value));
     ctx.api.agent.register_service(service, replace_checks).await?;
-    Ok(Reply::empty_json())
+    Ok(reply_when_synced(&ctx, None).await)
 }
 
 /// Handles `PUT /v1/agent/service/deregister/:id`.
@@ -101,7 +101,7 @@ pub(crate) async fn deregister(ctx: RequestContext) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
     authorize_update(&ctx, &id)?;
     ctx.api.agent.deregister_service(&id).await?;
-    Ok(Reply::empty_json())
+    Ok(reply_when_synced(&ctx, None).await)
 }
 
 /// Handles `PUT /v1/agent/service/maintenance/:id`.
@@ -115,7 +115,7 @@ pub(crate) async fn maintenance(ctx: RequestContext) -> Result<Reply, ApiError> 
     authorize_update(&ctx, &id)?;
     let reason = ctx.query().text("reason").unwrap_or_default();
     ctx.api.agent.set_maintenance(Some(&id), enable, &reason).await?;
-    Ok(Reply::empty_json())
+    Ok(reply_when_synced(&ctx, None).await)
 }
 
 /// Handles `PUT /v1/agent/maintenance`.
@@ -124,10 +124,11 @@ pub(crate) async fn node_maintenance(ctx: RequestContext) -> Result<Reply, ApiEr
     ctx.authorize(Resource::Node(&ctx.api.node.identity().node), Access::Write)?;
     let reason = ctx.query().text("reason").unwrap_or_default();
     ctx.api.agent.set_maintenance(None, enable, &reason).await?;
-    Ok(Reply::empty_json())
+    Ok(reply_when_synced(&ctx, None).await)
 }
 
 fn authorize_update(ctx: &RequestContext, id: &str) -> Result<(), ApiError> {
+    ctx.authz().check_token()?;
     let row = ctx
         .api
         .agent

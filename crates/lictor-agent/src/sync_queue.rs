@@ -1,0 +1,158 @@
+//! Tracks the local changes that may not be in the catalog yet.
+//!
+//! Anti-entropy syncs changes in numbered batches, one at a time. A request that must not return before its
+//! change is in the catalog waits for the batch that contains the change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use lictor_proto::v1::CheckRow;
+
+/// IDs of the services and checks that may be out of sync with the catalog.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PendingSync {
+    pub(crate) services: BTreeSet<String>,
+    pub(crate) checks: BTreeSet<String>,
+    /// The `services` whose local row changed. They are written even if the agent's view of the catalog
+    /// already matches, because that view can be stale.
+    pub(crate) changed_services: BTreeSet<String>,
+    /// The `checks` whose local row changed; see `changed_services`.
+    pub(crate) changed_checks: BTreeSet<String>,
+    /// Checks that were critical (with their row at that time) or deregistered (`None`), and recovered before
+    /// they were synced. That state is written first, because it invalidates sessions.
+    pub(crate) interrupted: BTreeMap<String, Option<Arc<CheckRow>>>,
+}
+
+impl PendingSync {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.checks.is_empty()
+    }
+
+    fn contains(&self, check: Option<&str>) -> bool {
+        check.map_or(!self.is_empty(), |id| self.checks.contains(id))
+    }
+
+    fn merge(&mut self, newer: Self) {
+        self.services.extend(newer.services);
+        self.checks.extend(newer.checks);
+        self.changed_services.extend(newer.changed_services);
+        self.changed_checks.extend(newer.changed_checks);
+        self.interrupted.extend(newer.interrupted);
+    }
+}
+
+/// The changes that wait for the next batch, and those of the last batch until it succeeds.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SyncQueue {
+    pending: PendingSync,
+    unconfirmed: PendingSync,
+    /// The number of the last batch.
+    batch: u64,
+    /// Whether the last completed batch failed.
+    is_failing: bool,
+}
+
+impl SyncQueue {
+    pub(crate) fn add_service(&mut self, id: &str, has_changed: bool) {
+        self.pending.services.insert(id.to_owned());
+        if has_changed {
+            self.pending.changed_services.insert(id.to_owned());
+        }
+    }
+
+    pub(crate) fn add_check(&mut self, id: &str, has_changed: bool) {
+        self.pending.checks.insert(id.to_owned());
+        if has_changed {
+            self.pending.changed_checks.insert(id.to_owned());
+        }
+    }
+
+    /// Records that a check is about to leave the critical state (`row`), or to be registered while it does
+    /// not exist (`None`). While syncs fail, only a check's latest state is kept, as in Consul.
+    pub(crate) fn note_recovery(&mut self, id: &str, row: Option<&Arc<CheckRow>>) {
+        if !self.is_failing && self.pending.checks.contains(id) {
+            self.pending.interrupted.insert(id.to_owned(), row.cloned());
+        }
+    }
+
+    /// Makes the next batch write only the rows that differ from the catalog. Called at startup, when the
+    /// rows are new to the local state but usually not to the catalog.
+    pub(crate) fn compare_all(&mut self) {
+        self.pending.changed_services.clear();
+        self.pending.changed_checks.clear();
+        self.pending.interrupted.clear();
+    }
+
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Starts a batch with the pending changes and those of earlier batches that failed.
+    pub(crate) fn start_batch(&mut self) -> PendingSync {
+        self.batch += 1;
+        if !self.is_failing {
+            self.unconfirmed = PendingSync::default();
+        }
+        self.unconfirmed.merge(std::mem::take(&mut self.pending));
+        self.unconfirmed.clone()
+    }
+
+    /// Records the result of the batch in flight, and returns its number.
+    pub(crate) fn finish_batch(&mut self, has_succeeded: bool) -> u64 {
+        self.is_failing = !has_succeeded;
+        if has_succeeded {
+            self.unconfirmed = PendingSync::default();
+        } else {
+            self.unconfirmed.interrupted.clear();
+            self.pending.interrupted.clear();
+        }
+        self.batch
+    }
+
+    /// Returns the number of the batch that will sync the current state of `check`, or of all services and
+    /// checks if `check` is `None`. Returns `None` if that state is already synced.
+    pub(crate) fn batch_for(&self, check: Option<&str>) -> Option<u64> {
+        if self.pending.contains(check) {
+            Some(self.batch + 1)
+        } else {
+            let batch = self.batch + u64::from(self.is_failing);
+            self.unconfirmed.contains(check).then_some(batch)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_is_unsynced_until_its_batch_succeeds() {
+        let mut queue = SyncQueue::default();
+        queue.add_check("c", true);
+        assert_eq!(queue.batch_for(Some("c")), Some(1));
+        assert_eq!(queue.batch_for(Some("other")), None);
+
+        queue.start_batch();
+        assert_eq!(queue.batch_for(Some("c")), Some(1));
+        queue.finish_batch(false);
+        assert_eq!(queue.batch_for(None), Some(2));
+
+        assert!(queue.start_batch().changed_checks.contains("c"));
+        assert_eq!(queue.finish_batch(true), 2);
+        assert_eq!(queue.batch_for(None), None);
+    }
+
+    #[test]
+    fn interruption_is_recorded_only_while_syncs_succeed() {
+        let mut queue = SyncQueue::default();
+        queue.add_check("c", true);
+        queue.note_recovery("c", None);
+        assert!(queue.start_batch().interrupted.contains_key("c"));
+        queue.finish_batch(false);
+
+        queue.add_check("c", true);
+        queue.note_recovery("c", None);
+
+        assert!(queue.start_batch().interrupted.is_empty());
+    }
+}
