@@ -2084,7 +2084,9 @@ components:
         Namespace: {$ref: "#/components/schemas/IgnoredString"}
         Partition: {$ref: "#/components/schemas/IgnoredString"}
     CatalogVerb:
-      description: "`cas` and `delete-cas` compare the `ModifyIndex` in the operation with the stored one."
+      description: >-
+        `cas` and `delete-cas` compare the `ModifyIndex` in the operation with the stored one. `delete-cas` fails if the
+        node, service or check does not exist.
       type: string
       enum: [get, set, cas, delete, delete-cas]
     TxnResponse:

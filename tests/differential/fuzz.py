@@ -223,8 +223,10 @@ def mask_known_differences(op, value, name=""):
     return value
 
 
-# Features that random sequences never use, because Lictor intentionally differs from Consul 1.14.
+# Features that random sequences never use, because Lictor intentionally differs from Consul 1.14. Each is listed in
+# docs/reference/compatibility.md.
 NEVER_GENERATED = {
+    "live-node-without-id": "a registration without an ID clears the ID of a live agent's node in Consul, which frees its name",
     "id-case": "Consul treats service and check IDs as case-sensitive in only some components",
     "node-case": "Consul treats node names as case-sensitive in only some components",
     "check-type": "Consul ignores an update that changes only a check's Type, and drops Type in a transaction",
@@ -800,6 +802,8 @@ def main():
         finally:
             for server in pair:
                 server.stop()
+    for name, reason in NEVER_GENERATED.items():
+        print(f"documented difference, not compared: {name}: {reason}")
     print(", ".join(f"{name}: {n}" for name, n in sorted(STATS.items())))
     print(f"{sum(results)} passed, {results.count(False)} failed")
     return not all(results)

@@ -278,6 +278,8 @@ impl Message for SessionRow {
         let is_empty = self.service_checks.is_empty() && !is_null;
         self.service_checks_legacy = is_empty.then(StringList::default);
         fields.field("Checks", &mut self.checks)?;
+        // Consul omits an empty `Checks` from its responses.
+        self.checks.take_if(|checks| checks.items.is_empty());
         fields.field("CreateIndex", &mut self.create_index)?;
         fields.field("ModifyIndex", &mut self.modify_index)
     }

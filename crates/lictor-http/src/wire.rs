@@ -5,6 +5,7 @@ pub(crate) mod agent_json;
 pub(crate) mod audit_log_json;
 pub(crate) mod catalog_decode;
 pub(crate) mod catalog_json;
+mod check_definition;
 pub(crate) mod http1_framing;
 pub(crate) mod json;
 pub(crate) mod json_decode;

@@ -334,6 +334,11 @@ impl State {
         self.kv.lock_delays.iter().map(|row| &**row)
     }
 
+    /// Returns whether a key has an active lock-delay.
+    pub fn is_lock_delayed(&self, key: &[u8]) -> bool {
+        self.kv.lock_delays.get(key).is_some()
+    }
+
     /// Returns the key TTLs, ordered by key.
     pub fn kv_ttls(&self) -> impl Iterator<Item = &KvTtlRow> {
         self.kv.ttls.iter().map(|row| &**row)
@@ -449,6 +454,16 @@ impl State {
         id: &str,
     ) -> Box<dyn Iterator<Item = &'a Arc<CheckRow>> + Send + 'a> {
         Box::new(self.catalog.checks_of_service(node, id))
+    }
+
+    /// Returns the checks with this service name, ordered by node and check ID. As in Consul, a check keeps
+    /// the former name of a renamed service until the check is written again.
+    pub fn checks_by_service_name<'a>(
+        &'a self,
+        name: &str,
+    ) -> Box<dyn Iterator<Item = &'a Arc<CheckRow>> + Send + 'a> {
+        let checks = &self.catalog.checks;
+        Box::new(checks.scan_index(schema::CHECKS_BY_SERVICE_NAME, Key::name(name)))
     }
 
     /// Returns the blocking-query index for `scope`: the index of its last change, at least 1. A scope that

@@ -188,6 +188,7 @@ pub(crate) const SESSIONS_BY_CHECK: usize = 1;
 pub(crate) const NODES_BY_ID: usize = 0;
 pub(crate) const SERVICES_BY_NAME: usize = 0;
 pub(crate) const CHECKS_BY_SERVICE: usize = 0;
+pub(crate) const CHECKS_BY_SERVICE_NAME: usize = 1;
 pub(crate) const QUERIES_BY_NAME: usize = 0;
 pub(crate) const QUERIES_BY_SESSION: usize = 1;
 pub(crate) const QUEUE_ROWS_BY_REQUEST: usize = 0;
@@ -283,7 +284,7 @@ impl Keyed for ServiceRow {
 }
 
 impl Keyed for CheckRow {
-    type Indexes = [SecondaryIndex<Self>; 1];
+    type Indexes = [SecondaryIndex<Self>; 2];
 
     fn key(&self) -> Key {
         Key::name(&self.node).and_name(&self.check_id)
@@ -294,6 +295,10 @@ impl Keyed for CheckRow {
             .and_name(&self.service_id)
             .and_name(&self.check_id);
         each(CHECKS_BY_SERVICE, key);
+        if !self.service_name.is_empty() {
+            let key = Key::name(&self.service_name).and_name(&self.node);
+            each(CHECKS_BY_SERVICE_NAME, key.and_name(&self.check_id));
+        }
     }
 
     fn item_count(&self) -> usize {

@@ -285,16 +285,23 @@ fn registering_a_known_id_under_a_new_name_renames_the_node() {
             skip_node_update: false,
         })
     };
-    harness.apply_ok(&node("old", "id-1"));
     harness.apply_ok(&register(
         "old",
         Some(service("old", "s", "web")),
         vec![check("old", "serfHealth", "", "passing")],
     ));
+    harness.apply_ok(&node("old", "id-1"));
+    harness.apply_ok(&node("old", ""));
     assert!(
         harness
             .apply_err(&node("old", "id-2"))
             .contains("is reserved by node id-1")
+    );
+
+    assert_eq!(
+        harness.state.node("old").unwrap().id,
+        "id-1",
+        "a live node keeps its ID"
     );
 
     harness.apply_ok(&node("new", "ID-1"));

@@ -15,6 +15,7 @@ mod commands;
 mod config;
 mod config_reload;
 mod consul_migration;
+mod consul_parity;
 mod cors;
 mod data_dir;
 mod disk_full;

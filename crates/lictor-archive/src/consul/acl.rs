@@ -69,7 +69,8 @@ impl Message for AclPolicyRow {
         fields.field("Name", &mut self.name)?;
         fields.field("Description", &mut self.description)?;
         fields.field("Rules", &mut self.rules)?;
-        fields.field("Datacenters", &mut self.datacenters)?;
+        let mut is_null = self.datacenters.is_empty();
+        fields.nullable("Datacenters", &mut self.datacenters, &mut is_null)?;
         // Exported policies need a `Hash` field, because Consul uses it as the key of its cache of parsed
         // rules.
         fields.add_hash();

@@ -152,7 +152,9 @@ impl Message for CheckRow {
         fields.field("Output", &mut self.output)?;
         fields.field("ServiceID", &mut self.service_id)?;
         fields.field("ServiceName", &mut self.service_name)?;
-        fields.field("ServiceTags", &mut self.service_tags)?;
+        let mut is_null = self.service_tags.is_empty() && !self.service_tags_empty;
+        fields.nullable("ServiceTags", &mut self.service_tags, &mut is_null)?;
+        self.service_tags_empty = self.service_tags.is_empty() && !is_null;
         fields.field("Type", &mut self.r#type)?;
         fields.field("Interval", &mut self.interval)?;
         fields.field("Timeout", &mut self.timeout)?;
@@ -167,7 +169,7 @@ impl Message for CheckRow {
 /// definition as JSON and omits unset fields.
 const CHECK_DEFINITION_CODEC: Codec<String> = (read_definition, |json| write_definition(json));
 /// Check definition fields that Lictor stores as duration strings and Consul stores as nanoseconds.
-const DURATION_FIELDS: [&str; 4] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter", "TTL"];
+const DURATION_FIELDS: [&str; 3] = ["Interval", "Timeout", "DeregisterCriticalServiceAfter"];
 
 fn read_definition(value: &Value) -> Option<String> {
     let Value::Map(fields) = value else {
@@ -197,7 +199,7 @@ fn write_definition(text: &str) -> Value {
     };
     let field = |(name, json): (&String, &Json)| {
         let value = match json {
-            Json::String(text) if DURATION_FIELDS.contains(&name.as_str()) => {
+            Json::String(text) if name == "TTL" || DURATION_FIELDS.contains(&name.as_str()) => {
                 Value::Int(go_compat::parse_duration(text).ok()?)
             }
             json => is_valid_consul_field(name, json).then(|| Value::from_json(json))?,
@@ -221,6 +223,7 @@ fn is_valid_consul_field(name: &str, json: &Json) -> bool {
         | "DockerContainerID" | "Shell" | "AliasNode" | "AliasService" => json.is_string(),
         "TLSSkipVerify" | "DisableRedirects" | "H2PingUseTLS" | "GRPCUseTLS" => json.is_boolean(),
         "OutputMaxSize" => json.is_u64(),
+        "TTL" => json.is_i64(),
         "ScriptArgs" => is_string_array(json),
         "Header" => json
             .as_object()

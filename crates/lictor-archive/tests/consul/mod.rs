@@ -4,7 +4,7 @@
 use lictor_archive::ConsulExport;
 use lictor_proto::v1::{
     AclBindingRuleRow, AclIdentity, AclSet, AclTemplate, AclTokenRow, CheckRow, FairLockAcquire, KvSetTtl,
-    NodeRow, Register, acl_set,
+    NodeRow, Register, SessionCreate, SessionRow, StringList, acl_set,
 };
 use lictor_state::Outcome;
 
@@ -343,4 +343,51 @@ fn export_drops_check_definition_fields_that_consul_would_reject() {
     let good = &state.check("n", "good").unwrap().definition_json;
     assert_eq!(json(good), json(definition));
     assert_eq!(state.check("n", "odd").unwrap().definition_json, "");
+}
+
+/// Consul distinguishes nil from an empty list, both in its responses and when it decides whether a
+/// registration changes a check.
+#[test]
+fn export_writes_unset_lists_as_nil() {
+    use std::io::Read as _;
+
+    let mut archive = Vec::new();
+    let export = ConsulExport::new(read(WITH_ACL).unwrap()).unwrap();
+    export.write_to(&mut archive).unwrap();
+    let mut tar = Vec::new();
+    flate2::read::GzDecoder::new(&archive[..])
+        .read_to_end(&mut tar)
+        .unwrap();
+
+    let contains = |part: &[u8]| tar.windows(part.len()).any(|window| window == part);
+    // In MessagePack, 0xc0 is nil and 0x90 is an empty list.
+    assert!(contains(b"ServiceTags\xc0") && !contains(b"ServiceTags\x90"));
+    assert!(contains(b"Datacenters\xc0\xa4Hash") && !contains(b"Datacenters\x90\xa4Hash"));
+}
+
+#[test]
+fn import_omits_empty_deprecated_checks_of_a_session() {
+    let id = SessionId([7; 16]);
+    let node = NodeRow {
+        node: "n".to_owned(),
+        ..NodeRow::default()
+    };
+    let session = SessionRow {
+        id: bytes::Bytes::copy_from_slice(&id.0),
+        node: node.node.clone(),
+        checks: Some(StringList::default()),
+        ..SessionRow::default()
+    };
+    let register = Register {
+        node: Some(node),
+        ..Register::default()
+    };
+    let create = SessionCreate {
+        session: Some(session),
+    };
+    let commands = [Command::Register(register), Command::SessionCreate(create)];
+
+    let state = export_and_import(fixture_after(commands)).state;
+
+    assert_eq!(state.session(id).unwrap().checks, None);
 }

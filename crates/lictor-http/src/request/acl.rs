@@ -217,7 +217,7 @@ impl Permission<'_> {
     fn denied(&self, resolved: &ResolvedToken, access: Level) -> ApiError {
         let kind = self.kind;
         let lacks = format!("lacks permission '{}:{}'", kind.as_str(), access.as_str());
-        let on = if kind.is_singleton() {
+        let on = if kind.is_singleton() || self.name.is_empty() {
             String::new()
         } else {
             format!(" on {}", go_compat::quote(&self.name))
@@ -427,6 +427,18 @@ impl RequestAuthorizer {
     pub(crate) fn check_token(&self) -> Result<(), ApiError> {
         let Some(inner) = &self.0 else { return Ok(()) };
         inner.resolve().map(drop).map_err(|error| ApiError::from(&error))
+    }
+
+    /// Checks that the token exists, for a request that has no effect and therefore needs no permission.
+    ///
+    /// # Errors
+    ///
+    /// Returns 403 `ACL not found` if it does not.
+    pub(crate) fn authorize_no_op(&self) -> Result<(), ApiError> {
+        if let Some(inner) = &self.0 {
+            inner.checked_kinds.store(u32::MAX, Ordering::Relaxed);
+        }
+        self.check_token()
     }
 
     /// Checks that the token has `access` to `resource`.

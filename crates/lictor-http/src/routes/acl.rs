@@ -293,21 +293,23 @@ fn links(object: &mut Object, field: &str) -> Result<Vec<(String, String)>, Deco
 fn resolve<'a>(
     links: &[(String, String)],
     kind: &str,
-    by_id: impl Fn(&[u8]) -> Option<&'a Bytes>,
+    by_id: impl Fn(&[u8]) -> Option<Bytes>,
     by_name: impl Fn(&str) -> Option<&'a Bytes>,
 ) -> Result<Vec<Bytes>, ApiError> {
     let mut ids: Vec<Bytes> = Vec::new();
     for (id, name) in links {
         let found = if id.is_empty() {
-            by_name(name).ok_or_else(|| format!("with name {name:?}"))
+            by_name(name)
+                .cloned()
+                .ok_or_else(|| format!("with name {name:?}"))
         } else {
             let parsed = Uuid::try_parse(id).ok();
             let found = parsed.and_then(|id| by_id(id.as_bytes()));
             found.ok_or_else(|| format!("with ID {id:?}"))
         };
         let id = found.map_err(|which| ApiError::internal(format!("No such ACL {kind} {which}")))?;
-        if !ids.contains(id) {
-            ids.push(id.clone());
+        if !ids.contains(&id) {
+            ids.push(id);
         }
     }
     Ok(ids)

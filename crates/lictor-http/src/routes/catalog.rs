@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hyper::header::{self, HeaderName, HeaderValue};
 use lictor_filter::{Field, Filter, Row, Validate, catalog};
-use lictor_node::Topic;
+use lictor_node::{Consistency, Topic};
 use lictor_proto::Command;
 use lictor_proto::v1::{Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::{Outcome, State, WatchScope};
@@ -76,9 +76,11 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
 
 /// Handles `GET /v1/catalog/services`: returns each service name with the tags of all its instances.
 pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
-    let params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?;
+    let mut params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?.joined_with_nodes();
+    // On this endpoint, a filter can also select by the fields of the node.
+    params.depends_on_nodes |= ctx.query().non_empty("filter").is_some();
     let view = FnView {
-        index: |state: &State| state.scope_index(WatchScope::Services).0,
+        index: |state: &State| params.index(state, state.scope_index(WatchScope::Services).0),
         render: |state: &Arc<State>| {
             let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
             json_list_encoder::embedded_json_array("{", "}", async move |mut out: ListWriter| {
@@ -190,8 +192,9 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
             let Some(node) = find_node(&ctx, state, &name) else {
                 return Reply::json_bytes(&b"{\"Node\":null,\"Services\":null}"[..]);
             };
+            // Consul returns `null` if there are no services, but `[]` if ACLs hide all of them.
             let mut services = state.services_of_node(&node.node);
-            if !services.any(|service| params.selector.includes_service(service)) {
+            if !services.any(|service| params.selector.matches(&**service)) {
                 let mut text = node_prefix(node, b'[');
                 text.truncate(text.len() - 1);
                 text.extend_from_slice(b"null}");
@@ -246,6 +249,16 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     let register = request::register(&body, datacenter)?;
     ctx.check_datacenter()?;
     authorize_register(&ctx, &register)?;
+    if let (Some(node), None, []) = (&register.node, &register.service, &register.checks[..])
+        && ctx.api.acl.is_enabled()
+        && catalog_acl::authorize_node(&ctx, &node.node, &node.id).is_err()
+    {
+        // The registration was allowed only because it changes nothing. It is not proposed, because the node
+        // could change before the command is applied. That must hold for the current state, not a stale one.
+        ctx.read_barrier(Consistency::Default).await?;
+        authorize_register(&ctx, &register)?;
+        return Ok(Reply::bool(true));
+    }
     apply(&ctx, Command::Register(register)).await
 }
 
@@ -253,6 +266,11 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
 fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<(), ApiError> {
     if !ctx.api.acl.is_enabled() {
         return Ok(());
+    }
+    ctx.authz().check_token()?;
+    // Consul reports a missing permission on the service before one on the node.
+    if let Some(service) = &register.service {
+        ctx.authorize(Resource::Service(&service.service), Access::Write)?;
     }
     let name = register.node.as_ref().map_or("", |node| &node.node);
     let existing = ctx.api.node.view().node(name).cloned();
@@ -272,6 +290,12 @@ fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<(), A
             .as_ref()
             .filter(|service| service.id == check.service_id);
         let owner = registered.or_else(|| view.service(name, &check.service_id).map(|service| &**service));
+        if owner.is_none() && !check.service_id.is_empty() {
+            let (service, check) = (&check.service_id, &check.check_id);
+            return Err(ApiError::internal(format!(
+                "Unknown service ID '{service}' for check ID '{check}'"
+            )));
+        }
         catalog_acl::authorize_check(
             ctx,
             name,
@@ -286,12 +310,6 @@ fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<(), A
 fn changes_node(existing: Option<&Arc<NodeRow>>, requested: &NodeRow) -> bool {
     existing.is_none_or(|existing| {
         let same = NodeRow {
-            // A registration without a node ID keeps the existing ID.
-            id: if requested.id.is_empty() {
-                String::new()
-            } else {
-                existing.id.clone()
-            },
             create_index: requested.create_index,
             modify_index: requested.modify_index,
             ..(**existing).clone()
@@ -315,20 +333,31 @@ pub(crate) async fn deregister(mut ctx: RequestContext) -> Result<Reply, ApiErro
 /// Authorizes a deregistration. `service:write` suffices for a service instance and its checks; anything else
 /// requires `node:write`.
 fn authorize_deregister(ctx: &RequestContext, target: &Deregister) -> Result<(), ApiError> {
-    let node_permission = catalog_acl::authorize_node(ctx, &target.node, "");
-    let view = ctx.api.node.view();
-    let service = match view.check(&target.node, &target.check_id) {
-        Some(check) => Some(&check.service_name),
-        None if target.check_id.is_empty() => {
-            let service = view.service(&target.node, &target.service_id);
-            service.map(|service| &service.service)
-        }
-        None => None,
+    ctx.authz().check_token()?;
+    let Err(denied) = catalog_acl::authorize_node(ctx, &target.node, "") else {
+        return Ok(());
     };
-    match service.filter(|name| node_permission.is_err() && !name.is_empty()) {
-        Some(name) => ctx.authorize(Resource::Service(name), Access::Write),
-        None => node_permission,
+    let view = ctx.api.node.view();
+    let unknown = |kind: &str, id: &str| ApiError::internal(format!("Unknown {kind} ID '{id}'"));
+    let service = match (&*target.service_id, &*target.check_id) {
+        ("", "") => return Err(denied),
+        (id, "") => {
+            &view
+                .service(&target.node, id)
+                .ok_or_else(|| unknown("service", id))?
+                .service
+        }
+        (_, id) => {
+            &view
+                .check(&target.node, id)
+                .ok_or_else(|| unknown("check", id))?
+                .service_name
+        }
+    };
+    if service.is_empty() {
+        return Err(denied);
     }
+    ctx.authorize(Resource::Service(service), Access::Write)
 }
 
 async fn apply(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError> {
@@ -342,6 +371,8 @@ async fn apply(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError
 pub(super) struct ListParams {
     options: ReadOptions,
     pub(super) selector: Arc<CatalogFilter>,
+    /// Whether a change to a node can change the result, although the list's own index does not cover nodes.
+    depends_on_nodes: bool,
 }
 
 /// Selects the rows of a list by `?filter`, `?node-meta`, `?tag` and ACL permissions, and orders them by
@@ -417,7 +448,24 @@ impl ListParams {
         Ok(Self {
             options,
             selector: Arc::new(selector),
+            depends_on_nodes: false,
         })
+    }
+
+    /// Makes a list of services or checks watch the nodes too, if `?node-meta` selects its rows. The list
+    /// must compute its index with [`Self::index`].
+    pub(super) fn joined_with_nodes(mut self) -> Self {
+        self.depends_on_nodes = !self.selector.meta.is_empty();
+        self
+    }
+
+    /// Returns the list's `X-Consul-Index`, given the index of its own rows.
+    pub(super) fn index(&self, state: &State, rows_index: u64) -> u64 {
+        if self.depends_on_nodes {
+            rows_index.max(state.scope_index(WatchScope::Nodes).0)
+        } else {
+            rows_index
+        }
     }
 
     /// Serves the list, blocking first if the client passed `?index`.
@@ -431,7 +479,9 @@ impl ListParams {
         topic: Topic<'_>,
         view: &impl blocking_query::View,
     ) -> Result<Reply, ApiError> {
-        let reply = blocking_query::read(ctx, self.options, &[topic], view).await?;
+        let topics = [topic, Topic::Row(WatchScope::Nodes, b"")];
+        let topics = &topics[..=usize::from(self.depends_on_nodes)];
+        let reply = blocking_query::read(ctx, self.options, topics, view).await?;
         Ok(reply.with_effective_consistency(self.options.effective_consistency()))
     }
 
@@ -475,10 +525,15 @@ impl CatalogFilter {
     pub(super) fn node_of<'a>(&self, state: &'a State, service: &ServiceRow) -> Option<&'a Arc<NodeRow>> {
         // Tag comparison is case-insensitive.
         let has = |required: &String| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(required));
-        if !self.tags.iter().all(has) || !self.reader.can_read(Resource::Service(&service.service)) {
+        if !self.tags.iter().all(has) {
             return None;
         }
-        state.node(&service.node).filter(|node| self.includes_node(node))
+        let node = state
+            .node(&service.node)
+            .filter(|node| self.includes_node(node))?;
+        self.reader
+            .can_read(Resource::Service(&service.service))
+            .then_some(node)
     }
 
     /// Returns one item for each iteration over the rows that `?near` ordering needs. Lictor has no network

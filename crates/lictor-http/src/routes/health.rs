@@ -41,16 +41,19 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
 /// checks.
 pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
-    let params = ListParams::new(&ctx, catalog::CHECK)?;
+    let params = ListParams::new(&ctx, catalog::CHECK)?.joined_with_nodes();
     let view = FnView {
-        index: |state: &State| state.service_index(&name).0,
+        index: |state: &State| {
+            let mut index = state.service_index(&name).0;
+            // Checks can still have the name after all instances were renamed.
+            if state.services_named(&name).next().is_none() {
+                index = index.max(state.scope_index(WatchScope::Checks).0);
+            }
+            params.index(state, index)
+        },
         render: |state: &Arc<State>| {
             let name = name.clone();
-            checks(&params, state, move |state| {
-                let instance_checks =
-                    |service: &Arc<ServiceRow>| state.checks_of_service(&service.node, &service.id);
-                Box::new(state.services_named(&name).flat_map(instance_checks))
-            })
+            checks(&params, state, move |state| state.checks_by_service_name(&name))
         },
     };
     params
@@ -65,9 +68,9 @@ pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiErro
 /// Handles `GET /v1/health/state/:state`. The state `any` matches all checks.
 pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
     let status = required_name(&ctx, "Missing check state")?;
-    let params = ListParams::new(&ctx, catalog::CHECK)?;
+    let params = ListParams::new(&ctx, catalog::CHECK)?.joined_with_nodes();
     let view = FnView {
-        index: |state: &State| state.scope_index(WatchScope::Checks).0,
+        index: |state: &State| params.index(state, state.scope_index(WatchScope::Checks).0),
         render: |state: &Arc<State>| {
             let status = status.clone();
             checks(&params, state, move |state| {
@@ -194,12 +197,12 @@ where
         for near in selector.passes() {
             for check in rows(&state) {
                 let is_included = selector.matches(&**check)
-                    && selector.reader.can_read(Resource::Node(&check.node))
-                    && (check.service_name.is_empty()
-                        || selector.reader.can_read(Resource::Service(&check.service_name)))
                     && state
                         .node(&check.node)
-                        .is_some_and(|node| selector.meta_matches(node) && selector.is_in_pass(near, node));
+                        .is_some_and(|node| selector.meta_matches(node) && selector.is_in_pass(near, node))
+                    && selector.reader.can_read(Resource::Node(&check.node))
+                    && (check.service_name.is_empty()
+                        || selector.reader.can_read(Resource::Service(&check.service_name)));
                 out.row(is_included, |text| {
                     json::push(text, &wire::catalog_json::Check::for_list(check));
                 })

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lictor_node::Topic;
+use lictor_node::{Consistency, Topic};
 use lictor_proto::v1::{SessionBehavior, SessionRow, StringList};
 use lictor_proto::{Command, SessionId, v1};
 use lictor_state::{Outcome, State, WatchScope};
@@ -56,10 +56,23 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = session_param(&ctx)?;
     ctx.check_datacenter()?;
-    let Some(id) = SessionId::parse(&id) else {
+    let mut id = SessionId::parse(&id);
+    if ctx.api.acl.is_enabled() {
+        // The required permission depends on the session's node. This server may lag, so it must catch up
+        // before it concludes that the session does not exist.
+        let find = || id.and_then(|id| ctx.api.node.view().session(id).cloned());
+        if find().is_none() {
+            ctx.read_barrier(Consistency::Default).await?;
+        }
+        match find() {
+            Some(row) => ctx.authorize(Resource::Session(&row.node), Access::Write)?,
+            None => id = None,
+        }
+    }
+    let Some(id) = id else {
+        ctx.authz().authorize_no_op()?;
         return Ok(Reply::bool(true));
     };
-    authorize_write(&ctx, id)?;
     let command = Command::SessionDestroy(v1::SessionDestroy {
         id: bytes::Bytes::copy_from_slice(&id.0),
         author: None,
@@ -73,6 +86,7 @@ pub(crate) async fn renew(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let text = session_param(&ctx)?;
     ctx.check_datacenter()?;
+    ctx.authz().check_token()?;
     let missing = || ApiError::not_found(format!("Session id '{text}' not found"));
     let id = SessionId::parse(&text).ok_or_else(missing)?;
     authorize_write(&ctx, id)?;

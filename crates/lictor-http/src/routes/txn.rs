@@ -96,10 +96,17 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
     ctx.check_datacenter()?;
     request.errors.extend(permission_errors(ctx, &request.txn)?);
     // If validation or authorization fails, report only those errors and do not propose the transaction.
+    let lock_keys = request.lock_keys();
     if !request.errors.is_empty() {
+        // Consul checks lock-delays in the same pass, so it reports them too.
+        let view = ctx.api.node.view();
+        for (at, key) in &lock_keys {
+            if view.is_lock_delayed(key) && request.errors.iter().all(|error| error.op_index != *at) {
+                request.errors.push(lock_delay_error(*at, key));
+            }
+        }
         return Ok(write_reply(failed_outcome(request.errors)));
     }
-    let lock_keys = request.lock_keys();
     match ctx
         .api
         .node
@@ -116,13 +123,8 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
             Err(ApiError::internal("unexpected outcome"))
         }
         Err(ProposeError::LockDelay(ops)) => {
-            let delayed = |(at, key): &(usize, bytes::Bytes)| {
-                let message = format!("failed to lock key {} due to lock delay", go_compat::quote(key));
-                ops.contains(at).then_some(TxnError {
-                    op_index: *at,
-                    what: message,
-                })
-            };
+            let delayed =
+                |(at, key): &(usize, bytes::Bytes)| ops.contains(at).then(|| lock_delay_error(*at, key));
             Ok(write_reply(failed_outcome(
                 lock_keys.iter().filter_map(delayed).collect(),
             )))
@@ -131,7 +133,13 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
     }
 }
 
-fn failed_outcome(errors: Vec<TxnError>) -> TxnOutcome {
+fn lock_delay_error(op_index: usize, key: &[u8]) -> TxnError {
+    let what = format!("failed to lock key {} due to lock delay", go_compat::quote(key));
+    TxnError { op_index, what }
+}
+
+fn failed_outcome(mut errors: Vec<TxnError>) -> TxnOutcome {
+    errors.sort_by_key(|error| error.op_index);
     TxnOutcome {
         results: Vec::new(),
         errors,
@@ -201,7 +209,8 @@ fn writes(verb: v1::CatalogVerb) -> bool {
     verb != v1::CatalogVerb::Get
 }
 
-/// Removes the results that the token may not read. Returns whether any were removed.
+/// Removes the results that the token may not read. Returns whether to report that any were removed, which
+/// is never reported to a request without a token.
 fn filter(ctx: &RequestContext, results: &mut Vec<TxnResult>) -> bool {
     let count = results.len();
     if ctx.api.acl.is_enabled() {
@@ -214,7 +223,7 @@ fn filter(ctx: &RequestContext, results: &mut Vec<TxnResult>) -> bool {
             TxnResult::Check(row) => can_read(Resource::Service(&row.service_name)),
         });
     }
-    results.len() < count
+    results.len() < count && !ctx.authz().secret().is_empty()
 }
 
 fn write_reply(outcome: TxnOutcome) -> Reply {

@@ -7,7 +7,7 @@ use lictor_agent::service_definition;
 use lictor_proto::{go_compat, v1};
 use serde_json::{Map, Value};
 
-use crate::wire::json_decode;
+use crate::wire::{check_definition, json_decode};
 
 /// Formats Go's error message for an unknown field.
 pub(crate) fn unknown_field(name: &str) -> String {
@@ -164,7 +164,7 @@ pub(crate) fn check_row(fields: Map<String, Value>) -> Result<v1::CheckRow, Stri
             "interval" => row.interval = json_decode::string(value, &name)?,
             "timeout" => row.timeout = json_decode::string(value, &name)?,
             "exposedport" => row.exposed_port = number(&value, &name)?,
-            "definition" => row.definition_json = to_raw_json(&value),
+            "definition" => row.definition_json = check_definition::normalize(object(value, &name)?)?,
             "modifyindex" => row.modify_index = number(&value, &name)?,
             "namespace" | "partition" => drop(json_decode::string(value, &name)?),
             "createindex" | "peername" => {}

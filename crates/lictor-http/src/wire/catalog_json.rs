@@ -201,7 +201,8 @@ impl<'a> Check<'a> {
             output: &row.output,
             service_id: &row.service_id,
             service_name: &row.service_name,
-            service_tags: (!row.service_tags.is_empty()).then_some(&row.service_tags),
+            service_tags: (row.service_tags_empty || !row.service_tags.is_empty())
+                .then_some(&row.service_tags),
             kind: &row.r#type,
             interval: &row.interval,
             timeout: &row.timeout,

@@ -139,7 +139,12 @@ impl Apply<'_> {
                 row.name
             ));
         }
-        self.check_acl_links(&row.policies, &[])?;
+        if let Some(id) = row.policies.iter().find(|id| self.state.acl_policy(id).is_none()) {
+            return reject(format!(
+                "Failed to apply role upsert request: No such policy with ID: {}",
+                format_id(id)
+            ));
+        }
         let row = Arc::new(AclRoleRow {
             id: Bytes::copy_from_slice(&row.id),
             policies: copy_ids(&row.policies),

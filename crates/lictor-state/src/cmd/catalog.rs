@@ -20,7 +20,8 @@ impl Apply<'_> {
         let node = register.node.as_ref().ok_or(ApplyError::MissingNode)?;
         let known = self.state.catalog.node(&node.node).is_some();
         if !(known && register.skip_node_update) {
-            self.ensure_node(node)?;
+            self.ensure_node(node)
+                .map_err(|error| ApplyError::Other(format!("failed inserting node: {error}")))?;
         }
         if let Some(service) = &register.service {
             self.ensure_service(service)?;
@@ -50,7 +51,8 @@ impl Apply<'_> {
         let mut row = row.clone();
         let same_name_node = self.state.catalog.node(&row.node).cloned();
         if let Some(same_name_node) = &same_name_node {
-            if row.id.is_empty() {
+            // Consul always clears the ID. A live agent keeps its ID here, because the ID reserves its name.
+            if row.id.is_empty() && self.is_alive(same_name_node) {
                 row.id.clone_from(&same_name_node.id);
             }
             // The `client` field marks the node of a client agent, and only that agent sets it. Preserve it
@@ -70,7 +72,7 @@ impl Apply<'_> {
         if let Some(old) = &renamed {
             self.delete_node(&old.node);
         }
-        let old = same_name_node.or(renamed);
+        let old = renamed.or(same_name_node);
         row.create_index = old.as_ref().map_or(self.index, |old| old.create_index);
         row.modify_index = self.index;
         if old.is_some_and(|old| {
@@ -89,22 +91,26 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Rejects the registration if the node name belongs to a live node with a different ID.
+    fn is_alive(&self, node: &NodeRow) -> bool {
+        let health = self.state.catalog.check(&node.node, SERF_HEALTH);
+        health.is_some_and(|check| check.status != CRITICAL)
+    }
+
+    /// Rejects the registration if the node name belongs to a live node with a different ID. A live node
+    /// without an ID can be given a new ID, but another node cannot be renamed to its name.
     fn check_name_is_free(&self, row: &NodeRow, same_name_node: &NodeRow) -> Result<(), ApplyError> {
-        if same_name_node.id.is_empty() || same_name_node.id.eq_ignore_ascii_case(&row.id) {
+        if same_name_node.id.eq_ignore_ascii_case(&row.id) || !self.is_alive(same_name_node) {
             return Ok(());
         }
-        let alive = self
-            .state
-            .catalog
-            .check(&same_name_node.node, SERF_HEALTH)
-            .is_some_and(|c| c.status != CRITICAL);
-        if !alive {
-            return Ok(());
-        }
+        let claimant = match self.state.catalog.node_by_id(&row.id) {
+            Some(_) => format!("{:?} ({})", row.id, row.address),
+            None if same_name_node.id.is_empty() => return Ok(()),
+            None => format!("{:?}", row.id),
+        };
         let (name, holder, address) = (&row.node, &same_name_node.id, &same_name_node.address);
         Err(ApplyError::Other(format!(
-            "failed inserting node: Node name {name} is reserved by node {holder} with name {} ({address})",
+            "Error while renaming Node ID: {claimant}: Node name {name} is reserved by node {holder} with \
+             name {} ({address})",
             same_name_node.node
         )))
     }
@@ -163,6 +169,7 @@ impl Apply<'_> {
             })?;
             row.service_name.clone_from(&service.service);
             row.service_tags.clone_from(&service.tags);
+            row.service_tags_empty = service.tags.is_empty() && !service.tags_null;
         }
         let old = catalog.check(&row.node, &row.check_id).cloned();
         row.create_index = old.as_ref().map_or(self.index, |old| old.create_index);
@@ -254,6 +261,11 @@ impl Apply<'_> {
             self.mark_node_services_dirty(&row.node);
         } else {
             self.mark_name_dirty(WatchScope::Service, &row.service_name);
+            // The service may have been renamed since the check was written.
+            let service = self.state.catalog.service(&row.node, &row.service_id);
+            if let Some(renamed) = service.filter(|found| found.service != row.service_name).cloned() {
+                self.mark_name_dirty(WatchScope::Service, &renamed.service);
+            }
         }
     }
 

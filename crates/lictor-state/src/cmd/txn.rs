@@ -352,9 +352,7 @@ impl Apply<'_> {
         };
         match op.verb() {
             CatalogVerb::Cas if found.unwrap_or(0) != row.modify_index => return stale("set"),
-            CatalogVerb::DeleteCas if found.is_some_and(|found| found != row.modify_index) => {
-                return stale("delete");
-            }
+            CatalogVerb::DeleteCas if found != Some(row.modify_index) => return stale("delete"),
             CatalogVerb::Set | CatalogVerb::Cas => {
                 self.ensure_node(&row).map_err(|error| error.to_string())?;
             }
@@ -389,9 +387,7 @@ impl Apply<'_> {
         };
         match op.verb() {
             CatalogVerb::Cas if found.unwrap_or(0) != row.modify_index => return stale("set"),
-            CatalogVerb::DeleteCas if found.is_some_and(|found| found != row.modify_index) => {
-                return stale("delete");
-            }
+            CatalogVerb::DeleteCas if found != Some(row.modify_index) => return stale("delete"),
             CatalogVerb::Set | CatalogVerb::Cas => {
                 self.ensure_service(&row).map_err(|error| error.to_string())?;
             }
@@ -416,10 +412,15 @@ impl Apply<'_> {
         let stale = |verb| Err(format!("failed to {verb} {}, index is stale", name()));
         match op.verb() {
             CatalogVerb::Cas if found.unwrap_or(0) != row.modify_index => return stale("set"),
-            CatalogVerb::DeleteCas if found.is_some_and(|found| found != row.modify_index) => {
-                return stale("delete");
-            }
+            CatalogVerb::DeleteCas if found != Some(row.modify_index) => return stale("delete"),
             CatalogVerb::Set | CatalogVerb::Cas => {
+                let catalog = &self.state.catalog;
+                if !row.service_id.is_empty()
+                    && catalog.node(&row.node).is_some()
+                    && catalog.service(&row.node, &row.service_id).is_none()
+                {
+                    return Err("Missing service registration".to_owned());
+                }
                 self.ensure_check(&row).map_err(|error| error.to_string())?;
             }
             CatalogVerb::Delete | CatalogVerb::DeleteCas => {

@@ -148,10 +148,11 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         id: id.clone().unwrap_or_else(new_id),
         name,
         description,
+        // An unknown policy ID is rejected when the command is applied, with Consul's text for roles.
         policies: resolve(
             &attachments.policies,
             "policy",
-            |id| Some(&view.acl_policy(id)?.id),
+            |id| Some(Bytes::copy_from_slice(id)),
             |name| Some(&view.acl_policy_by_name(name)?.id),
         )?,
         service_identities: attachments.services,

@@ -450,13 +450,13 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         policies: resolve(
             &request.attachments.policies,
             "policy",
-            |id| Some(&view.acl_policy(id)?.id),
+            |id| Some(view.acl_policy(id)?.id.clone()),
             |name| Some(&view.acl_policy_by_name(name)?.id),
         )?,
         roles: resolve(
             &request.attachments.roles,
             "role",
-            |id| Some(&view.acl_role(id)?.id),
+            |id| Some(view.acl_role(id)?.id.clone()),
             |name| Some(&view.acl_role_by_name(name)?.id),
         )?,
         ..request.row(old.map(|old| &**old))?

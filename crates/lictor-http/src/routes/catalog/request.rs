@@ -79,6 +79,7 @@ fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
     let mut request = RegisterRequest::default();
     request.node.tagged_addresses_null = true;
     request.node.meta_null = true;
+    let mut single_check = None;
     for (name, value) in fields(body)? {
         let node = &mut request.node;
         match name.to_ascii_lowercase().as_str() {
@@ -92,7 +93,7 @@ fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
             "nodemeta" => (node.meta, node.meta_null) = string_map(value, &name)?,
             "service" | "check" if value.is_null() => {}
             "service" => request.service = Some(service_row(nested_object(value, &name)?)?),
-            "check" => request.checks.push(check_row(nested_object(value, &name)?)?),
+            "check" => single_check = Some(check_row(nested_object(value, &name)?)?),
             "checks" => {
                 for check in list(value, &name)? {
                     request.checks.push(check_row(nested_object(check, &name)?)?);
@@ -103,6 +104,8 @@ fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
             _ => return Err(unknown(&name)),
         }
     }
+    // Consul writes `Check` after `Checks`, so it wins if both have the same ID.
+    request.checks.extend(single_check);
     Ok(request)
 }
 
