@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::agent::Shared;
 use crate::catalog_diff::{self, DesiredState};
+use crate::sync_queue::BatchResult;
 
 /// Interval between full syncs. Matches Consul's anti-entropy interval for small clusters.
 const FULL_SYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -172,32 +173,40 @@ async fn sync_changes(shared: &Shared, with_self: bool) -> Result<(), ProposeErr
         propose_all(shared, commands).await
     }
     .await;
-    let batch = shared.local.lock().sync.finish_batch(result.is_ok());
-    let is_transient = matches!(
-        result,
-        Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown | ProposeError::Overloaded)
-    );
+    let summary = classify(&result);
+    let batch = shared.local.lock().sync.finish_batch(summary);
     shared.sync_progress.send_modify(|progress| {
         progress.failures += u64::from(result.is_err());
-        if !is_transient {
+        if summary != BatchResult::Unavailable {
             progress.settled = batch;
         }
     });
     result
 }
 
-/// Proposes independent commands concurrently. Returns the first error after all proposals in flight have
-/// completed.
+fn classify(result: &Result<(), ProposeError>) -> BatchResult {
+    match result {
+        Ok(()) => BatchResult::Synced,
+        Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown | ProposeError::Overloaded) => {
+            BatchResult::Unavailable
+        }
+        Err(_) => BatchResult::Rejected,
+    }
+}
+
+/// Proposes independent commands concurrently, and returns the most severe result. Continues after a
+/// rejection, so that a registration for which there is no space does not hold back a check's failure.
 async fn propose_all(shared: &Shared, commands: Vec<Command>) -> Result<(), ProposeError> {
     let mut in_flight = JoinSet::new();
     let mut result = Ok(());
+    let worse = |one, other| std::cmp::max_by_key(one, other, classify);
     for command in commands {
         if in_flight.len() >= INFLIGHT_MAX
             && let Some(Ok(outcome)) = in_flight.join_next().await
         {
-            result = result.and(outcome);
+            result = worse(result, outcome);
         }
-        if result.is_err() {
+        if classify(&result) == BatchResult::Unavailable {
             break;
         }
         let (node, token) = (shared.node.clone(), shared.token_for(&command));
@@ -205,7 +214,7 @@ async fn propose_all(shared: &Shared, commands: Vec<Command>) -> Result<(), Prop
     }
     while let Some(outcome) = in_flight.join_next().await {
         if let Ok(outcome) = outcome {
-            result = result.and(outcome);
+            result = worse(result, outcome);
         }
     }
     result

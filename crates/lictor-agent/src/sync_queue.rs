@@ -41,6 +41,17 @@ impl PendingSync {
     }
 }
 
+/// The result of a batch, in order of severity.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum BatchResult {
+    #[default]
+    Synced,
+    /// The leader rejected some changes, for example for lack of space, and the others were synced.
+    Rejected,
+    /// No leader confirmed the changes.
+    Unavailable,
+}
+
 /// The changes that wait for the next batch, and those of the last batch until it succeeds.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SyncQueue {
@@ -48,8 +59,8 @@ pub(crate) struct SyncQueue {
     unconfirmed: PendingSync,
     /// The number of the last batch.
     batch: u64,
-    /// Whether the last completed batch failed.
-    is_failing: bool,
+    /// The result of the last completed batch.
+    result: BatchResult,
 }
 
 impl SyncQueue {
@@ -68,9 +79,9 @@ impl SyncQueue {
     }
 
     /// Records that a check is about to leave the critical state (`row`), or to be registered while it does
-    /// not exist (`None`). While syncs fail, only a check's latest state is kept, as in Consul.
+    /// not exist (`None`). Without a leader, only a check's latest state is kept, as in Consul.
     pub(crate) fn note_recovery(&mut self, id: &str, row: Option<&Arc<CheckRow>>) {
-        if !self.is_failing && self.pending.checks.contains(id) {
+        if self.result != BatchResult::Unavailable && self.pending.checks.contains(id) {
             self.pending.interrupted.insert(id.to_owned(), row.cloned());
         }
     }
@@ -90,7 +101,7 @@ impl SyncQueue {
     /// Starts a batch with the pending changes and those of earlier batches that failed.
     pub(crate) fn start_batch(&mut self) -> PendingSync {
         self.batch += 1;
-        if !self.is_failing {
+        if self.result == BatchResult::Synced {
             self.unconfirmed = PendingSync::default();
         }
         self.unconfirmed.merge(std::mem::take(&mut self.pending));
@@ -98,13 +109,14 @@ impl SyncQueue {
     }
 
     /// Records the result of the batch in flight, and returns its number.
-    pub(crate) fn finish_batch(&mut self, has_succeeded: bool) -> u64 {
-        self.is_failing = !has_succeeded;
-        if has_succeeded {
-            self.unconfirmed = PendingSync::default();
-        } else {
-            self.unconfirmed.interrupted.clear();
-            self.pending.interrupted.clear();
+    pub(crate) fn finish_batch(&mut self, result: BatchResult) -> u64 {
+        self.result = result;
+        self.unconfirmed.interrupted.clear();
+        match result {
+            BatchResult::Synced => self.unconfirmed = PendingSync::default(),
+            // Do not rewrite the rows that were synced at every retry.
+            BatchResult::Rejected => self.unconfirmed.changed_checks.clear(),
+            BatchResult::Unavailable => self.pending.interrupted.clear(),
         }
         self.batch
     }
@@ -115,7 +127,7 @@ impl SyncQueue {
         if self.pending.contains(check) {
             Some(self.batch + 1)
         } else {
-            let batch = self.batch + u64::from(self.is_failing);
+            let batch = self.batch + u64::from(self.result != BatchResult::Synced);
             self.unconfirmed.contains(check).then_some(batch)
         }
     }
@@ -134,21 +146,21 @@ mod tests {
 
         queue.start_batch();
         assert_eq!(queue.batch_for(Some("c")), Some(1));
-        queue.finish_batch(false);
+        queue.finish_batch(BatchResult::Unavailable);
         assert_eq!(queue.batch_for(None), Some(2));
 
         assert!(queue.start_batch().changed_checks.contains("c"));
-        assert_eq!(queue.finish_batch(true), 2);
+        assert_eq!(queue.finish_batch(BatchResult::Synced), 2);
         assert_eq!(queue.batch_for(None), None);
     }
 
     #[test]
-    fn interruption_is_recorded_only_while_syncs_succeed() {
+    fn interruption_is_recorded_only_while_there_is_a_leader() {
         let mut queue = SyncQueue::default();
         queue.add_check("c", true);
         queue.note_recovery("c", None);
         assert!(queue.start_batch().interrupted.contains_key("c"));
-        queue.finish_batch(false);
+        queue.finish_batch(BatchResult::Unavailable);
 
         queue.add_check("c", true);
         queue.note_recovery("c", None);
