@@ -320,7 +320,7 @@ paths:
           in: query
           description: |
             Extension. Deletes the key after this time, from `1s` to 366 days (`8784h`). A later write replaces the TTL or, if
-            it has no `ttl`, removes it. A new leader restarts every TTL, so a key can expire late but never early.
+            it has no `ttl`, removes it. A leader change does not restart the TTL. A key can expire late but never early.
           schema: {$ref: "#/components/schemas/Duration"}
         - name: import
           in: query

@@ -1,11 +1,11 @@
-//! The leader's expiry timers for sessions, lock-delays, keys with a TTL, tombstones and lock queue entries.
+//! The expiry timers for sessions, lock-delays, keys with a TTL, tombstones and lock queue entries.
 
 use lictor_proto::v1::{
     EvictQueueEntries, KvExpire, LockDelayExpire, ReapFairLocks, ReapTombstones, SessionDestroy,
 };
-use lictor_proto::{Command, MonoTime};
-use lictor_session::{InitialTimers, SessionManager};
-use lictor_state::State;
+use lictor_proto::{Command, ConsulIndex, MonoTime};
+use lictor_session::{InitialTimers, KeyDeadlines, SessionManager};
+use lictor_state::{Effect, State};
 use parking_lot::Mutex;
 
 use crate::{LeadershipEpoch, StepContext};
@@ -16,13 +16,22 @@ const EXPIRIES_MAX: usize = 256;
 const DELAYS_MAX: usize = 1024;
 /// Maximum number of lock queue entries that one command removes.
 const QUEUE_DROPS_MAX: usize = 4096;
+/// Maximum number of effects that the apply stage processes per lock acquisition, so that a large batch does
+/// not block renewals or lock requests.
+const EFFECTS_PER_LOCK: usize = 256;
+/// Interval at which the leader polls lock queue entries whose eviction waits for the apply stage.
+const EVICTION_POLL_MS: u64 = 5;
 
-/// Holds the session manager, which tracks all expiry deadlines, while this server is the leader.
+/// Holds this server's expiry timers.
 ///
-/// [`crate::Server`] sets its lifetime and polls it for expiries. The apply stage updates it, and request
-/// handlers use it to renew sessions and check lock-delays.
+/// [`crate::Server`] sets the lifetime of the leader's session manager and polls for expiries. The apply stage
+/// updates the timers, and request handlers use them to renew sessions and check lock-delays. The two mutexes
+/// are never held together, so work on very many keys does not delay renewals.
 #[derive(Debug, Default)]
-pub struct Timers(Mutex<TimersInner>);
+pub struct Timers {
+    leader: Mutex<TimersInner>,
+    keys: Mutex<KeyDeadlines>,
+}
 
 #[derive(Debug, Default)]
 struct TimersInner {
@@ -31,14 +40,39 @@ struct TimersInner {
 }
 
 impl Timers {
-    /// Starts an expiry timer for every TTL and lock-delay in `state`, as [`crate::Action::ArmTimers`]
+    /// Starts the leader's timers for the sessions and lock queues in `state`, as [`crate::Action::ArmTimers`]
     /// requests. Does nothing if the leadership `epoch` has ended.
     pub fn arm(&self, epoch: LeadershipEpoch, state: &State, now: MonoTime) {
         let manager = SessionManager::new(now, InitialTimers::from_state(state));
-        let mut inner = self.0.lock();
+        let mut inner = self.leader.lock();
         if inner.epoch == epoch {
             inner.manager = Some(manager);
         }
+    }
+
+    /// Restarts all timers with their full durations, because `state` was loaded as a whole: at startup, from
+    /// a Raft snapshot or by a restore.
+    pub fn restart(&self, state: &State, now: impl Fn() -> MonoTime) {
+        let keys = KeyDeadlines::from_state(state, now());
+        // Drop the old timers after the mutex is released.
+        drop(self.with_keys(|old| std::mem::replace(old, keys)));
+        // Read the time under the mutex, so that no acknowledged renewal is later.
+        self.with(|manager| manager.restart(now(), InitialTimers::from_state(state)));
+    }
+
+    /// Updates the timers from the effects of applied log entries. The effects must be in log order and
+    /// complete up to `through`.
+    pub fn apply_effects(&self, effects: &[Effect], through: ConsulIndex, now: MonoTime) {
+        for chunk in effects.chunks(EFFECTS_PER_LOCK) {
+            self.with(|manager| manager.apply_effects(chunk, now));
+            self.with_keys(|keys| keys.apply_effects(chunk, now));
+        }
+        self.with_keys(|keys| keys.set_applied_through(through));
+    }
+
+    /// Runs `work` on the timers of lock-delays and key TTLs.
+    pub fn with_keys<T>(&self, work: impl FnOnce(&mut KeyDeadlines) -> T) -> T {
+        work(&mut self.keys.lock())
     }
 
     /// Runs `work` on the session manager. Returns `None` if this server is not the leader.
@@ -46,24 +80,45 @@ impl Timers {
     /// A caller that moves a deadline earlier, other than by applying an entry, must send
     /// [`crate::Event::TimerDue`].
     pub fn with<T>(&self, work: impl FnOnce(&mut SessionManager) -> T) -> Option<T> {
-        self.0.lock().manager.as_mut().map(work)
+        self.leader.lock().manager.as_mut().map(work)
     }
 
     /// Removes and returns the session manager. Afterwards, [`Self::arm`] accepts only the leadership `epoch`
     /// given here.
     pub(crate) fn clear_for(&self, epoch: LeadershipEpoch) -> Option<SessionManager> {
-        std::mem::replace(&mut *self.0.lock(), TimersInner { epoch, manager: None }).manager
+        std::mem::replace(&mut *self.leader.lock(), TimersInner { epoch, manager: None }).manager
     }
 
     /// Returns the expiry commands that are due, and the next deadline. Returns no commands unless
-    /// `may_propose` is set. Never blocks: if the session manager is locked, the next deadline is in 1 ms.
+    /// `may_propose` is set. Lock queue entries are evicted only if they were due at `evict_by`.
+    ///
+    /// Never blocks: if a mutex is locked, the next deadline is in 1 ms. A timer whose command is lost becomes
+    /// due again after a delay.
     pub(crate) fn due(
         &self,
         now: MonoTime,
+        evict_by: MonoTime,
         may_propose: bool,
         context: StepContext<'_>,
     ) -> (Vec<Command>, Option<MonoTime>) {
-        let mut inner = self.0.try_lock();
+        let (mut due, next) = self.due_in_manager(now, evict_by, may_propose, context);
+        let next_key = self.keys.try_lock().map_or(Some(now.plus_ms(1)), |mut keys| {
+            if may_propose && keys.next_deadline().is_some_and(|next| next <= now) {
+                take_due_keys(&mut keys, now, &mut due);
+            }
+            keys.next_deadline()
+        });
+        (due, next.into_iter().chain(next_key).min())
+    }
+
+    fn due_in_manager(
+        &self,
+        now: MonoTime,
+        evict_by: MonoTime,
+        may_propose: bool,
+        context: StepContext<'_>,
+    ) -> (Vec<Command>, Option<MonoTime>) {
+        let mut inner = self.leader.try_lock();
         let Some(manager) = inner.as_mut().and_then(|inner| inner.manager.as_mut()) else {
             return (Vec::new(), Some(now.plus_ms(1)));
         };
@@ -77,12 +132,36 @@ impl Timers {
             manager.record_activity(now);
             return (Vec::new(), next);
         }
-        (take_due(manager, now, context), manager.next_deadline())
+        let due = take_due(manager, now, evict_by, context);
+        let next = match manager.next_deadline() {
+            Some(next) if evict_by < next && next <= now && due.is_empty() => {
+                Some(now.plus_ms(EVICTION_POLL_MS))
+            }
+            next => next,
+        };
+        (due, next)
     }
 }
 
-/// Returns the commands for all due timers. A timer whose command is lost becomes due again after a delay.
-fn take_due(manager: &mut SessionManager, now: MonoTime, context: StepContext<'_>) -> Vec<Command> {
+/// Appends the commands for the lock-delays and key TTLs that are due.
+fn take_due_keys(keys: &mut KeyDeadlines, now: MonoTime, due: &mut Vec<Command>) {
+    let delays = keys.expired_lock_delays(now, DELAYS_MAX);
+    if !delays.is_empty() {
+        due.push(Command::LockDelayExpire(LockDelayExpire { delays }));
+    }
+    let ttls = keys.expired_keys(now, EXPIRIES_MAX);
+    if !ttls.is_empty() {
+        due.push(Command::KvExpire(KvExpire { ttls }));
+    }
+}
+
+/// Returns the commands for the session manager's timers that are due.
+fn take_due(
+    manager: &mut SessionManager,
+    now: MonoTime,
+    evict_by: MonoTime,
+    context: StepContext<'_>,
+) -> Vec<Command> {
     let expired = manager
         .expired_sessions(now, EXPIRIES_MAX)
         .into_iter()
@@ -90,15 +169,7 @@ fn take_due(manager: &mut SessionManager, now: MonoTime, context: StepContext<'_
     let mut due: Vec<_> = expired
         .map(|id| Command::SessionDestroy(SessionDestroy { id, author: None }))
         .collect();
-    let delays = manager.expired_lock_delays(now, DELAYS_MAX);
-    if !delays.is_empty() {
-        due.push(Command::LockDelayExpire(LockDelayExpire { delays }));
-    }
-    let ttls = manager.expired_keys(now, EXPIRIES_MAX);
-    if !ttls.is_empty() {
-        due.push(Command::KvExpire(KvExpire { ttls }));
-    }
-    let entries = manager.expired_queue_entries(now, QUEUE_DROPS_MAX, context.has_local_waiter);
+    let entries = manager.expired_queue_entries(now, evict_by, QUEUE_DROPS_MAX, context.has_local_waiter);
     if !entries.is_empty() {
         due.push(Command::EvictQueueEntries(EvictQueueEntries { entries }));
     }

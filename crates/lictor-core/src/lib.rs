@@ -21,12 +21,14 @@
 //! so that `lictor-node` and `lictor-store` do not depend on each other.
 
 mod acl;
+mod apply_horizon;
 mod autopilot;
 mod event_and_action;
 mod expiry_timers;
 mod member_health;
 mod membership;
 mod proposal_batcher;
+mod proposal_window;
 mod read_index;
 mod read_watermark;
 mod server;

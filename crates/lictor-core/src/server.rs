@@ -17,8 +17,10 @@ use lictor_raft::{
 use prost::Message as _;
 
 use crate::acl::AclTasks;
+use crate::apply_horizon::ApplyHorizon;
 use crate::autopilot::{self, Autopilot, AutopilotPlan};
 use crate::proposal_batcher::{InflightStatus, ProposalBatcher};
+use crate::proposal_window::ProposalWindow;
 use crate::read_index::ReadIndexQueue;
 use crate::snapshot_pins::SnapshotPins;
 use crate::{
@@ -78,6 +80,7 @@ pub struct Server<R: LogReader> {
     is_resyncing: bool,
     stopping_since: Option<Duration>,
     batcher: ProposalBatcher,
+    window: ProposalWindow,
     read_index: ReadIndexQueue,
     pins: SnapshotPins,
     outputs: Vec<Output>,
@@ -95,6 +98,7 @@ struct LeaderState {
     /// Last log index and size in bytes of each unapplied batch of the leader's own proposals, such as
     /// expiries.
     internal_batches: VecDeque<(LogIndex, usize)>,
+    apply_horizon: ApplyHorizon,
     autopilot: Autopilot,
     /// Time of the next autopilot run, and the log index that must be applied before it. `None` while a run
     /// is in progress.
@@ -130,6 +134,7 @@ impl<R: LogReader> Server<R> {
             is_resyncing: false,
             stopping_since: None,
             batcher: ProposalBatcher::default(),
+            window: ProposalWindow::default(),
             read_index: ReadIndexQueue::default(),
             pins: SnapshotPins::default(),
             outputs: Vec::new(),
@@ -143,6 +148,12 @@ impl<R: LogReader> Server<R> {
     /// follower could serve a value that a later lease read on the leader does not see.
     pub fn raft(&self) -> &Core<R> {
         &self.raft
+    }
+
+    /// Returns how long the latest client write took to become durable, or zero if this server is not the
+    /// leader.
+    pub fn write_latency(&self) -> Duration {
+        self.window.latency()
     }
 
     /// Processes `events`, performs any work that is due, and appends the resulting actions to `actions`.
@@ -203,6 +214,7 @@ impl<R: LogReader> Server<R> {
             stop,
             self.commit_notify_at,
             self.batcher.flush_deadline(),
+            self.window.next_deadline(),
             self.leader_state.next_deadline,
         ];
         all.into_iter().flatten().min()
@@ -219,7 +231,9 @@ impl<R: LogReader> Server<R> {
             status.is_leader && !self.raft.is_sole_voter() && self.now < since + SHUTDOWN_TRANSFER_TIMEOUT;
         // Unapplied entries are applied after the restart, so stopping early affects only clients that are
         // waiting for a result.
-        let has_pending = self.raft.pending_proposals() > 0 || self.batcher.flush_deadline().is_some();
+        let has_pending = self.raft.pending_proposals() > 0
+            || self.batcher.flush_deadline().is_some()
+            || self.window.waiting_since().is_some();
         let is_done = !has_pending && (status.applied >= status.last || !status.is_leader);
         self.now >= since + SHUTDOWN_TIMEOUT || !should_transfer && is_done
     }
@@ -344,6 +358,9 @@ impl<R: LogReader> Server<R> {
         let other = role.leader.filter(|_| !role.is_leader);
         self.start_new_epoch(other.map_or(Role::NoLeader, Role::Follower));
         self.pins.clear(&mut self.actions);
+        for proposal in std::mem::take(&mut self.window).into_waiting() {
+            self.reject(proposal.id, ProposeError::NoLeader);
+        }
     }
 
     /// Starts a new leadership epoch (one period as leader or non-leader): clears the expiry timers and all
@@ -393,7 +410,15 @@ impl<R: LogReader> Server<R> {
     /// proposing expiries.
     fn run_leader_tasks(&mut self, context: StepContext<'_>) {
         let Some(no_op) = self.no_op else { return };
-        let (Status { term, applied, .. }, millis) = (self.raft.status(), self.millis());
+        let (
+            Status {
+                term,
+                commit,
+                applied,
+                ..
+            },
+            millis,
+        ) = (self.raft.status(), self.millis());
         let leader_state = &mut self.leader_state;
         if self.role == Role::NoLeader
             && applied >= no_op
@@ -427,7 +452,13 @@ impl<R: LogReader> Server<R> {
             .map(|(_, bytes)| bytes)
             .sum::<usize>()
             < INTERNAL_BYTES_MAX;
-        let (due, next) = self.timers.due(millis, is_verified && has_capacity, context);
+        // An eviction must not overtake a fair lock's renewal that waits for the apply stage or for the disk.
+        let horizon = leader_state.apply_horizon.update(commit, applied, millis);
+        let waiting_since = self.window.waiting_since().map(MonoTime::from_elapsed);
+        let evict_by = waiting_since.map_or(horizon, |since| since.min(horizon));
+        let (due, next) = self
+            .timers
+            .due(millis, evict_by, is_verified && has_capacity, context);
         let next = next.map(|next| Duration::from_millis(next.0));
         let is_due = next.is_some_and(|next| next <= self.now);
         // Do not spin on a deadline that has already passed: work that is blocked on ReadIndex or on the
@@ -557,12 +588,14 @@ impl<R: LogReader> Server<R> {
             .push_back((self.raft.status().last, bytes));
     }
 
-    /// Passes the batched proposals to Raft if the batch is due.
+    /// Passes the batched proposals to Raft if the batch is due, as far as the proposal window admits them.
     fn flush_proposals(&mut self) {
-        if self.batcher.flush_deadline().is_none() {
+        let status = self.raft.status();
+        self.window
+            .record_durable(status.commit.min(status.persisted), self.now);
+        if self.batcher.flush_deadline().is_none() && self.window.waiting_since().is_none() {
             return;
         }
-        let status = self.raft.status();
         let inflight = InflightStatus {
             in_flight: self.raft.pending_proposals(),
             // Do not hold proposals for batching on a server without peers: it waits only for its own disk,
@@ -579,6 +612,11 @@ impl<R: LogReader> Server<R> {
             }
         }
         self.submit(internal, Input::ProposeInternal);
+        if !status.is_leader {
+            // Raft rejects these proposals.
+            return self.submit(clients, Input::Propose);
+        }
+        let (mut clients, before) = (self.window.admit(clients, self.now), self.raft.status().last);
         while !clients.is_empty() {
             let mut bytes = 0;
             let fit = clients.iter().take_while(|proposal| {
@@ -588,6 +626,13 @@ impl<R: LogReader> Server<R> {
             });
             let rest = clients.split_off(fit.count());
             self.submit(std::mem::replace(&mut clients, rest), Input::Propose);
+        }
+        let last = self.raft.status().last;
+        if last > before {
+            self.window.record_appended(last, self.now);
+        }
+        while let Some(proposal) = self.window.pop_timed_out(self.now) {
+            self.reject(proposal.id, ProposeError::Overloaded);
         }
     }
 

@@ -73,6 +73,7 @@ pub use pipeline::mem_checkpoint::MemCheckpoint;
 pub use pipeline::{InitialState, StartError};
 pub use published_state::Status;
 pub use read::{Consistency, ReadError, ReadMeta};
+pub use session::RenewalAuthorizer;
 pub use session::remaining_ttl::TTL_QUERY_MAX;
 pub use sim_node::SimNode;
 pub use snapshot::backup_log_stream::{LogTail, LogUnavailable};

@@ -36,6 +36,7 @@ use crate::pipeline::standby_raft_thread::Standby;
 use crate::pipeline::{InitialState, Pipeline, StageBacklogs, StartError};
 use crate::published_state::{Replica, Status};
 use crate::read::{Consistency, ReadError, ReadMeta};
+use crate::session::RenewalAuthorizer;
 use crate::state_hash_check::run_consistency_checks;
 use crate::subsystem_wiring::Subsystems;
 use crate::write::pending_proposals::ResultDetail;
@@ -354,7 +355,26 @@ impl Node {
     /// expiring, returns [`ProposeError::Storage`] if the disk is full, and [`ProposeError::OutcomeUnknown`]
     /// if the expiry is not applied before the timeout.
     pub async fn renew_session(&self, id: SessionId) -> Result<Option<Arc<SessionRow>>, ProposeError> {
-        self.subsystems().sessions.renew_session(id).await
+        self.subsystems().sessions.renew_session(id, None).await
+    }
+
+    /// Renews a session like [`Self::renew_session`], if the leader's [`RenewalAuthorizer`] accepts the ACL
+    /// token with this secret.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::Refused`] if it does not, and otherwise the errors of [`Self::renew_session`].
+    pub async fn renew_session_with_token(
+        &self,
+        token: &str,
+        id: SessionId,
+    ) -> Result<Option<Arc<SessionRow>>, ProposeError> {
+        self.subsystems().sessions.renew_session(id, Some(token)).await
+    }
+
+    /// Installs the ACL check for [`Self::renew_session_with_token`]. Only the first call has an effect.
+    pub fn set_renewal_authorizer(&self, authorizer: RenewalAuthorizer) {
+        self.subsystems().sessions.set_authorizer(authorizer);
     }
 
     /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported

@@ -206,9 +206,9 @@ impl Handler for PeerHandler {
                     .handle_forwarded(body, ResultDetail::Explained)
                     .await
             }),
-            rpc_kind::RENEW_SESSION => {
-                Box::pin(async move { subsystems.sessions.handle_forwarded_renewal(&body).await })
-            }
+            rpc_kind::RENEW_SESSION => respond(body, |request| async move {
+                subsystems.sessions.handle_forwarded_renewal(request).await
+            }),
             rpc_kind::REMAINING_TTL => respond(body, |request| async move {
                 subsystems.sessions.handle_remaining_ttl(&request).await
             }),

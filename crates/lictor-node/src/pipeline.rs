@@ -129,6 +129,7 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         let _ = replica.read_watermark.set(read_watermark);
         let membership = Arc::new(membership);
         subsystems.transport.set_membership(Arc::clone(&membership));
+        replica.timers.restart(&state, || replica.clock.now());
         replica.view.store(Arc::new(state.clone()));
         replica.raft_status.set_applied(index);
         let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));

@@ -62,7 +62,7 @@ pub(crate) struct Replica {
     pub(crate) read_watermark: OnceLock<ReadWatermark>,
     /// Blocking queries that wait for a change of `view`.
     pub(crate) watches: Registry,
-    /// The leader's session and lock timers.
+    /// The expiry timers.
     pub(crate) timers: Arc<Timers>,
     /// Mailbox of the Raft thread.
     pub(crate) inbox: Mailbox<Event>,

@@ -94,6 +94,25 @@ impl Reads {
             && raft_status.has_applied_exposed()
     }
 
+    /// Returns whether this server is the leader, as confirmed by its lease or by a ReadIndex request. Does not
+    /// wait for the apply stage.
+    ///
+    /// The applied state then contains every acknowledged write, because the leader applies a write before it
+    /// is acknowledged. It may lack committed entries that a follower has already applied.
+    pub(crate) async fn confirm_leadership(&self) -> bool {
+        let raft_status = &self.replica.raft_status;
+        let is_serving = || raft_status.is_serving() && !raft_status.is_quarantined();
+        if !is_serving() {
+            return false;
+        }
+        if raft_status.has_lease(|| self.replica.clock.now()) {
+            return true;
+        }
+        let confirmed = tokio::time::timeout(RPC_HOLD_TIMEOUT, self.read_index(ReadPolicy::LeaseRead)).await;
+        // The request also succeeds on a server that has become a follower in the meantime.
+        matches!(confirmed, Ok(Some(_))) && is_serving()
+    }
+
     /// Returns the read metadata if the locally applied state already satisfies `consistency`, which is the
     /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
     pub(crate) fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {

@@ -1,14 +1,19 @@
 //! Renews sessions and reports remaining TTLs. Both use the leader's timers and bypass the Raft log, so a
 //! follower forwards them to the leader.
+//!
+//! Expiry does not wait for the apply stage, so the renewal of a live session must not wait for it either, on
+//! any server. The leader finds the session and authorizes the request in the state that it has already
+//! applied, and returns the session to the follower.
 
 pub(crate) mod remaining_ttl;
 
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
 use lictor_core::ProposeError;
-use lictor_proto::v1::{RenewReply, SessionRow};
+use lictor_proto::v1::{RenewReply, RenewRequest, SessionRow};
 use lictor_proto::{RaftId, SessionId, v1};
 use lictor_session::RenewOutcome;
 use lictor_state::WatchScope;
@@ -18,7 +23,23 @@ use prost::Message as _;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::read::{Consistency, Reads};
 use crate::transport::{Transport, rpc_kind};
-use crate::write::forward::{log_position, to_error, to_refusal};
+use crate::write::forward::{to_error, to_refusal};
+
+/// Checks that the ACL token with the given secret exists, and may renew the session if there is one. The error
+/// is the message for the client.
+pub type RenewalAuthorizer = Box<dyn Fn(&str, Option<&SessionRow>) -> Result<(), String> + Send + Sync>;
+
+/// The renewed session, or `None` if it does not exist.
+type RenewResult = Result<Option<Arc<SessionRow>>, ProposeError>;
+
+#[derive(Default)]
+struct AuthorizerSlot(OnceLock<RenewalAuthorizer>);
+
+impl fmt::Debug for AuthorizerSlot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AuthorizerSlot")
+    }
+}
 
 /// Gives requests access to the leader's session timers.
 #[derive(Debug)]
@@ -26,6 +47,7 @@ pub(crate) struct Sessions {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     reads: Arc<Reads>,
+    authorizer: AuthorizerSlot,
 }
 
 impl Sessions {
@@ -34,55 +56,69 @@ impl Sessions {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
             reads: Arc::clone(reads),
+            authorizer: AuthorizerSlot::default(),
         })
     }
 
-    /// Renews a session, forwarding to the leader if necessary. Returns `None` if the session does not exist.
-    /// Renewals are not written to the Raft log.
-    pub(crate) async fn renew_session(&self, id: SessionId) -> Result<Option<Arc<SessionRow>>, ProposeError> {
-        let renewed = self.transport.retry_on_leader(|leader, deadline| async move {
-            match leader {
-                None => self.renew_local(id).await,
-                Some(leader) => self.forward_renewal(leader, id, deadline).await,
-            }
-        });
-        let renewed = renewed.await?;
-        Ok(self.replica.view().session(id).filter(|_| renewed).cloned())
+    /// Installs the ACL check for renewals. Only the first call has an effect.
+    pub(crate) fn set_authorizer(&self, authorizer: RenewalAuthorizer) {
+        // Ignore the result: the HTTP server is the only caller and sets the authorizer once.
+        let _ = self.authorizer.0.set(authorizer);
     }
 
-    /// Renews a session on the leader. Returns `false` if the session does not exist.
+    /// Renews a session, forwarding to the leader if necessary. Returns `None` if the session does not exist.
+    /// The leader authorizes `token`, the secret of an ACL token, if one is given.
+    pub(crate) async fn renew_session(&self, id: SessionId, token: Option<&str>) -> RenewResult {
+        let renewed = self.transport.retry_on_leader(|leader, deadline| async move {
+            match leader {
+                None => self.renew_local(id, token).await,
+                Some(leader) => self.forward_renewal(leader, id, token, deadline).await,
+            }
+        });
+        renewed.await
+    }
+
+    /// Renews a session on the leader.
     ///
     /// Leadership is first verified by lease or ReadIndex, because a deposed leader must not acknowledge a
     /// renewal that the new leader never sees.
-    pub(crate) async fn renew_local(&self, id: SessionId) -> Result<bool, ProposeError> {
-        if !self.replica.raft_status.is_serving() {
+    async fn renew_local(&self, id: SessionId, token: Option<&str>) -> RenewResult {
+        if !self.reads.confirm_leadership().await {
             return Err(ProposeError::NoLeader);
         }
-        self.reads
-            .read(Consistency::Default)
-            .await
-            .map_err(|_| ProposeError::NoLeader)?;
-        if self.replica.view().session(id).is_none() {
-            return Ok(false);
+        let find = || self.replica.view().session(id).cloned();
+        let mut session = find();
+        if session.is_none() {
+            // A follower may already have applied the session's creation and shown it to the client.
+            let read = self.reads.read(Consistency::Default).await;
+            read.map_err(|_| ProposeError::NoLeader)?;
+            session = find();
         }
+        if let Some(token) = token {
+            // The authorizer is missing only while the HTTP server is starting, so the caller retries.
+            let authorize = self.authorizer.0.get().ok_or(ProposeError::NoLeader)?;
+            authorize(token, session.as_deref()).map_err(ProposeError::Refused)?;
+        }
+        let Some(session) = session else { return Ok(None) };
         let renewal = self
             .replica
             .timers
             .with(|timers| timers.renew(id, self.replica.clock.now()));
-        match renewal.ok_or(ProposeError::NoLeader)? {
-            RenewOutcome::Renewed | RenewOutcome::NoTimer => {
-                self.replica.metrics.sessions_renewed.inc();
-                Ok(true)
-            }
-            RenewOutcome::Expiring => {
-                // The leader has already decided to expire this session, so the renewal waits for the expiry to
-                // be applied. A full disk could delay that indefinitely, so the renewal then fails at once.
-                self.replica.raft_status.check_disk()?;
-                match tokio::time::timeout(RPC_HOLD_TIMEOUT, self.wait_for_expiry(id)).await {
-                    Ok(ended) => ended.map(|()| false),
-                    Err(_) => Err(ProposeError::OutcomeUnknown),
-                }
-            }
+        let is_renewed = match renewal.ok_or(ProposeError::NoLeader)? {
+            RenewOutcome::Renewed => true,
+            RenewOutcome::NoTimer => session.ttl_ms == 0,
+            RenewOutcome::Expiring => false,
+        };
+        if is_renewed {
+            self.replica.metrics.sessions_renewed.inc();
+            return Ok(Some(session));
+        }
+        // The session is being removed, so the renewal waits until that is visible. A full disk could delay it
+        // indefinitely, so the renewal then fails at once.
+        self.replica.raft_status.check_disk()?;
+        match tokio::time::timeout(RPC_HOLD_TIMEOUT, self.wait_for_expiry(id)).await {
+            Ok(ended) => ended.map(|()| None),
+            Err(_) => Err(ProposeError::OutcomeUnknown),
         }
     }
 
@@ -97,56 +133,49 @@ impl Sessions {
         Ok(())
     }
 
-    /// Forwards a session renewal to the leader. Returns `false` if the session does not exist.
-    pub(crate) async fn forward_renewal(
+    /// Forwards a session renewal to the leader.
+    async fn forward_renewal(
         &self,
         leader: RaftId,
         id: SessionId,
+        token: Option<&str>,
         deadline: Instant,
-    ) -> Result<bool, ProposeError> {
-        let body = Bytes::copy_from_slice(&id.0);
+    ) -> RenewResult {
+        let request = RenewRequest {
+            session: Bytes::copy_from_slice(&id.0),
+            token: token.map(str::to_owned),
+        };
+        let body = request.encode_to_vec().into();
         let response = self
             .transport
             .call_leader(leader, rpc_kind::RENEW_SESSION, body, deadline)
             .await;
         // Renewal is idempotent, so report every failure as `NoLeader`, which triggers a retry.
         let reply: RenewReply = response.or(Err(ProposeError::NoLeader))?;
-        let renewed = match reply.outcome() {
-            v1::RenewOutcome::Renewed => true,
-            v1::RenewOutcome::NotFound => false,
+        match reply.outcome() {
+            v1::RenewOutcome::Renewed | v1::RenewOutcome::NotFound => Ok(reply.session.map(Arc::new)),
             v1::RenewOutcome::NotLeader | v1::RenewOutcome::Unspecified => {
-                return Err(reply.refusal.map_or(ProposeError::NoLeader, to_error));
+                Err(reply.refusal.map_or(ProposeError::NoLeader, to_error))
             }
-        };
-        let applied = log_position(reply.applied, reply.applied_term);
-        let is_caught_up = self.replica.catch_up_to_committed(applied, deadline).await;
-        if is_caught_up {
-            Ok(renewed)
-        } else {
-            Err(ProposeError::NoLeader)
         }
     }
 
     /// Handles a renewal that another server sent with [`Self::forward_renewal`].
-    pub(crate) async fn handle_forwarded_renewal(&self, id: &[u8]) -> Bytes {
-        let renewed = match SessionId::from_slice(id) {
-            None => Ok(false),
-            Some(id) => self.renew_local(id).await,
+    pub(crate) async fn handle_forwarded_renewal(&self, request: RenewRequest) -> RenewReply {
+        let renewed = match SessionId::from_slice(&request.session) {
+            None => Ok(None),
+            Some(id) => self.renew_local(id, request.token.as_deref()).await,
         };
-        let (outcome, refusal) = match renewed {
-            Ok(true) => (v1::RenewOutcome::Renewed, None),
-            Ok(false) => (v1::RenewOutcome::NotFound, None),
-            Err(ProposeError::NoLeader) => (v1::RenewOutcome::NotLeader, None),
-            Err(reason) => (v1::RenewOutcome::NotLeader, Some(to_refusal(&reason))),
+        let (outcome, session, refusal) = match renewed {
+            Ok(Some(session)) => (v1::RenewOutcome::Renewed, Some((*session).clone()), None),
+            Ok(None) => (v1::RenewOutcome::NotFound, None, None),
+            Err(ProposeError::NoLeader) => (v1::RenewOutcome::NotLeader, None, None),
+            Err(reason) => (v1::RenewOutcome::NotLeader, None, Some(to_refusal(&reason))),
         };
-        let (index, term) = self.replica.view().applied();
         RenewReply {
             outcome: outcome.into(),
-            applied: index.0,
-            applied_term: term.0,
+            session,
             refusal,
         }
-        .encode_to_vec()
-        .into()
     }
 }

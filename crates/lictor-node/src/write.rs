@@ -140,7 +140,7 @@ impl Proposer {
     /// stamps the command with the index up to which lock-delays were checked, so that apply can detect newer
     /// ones.
     fn check_lock_delays(&self, command: &mut Command, detail: ResultDetail) -> Option<ProposalResult> {
-        let checked = self.replica.timers.with(|timers| {
+        self.replica.timers.with_keys(|timers| {
             let now = self.replica.clock.now();
             let rejection = timers.check_command(command, now).err()?;
             let (Command::KvLock(lock), ResultDetail::Explained) = (command, detail) else {
@@ -149,8 +149,7 @@ impl Proposer {
             let remaining_ms = timers.lock_delay_remaining_ms(&lock.key, now);
             let reason = Some(RefusalReason::LockDelay { remaining_ms });
             Some(Ok(Outcome::Explained(KvWriteDetails::refused(reason))))
-        });
-        checked.unwrap_or(Some(Err(ProposeError::NoLeader)))
+        })
     }
 
     /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers

@@ -1,16 +1,18 @@
-//! The leader's session manager. It decides when sessions, lock-delays, key TTLs and fair lock leases expire,
-//! and when tombstones may be reaped.
+//! The expiry timers. They decide when sessions, lock-delays, key TTLs and fair lock leases expire, and when
+//! tombstones may be reaped.
 //!
-//! The manager reads no clock (time is a parameter), owns no thread, makes no proposals and stores no rows.
-//! It turns the effects of applied entries into deadlines and returns the items that are due. Followers have
-//! no session manager.
+//! The timers read no clock (time is a parameter), own no thread, make no proposals and store no rows. They
+//! turn the effects of applied entries into deadlines and return the items that are due. Only the leader has
+//! a [`SessionManager`]. Every server has [`KeyDeadlines`], but only the leader polls them.
 //!
 //! ```text
 //! apply thread ──effects────────────────> ┌────────────────┐ ──expired_sessions──────> SessionDestroy
-//! clients ──renew───────────────────────> │ SessionManager │ ──expired_lock_delays───> LockDelayExpire
-//! lock commands <──check_lock───────────> │                │ ──expired_keys──────────> KvExpire
-//! readers <──remaining_ttls────────────── │                │ ──expired_tombstones────> ReapTombstones
+//! clients ──renew───────────────────────> │ SessionManager │ ──expired_tombstones────> ReapTombstones
 //! servers ──active and departed waiters─> └────────────────┘ ──expired_queue_entries─> EvictQueueEntries
+//!
+//! apply thread ──effects────────────────> ┌────────────────┐ ──expired_lock_delays───> LockDelayExpire
+//! lock commands <──check_lock───────────> │  KeyDeadlines  │ ──expired_keys──────────> KvExpire
+//!                                         └────────────────┘
 //!                                  next_deadline: when to poll again
 //! ```
 //!
@@ -45,7 +47,7 @@
 //!   renewals in socket buffers arrive too. Test: `renewals_take_precedence_after_a_stall`.
 //! * An expired item is returned repeatedly until its removal is applied, in case the proposal was lost.
 //!   Expiring an item twice is harmless.
-//! * A lock command carries the index up to which the manager knows all lock-delays. The state machine
+//! * A lock command carries the index up to which the leader knows all lock-delays. The state machine
 //!   rejects the command if a delay was set later, so an in-flight lock cannot bypass a delay. Test:
 //!   `lock_check_returns_the_index_of_known_delays`.
 //! * A queue entry is evicted immediately once every request that joined it is known to have left without the
@@ -55,6 +57,7 @@
 
 mod deadline_queue;
 mod expiry_buckets;
+mod key_deadlines;
 mod key_timers;
 mod lock_queue_leases;
 mod manager;
@@ -64,6 +67,7 @@ mod stall_detector;
 mod tests;
 mod timer_updates;
 
+pub use key_deadlines::KeyDeadlines;
 pub use manager::{InitialTimers, RemainingTtls, SessionManager};
 pub use session_timers::{RenewOutcome, SessionTtl};
 

@@ -148,24 +148,25 @@ impl QueueLeases {
         self.stall.record_poll(self.entries.next_deadline(), now);
     }
 
-    /// Returns up to `max` lock queue entries to evict. `has_local_waiter` reports whether a client of this
-    /// server is waiting on an entry.
+    /// Returns up to `max` lock queue entries that were due for eviction at `due_by`. `has_local_waiter`
+    /// reports whether a client of this server is waiting on an entry.
     pub(crate) fn expired(
         &mut self,
         now: MonoTime,
+        due_by: MonoTime,
         max: usize,
         has_local_waiter: impl Fn(u64) -> bool,
     ) -> Vec<QueueEntryRef> {
         let (mut expired, mut names_bytes) = (Vec::new(), 0);
         self.record_activity(now);
-        self.entries.visit_due(now, |index, entry| {
+        self.entries.visit_due(due_by, |index, entry| {
             if self.stall.grace_until() > now || expired.len() == max || names_bytes > NAMES_MAX_BYTES {
                 return None;
             }
             if !entry.lease.is_holder && !entry.is_abandoned() && has_local_waiter(*index) {
                 entry.deadline = entry.full_deadline(now);
             }
-            if entry.deadline > now {
+            if entry.deadline > due_by {
                 return Some(round_up_deadline(entry.deadline));
             }
             names_bytes += entry.lease.name.len();

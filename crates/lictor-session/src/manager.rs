@@ -1,27 +1,21 @@
-//! [`SessionManager`], which holds all expiry timers of the leader.
+//! [`SessionManager`], which holds the expiry timers that only the leader runs.
 
-use bytes::Bytes;
 use lictor_proto::limits::{FAIR_LOCK_NAME_BUCKET, FAIR_LOCK_NAME_TTL, TOMBSTONE_BUCKET, TOMBSTONE_TTL};
-use lictor_proto::v1::{KvTtlRef, KvTtlRow, LockDelayRef, LockDelayRow, QueueEntryRef};
+use lictor_proto::v1::QueueEntryRef;
 use lictor_proto::{ConsulIndex, MonoTime, RaftId, SessionId};
 use lictor_state::QueueLease;
 
 use crate::expiry_buckets::ExpiryBuckets;
-use crate::key_timers::KeyTimers;
 use crate::lock_queue_leases::QueueLeases;
 use crate::session_timers::SessionTimers;
 use crate::{RenewOutcome, SessionTtl};
 
-/// The sessions, lock-delays, key TTLs, tombstones and lock queue entries for which a new leader must start
-/// timers, all read from the state at one applied index.
+/// The sessions, tombstones and lock queue entries for which a new leader must start timers, all read from
+/// the state at one applied index.
 #[derive(Debug, Clone, Default)]
 pub struct InitialTimers {
     /// All sessions, with their TTLs.
     pub sessions: Vec<(SessionId, SessionTtl)>,
-    /// All lock-delays recorded in the state.
-    pub delays: Vec<LockDelayRow>,
-    /// The TTLs of all keys that have one.
-    pub ttls: Vec<KvTtlRow>,
     /// The highest index of any unreaped tombstone.
     pub tombstone: Option<ConsulIndex>,
     /// The lease (TTL period) of every holder and waiter of a fair lock (FIFO lock with a TTL), and of every
@@ -30,27 +24,22 @@ pub struct InitialTimers {
     /// The highest client-visible index at which the last holder or waiter left a fair lock (FIFO lock with a
     /// TTL). Such unused locks are deleted after a delay.
     pub empty_queue: Option<ConsulIndex>,
-    /// The client-visible (Consul) index at which the state was read.
-    pub index: ConsulIndex,
 }
 
 /// Tracks expiry deadlines on the leader.
 ///
-/// The caller must pass in, in log order, the effects of all entries applied after the index given to
-/// [`Self::new`].
+/// The caller must pass in, in log order, the effects of all entries applied after the state from
+/// which the [`InitialTimers`] were read.
 #[derive(Debug)]
 pub struct SessionManager {
     sessions: SessionTimers,
-    delays: KeyTimers,
-    ttls: KeyTimers,
     tombstones: ExpiryBuckets,
     queues: QueueLeases,
     empty_queues: ExpiryBuckets,
-    applied_through: ConsulIndex,
 }
 
-/// A view of the time left, at one instant, until sessions, lock-delays and held fair locks (FIFO locks with
-/// a TTL) expire.
+/// A view of the time left, at one instant, until sessions and held fair locks (FIFO locks with a TTL)
+/// expire.
 #[derive(Debug, Clone, Copy)]
 pub struct RemainingTtls<'a> {
     manager: &'a SessionManager,
@@ -62,12 +51,6 @@ impl RemainingTtls<'_> {
     /// Returns `None` if the session has no TTL or does not exist.
     pub fn session_ms(&self, id: SessionId) -> Option<u64> {
         self.manager.sessions.remaining_ms(id, self.now)
-    }
-
-    /// Returns the milliseconds until the key's lock-delay expires, or `None` if no delay is active.
-    pub fn lock_delay_ms(&self, key: &[u8]) -> Option<u64> {
-        let remaining_ms = self.manager.delays.remaining_ms(key, self.now);
-        (remaining_ms > 0).then_some(remaining_ms)
     }
 
     /// Returns the milliseconds until the holder of a fair lock (FIFO lock with a TTL) loses it unless it
@@ -82,14 +65,6 @@ impl SessionManager {
     /// Creates a manager with a timer for every item in `initial`. Each timer runs for its full duration from
     /// `now`, because the previous leader's deadlines are not replicated.
     pub fn new(now: MonoTime, initial: InitialTimers) -> Self {
-        let delays = initial
-            .delays
-            .into_iter()
-            .map(|row| (row.key, row.set_index, row.delay_ms));
-        let ttls = initial
-            .ttls
-            .into_iter()
-            .map(|row| (row.key, row.set_index, row.ttl_ms));
         let mut tombstones = ExpiryBuckets::new(TOMBSTONE_TTL, TOMBSTONE_BUCKET);
         if let Some(index) = initial.tombstone {
             tombstones.add(index, now);
@@ -101,13 +76,17 @@ impl SessionManager {
         let sessions = SessionTimers::from_sessions(now, initial.sessions);
         Self {
             sessions,
-            delays: KeyTimers::from_rows(now, delays),
-            ttls: KeyTimers::from_rows(now, ttls),
             tombstones,
             queues: QueueLeases::from_leases(now, initial.queues),
             empty_queues,
-            applied_through: initial.index,
         }
+    }
+
+    /// Restarts all timers after the state was replaced. A session whose expiry has been proposed stays
+    /// expired, because that entry follows the replacement in the log.
+    pub fn restart(&mut self, now: MonoTime, initial: InitialTimers) {
+        let old = std::mem::replace(self, Self::new(now, initial));
+        self.sessions.inherit_expiries(&old.sessions, now);
     }
 
     /// Starts the TTL timer of a new session. Does nothing for a TTL of 0.
@@ -118,27 +97,6 @@ impl SessionManager {
     /// Stops the timer of a session that was destroyed, expired or invalidated.
     pub fn on_session_removed(&mut self, id: SessionId) {
         self.sessions.remove(id);
-    }
-
-    /// Starts a lock-delay. If the key already has one, the later deadline wins.
-    pub fn on_lock_delay_set(&mut self, key: Bytes, set_index: ConsulIndex, delay_ms: u64, now: MonoTime) {
-        let delay_ms = delay_ms.max(self.delays.remaining_ms(&key, now));
-        self.delays.set(key, set_index, now.plus_ms(delay_ms));
-    }
-
-    /// Removes the lock-delay that was set at `set_index`.
-    pub fn on_lock_delay_removed(&mut self, key: &Bytes, set_index: ConsulIndex) {
-        self.delays.remove(key, set_index);
-    }
-
-    /// Starts the TTL timer of a key, replacing any earlier one.
-    pub fn on_kv_ttl_set(&mut self, key: Bytes, set_index: ConsulIndex, ttl_ms: u64, now: MonoTime) {
-        self.ttls.set(key, set_index, now.plus_ms(ttl_ms));
-    }
-
-    /// Removes the key TTL that was set at `set_index`.
-    pub fn on_kv_ttl_removed(&mut self, key: &Bytes, set_index: ConsulIndex) {
-        self.ttls.remove(key, set_index);
     }
 
     /// Schedules a tombstone for reaping. The caller also uses this to reschedule the result of
@@ -180,27 +138,10 @@ impl SessionManager {
         self.queues.record_departures(server, index, callers, now)
     }
 
-    /// Records that the manager has received the effects of all log entries up to `through`, a client-visible
-    /// (Consul) index.
-    pub fn set_applied_through(&mut self, through: ConsulIndex) {
-        self.applied_through = self.applied_through.max(through);
-    }
-
     /// Renews a session: it now expires two TTLs from `now`, as in Consul, or one TTL if
     /// [`SessionTtl::is_exact`] is set. Submit all queued renewals before calling [`Self::expired_sessions`].
     pub fn renew(&mut self, id: SessionId, now: MonoTime) -> RenewOutcome {
         self.sessions.renew(id, now)
-    }
-
-    /// Returns `None` while `key` is in a lock-delay. Otherwise returns the index up to which all lock-delays
-    /// are known, which the lock command must carry as `checked_at`.
-    pub fn check_lock(&self, key: &[u8], now: MonoTime) -> Option<ConsulIndex> {
-        (self.delays.remaining_ms(key, now) == 0).then_some(self.applied_through)
-    }
-
-    /// Returns the milliseconds until the key's lock-delay expires, or 0 if no delay is active.
-    pub fn lock_delay_remaining_ms(&self, key: &[u8], now: MonoTime) -> u64 {
-        self.delays.remaining_ms(key, now)
     }
 
     /// Returns a view of the remaining lifetimes at `now`.
@@ -223,41 +164,26 @@ impl SessionManager {
         self.sessions.expired(now, max)
     }
 
-    /// Returns up to `max` expired lock-delays. The caller must propose a `LockDelayExpire`, so that the next
-    /// leader does not impose them again.
-    ///
-    /// They are returned again after 2 s unless [`Self::on_lock_delay_removed`] is called.
-    pub fn expired_lock_delays(&mut self, now: MonoTime, max: usize) -> Vec<LockDelayRef> {
-        self.delays
-            .expired(now, max, |key, set_index| LockDelayRef { key, set_index })
-    }
-
     /// Returns up to `max` lock queue entries that have expired or that all their requests have left. The
     /// caller must propose an `EvictQueueEntries`.
     ///
-    /// `has_local_waiter` reports whether a client of this server is waiting on an entry. The entries are
-    /// returned again after 2 s unless [`Self::on_queue_entry_removed`] is called.
+    /// Entries that came due after `due_by` are left for a later call. `has_local_waiter` reports whether a
+    /// client of this server is waiting on an entry. The entries are returned again after 2 s unless
+    /// [`Self::on_queue_entry_removed`] is called.
     pub fn expired_queue_entries(
         &mut self,
         now: MonoTime,
+        due_by: MonoTime,
         max: usize,
         has_local_waiter: impl Fn(u64) -> bool,
     ) -> Vec<QueueEntryRef> {
-        self.queues.expired(now, max, has_local_waiter)
+        self.queues.expired(now, due_by, max, has_local_waiter)
     }
 
     /// Returns the client-visible index up to which fair locks (FIFO locks with a TTL) that have no holder or
     /// waiter should now be deleted. Each index is returned only once.
     pub fn expired_empty_queues(&mut self, now: MonoTime) -> Option<ConsulIndex> {
         self.empty_queues.take_expired(now)
-    }
-
-    /// Returns up to `max` keys whose TTL has expired. The caller must propose a `KvExpire`.
-    ///
-    /// They are returned again after 2 s unless [`Self::on_kv_ttl_removed`] is called.
-    pub fn expired_keys(&mut self, now: MonoTime, max: usize) -> Vec<KvTtlRef> {
-        self.ttls
-            .expired(now, max, |key, set_index| KvTtlRef { key, set_index })
     }
 
     /// Returns the index up to which tombstones should now be reaped. Each index is returned only once.
@@ -270,8 +196,6 @@ impl SessionManager {
     pub fn next_deadline(&self) -> Option<MonoTime> {
         let deadlines = [
             self.sessions.next_deadline(),
-            self.delays.next_deadline(),
-            self.ttls.next_deadline(),
             self.tombstones.next_deadline(),
             self.queues.next_deadline(),
             self.empty_queues.next_deadline(),

@@ -13,8 +13,8 @@ pub enum RenewOutcome {
     /// The session was renewed. It now expires after two TTLs, as in Consul, or after one if
     /// [`SessionTtl::is_exact`] is set.
     Renewed,
-    /// The session has no timer, because it has no TTL or does not exist. The caller can check the state to
-    /// find out which.
+    /// The session has no timer, because it has no TTL or has been removed. The timer is removed before
+    /// the state without the session is published.
     NoTimer,
     /// The session has expired and its destruction is being proposed. The caller should wait for that, and
     /// then respond as for a missing session.
@@ -106,6 +106,16 @@ impl SessionTimers {
             Some(session) => {
                 session.deadline = session.deadline.max(session.ttl.deadline_from(now));
                 RenewOutcome::Renewed
+            }
+        }
+    }
+
+    /// Marks the sessions that are expiring in `old` as expiring here too.
+    pub(crate) fn inherit_expiries(&mut self, old: &Self, now: MonoTime) {
+        for (id, _) in old.by_id.iter().filter(|(_, session)| session.expiring) {
+            if let Some(mut session) = self.by_id.remove(id) {
+                (session.deadline, session.expiring) = (now, true);
+                self.by_id.insert(*id, now.plus_ms(PROPOSAL_RETRY_MS), session);
             }
         }
     }

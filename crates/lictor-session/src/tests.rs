@@ -1,11 +1,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use lictor_proto::v1::{KvTtlRow, LockDelayRef, LockDelayRow};
-use lictor_proto::{ConsulIndex, MonoTime, SessionId};
+use lictor_proto::v1::{self, LockDelayRef};
+use lictor_proto::{Command, ConsulIndex, LogIndex, MonoTime, SessionId, Term};
+use lictor_state::{Effects, State};
 use proptest::prelude::*;
 
-use crate::{InitialTimers, RenewOutcome, SessionManager, SessionTtl};
+use crate::{InitialTimers, KeyDeadlines, RenewOutcome, SessionManager, SessionTtl};
 
 mod lock_queue_leases;
 
@@ -37,14 +38,6 @@ fn run(manager: &mut SessionManager, from: u64, to: u64) -> Vec<(SessionId, u64)
     seen
 }
 
-fn delay(key: &'static str, set_index: u64, delay_ms: u64) -> LockDelayRow {
-    LockDelayRow {
-        key: key.into(),
-        set_index,
-        delay_ms,
-    }
-}
-
 fn delay_ref(key: &'static str, set_index: u64) -> LockDelayRef {
     LockDelayRef {
         key: key.into(),
@@ -53,7 +46,7 @@ fn delay_ref(key: &'static str, set_index: u64) -> LockDelayRef {
 }
 
 #[test]
-fn remaining_ttls_reports_sessions_and_lock_delays() {
+fn remaining_ttls_reports_sessions() {
     let mut manager = leader();
     let exact = SessionTtl {
         ms: TTL,
@@ -62,16 +55,11 @@ fn remaining_ttls_reports_sessions_and_lock_delays() {
     manager.on_session_created(id(1), TTL, at(0));
     manager.on_session_created(id(2), exact, at(0));
     manager.on_session_created(id(3), 0, at(0));
-    manager.on_lock_delay_set("k".into(), ConsulIndex(7), 5_000, at(0));
 
     let times = manager.remaining_ttls(at(1_000));
     assert_eq!(times.session_ms(id(1)), Some(2 * TTL - 1_000));
     assert_eq!(times.session_ms(id(2)), Some(TTL - 1_000));
     assert_eq!((times.session_ms(id(3)), times.session_ms(id(4))), (None, None));
-    assert_eq!(
-        (times.lock_delay_ms(b"k"), times.lock_delay_ms(b"l")),
-        (Some(4_000), None)
-    );
 
     manager.renew(id(1), at(9_000));
     assert_eq!(manager.expired_sessions(at(TTL), BATCH), [id(2)]);
@@ -81,11 +69,6 @@ fn remaining_ttls_reports_sessions_and_lock_delays() {
         times.session_ms(id(2)),
         Some(0),
         "an expiring session should have no time left"
-    );
-    assert_eq!(
-        times.lock_delay_ms(b"k"),
-        None,
-        "the lock-delay should have expired"
     );
 }
 
@@ -165,6 +148,26 @@ fn session_cannot_be_renewed_once_expiry_is_proposed() {
     );
     manager.on_session_removed(id(1));
     assert_eq!(manager.next_deadline(), None);
+}
+
+#[test]
+fn proposed_expiry_survives_a_restore() {
+    let mut manager = leader();
+    manager.on_session_created(id(1), TTL, at(0));
+    manager.on_session_created(id(2), TTL, at(1_000));
+    assert_eq!(manager.expired_sessions(at(20_000), BATCH), [id(1)]);
+
+    let restored = InitialTimers {
+        sessions: vec![(id(1), TTL.into()), (id(2), TTL.into())],
+        ..InitialTimers::default()
+    };
+    manager.restart(at(20_100), restored);
+
+    assert_eq!(manager.renew(id(1), at(20_200)), RenewOutcome::Expiring);
+    assert_eq!(
+        run(&mut manager, 20_200, 60_000),
+        [(id(1), 22_100), (id(2), 40_100)]
+    );
 }
 
 #[test]
@@ -258,14 +261,14 @@ fn exact_session_expires_one_ttl_after_its_last_renewal() {
     assert_eq!(run(&mut manager, 1_000, 9_000), [(id(1), 2_000)]);
 }
 
-fn expired_key_pairs(manager: &mut SessionManager, now: u64) -> Vec<(Bytes, u64)> {
+fn expired_key_pairs(manager: &mut KeyDeadlines, now: u64) -> Vec<(Bytes, u64)> {
     let over = manager.expired_keys(at(now), BATCH).into_iter();
     over.map(|ttl| (ttl.key, ttl.set_index)).collect()
 }
 
 #[test]
 fn key_expires_after_its_ttl_and_never_early() {
-    let mut manager = leader();
+    let mut manager = KeyDeadlines::default();
     manager.on_kv_ttl_set("k".into(), ConsulIndex(7), 1_000, at(50));
 
     assert_eq!(manager.next_deadline(), Some(at(1_100)));
@@ -288,30 +291,13 @@ fn key_expires_after_its_ttl_and_never_early() {
 
 #[test]
 fn newer_key_ttl_wins_even_if_shorter() {
-    let mut manager = leader();
+    let mut manager = KeyDeadlines::default();
     manager.on_kv_ttl_set("k".into(), ConsulIndex(7), 60_000, at(0));
     manager.on_kv_ttl_removed(&"k".into(), ConsulIndex(7));
     manager.on_kv_ttl_set("k".into(), ConsulIndex(8), 1_000, at(0));
     manager.on_kv_ttl_removed(&"k".into(), ConsulIndex(7));
 
     assert_eq!(expired_key_pairs(&mut manager, 1_000), [("k".into(), 8)]);
-}
-
-#[test]
-fn new_leader_restarts_key_ttls() {
-    let row = KvTtlRow {
-        key: "k".into(),
-        set_index: 7,
-        ttl_ms: 1_000,
-    };
-    let initial = InitialTimers {
-        ttls: vec![row],
-        ..InitialTimers::default()
-    };
-    let mut manager = SessionManager::new(at(5_000), initial);
-
-    assert_eq!(expired_key_pairs(&mut manager, 5_900), []);
-    assert_eq!(expired_key_pairs(&mut manager, 6_000), [("k".into(), 7)]);
 }
 
 #[test]
@@ -343,13 +329,8 @@ fn poll_is_bounded_when_all_sessions_were_renewed() {
 
 #[test]
 fn lock_check_returns_the_index_of_known_delays() {
-    let mut manager = SessionManager::new(
-        at(0),
-        InitialTimers {
-            index: ConsulIndex(7),
-            ..InitialTimers::default()
-        },
-    );
+    let mut manager = KeyDeadlines::default();
+    manager.set_applied_through(ConsulIndex(7));
     assert_eq!(manager.check_lock(b"k", at(0)), Some(ConsulIndex(7)));
     manager.set_applied_through(ConsulIndex(9));
     assert_eq!(manager.check_lock(b"k", at(0)), Some(ConsulIndex(9)));
@@ -357,7 +338,7 @@ fn lock_check_returns_the_index_of_known_delays() {
 
 #[test]
 fn lock_is_rejected_until_its_delay_expires() {
-    let mut manager = leader();
+    let mut manager = KeyDeadlines::default();
     manager.on_lock_delay_set("k".into(), ConsulIndex(5), 1_050, at(0));
     manager.set_applied_through(ConsulIndex(5));
 
@@ -367,23 +348,57 @@ fn lock_is_rejected_until_its_delay_expires() {
 }
 
 #[test]
-fn new_leader_restarts_lock_delays() {
-    let manager = SessionManager::new(
-        at(500),
-        InitialTimers {
-            delays: vec![delay("k", 5, 1_000)],
-            ..InitialTimers::default()
-        },
-    );
+fn timers_of_a_loaded_state_run_in_full() {
+    let (id, key) = (id(1), Bytes::from("k"));
+    let session = Some(v1::SessionRow {
+        id: id.0.to_vec().into(),
+        node: "n".to_owned(),
+        lock_delay_ns: 1_000_000_000,
+        ..v1::SessionRow::default()
+    });
+    let commands = [
+        Command::Register(v1::Register {
+            node: Some(v1::NodeRow {
+                node: "n".to_owned(),
+                ..v1::NodeRow::default()
+            }),
+            ..v1::Register::default()
+        }),
+        Command::SessionCreate(v1::SessionCreate { session }),
+        Command::KvLock(v1::KvLock {
+            key: key.clone(),
+            session: id.to_string(),
+            ..v1::KvLock::default()
+        }),
+        Command::SessionDestroy(v1::SessionDestroy {
+            id: id.0.to_vec().into(),
+            author: None,
+        }),
+        Command::KvSetTtl(v1::KvSetTtl {
+            set: Some(v1::KvSet {
+                key: "t".into(),
+                ..v1::KvSet::default()
+            }),
+            ttl_ms: 2_000,
+        }),
+    ];
+    let mut state = State::default();
+    for (index, command) in (1..).zip(commands) {
+        state.apply(LogIndex(index), Term(1), &command, &mut Effects::default());
+    }
 
-    assert_eq!(manager.check_lock(b"k", at(1_499)), None);
-    assert!(manager.check_lock(b"k", at(1_500)).is_some());
+    let mut manager = KeyDeadlines::from_state(&state, at(500));
+
+    assert_eq!(manager.check_lock(&key, at(1_499)), None);
+    assert_eq!(manager.check_lock(&key, at(1_500)), Some(ConsulIndex(5)));
+    assert_eq!(expired_key_pairs(&mut manager, 2_400), []);
+    assert_eq!(expired_key_pairs(&mut manager, 2_500), [("t".into(), 5)]);
 }
 
 #[test]
 fn later_of_two_lock_delay_deadlines_wins() {
     for delays in [[(5, 60_000), (6, 1_000)], [(5, 1_000), (6, 60_000)]] {
-        let mut manager = leader();
+        let mut manager = KeyDeadlines::default();
         for (set_index, delay_ms) in delays {
             manager.on_lock_delay_set("k".into(), ConsulIndex(set_index), delay_ms, at(0));
         }
@@ -399,7 +414,7 @@ fn later_of_two_lock_delay_deadlines_wins() {
 
 #[test]
 fn expired_lock_delays_are_returned_until_removed() {
-    let mut manager = leader();
+    let mut manager = KeyDeadlines::default();
     manager.on_lock_delay_set("a".into(), ConsulIndex(5), 1_000, at(0));
     manager.on_lock_delay_set("b".into(), ConsulIndex(6), 1_000, at(0));
     assert_eq!(manager.next_deadline(), Some(at(1_000)));
@@ -423,7 +438,7 @@ fn expired_lock_delays_are_returned_until_removed() {
 fn expiry_commands_have_bounded_size() {
     const KEYS: u8 = 40;
     let key = |n: u8| Bytes::from(vec![n; 100_000]);
-    let mut manager = leader();
+    let mut manager = KeyDeadlines::default();
     for n in 0..KEYS {
         manager.on_lock_delay_set(key(n), ConsulIndex(5), 1_000, at(0));
         manager.on_kv_ttl_set(key(n), ConsulIndex(5), 1_000, at(0));
@@ -442,7 +457,7 @@ fn expiry_commands_have_bounded_size() {
 
 #[test]
 fn removing_an_earlier_lock_delay_keeps_a_later_one() {
-    let mut manager = leader();
+    let mut manager = KeyDeadlines::default();
     manager.on_lock_delay_set("k".into(), ConsulIndex(5), 1_000, at(0));
     manager.on_lock_delay_set("k".into(), ConsulIndex(8), 1_000, at(900));
 

@@ -46,7 +46,10 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 const VALUE_BYTES: usize = 500_000;
 
-fn with_stalls(planned: Cluster, test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>) -> Result<()> {
+pub(crate) fn with_stalls(
+    planned: Cluster,
+    test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>,
+) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }

@@ -297,6 +297,25 @@ fn mass_expiry_is_paced_by_apply() {
 }
 
 #[test]
+fn expiry_overtakes_client_proposals_that_wait_for_a_slow_disk() {
+    let mut pair = Pair::elected(1, hold_nothing);
+    pair.should_hold = |action| matches!(action, Action::Raft(Output::Append(_)));
+    pair.advance(1700);
+    let before = pair.leader().raft.status().last.0;
+
+    for id in 0..10 {
+        let (id, data) = (ProposalId(id), vec![1; 600_000]);
+        pair.deliver(0, Event::Propose(Proposal { id, data }));
+    }
+    pair.advance(300);
+
+    assert_eq!(pair.count("SessionsExpired(1)"), 1);
+    assert_eq!(pair.leader().raft.status().last.0, before + 3);
+    pair.release_held();
+    assert_eq!(pair.leader().raft.status().last.0, before + 11);
+}
+
+#[test]
 fn term_bound_proposal_is_rejected_in_other_terms() {
     let mut pair = Pair::elected(0, hold_nothing);
     let now = pair.leader().raft.status().term.0;

@@ -108,8 +108,8 @@ const fn kind_bit(kind: Kind) -> u32 {
 pub(crate) struct Acl(Option<Arc<TokenResolver>>);
 
 impl Acl {
-    /// Creates the ACL subsystem, which is disabled if `settings` is `None`. Also installs the hook that
-    /// authorizes registrations from client agents.
+    /// Creates the ACL subsystem, which is disabled if `settings` is `None`. Also installs the hooks that
+    /// authorize session renewals and registrations from client agents.
     pub(crate) fn new(
         node: &Node,
         agent_tokens: &Arc<lictor_agent::Tokens>,
@@ -139,6 +139,20 @@ impl Acl {
                     .map_err(|error| AgentDenied(error.into_text()))
             }));
         }
+        let weak = resolver.as_ref().map(Arc::downgrade);
+        node.set_renewal_authorizer(Box::new(move |secret, session| {
+            let Some(weak) = &weak else { return Ok(()) };
+            let resolver = weak
+                .upgrade()
+                .ok_or_else(|| "server is shutting down".to_owned())?;
+            let authz = AuthzState::new(&resolver, secret.to_owned().into(), Access::Write);
+            let authz = RequestAuthorizer(Some(authz));
+            let checked = match session {
+                Some(session) => authz.authorize(Resource::Session(&session.node), Access::Write),
+                None => authz.check_token(),
+            };
+            checked.map_err(ApiError::into_text)
+        }));
         Self(resolver)
     }
 
@@ -376,6 +390,14 @@ impl RequestAuthorizer {
     /// Returns the token's secret, or an empty string if the request has no token or ACLs are disabled.
     pub(crate) fn secret(&self) -> &str {
         self.0.as_ref().map_or("", |inner| inner.secret.as_str())
+    }
+
+    /// Records that the leader checks this request's permission on `kind`, and returns the secret to send to
+    /// the leader. Returns `None` if ACLs are disabled.
+    pub(crate) fn delegate_to_leader(&self, kind: Kind) -> Option<&str> {
+        let inner = self.0.as_ref()?;
+        inner.checked_kinds.fetch_or(kind_bit(kind), Ordering::Relaxed);
+        Some(inner.secret.as_str())
     }
 
     /// Returns the token, or `None` if ACLs are disabled or the token does not exist.

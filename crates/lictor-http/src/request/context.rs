@@ -314,6 +314,8 @@ impl RequestContext {
             _ if LOCAL_PATH_PREFIXES
                 .iter()
                 .any(|path| self.route.starts_with(path)) => {}
+            // The leader authorizes a renewal, which must not wait for this server's apply stage.
+            _ if self.route == "/v1/session/renew/" => {}
             (Consistency::Stale, Verb::Get) => {}
             (Consistency::Stale, _) => {
                 self.read_meta = Some(Box::new(self.read_barrier(Consistency::Default).await?));

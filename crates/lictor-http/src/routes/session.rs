@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lictor_node::{Consistency, Topic};
+use lictor_node::{Consistency, ProposeError, Topic};
 use lictor_proto::v1::{SessionBehavior, SessionRow, StringList};
 use lictor_proto::{Command, SessionId, v1};
 use lictor_state::{Outcome, State, WatchScope};
@@ -86,19 +86,20 @@ pub(crate) async fn renew(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     let text = session_param(&ctx)?;
     ctx.check_datacenter()?;
-    ctx.authz().check_token()?;
     let missing = || ApiError::not_found(format!("Session id '{text}' not found"));
-    let id = SessionId::parse(&text).ok_or_else(missing)?;
-    authorize_write(&ctx, id)?;
-    let row = ctx.api.node.renew_session(id).await?.ok_or_else(missing)?;
+    let Some(id) = SessionId::parse(&text) else {
+        ctx.authz().check_token()?;
+        return Err(missing());
+    };
+    let renewed = match ctx.authz().delegate_to_leader(lictor_acl::Resource::Session) {
+        Some(token) => ctx.api.node.renew_session_with_token(token, id).await,
+        None => ctx.api.node.renew_session(id).await,
+    };
+    let row = match renewed {
+        Err(ProposeError::Refused(denial)) => return Err(ApiError::forbidden(denial)),
+        renewed => renewed?.ok_or_else(missing)?,
+    };
     Ok(render_single(Some(&row)))
-}
-
-fn authorize_write(ctx: &RequestContext, id: SessionId) -> Result<(), ApiError> {
-    let view = ctx.api.node.view();
-    view.session(id).map_or(Ok(()), |row| {
-        ctx.authorize(Resource::Session(&row.node), Access::Write)
-    })
 }
 
 /// Handles `GET /v1/session/info/:id`. Responds with a list of zero or one sessions.

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use lictor_core::{ClusterMembership, Event, LeadershipEpoch, WriteSet};
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_raft::{CommittedEntry, ConfChangeAck, Input, LogPosition, Membership, ProposalId};
-use lictor_session::{InitialTimers, SessionManager};
 use lictor_state::{Dirty, Effects, Outcome, State};
 use tokio::sync::oneshot;
 
@@ -61,7 +60,7 @@ pub(crate) enum ApplyWork {
     /// Retain a copy-on-write clone of the state machine in memory, until this lagging follower has fetched
     /// it as the Raft snapshot with this ID.
     PinSnapshot(u64, RaftId),
-    /// Start the expiry timers from the current state, because this server is about to serve as leader.
+    /// Start the leader's timers from the current state, because this server is about to serve as leader.
     ArmTimers(LeadershipEpoch),
     /// Replace the whole state with a Raft snapshot.
     InstallSnapshot {
@@ -310,7 +309,7 @@ impl ApplyWorker {
         let through = self.state.consul_index(applied.0);
         self.replica
             .timers
-            .with(|timers| timers.apply_effects(&self.effects.events, through, self.replica.clock.now()));
+            .apply_effects(&self.effects.events, through, self.replica.clock.now());
         self.lock_queues.waiters.record_grants(&self.effects.events);
         self.effects.events.clear();
         self.replica.advance_read_watermark(applied);
@@ -507,11 +506,10 @@ impl ApplyWorker {
         self.replica.notify(Event::TimersArmed(epoch));
     }
 
-    /// Rebuilds the leader's timers from the current state, after the state was replaced.
+    /// Rebuilds the timers from the current state, after the state was replaced.
     fn rearm_timers(&self) {
-        let new_manager =
-            || SessionManager::new(self.replica.clock.now(), InitialTimers::from_state(&self.state));
-        self.replica.timers.with(|timers| *timers = new_manager());
+        let replica = &self.replica;
+        replica.timers.restart(&self.state, || replica.clock.now());
     }
 
     /// Allows reads again after the state machine that failed the consistency check has been replaced. The

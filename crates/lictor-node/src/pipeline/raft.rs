@@ -26,6 +26,9 @@ use crate::subsystem_wiring::Subsystems;
 const POLL_BATCH_MAX: usize = 2;
 /// A follower appends to its log directly on the Raft thread as long as each write takes at most this long.
 const INLINE_SYNC_MAX: Duration = Duration::from_millis(5);
+/// A server without peers appends to its log on the Raft thread as long as writes take at most this long.
+/// Longer writes would delay expiries, and would look like stalls of the process, which suspend them.
+const INLINE_SOLE_SYNC_MAX: Duration = Duration::from_millis(250);
 /// After a slow log write on the Raft thread, a follower leaves its log writes to the log thread for this
 /// long.
 const SLOW_DISK_BACKOFF: Duration = Duration::from_secs(10);
@@ -271,7 +274,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                         .record_appended(first, last, started);
                 }
                 let work = LogWork::Append(task);
-                if raft.is_only_member() {
+                if raft.is_only_member() && self.server.write_latency() <= INLINE_SOLE_SYNC_MAX {
                     // With no peers waiting for heartbeats, this thread may block on the disk.
                     expect_sent(self.log.run_inline_or_send(work));
                 } else if !raft.status().is_leader && started >= self.inline_sync_from {

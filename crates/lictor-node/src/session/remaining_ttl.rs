@@ -63,20 +63,24 @@ impl Sessions {
             .iter()
             .map(|name| view.fair_lock_holder(name).map(|entry| entry.index));
         let holders: Vec<_> = holders.collect();
+        let lock_delays = self.replica.timers.with_keys(|timers| {
+            let now = self.replica.clock.now();
+            let lock_delay = |key: &Bytes| RemainingTtlMessage {
+                ms: Some(timers.lock_delay_remaining_ms(key, now)).filter(|ms| *ms > 0),
+            };
+            keys.iter().map(lock_delay).collect()
+        });
         self.replica.timers.with(|timers| {
             let times = timers.remaining_ttls(self.replica.clock.now());
             let session = |id: &Bytes| RemainingTtlMessage {
                 ms: SessionId::from_slice(id).and_then(|id| times.session_ms(id)),
-            };
-            let lock_delay = |key: &Bytes| RemainingTtlMessage {
-                ms: times.lock_delay_ms(key),
             };
             let fair_lock = |index: &Option<u64>| RemainingTtlMessage {
                 ms: index.and_then(|index| times.fair_lock_ms(index)),
             };
             RemainingTtlsMessage {
                 sessions: sessions.iter().map(session).collect(),
-                lock_delays: keys.iter().map(lock_delay).collect(),
+                lock_delays,
                 fair_locks: holders.iter().map(fair_lock).collect(),
             }
         })

@@ -4,7 +4,7 @@
 //! carries the leader's applied index, and the follower waits until it has applied that index too. This gives
 //! read-your-writes consistency to clients of the follower.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::ProposeError;
@@ -15,6 +15,7 @@ use lictor_state::{Outcome, TxnError, TxnOutcome};
 use lictor_telemetry::request_trace;
 use prost::Message as _;
 
+use crate::clock::now;
 use crate::transport::rpc_kind;
 use crate::write::Proposer;
 use crate::write::pending_proposals::ResultDetail;
@@ -22,6 +23,9 @@ use crate::write::pending_proposals::ResultDetail;
 /// Maximum size of the transaction results that the leader returns to a follower. It is below the size limit
 /// of an RPC response.
 const RESULTS_MAX_BYTES: usize = 15 * 1024 * 1024;
+/// Maximum time that a follower waits for its own apply stage after a lock queue command. The entry's TTL is
+/// running on the leader, and a longer wait would delay the client's next renewal or the report of the waiter.
+const LOCK_QUEUE_CATCH_UP_MAX: Duration = Duration::from_millis(250);
 
 impl Proposer {
     /// Forwards a command to the leader. [`ProposeError::NoLeader`] means that the command had no effect and
@@ -42,6 +46,10 @@ impl Proposer {
         request_trace::add(request_trace::Stage::Forward, from.elapsed());
         let (applied, written, outcome) = decode_write_reply(response?)?;
         request_trace::record_write(written.0);
+        let deadline = match outcome {
+            Outcome::Queue(_) => deadline.min(now() + LOCK_QUEUE_CATCH_UP_MAX),
+            _ => deadline,
+        };
         // The write has succeeded even if this server does not catch up before the deadline.
         let _ = self.replica.catch_up_to_committed(applied, deadline).await;
         Ok(outcome)

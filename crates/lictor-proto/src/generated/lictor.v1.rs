@@ -1539,15 +1539,23 @@ pub struct ApplyFailure {
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
 }
+/// Renews a session on the leader.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewRequest {
+    /// The session ID, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub session: ::prost::bytes::Bytes,
+    /// The secret of the ACL token that the leader must authorize. Unset if ACLs are disabled on the sender.
+    #[prost(string, optional, tag = "2")]
+    pub token: ::core::option::Option<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewReply {
     #[prost(enumeration = "RenewOutcome", tag = "1")]
     pub outcome: i32,
-    #[prost(uint64, tag = "2")]
-    pub applied: u64,
-    /// The term of the entry at the applied index; 0 if not reported.
-    #[prost(uint64, tag = "3")]
-    pub applied_term: u64,
+    /// The renewed session, which the sender may not have applied yet.
+    #[prost(message, optional, tag = "5")]
+    pub session: ::core::option::Option<SessionRow>,
     /// Set if the server is the leader but refused to renew the session.
     #[prost(message, optional, tag = "4")]
     pub refusal: ::core::option::Option<Refusal>,

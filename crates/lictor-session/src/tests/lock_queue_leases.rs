@@ -32,7 +32,7 @@ fn next_lease(lease: &QueueLease) -> QueueLease {
 }
 
 fn poll_evictions(manager: &mut SessionManager, now: u64) -> Vec<QueueEntryRef> {
-    manager.expired_queue_entries(at(now), BATCH, |_| false)
+    manager.expired_queue_entries(at(now), at(now), BATCH, |_| false)
 }
 
 /// Polls every 100 ms, as the real caller does. Returns the index and time of each eviction.
@@ -45,6 +45,20 @@ fn run(manager: &mut SessionManager, from: u64, to: u64) -> Vec<(u64, u64)> {
         }
     }
     seen
+}
+
+#[test]
+fn entry_is_not_evicted_before_the_horizon_reaches_its_deadline() {
+    let mut manager = leader();
+    manager.on_queue_lease(&lease(1, 1_000, true), at(0));
+
+    let counts = [900, 1_000].map(|due_by| {
+        manager
+            .expired_queue_entries(at(1_200), at(due_by), BATCH, |_| false)
+            .len()
+    });
+
+    assert_eq!(counts, [0, 1]);
 }
 
 #[test]
@@ -77,7 +91,7 @@ fn waiter_outlives_its_ttl_while_a_client_is_reported() {
     manager.on_queue_lease(&lease(2, 1_000, false), at(0));
     for now in (0..5_000).step_by(300) {
         manager.renew_waiters([1], at(now));
-        let evicted = manager.expired_queue_entries(at(now), BATCH, |index| index == 2);
+        let evicted = manager.expired_queue_entries(at(now), at(now), BATCH, |index| index == 2);
         assert_eq!(evicted, []);
     }
 
@@ -85,11 +99,11 @@ fn waiter_outlives_its_ttl_while_a_client_is_reported() {
     // ms. Waiter 2 has a local client and stays.
     for now in (5_000..5_800).step_by(100) {
         assert_eq!(
-            manager.expired_queue_entries(at(now), BATCH, |index| index == 2),
+            manager.expired_queue_entries(at(now), at(now), BATCH, |index| index == 2),
             []
         );
     }
-    let evicted = manager.expired_queue_entries(at(5_800), BATCH, |index| index == 2);
+    let evicted = manager.expired_queue_entries(at(5_800), at(5_800), BATCH, |index| index == 2);
 
     assert!(evicted.iter().map(|evicted| evicted.index).eq([1]));
 }
