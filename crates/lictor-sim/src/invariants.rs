@@ -2,6 +2,7 @@
 //! first violation.
 
 mod acl;
+mod lifetimes;
 pub mod linearizability;
 mod lock_queues;
 mod locks;
@@ -9,6 +10,7 @@ mod raft;
 mod reference_model;
 
 pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
+pub use lifetimes::{ExpiryChecker, RenewalChecker, Timer, TimerKind};
 pub use lock_queues::QueueChecker;
 pub use locks::LockChecker;
 pub use raft::RaftChecker;

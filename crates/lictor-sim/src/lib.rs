@@ -6,7 +6,7 @@
 //! ```text
 //! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, with simulated threads and a simulated disk
 //!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way)
-//!                    ├─ faults: power loss, kills, pauses, slow disks, clock drift, lost machines
+//!                    ├─ faults: power loss, kills, pauses, slow disks, stalled apply, clock drift, lost machines
 //!                    ├─ clients: registers, counters, transfers, locks, fair locks, key TTLs, blocking queries
 //!                    └─ checkers: after every step, and over all histories at the end
 //! ```
@@ -18,7 +18,8 @@
 //! * States are equal at equal indexes, and indexes never decrease.
 //! * A lock has at most one live holder and is not acquired during its lock-delay.
 //! * Lock queues are served in log order and cannot be bypassed.
-//! * No session, lease or key expires early.
+//! * No session, lease or key expires early, and no session expires while it is renewed in time.
+//! * A healthy leader ends unrenewed sessions, lock-delays and key TTLs on time.
 //! * The total of the bank accounts is constant.
 //! * A blocking query is woken when its result changes.
 //!

@@ -112,6 +112,12 @@ pub struct RunStats {
     pub requests_completed: u64,
     /// Number of process crashes.
     pub crashes: u64,
+    /// Number of times that an apply thread was stalled.
+    pub apply_stalls: u64,
+    /// Number of periods in which all disks were slow.
+    pub slow_disk_periods: u64,
+    /// Number of session renewals that reached a leader with a valid lease.
+    pub renewals_at_leader: u64,
     /// Number of servers that were lost and replaced.
     pub replaced: u64,
     /// Number of servers restored from a stale disk image.
@@ -145,6 +151,9 @@ impl RunStats {
         self.entries += other.entries;
         self.requests_completed += other.requests_completed;
         self.crashes += other.crashes;
+        self.apply_stalls += other.apply_stalls;
+        self.slow_disk_periods += other.slow_disk_periods;
+        self.renewals_at_leader += other.renewals_at_leader;
         self.replaced += other.replaced;
         self.restored += other.restored;
         self.version_changes += other.version_changes;
@@ -209,6 +218,8 @@ pub(crate) struct SimServer {
     /// The time until which the disk is slow. Until then, each disk sync takes `slow_sync`.
     pub(crate) slow_until: Micros,
     pub(crate) slow_sync: Micros,
+    /// The time until which the apply thread makes no progress.
+    pub(crate) apply_stalled_until: Micros,
 }
 
 struct Backup {
@@ -306,6 +317,7 @@ impl SimServer {
             deferred: Vec::new(),
             slow_until: 0,
             slow_sync: 0,
+            apply_stalled_until: 0,
         }
     }
 
@@ -386,9 +398,13 @@ impl SimServer {
             ServerEvent::RaftStep => {
                 process.next_step_at = NEVER;
                 let is_disk_fast = context.now >= self.slow_until && context.random.below(3) > 0;
-                process.sim_node.step(context.random.below(3) == 0, is_disk_fast);
+                let is_apply_busy = context.now < self.apply_stalled_until || context.random.below(3) == 0;
+                process.sim_node.step(is_apply_busy, is_disk_fast);
             }
             ServerEvent::LogWritten => process.sim_node.finish_log_write(),
+            ServerEvent::Applied if context.now < self.apply_stalled_until => {
+                context.schedule(ServerEvent::Applied, self.apply_stalled_until - context.now);
+            }
             ServerEvent::Applied => process.sim_node.finish_apply(),
             ServerEvent::Checkpoint => {
                 let pause = 200_000 + context.random.below(1_500_000);
@@ -636,6 +652,11 @@ impl SimServer {
 impl Process {
     pub(crate) fn node(&self) -> &Node {
         self.sim_node.node()
+    }
+
+    /// Runs a task in this process until it completes or the process ends.
+    pub(crate) fn spawn(&mut self, task: futures_util::future::BoxFuture<'static, ()>) {
+        self.tasks.add(task);
     }
 
     /// Submits a join request for `server` to this leader. If it fails, the simulated operator retries later.

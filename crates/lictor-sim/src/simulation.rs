@@ -1,7 +1,9 @@
 //! The event loop of one simulation run. The seed determines every event, and all time is virtual.
 
 mod faults;
+mod lifetimes;
 mod recovery;
+mod stalls;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -23,6 +25,7 @@ use crate::network::Network;
 use crate::request::{PeerMessage, Reply};
 use crate::server::{Micros, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};
 use faults::Operator;
+use lifetimes::Lifetimes;
 
 const SECOND: Micros = 1_000_000;
 /// Time after which a client gives up on a request.
@@ -83,6 +86,8 @@ enum Event {
         leader: u64,
         voter: u64,
     },
+    Stall,
+    Lifetimes,
     Operate,
     Heal,
     CheckRecovery,
@@ -110,6 +115,7 @@ pub(crate) struct World {
     queues: QueueChecker,
     stats: RunStats,
     operator: Operator,
+    lifetimes: Lifetimes,
     /// Clients send no requests before this time.
     quiet_until: Micros,
     /// The time at which all faults end.
@@ -194,6 +200,7 @@ impl World {
             queues: QueueChecker::default(),
             stats: RunStats::default(),
             operator: Operator::default(),
+            lifetimes: Lifetimes::default(),
             quiet_until: 0,
             heals_at: (5 + random.below(10)) * SECOND,
             healed: false,
@@ -211,6 +218,9 @@ impl World {
             world.schedule(at, Event::Client(client));
         }
         world.schedule(2 * SECOND, Event::Fault);
+        let first_stall = 2 * SECOND + world.random.below(6 * SECOND);
+        world.schedule(first_stall, Event::Stall);
+        world.schedule(SECOND, Event::Lifetimes);
         world.schedule(SECOND, Event::Operate);
         world.schedule(world.heals_at, Event::Heal);
         world
@@ -302,6 +312,11 @@ impl World {
                 Ok(())
             }
             Event::RestartPartitioned { leader, voter } => self.restart_partitioned(leader, voter),
+            Event::Stall => {
+                self.stall();
+                Ok(())
+            }
+            Event::Lifetimes => self.step_lifetimes(),
             Event::Operate => self.operate(),
             Event::Heal => {
                 self.heal();

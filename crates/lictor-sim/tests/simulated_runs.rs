@@ -30,6 +30,9 @@ fn invariants_hold_under_faults() {
         && stats.sessions_expired > RUNS / 2
         && stats.locks_acquired > RUNS
         && stats.crashes > RUNS
+        && stats.apply_stalls > RUNS / 4
+        && stats.slow_disk_periods > RUNS / 10
+        && stats.renewals_at_leader > 5 * RUNS
         && stats.replaced > RUNS / 8
         && stats.restored > 0
         && stats.blocking_queries > 5 * RUNS

@@ -10,7 +10,7 @@ use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
 use lictor_state::{Effect, Effects, State, snapshot};
 
-use super::{AclChecker, CheckResult, InvariantViolation, ensure};
+use super::{AclChecker, CheckResult, InvariantViolation, RenewalChecker, ensure};
 use crate::server::SimContext;
 
 /// Interval, in Raft log indexes, at which the servers' states are compared with the reference state.
@@ -25,6 +25,7 @@ pub struct ReferenceModel {
     /// Past reference states, by log index.
     states: BTreeMap<LogIndex, State>,
     pub(crate) acl: AclChecker,
+    pub(crate) renewals: RenewalChecker,
 }
 
 impl Default for ReferenceModel {
@@ -35,6 +36,7 @@ impl Default for ReferenceModel {
             state,
             states: BTreeMap::new(),
             acl: AclChecker::default(),
+            renewals: RenewalChecker::default(),
         }
     }
 }
@@ -97,6 +99,9 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
             context.stats.tokens_reaped += u64::from(matches!(row, Some(acl_delete::Row::Token(_))));
         }
         expires_keys = matches!(command, Command::KvExpire(_));
+        if matches!(command, Command::Restore(_)) {
+            model.renewals.on_restore();
+        }
         model.acl.on_command(&command, context.now * 1000)?;
         model.state.apply(index, term, &command, &mut effects);
         acquired = was_free.filter(|key| !is_free(&model.state, key));
@@ -129,6 +134,7 @@ fn check_lock_effects(
             Effect::SessionRemoved { id } => {
                 context.stats.sessions_expired += u64::from(!context.locks.is_destroy_requested(*id));
                 context.locks.on_session_removed(*id, now)?;
+                context.model.renewals.on_session_removed(*id, now)?;
             }
             Effect::LockDelaySet { key, delay_ms, .. } => context.locks.on_lock_delay(key, *delay_ms, now),
             _ => {}

@@ -19,7 +19,7 @@ pub(super) struct Operator {
 }
 
 impl World {
-    fn pick(&mut self) -> u64 {
+    pub(super) fn pick(&mut self) -> u64 {
         let at = self.random.below(self.servers.len() as u64);
         let id = self.servers.keys().nth(usize::try_from(at).unwrap_or(0));
         id.copied().unwrap_or(0)
@@ -298,7 +298,7 @@ impl World {
         Ok(())
     }
 
-    fn with_process(&mut self, id: u64, action: impl FnOnce(&mut Process)) -> CheckResult {
+    pub(super) fn with_process(&mut self, id: u64, action: impl FnOnce(&mut Process)) -> CheckResult {
         self.with_server(id, |server, context| {
             if let Some(process) = server.process.as_mut().filter(|_| !server.paused) {
                 action(process);
