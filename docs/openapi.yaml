@@ -513,6 +513,7 @@ paths:
       summary: Destroy a session
       description: |
         Releases or deletes the keys that the session holds, according to its `Behavior`, and starts their lock-delay.
+        More than 4,096 locks are released in several steps, and the server responds after the last one.
         Requires `session:write` on the session's node. Destroying a session that does not exist also succeeds.
       parameters:
         - $ref: "#/components/parameters/sessionId"

@@ -7,7 +7,7 @@
 //! Lock order: `registrations` (held across disk writes), then `local` (held only for in-memory lookups and
 //! updates).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -33,6 +33,7 @@ use crate::local_state::{
 };
 use crate::service_definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
+    check_copy_limit,
 };
 use crate::state_files::{Store, StoredCheck};
 use crate::tokens::{Secret, TokenKind, TokenMap, Tokens};
@@ -299,11 +300,20 @@ impl Agent {
             checks
                 .iter()
                 .try_for_each(|check| local.check_script_policy(check, Source::Api))?;
-            let mut removed = Vec::new();
-            if replace_checks && let Some(existing) = local.services().get(&service.id) {
-                let named = |id: &&String| checks.iter().any(|check| check.id == **id);
-                removed.extend(existing.checks.iter().filter(|id| !named(id)).cloned());
-            }
+            let named: BTreeSet<&String> = checks.iter().map(|check| &check.id).collect();
+            let existing = local
+                .services()
+                .get(&service.id)
+                .into_iter()
+                .flat_map(|existing| &existing.checks);
+            let unnamed = existing.filter(|id| !named.contains(id));
+            let (removed, kept): (Vec<String>, _) = if replace_checks {
+                (unnamed.cloned().collect(), 0)
+            } else {
+                (Vec::new(), unnamed.count())
+            };
+            // Check the final size first, so that a rejected registration changes nothing.
+            check_copy_limit(&service.id, &service.name, &service.tags, named.len() + kept)?;
             for id in &removed {
                 local.remove_check(id)?;
             }
@@ -783,19 +793,18 @@ fn put_definitions(
 /// the IDs of the removed checks.
 fn remove_stale_definitions(local: &mut LocalState, definitions: &Definitions) -> Vec<String> {
     let from_config = |source: Source| source == Source::Config;
+    let service_ids: BTreeSet<&String> = definitions.services.iter().map(|service| &service.id).collect();
+    let check_ids: BTreeSet<&String> = definitions.all_checks().map(|check| &check.id).collect();
     let services: Vec<String> = local
         .services()
         .iter()
-        .filter(|(id, service)| {
-            from_config(service.source) && !definitions.services.iter().any(|s| s.id == **id)
-        })
+        .filter(|(id, service)| from_config(service.source) && !service_ids.contains(id))
         .map(|(id, _)| id.clone())
         .collect();
-    let defined = |id: &str| definitions.all_checks().any(|check| check.id == id);
     let mut checks: Vec<String> = local
         .checks()
         .iter()
-        .filter(|(id, check)| from_config(check.source) && !defined(id))
+        .filter(|(id, check)| from_config(check.source) && !check_ids.contains(id))
         .map(|(id, _)| id.clone())
         .collect();
     for check in &checks {

@@ -4,12 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use lictor_proto::Command;
+use lictor_proto::limits::ENTRY_MAX_BYTES;
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::State;
+use prost::Message as _;
 
 use crate::local_state::LocalState;
 use crate::service_definition::Health;
 use crate::sync_queue::PendingSync;
+
+/// Maximum size of the checks in one command. The rest of the Raft log entry is left for the node and the
+/// service.
+const CHECKS_MAX_BYTES: usize = ENTRY_MAX_BYTES / 2;
 
 /// The catalog entries that an agent registers for itself, as opposed to those that clients register with it.
 #[derive(Debug, Clone)]
@@ -145,13 +151,13 @@ impl DesiredState {
                 changed_service(service, state)
             };
             if service.is_some() || !checks.is_empty() {
-                commands.push(register(&self_entries.node, service, checks));
+                commands.extend(register_in_chunks(&self_entries.node, service.as_ref(), checks));
             }
         }
         commands.extend(
             by_service
                 .into_values()
-                .map(|checks| register(&self_entries.node, None, checks)),
+                .flat_map(|checks| register_in_chunks(&self_entries.node, None, checks)),
         );
         commands
     }
@@ -216,6 +222,25 @@ pub(crate) fn self_registration(self_entries: &SelfEntries, state: &State) -> Ve
         }));
     }
     commands.extend(services.map(|service| register(&self_entries.node, Some(service), Vec::new())));
+    commands
+}
+
+/// Returns one or more commands that register `checks`, each small enough for a Raft log entry. Every command
+/// includes the service, so that their order does not matter.
+fn register_in_chunks(node: &NodeRow, service: Option<&ServiceRow>, checks: Vec<CheckRow>) -> Vec<Command> {
+    let (mut commands, mut chunk, mut chunk_bytes) = (Vec::new(), Vec::new(), 0);
+    for mut check in checks {
+        // The state machine copies the tags from the service.
+        check.service_tags = Vec::new();
+        let check_bytes = check.encoded_len();
+        if chunk_bytes + check_bytes > CHECKS_MAX_BYTES && !chunk.is_empty() {
+            commands.push(register(node, service.cloned(), std::mem::take(&mut chunk)));
+            chunk_bytes = 0;
+        }
+        chunk_bytes += check_bytes;
+        chunk.push(check);
+    }
+    commands.push(register(node, service.cloned(), chunk));
     commands
 }
 

@@ -42,6 +42,8 @@ pub use connect_ca::CertificateAuthority;
 pub use content_hash::content_hash;
 pub use local_state::{LocalError, ScriptPolicy};
 pub use probe::http::{FetchError, HttpResponse, InvalidCaPem, fetch, validate_ca_pem};
-pub use service_definition::{CheckDefinition, CheckKind, DefinitionError, Health, ServiceDefinition};
+pub use service_definition::{
+    CheckDefinition, CheckKind, DefinitionError, Health, InvalidDefinition, ServiceDefinition,
+};
 pub use tokens::{Secret, TokenKind, TokenMap, Tokens};
 pub use user_events::{Event, Events};

@@ -17,8 +17,11 @@ use std::time::{Duration, Instant};
 
 use lictor_proto::go_compat::quote;
 use lictor_proto::v1::{CheckRow, ServiceRow};
+use lictor_state::CopyLimitExceeded;
 
-use crate::service_definition::{CheckDefinition, CheckKind, Health, ServiceDefinition, nanos};
+use crate::service_definition::{
+    CheckDefinition, CheckKind, Health, ServiceDefinition, check_copy_limit, nanos,
+};
 use crate::sync_queue::SyncQueue;
 use crate::tokens::Secret;
 
@@ -59,6 +62,9 @@ pub enum LocalError {
     /// The agent has reached its limit of services or checks.
     #[error("too many services and checks on this agent")]
     Full,
+    /// A service would have too many checks for the size of its ID, name and tags.
+    #[error(transparent)]
+    TooLarge(#[from] CopyLimitExceeded),
 }
 
 /// Maximum number of services, and separately of checks, on one agent.
@@ -238,7 +244,8 @@ impl LocalState {
     ///
     /// # Errors
     ///
-    /// Returns [`LocalError::Full`] if the service limit has been reached.
+    /// Returns [`LocalError::Full`] if the service limit has been reached, or [`LocalError::TooLarge`] if the
+    /// definition is too large for the service's existing checks.
     pub(crate) fn put_service(
         &mut self,
         definition: &ServiceDefinition,
@@ -248,6 +255,8 @@ impl LocalState {
             return Err(LocalError::Full);
         }
         let id = definition.id.clone();
+        let check_count = self.services.get(&id).map_or(0, |existing| existing.checks.len());
+        check_copy_limit(&id, &definition.name, &definition.tags, check_count)?;
         let row = Arc::new(definition.to_row(&self.node));
         let existing = self.services.remove(&id);
         let has_changed = existing.as_ref().is_none_or(|existing| existing.row != row);
@@ -295,7 +304,8 @@ impl LocalState {
     /// # Errors
     ///
     /// Returns [`LocalError::NoSuchService`] if the check's service is not registered, [`LocalError::Full`]
-    /// if the check limit has been reached, or an error from [`Self::check_script_policy`].
+    /// or [`LocalError::TooLarge`] if the agent or the service cannot have another check, or an error from
+    /// [`Self::check_script_policy`].
     pub(crate) fn put_check(
         &mut self,
         definition: CheckDefinition,
@@ -313,6 +323,11 @@ impl LocalState {
                     .ok_or_else(|| LocalError::NoSuchService(id.to_owned()))?,
             ),
         };
+        if let Some(LocalService { row, checks, .. }) = service
+            && !checks.contains(&definition.id)
+        {
+            check_copy_limit(&row.id, &row.service, &row.tags, checks.len() + 1)?;
+        }
         if self.checks.len() >= ENTRIES_MAX && !self.checks.contains_key(&definition.id) {
             return Err(LocalError::Full);
         }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lictor_proto::limits::COPIED_BYTES_MAX;
 use lictor_proto::v1::{CheckRow, ServiceAddress, ServiceRow};
+use lictor_state::{CopyLimitExceeded, bytes_copied_per_check};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -66,6 +68,22 @@ pub enum InvalidDefinition {
     /// The service mesh settings are invalid. Holds one message per violation.
     #[error("Validation failed: {}", format_error_list(.0))]
     Mesh(Vec<String>),
+    /// The service has too many checks for the size of its ID, name and tags.
+    #[error(transparent)]
+    TooLarge(#[from] CopyLimitExceeded),
+}
+
+/// Checks the total size of the copies that a service's checks keep of its ID, name and tags.
+pub(crate) fn check_copy_limit(
+    id: &str,
+    name: &str,
+    tags: &[String],
+    checks: usize,
+) -> Result<(), CopyLimitExceeded> {
+    let bytes = (id.len() + bytes_copied_per_check(name, tags)).saturating_mul(checks);
+    (bytes <= COPIED_BYTES_MAX)
+        .then_some(())
+        .ok_or(CopyLimitExceeded::SERVICE_CHECKS)
 }
 
 /// Formats several errors as a bulleted list, as Consul does.
@@ -381,6 +399,7 @@ impl ServiceDefinition {
             _ => {}
         }
         validate_meta(&self.meta).map_err(InvalidDefinition::Meta)?;
+        check_copy_limit(&self.id, &self.name, &self.tags, self.checks.len())?;
         let several = self.checks.len() > 1;
         for (at, check) in self.checks.iter_mut().enumerate() {
             check.validate()?;

@@ -167,6 +167,7 @@ fn table_name(table: Table) -> &'static str {
         Table::Kv => "KVS",
         Table::KvTomb | Table::KvTree => "Tombstone",
         Table::Session => "Session",
+        Table::InvalidatedSession => "InvalidatedSession",
         Table::LockDelay => "LockDelay",
         Table::Node => "Node",
         Table::Service => "Service",

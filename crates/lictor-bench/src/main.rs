@@ -25,6 +25,7 @@ mod report;
 mod scenario_runner;
 mod scenarios;
 mod server_process;
+mod session_destroy;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -66,6 +67,9 @@ struct Options {
     /// Number of load generator threads
     #[arg(long, default_value_t = 1)]
     threads: usize,
+    /// Number of locks held by the session that the destroy-* scenarios destroy
+    #[arg(long, default_value_t = 500_000)]
+    locks: usize,
     /// Run only the scenarios whose ID starts with this prefix; may be repeated
     #[arg(long)]
     only: Vec<String>,
@@ -120,6 +124,7 @@ fn run(options: Options) -> Result<()> {
             threads: options.threads,
             window: Some(window),
         },
+        locks: options.locks,
         only: options.only,
         results: BTreeMap::new(),
     };

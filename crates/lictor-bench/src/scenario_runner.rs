@@ -54,6 +54,8 @@ pub(crate) struct Bench {
     pub(crate) dir: PathBuf,
     pub(crate) rounds: usize,
     pub(crate) load_options: LoadOptions,
+    /// Number of locks held by the session that [`Phase::SessionDestroy`] destroys.
+    pub(crate) locks: usize,
     /// ID prefixes of the scenarios to measure. If empty, all scenarios are measured.
     pub(crate) only: Vec<String>,
     pub(crate) results: BTreeMap<(&'static str, Product), Vec<Sample>>,
@@ -75,6 +77,7 @@ impl Bench {
                 Self::run_watch_phase as fn(&mut Self, &Binary) -> Result<()>,
             ),
             (Phase::Million, Self::run_million_phase),
+            (Phase::SessionDestroy, Self::run_session_destroy_phase),
             (Phase::Startup, Self::run_startup_phase),
             (Phase::Services, Self::run_services_phase),
             (Phase::Acl, Self::run_acl_phase),

@@ -17,6 +17,8 @@ pub(crate) enum Phase {
     Watch,
     /// Scenarios on one million keys. Each measurement round starts new servers.
     Million,
+    /// Scenarios that destroy a session with very many locks. Each measurement round starts new servers.
+    SessionDestroy,
     /// Scenarios that start a server with no data. Each measurement round starts new servers.
     Startup,
     /// Scenarios on 10,000 services with 20,000 health checks. Each measurement round starts new servers.
@@ -249,6 +251,18 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "1 M keys: kill -9 to first consistent read",
         Phase::Million,
         &[(Time, fraction(17.0, 10.0))],
+    ),
+    scenario(
+        "destroy-renew",
+        "slowest unrelated renewal while a session with 500,000 locks is destroyed",
+        Phase::SessionDestroy,
+        &[(Time, fraction(100.0, 30.0))],
+    ),
+    scenario(
+        "destroy-write",
+        "slowest unrelated write while a session with 500,000 locks is destroyed",
+        Phase::SessionDestroy,
+        &[(Time, fraction(10.0, 4.0))],
     ),
     scenario(
         "empty-memory",

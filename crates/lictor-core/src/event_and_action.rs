@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proto::{LogIndex, RaftId, Term};
+use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition, Membership, Output, Proposal, ProposalId, ReadId};
 use lictor_session::SessionManager;
 
@@ -129,6 +129,10 @@ pub struct StepContext<'a> {
     /// Returns whether this server has an open HTTP request waiting on the lock queue entry with the given
     /// index.
     pub has_local_waiter: &'a dyn Fn(u64) -> bool,
+    /// Returns whether to propose a `Cleanup` command; see [`lictor_state::State::needs_cleanup`].
+    pub needs_cleanup: &'a dyn Fn() -> bool,
+    /// Calls [`lictor_state::State::estimate_cleanup_rows`] on the published state.
+    pub estimate_cleanup_rows: &'a dyn Fn(&Command) -> usize,
 }
 
 /// Identifies one period of leadership of this server. It is a local counter, not the Raft term. Results of

@@ -1,5 +1,6 @@
 //! The expiry timers for sessions, lock-delays, keys with a TTL, tombstones and lock queue entries.
 
+use lictor_proto::limits::CLEANUP_ROWS_MAX;
 use lictor_proto::v1::{
     EvictQueueEntries, KvExpire, LockDelayExpire, ReapFairLocks, ReapTombstones, SessionDestroy,
 };
@@ -162,13 +163,16 @@ fn take_due(
     evict_by: MonoTime,
     context: StepContext<'_>,
 ) -> Vec<Command> {
-    let expired = manager
-        .expired_sessions(now, EXPIRIES_MAX)
-        .into_iter()
-        .map(|id| id.0.to_vec().into());
-    let mut due: Vec<_> = expired
-        .map(|id| Command::SessionDestroy(SessionDestroy { id, author: None }))
-        .collect();
+    let (mut due, mut rows) = (Vec::new(), 0);
+    while due.len() < EXPIRIES_MAX
+        && rows < CLEANUP_ROWS_MAX
+        && let Some(id) = manager.expired_sessions(now, 1).pop()
+    {
+        let id = id.0.to_vec().into();
+        let destroy = Command::SessionDestroy(SessionDestroy { id, author: None });
+        rows += (context.estimate_cleanup_rows)(&destroy);
+        due.push(destroy);
+    }
     let entries = manager.expired_queue_entries(now, evict_by, QUEUE_DROPS_MAX, context.has_local_waiter);
     if !entries.is_empty() {
         due.push(Command::EvictQueueEntries(EvictQueueEntries { entries }));

@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proto::v1::SnapshotDescriptor;
+use lictor_proto::limits::CLEANUP_ROWS_MAX;
+use lictor_proto::v1::{Cleanup, SnapshotDescriptor};
 use lictor_proto::{Command, LogIndex, MonoTime, RaftId};
 use lictor_raft::{
     Core, Input, LogReader, Output, Proposal, ProposalId, ReadId, RejectReason, RoleChange, Status,
@@ -98,12 +99,28 @@ struct LeaderState {
     /// Last log index and size in bytes of each unapplied batch of the leader's own proposals, such as
     /// expiries.
     internal_batches: VecDeque<(LogIndex, usize)>,
+    /// Last log index and estimated number of affected rows of each unapplied batch of expiries or cleanup.
+    /// No further batch is proposed while they add up to [`CLEANUP_ROWS_MAX`], because client writes wait
+    /// behind them.
+    cleanup_batches: VecDeque<(LogIndex, usize)>,
     apply_horizon: ApplyHorizon,
     autopilot: Autopilot,
     /// Time of the next autopilot run, and the log index that must be applied before it. `None` while a run
     /// is in progress.
     next_autopilot_run: Option<(Duration, LogIndex)>,
     next_deadline: Option<Duration>,
+}
+
+impl LeaderState {
+    /// Forgets the batches up to the `applied` index, and returns whether the leader may propose another.
+    fn has_capacity(&mut self, applied: LogIndex) -> bool {
+        let unapplied = |batches: &mut VecDeque<(LogIndex, usize)>| {
+            batches.retain(|(last, _)| *last > applied);
+            batches.iter().map(|(_, size)| size).sum::<usize>()
+        };
+        unapplied(&mut self.internal_batches) < INTERNAL_BYTES_MAX
+            && unapplied(&mut self.cleanup_batches) < CLEANUP_ROWS_MAX
+    }
 }
 
 impl<R: LogReader> Server<R> {
@@ -445,22 +462,18 @@ impl<R: LogReader> Server<R> {
             leader_state.autopilot.record_run(self.now);
             self.actions.push(Action::CollectHealth(self.epoch));
         }
-        leader_state.internal_batches.retain(|(last, _)| *last > applied);
-        let has_capacity = leader_state
-            .internal_batches
-            .iter()
-            .map(|(_, bytes)| bytes)
-            .sum::<usize>()
-            < INTERNAL_BYTES_MAX;
+        let has_capacity = leader_state.has_capacity(applied);
         // An eviction must not overtake a fair lock's renewal that waits for the apply stage or for the disk.
         let horizon = leader_state.apply_horizon.update(commit, applied, millis);
         let waiting_since = self.window.waiting_since().map(MonoTime::from_elapsed);
         let evict_by = waiting_since.map_or(horizon, |since| since.min(horizon));
-        let (due, next) = self
+        let (mut due, next) = self
             .timers
             .due(millis, evict_by, is_verified && has_capacity, context);
+        let needs_cleanup = has_capacity && (context.needs_cleanup)();
+        due.extend((needs_cleanup && is_verified).then_some(Command::Cleanup(Cleanup {})));
         let next = next.map(|next| Duration::from_millis(next.0));
-        let is_due = next.is_some_and(|next| next <= self.now);
+        let is_due = needs_cleanup || next.is_some_and(|next| next <= self.now);
         // Do not spin on a deadline that has already passed: work that is blocked on ReadIndex or on the
         // apply stage resumes when their events arrive.
         let later = |at: Duration| {
@@ -490,7 +503,13 @@ impl<R: LogReader> Server<R> {
                 allow_lease: false,
             });
         }
+        let rows = due.iter().map(context.estimate_cleanup_rows).sum();
         self.propose_internal(due);
+        if rows > 0 {
+            self.leader_state
+                .cleanup_batches
+                .push_back((self.raft.status().last, rows));
+        }
     }
 
     /// Proposes the command that an ACL check found to be due, if it can succeed.

@@ -377,6 +377,12 @@ impl Node {
         self.subsystems().sessions.set_authorizer(authorizer);
     }
 
+    /// Waits until all locks of a destroyed session are released, which takes several Raft log entries if
+    /// there are many. Returns `false` if the release stalls, for example because there is no leader.
+    pub async fn wait_for_lock_release(&self, id: SessionId) -> bool {
+        self.subsystems().sessions.wait_for_lock_release(id).await
+    }
+
     /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
     /// by the leader. Only the first `TTL_QUERY_MAX` are looked up. Returns `None` if the leader runs an
     /// older build without this RPC.

@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lictor_core::ProposeError;
 use lictor_proto::v1::{RenewReply, RenewRequest, SessionRow};
-use lictor_proto::{RaftId, SessionId, v1};
+use lictor_proto::{LogIndex, RaftId, SessionId, v1};
 use lictor_session::RenewOutcome;
 use lictor_state::WatchScope;
 use lictor_watch::Topic;
@@ -131,6 +131,28 @@ impl Sessions {
             waiter.changed().await;
         }
         Ok(())
+    }
+
+    /// Waits until this server has applied the release of all locks of a destroyed session. Returns `false` if
+    /// it applies no entry for [`RPC_HOLD_TIMEOUT`].
+    pub(crate) async fn wait_for_lock_release(&self, id: SessionId) -> bool {
+        loop {
+            let next = {
+                let view = self.replica.view();
+                // A lagging follower may not have applied the session's destruction yet.
+                if view.session(id).is_none() && !view.is_releasing_locks(id) {
+                    return true;
+                }
+                LogIndex(view.applied().0.0 + 1)
+            };
+            if !self
+                .replica
+                .catch_up(next, Instant::now() + RPC_HOLD_TIMEOUT)
+                .await
+            {
+                return false;
+            }
+        }
     }
 
     /// Forwards a session renewal to the leader.

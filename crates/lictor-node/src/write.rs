@@ -10,13 +10,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lictor_core::{Event, ProposeError};
-use lictor_proto::limits::SESSION_TTL_MIN;
+use lictor_proto::limits::{CLEANUP_ROW_BYTES, CLEANUP_ROWS_MAX, SESSION_TTL_MIN};
 use lictor_proto::v1::{KvLock, SessionCreate, SessionTtlMinSet};
 use lictor_proto::{Command, RaftId, SessionId, Term};
 use lictor_raft::{Proposal, ProposalId};
-use lictor_state::{KvRow, KvWriteDetails, Outcome, RefusalReason};
+use lictor_state::{KvWriteDetails, Outcome, RefusalReason};
 use lictor_telemetry::request_trace;
 use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::published_state::Replica;
 use crate::read::Reads;
@@ -35,6 +36,8 @@ pub(crate) struct Proposer {
     /// Locally configured minimum session TTL. The effective value is the leader's, which is replicated in
     /// the state.
     session_ttl_min: Mutex<Duration>,
+    /// Limits the work of the unapplied client commands, in the units of [`CLEANUP_ROWS_MAX`].
+    work_permits: Semaphore,
 }
 
 impl Proposer {
@@ -46,6 +49,7 @@ impl Proposer {
             pending: PendingProposals::new(),
             quota: StateQuota::default(),
             session_ttl_min: Mutex::new(SESSION_TTL_MIN),
+            work_permits: Semaphore::new(CLEANUP_ROWS_MAX),
         })
     }
 
@@ -125,6 +129,7 @@ impl Proposer {
         {
             return rejection;
         }
+        let _work = self.reserve_work(&command).await?;
         let _reservation = self.quota.admit(&self.replica.view(), &command)?;
         let data = command.to_entry_bytes();
         if !Command::fits_in_entry(data.len()) {
@@ -134,6 +139,23 @@ impl Proposer {
             Event::Propose(Proposal { id, data })
         })
         .await
+    }
+
+    /// Waits until the work that `command` causes beyond its own size fits in the limit: the locks that it
+    /// releases by invalidating sessions, and the bytes that it copies between rows. Otherwise a write could
+    /// wait behind any number of such commands. A command without such work does not wait.
+    async fn reserve_work(&self, command: &Command) -> Result<Option<SemaphorePermit<'_>>, ProposeError> {
+        let rows = {
+            let view = self.replica.view();
+            let copied_bytes = view
+                .check_copy_limit(command)
+                .map_err(|error| ProposeError::Refused(error.to_string()))?;
+            (view.estimate_cleanup_rows(command) + copied_bytes / CLEANUP_ROW_BYTES).min(CLEANUP_ROWS_MAX)
+        };
+        Ok(match u32::try_from(rows) {
+            Ok(rows @ 1..) => self.work_permits.acquire_many(rows).await.ok(),
+            _ => None,
+        })
     }
 
     /// Checks a command against the active lock-delays, and returns the rejection if one applies. Otherwise
@@ -209,7 +231,7 @@ impl Proposer {
     /// entry or an fsync.
     fn is_held_by_another(&self, lock: &KvLock) -> bool {
         let view = self.replica.view();
-        let holder = view.kv_get(&lock.key).and_then(KvRow::session);
+        let holder = view.kv_get(&lock.key).and_then(|row| view.lock_holder(row));
         let session_exists = || SessionId::parse(&lock.session).is_some_and(|id| view.session(id).is_some());
         // An unknown session must produce an error instead of a plain failure, so leave that case to the
         // apply stage.

@@ -196,6 +196,7 @@ impl Command {
             Self::AclDelete(_) => 81,
             Self::AclBootstrap(_) => 82,
             Self::Adopt(_) => 90,
+            Self::Cleanup(_) => 95,
         }
     }
 }

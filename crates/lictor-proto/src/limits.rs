@@ -16,6 +16,17 @@ pub const TXN_RESULT_ROWS_MAX: usize = 256 * 1024;
 pub const TXN_RESULT_BYTES_MAX: usize = 512 * 1024 * 1024;
 /// Maximum size of an encoded command, in bytes.
 pub const ENTRY_MAX_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of bytes that one command may copy from some rows into others, such as a service's tags
+/// into each of its checks. Without a limit, this cost would be the product of two sizes that the client
+/// chooses. The state machine enforces it too, so it must be the same on all servers.
+pub const COPIED_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Maximum number of locks of invalidated sessions that one Raft log entry releases, and of tombstones that
+/// it removes. `Cleanup` entries handle the rest, so that other writes are applied in between. It must be the
+/// same on all servers.
+pub const CLEANUP_ROWS_MAX: usize = 4096;
+/// A row counts against [`CLEANUP_ROWS_MAX`] once, and once more for each multiple of this many bytes in its
+/// key and value, because releasing a lock copies them.
+pub const CLEANUP_ROW_BYTES: usize = 4096;
 /// Default minimum TTL of a session (Consul: `session_ttl_min`).
 pub const SESSION_TTL_MIN: Duration = Duration::from_secs(10);
 /// Maximum TTL of a session.

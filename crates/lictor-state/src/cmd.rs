@@ -2,6 +2,7 @@
 
 mod acl;
 mod catalog;
+mod cleanup;
 mod cluster_migration;
 mod fair_lock;
 mod key_ttl;
@@ -15,6 +16,7 @@ mod txn;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use lictor_proto::limits::CLEANUP_ROWS_MAX;
 use lictor_proto::{Command, LogIndex};
 
 use crate::composite_key::fold_name;
@@ -38,6 +40,13 @@ pub(crate) struct Apply<'a> {
     /// Keys whose locks may have been released. At the end of the command, each lock is granted to its next
     /// waiter.
     released_keys: BTreeSet<Bytes>,
+    /// The lowercase names of the nodes with a change that affects all their services. The services are marked
+    /// as changed at the end of the command, once per node.
+    nodes_with_dirty_services: BTreeSet<String>,
+    /// The keys of service instances to mark as changed at the end of the command, once per instance.
+    dirty_instances: BTreeSet<Vec<u8>>,
+    /// How many more locks of invalidated sessions and tombstones this command may remove.
+    cleanup_budget: usize,
 }
 
 /// The lengths of the lists in [`Effects`] before a command ran. A rollback truncates the lists to these
@@ -58,6 +67,9 @@ impl<'a> Apply<'a> {
             author: None,
             dirty_rows: BTreeSet::new(),
             released_keys: BTreeSet::new(),
+            nodes_with_dirty_services: BTreeSet::new(),
+            dirty_instances: BTreeSet::new(),
+            cleanup_budget: CLEANUP_ROWS_MAX,
         }
     }
 
@@ -66,7 +78,11 @@ impl<'a> Apply<'a> {
         reason = "one arm per command, in a single exhaustive match"
     )]
     pub(crate) fn run(mut self, command: &Command) -> Outcome {
+        if let Err(error) = self.state.check_copy_limit(command) {
+            return Outcome::Failed(ApplyError::Other(error.to_string()));
+        }
         self.author = command.author().map(Author::from_proto);
+        self.release_command_key(command);
         let result = match command {
             Command::KvSet(set) => Ok(self.kv_set(&set.key, &set.value, set.flags, set.cas)),
             Command::KvDelete(delete) => Ok(self.kv_delete(&delete.key, delete.cas)),
@@ -93,6 +109,10 @@ impl<'a> Apply<'a> {
             Command::SessionDestroy(destroy) => Ok(self.session_destroy(&destroy.id)),
             Command::SessionTtlMinSet(set) => {
                 self.state.session_ttl_min_ms = set.ms;
+                Ok(true)
+            }
+            Command::Cleanup(_) => {
+                self.cleanup();
                 Ok(true)
             }
             Command::ReapTombstones(reap) => {
@@ -178,6 +198,8 @@ impl<'a> Apply<'a> {
         self.effects.writes.truncate(savepoint.writes);
         self.dirty_rows.clear();
         self.released_keys.clear();
+        self.nodes_with_dirty_services.clear();
+        self.dirty_instances.clear();
     }
 
     /// Records a row to be written to the on-disk checkpoint of the state.
@@ -214,6 +236,18 @@ impl<'a> Apply<'a> {
     fn finish(&mut self) {
         for key in std::mem::take(&mut self.released_keys) {
             self.grant_next(&key);
+        }
+        for node in std::mem::take(&mut self.nodes_with_dirty_services) {
+            for service in self.state.catalog.services_of_node(&node) {
+                self.dirty_rows
+                    .insert((WatchScope::Service, fold_name(&service.service)));
+            }
+        }
+        for key in std::mem::take(&mut self.dirty_instances) {
+            if let Some(service) = self.state.catalog.services.get(&key) {
+                self.dirty_rows
+                    .insert((WatchScope::Service, fold_name(&service.service)));
+            }
         }
         for (scope, key) in std::mem::take(&mut self.dirty_rows) {
             match scope {

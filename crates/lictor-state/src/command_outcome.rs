@@ -14,7 +14,8 @@ use crate::{KvRow, KvWriteDetails, QueueLease, QueueOutcome, Table, TableRow};
 #[derive(Debug, Clone)]
 pub enum Outcome {
     /// `true` if the command succeeded or had nothing to do. `false` if it was refused because of a
-    /// check-and-set mismatch, another lock holder or a lock-delay.
+    /// check-and-set mismatch, another lock holder or a lock-delay, or if it destroyed a session whose locks
+    /// are still being released.
     Bool(bool),
     /// The results or errors of a transaction.
     Txn(TxnOutcome),

@@ -10,6 +10,9 @@ pub fn fold_name(name: &str) -> Bytes {
     Bytes::from(name.to_lowercase().into_bytes())
 }
 
+/// The bytes that terminate a name in a composite key.
+const NAME_END: [u8; 2] = [0, 1];
+
 /// A composite table key, built by appending its parts.
 ///
 /// Catalog names are converted to lowercase. Each name is terminated by `00 01`, and a `00` inside it is
@@ -28,6 +31,13 @@ impl Key {
     pub(crate) fn exact(name: &[u8]) -> Self {
         let mut key = Self(Vec::with_capacity(name.len() + 2));
         key.push_name(name);
+        key
+    }
+
+    /// Returns the common prefix of all keys that start with a case-sensitive name that starts with `prefix`.
+    pub(crate) fn exact_prefix(prefix: &[u8]) -> Self {
+        let mut key = Self::exact(prefix);
+        key.0.truncate(key.0.len() - NAME_END.len());
         key
     }
 
@@ -64,7 +74,7 @@ impl Key {
                 self.0.push(0xff);
             }
         }
-        self.0.extend_from_slice(&[0, 1]);
+        self.0.extend_from_slice(&NAME_END);
     }
 
     pub(crate) fn and_bytes(mut self, bytes: &[u8]) -> Self {

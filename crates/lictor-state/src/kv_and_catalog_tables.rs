@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use lictor_proto::SessionId;
 use lictor_proto::v1::{
-    CheckRow, KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow, ServiceRow, SessionRow,
-    TableIndexes,
+    CheckRow, InvalidatedSessionRow, KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow,
+    ServiceRow, SessionRow, TableIndexes,
 };
 
 use crate::btree::{Row, Tree};
@@ -16,6 +16,9 @@ use crate::schema::{
     CHECKS_BY_SERVICE, NODES_BY_ID, QUERIES_BY_NAME, QUERIES_BY_SESSION, SERVICES_BY_NAME, SESSIONS_BY_CHECK,
     SESSIONS_BY_NODE,
 };
+
+/// The check status that invalidates dependent sessions.
+pub(crate) const CRITICAL: &str = "critical";
 
 /// The KV table and its auxiliary tables.
 #[derive(Clone, Debug, Default)]
@@ -30,6 +33,8 @@ pub(crate) struct KvTables {
     pub(crate) reap_index: Tree<IndexedKey>,
     /// The secondary index of locked keys, keyed by (session, key).
     pub(crate) held: Tree<IndexedKey>,
+    /// The invalidated sessions that may still appear in `held`.
+    pub(crate) invalidated_sessions: IndexedTable<InvalidatedSessionRow>,
     pub(crate) lock_delays: IndexedTable<LockDelayRow>,
     pub(crate) ttls: IndexedTable<KvTtlRow>,
     /// The waiters in all KV lock queues.
@@ -44,7 +49,16 @@ impl IndexedTable<SessionRow> {
 
     /// Returns the IDs of the sessions that depend on a check.
     pub(crate) fn ids_by_check(&self, node: &str, check: &str) -> Vec<SessionId> {
-        ids(self.scan_index(SESSIONS_BY_CHECK, Key::name(node).and_name(check)))
+        ids(self.by_check(node, check))
+    }
+
+    /// Returns the sessions that depend on a check.
+    pub(crate) fn by_check<'a>(
+        &'a self,
+        node: &str,
+        check: &str,
+    ) -> impl Iterator<Item = &'a Arc<SessionRow>> + use<'a> {
+        self.scan_index(SESSIONS_BY_CHECK, Key::name(node).and_name(check))
     }
 }
 

@@ -37,6 +37,7 @@
 mod acl;
 mod btree;
 mod cmd;
+mod command_cost;
 mod command_outcome;
 mod composite_key;
 mod indexed_table;
@@ -54,6 +55,7 @@ pub mod snapshot;
 mod state_hash;
 
 pub use btree::prefix_end;
+pub use command_cost::{CopyLimitExceeded, bytes_copied_per_check};
 pub use command_outcome::{
     ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
 };
@@ -327,6 +329,20 @@ impl State {
             .iter()
             .map(|entry| &entry.key()[size_of::<SessionId>()..]);
         keys.filter_map(|key| self.kv.rows.get(key))
+    }
+
+    /// Returns the session that holds the lock on `row`. Unlike [`KvRow::session`], this ignores an
+    /// invalidated session whose locks are still being released.
+    pub fn lock_holder<'a>(&self, row: &'a KvRow) -> Option<&'a str> {
+        row.session().filter(|session| {
+            self.kv.invalidated_sessions.is_empty()
+                || !SessionId::parse(session).is_some_and(|id| self.is_releasing_locks(id))
+        })
+    }
+
+    /// Returns whether the session has been invalidated and its locks are still being released.
+    pub fn is_releasing_locks(&self, id: SessionId) -> bool {
+        self.kv.invalidated_sessions.get(&id.0).is_some()
     }
 
     /// Returns the active lock-delays, ordered by key.

@@ -82,7 +82,7 @@ impl IndexedTable<LockWaiterRow> {
 
     /// Returns the keys under `prefix` that have waiters, once per waiter.
     pub(crate) fn keys_under(&self, prefix: &[u8]) -> Vec<Bytes> {
-        let rows = self.iter().filter(|row| row.key.starts_with(prefix));
+        let rows = self.scan_prefix(Key::exact_prefix(prefix));
         rows.map(|row| row.key.clone()).collect()
     }
 }

@@ -66,6 +66,13 @@ impl Author {
         }
     }
 
+    pub(crate) fn to_proto(self) -> v1::Author {
+        v1::Author {
+            accessor: self.accessor.to_vec().into(),
+            at_ms: self.at_ms,
+        }
+    }
+
     pub(crate) fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..16].copy_from_slice(&self.accessor);

@@ -60,6 +60,7 @@ pub enum CodecError {
 pub(crate) trait Stored: Sized {
     fn key_bytes(&self) -> Bytes;
     fn value_bytes(&self) -> Vec<u8>;
+    fn value_len(&self) -> usize;
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError>;
 }
 
@@ -70,6 +71,10 @@ impl<T: Keyed> Stored for Arc<T> {
 
     fn value_bytes(&self) -> Vec<u8> {
         self.encode_to_vec()
+    }
+
+    fn value_len(&self) -> usize {
+        self.encoded_len()
     }
 
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
@@ -90,6 +95,10 @@ impl Stored for IndexedKey {
         self.index().to_be_bytes().to_vec()
     }
 
+    fn value_len(&self) -> usize {
+        size_of::<u64>()
+    }
+
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
         let index = value
             .try_into()
@@ -107,6 +116,10 @@ impl Stored for KvRow {
         let mut bytes = Vec::with_capacity(encoded_kv_len(self));
         encode_kv(self, &mut bytes);
         bytes
+    }
+
+    fn value_len(&self) -> usize {
+        encoded_kv_len(self)
     }
 
     fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {

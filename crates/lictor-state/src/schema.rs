@@ -9,7 +9,8 @@ use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::v1::{
     AclAuthMethodRow, AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTokenRow, CheckRow, FairLockEntryRow,
-    KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow, ServiceRow, SessionRow,
+    InvalidatedSessionRow, KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow, ServiceRow,
+    SessionRow,
 };
 
 use crate::composite_key::{Key, fold_name, queue_entry_key};
@@ -107,6 +108,13 @@ macro_rules! tables {
                 }
             }
 
+            /// Returns the length of [`Self::value_bytes`] without encoding the row.
+            pub fn value_len(&self) -> usize {
+                match self {
+                    $(Self::$table(row) => row.value_len(),)+
+                }
+            }
+
             /// Decodes a stored row.
             ///
             /// # Errors
@@ -180,6 +188,8 @@ tables! {
     AclAuthMethod(Arc<AclAuthMethodRow>): 83, "acl_auth_method", 4, acl.methods;
     /// ACL binding rules, keyed by ID.
     AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", 4, acl.bindings;
+    /// Invalidated sessions that still have locks to release, keyed by ID.
+    InvalidatedSession(Arc<InvalidatedSessionRow>): 90, "invalidated_session", 5, kv.invalidated_sessions;
 }
 
 /// The position of each secondary index within its table. See [`Keyed::index_keys`].
@@ -226,6 +236,17 @@ impl Keyed for SessionRow {
     fn item_count(&self) -> usize {
         crate::kv_and_catalog_tables::bound_checks(self).count()
     }
+}
+
+impl Keyed for InvalidatedSessionRow {
+    type Indexes = NoIndexes<Self>;
+    const KEY_BYTES: Option<usize> = Some(ID_BYTES);
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.id)
+    }
+
+    fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}
 }
 
 impl Keyed for LockDelayRow {

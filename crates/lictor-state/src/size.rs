@@ -57,6 +57,7 @@ impl State {
             kv.prefix_tombstones.size_bytes(),
             kv.reap_index.size_bytes(),
             kv.held.size_bytes(),
+            kv.invalidated_sessions.size_bytes(),
             kv.lock_delays.size_bytes(),
             kv.ttls.size_bytes(),
             kv.lock_waiters.size_bytes(),
@@ -114,7 +115,7 @@ impl State {
                 let checks = register
                     .checks
                     .iter()
-                    .map(|check| catalog.checks.growth(Some(check)));
+                    .map(|check| self.check_growth(check, register.service.as_ref()));
                 let node = catalog.nodes.growth(register.node.as_ref());
                 checks
                     .chain([node, catalog.services.growth(register.service.as_ref())])
@@ -140,6 +141,7 @@ impl State {
             | Command::ReapTombstones(_)
             | Command::LockDelayExpire(_)
             | Command::Deregister(_)
+            | Command::Cleanup(_)
             | Command::Restore(_)
             | Command::ComputeStateHash(_)
             | Command::PreparedQueryDelete(_)
@@ -173,6 +175,24 @@ impl State {
         }
     }
 
+    /// Includes the name and tags that the check copies from its service, which is either stored already or
+    /// `registered` by the same command.
+    fn check_growth(&self, check: &v1::CheckRow, registered: Option<&v1::ServiceRow>) -> Growth {
+        let stored = || {
+            self.service(&check.node, &check.service_id)
+                .map(|service| &**service)
+        };
+        let mut row = check.clone();
+        if let Some(service) = registered
+            .filter(|service| service.id == check.service_id)
+            .or_else(stored)
+        {
+            row.service_name.clone_from(&service.service);
+            row.service_tags.clone_from(&service.tags);
+        }
+        self.catalog.checks.growth(Some(&row))
+    }
+
     fn txn_op_growth(&self, op: &txn_op::Op) -> Growth {
         let writes = |verb| matches!(verb, CatalogVerb::Set | CatalogVerb::Cas);
         match op {
@@ -183,7 +203,9 @@ impl State {
             },
             txn_op::Op::Node(op) if writes(op.verb()) => self.catalog.nodes.growth(op.node.as_ref()),
             txn_op::Op::Service(op) if writes(op.verb()) => self.catalog.services.growth(op.service.as_ref()),
-            txn_op::Op::Check(op) if writes(op.verb()) => self.catalog.checks.growth(op.check.as_ref()),
+            txn_op::Op::Check(op) if writes(op.verb()) => {
+                op.check.iter().map(|check| self.check_growth(check, None)).sum()
+            }
             _ => Growth::default(),
         }
     }

@@ -34,9 +34,9 @@ use crate::{LoadError, Table};
 /// The newest snapshot format that this build reads and writes.
 ///
 /// Older formats can also be read. Format 2 added fair locks, prepared queries and key TTLs, format 3 added
-/// KV lock queues, and format 4 added ACLs. A state machine without ACL objects is written as format 3, so
-/// that builds without ACL support can read it.
-pub const FORMAT: u32 = 4;
+/// KV lock queues, format 4 added ACLs, and format 5 added invalidated sessions. A state machine with neither
+/// is written as format 3.
+pub const FORMAT: u32 = 5;
 /// The snapshot format of builds that predate cluster versions (and count as version 0).
 pub(crate) const BASELINE_FORMAT: u32 = 3;
 

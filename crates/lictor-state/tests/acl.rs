@@ -110,7 +110,7 @@ fn snapshot_without_acls_uses_the_older_format() {
         .read(&mut &written[..])
         .unwrap();
 
-    assert_eq!(written[16], 4);
+    assert_eq!(written[16], 5);
     assert!(received.state.acl_token_by_secret("s").is_some());
     let row = Some(acl_delete::Row::Token(Bytes::from(vec![1; 16])));
     assert_eq!(

@@ -16,6 +16,7 @@ mod failover;
 mod fair_locks;
 mod fault_injection_shim;
 mod keyring;
+mod large_sessions;
 mod lock_queues;
 mod membership;
 mod metrics;

@@ -11,6 +11,7 @@ mod backups;
 mod blocking_queries;
 mod cli;
 mod client_isolation;
+mod command_costs;
 mod commands;
 mod config;
 mod config_reload;

@@ -212,6 +212,27 @@ fn one_check_change_produces_one_command() {
 }
 
 #[test]
+fn checks_are_split_into_commands_that_fit_in_an_entry() {
+    let check = CheckRow {
+        output: "o".repeat(OUTPUT_MAX_BYTES),
+        ..CheckRow::default()
+    };
+
+    let commands = register_in_chunks(&self_entries().node, None, vec![check; 1500]);
+
+    let count = |command: &Command| match command {
+        Command::Register(register) => register.checks.len(),
+        _ => 0,
+    };
+    assert_eq!(commands.iter().map(count).sum::<usize>(), 1500);
+    assert!(
+        commands
+            .into_iter()
+            .all(|command| Command::fits_in_entry(command.to_entry_bytes().len()))
+    );
+}
+
+#[test]
 fn local_removals_are_deregistered_by_id() {
     let mut catalog = Catalog::default();
     let mut local = local();

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use lictor_acl::Template;
-use lictor_proto::Sha256;
-use lictor_proto::v1::{AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow};
-use lictor_state::{IndexedKey, KvRow, State, TableRow};
+use lictor_proto::v1::{AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTemplate, AclTokenRow, Cleanup};
+use lictor_proto::{Command, Sha256};
+use lictor_state::{Effects, IndexedKey, KvRow, State, TableRow};
 
 use super::field_mapping::FieldValue;
 use super::{
@@ -39,8 +39,19 @@ impl ConsulExport {
     ///
     /// Returns an error if the size does not fit in an `i64`.
     pub fn new(contents: SnapshotContents) -> io::Result<Self> {
+        // Consul would never release the remaining locks of an invalidated session, so release them now.
+        let mut state = contents.state;
+        let (index, term) = state.applied();
+        while state.needs_cleanup() {
+            state.apply(
+                index,
+                term,
+                &Command::Cleanup(Cleanup {}),
+                &mut Effects::default(),
+            );
+        }
         let mut export = Self {
-            state: contents.state,
+            state,
             meta: SnapshotMetadata {
                 version: CONSUL_VERSION,
                 ..contents.meta

@@ -15,6 +15,8 @@ struct Pair {
     servers: [(Server<MemReader>, MemWriter); 2],
     now: Duration,
     is_disk_full: bool,
+    needs_cleanup: bool,
+    locks_per_session: usize,
     /// State from which the leader builds its expiry timers. No log entries are applied to it.
     state: State,
     should_hold: fn(&Action) -> bool,
@@ -86,6 +88,8 @@ impl Pair {
             servers,
             now,
             is_disk_full: false,
+            needs_cleanup: false,
+            locks_per_session: 0,
             state,
             should_hold,
             held: Vec::new(),
@@ -115,6 +119,11 @@ impl Pair {
                 now: self.now,
                 is_disk_full: server_index == 0 && self.is_disk_full,
                 has_local_waiter: &|_| false,
+                needs_cleanup: &|| self.needs_cleanup,
+                estimate_cleanup_rows: &|command| match command {
+                    Command::SessionDestroy(_) => self.locks_per_session,
+                    other => self.state.estimate_cleanup_rows(other),
+                },
             };
             let mut actions = Vec::new();
             self.servers[server_index].0.step([event], context, &mut actions);
@@ -313,6 +322,39 @@ fn expiry_overtakes_client_proposals_that_wait_for_a_slow_disk() {
     assert_eq!(pair.leader().raft.status().last.0, before + 3);
     pair.release_held();
     assert_eq!(pair.leader().raft.status().last.0, before + 11);
+}
+
+#[test]
+fn mass_expiry_is_paced_by_the_locks_to_release() {
+    let mut pair = Pair::elected(100, hold_nothing);
+    pair.should_hold = hold_apply;
+    pair.locks_per_session = CLEANUP_ROWS_MAX / 4;
+
+    pair.advance(3000);
+    assert_eq!(
+        (pair.count("SessionsExpired"), pair.count("SessionsExpired(4)")),
+        (1, 1)
+    );
+    pair.release_held();
+
+    assert_eq!(pair.count("SessionsExpired(4)"), 25);
+}
+
+#[test]
+fn one_cleanup_entry_is_in_flight_at_a_time() {
+    let mut pair = Pair::elected(0, hold_nothing);
+    pair.should_hold = hold_apply;
+    pair.needs_cleanup = true;
+
+    for proposed in 1..=3 {
+        pair.advance(200);
+        assert_eq!(
+            (pair.count("Proposed"), pair.count("Proposed(1)")),
+            (proposed, proposed)
+        );
+        let index = pair.leader().raft.status().last;
+        pair.deliver(0, Input::Applied { index, conf: None }.into());
+    }
 }
 
 #[test]

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use lictor_auth::{LoginError, TokenError};
 use lictor_filter::FilterError;
 use lictor_node::{ProposeError, ReadError, TooManyWaiters};
-use lictor_state::ApplyError;
+use lictor_state::{ApplyError, CopyLimitExceeded};
 
 use crate::response::reply::{QueryHeaders, Reply};
 
@@ -128,6 +128,12 @@ impl From<TooManyWaiters> for ApiError {
 impl From<ApplyError> for ApiError {
     fn from(error: ApplyError) -> Self {
         Self::internal(error.to_string())
+    }
+}
+
+impl From<CopyLimitExceeded> for ApiError {
+    fn from(error: CopyLimitExceeded) -> Self {
+        Self::too_large(error.to_string())
     }
 }
 

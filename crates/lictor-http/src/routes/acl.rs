@@ -1,6 +1,7 @@
 //! Handlers for `/v1/acl`: tokens, policies, roles, auth methods and binding rules. As in Consul, all of them
 //! respond with 401 while ACLs are disabled.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -296,7 +297,7 @@ fn resolve<'a>(
     by_id: impl Fn(&[u8]) -> Option<Bytes>,
     by_name: impl Fn(&str) -> Option<&'a Bytes>,
 ) -> Result<Vec<Bytes>, ApiError> {
-    let mut ids: Vec<Bytes> = Vec::new();
+    let (mut ids, mut seen) = (Vec::new(), BTreeSet::new());
     for (id, name) in links {
         let found = if id.is_empty() {
             by_name(name)
@@ -308,7 +309,7 @@ fn resolve<'a>(
             found.ok_or_else(|| format!("with ID {id:?}"))
         };
         let id = found.map_err(|which| ApiError::internal(format!("No such ACL {kind} {which}")))?;
-        if !ids.contains(&id) {
+        if seen.insert(id.clone()) {
             ids.push(id);
         }
     }

@@ -24,7 +24,7 @@ pub(crate) use services::{
 pub(crate) use token::set as set_token;
 
 use hyper::StatusCode;
-use lictor_agent::{DefinitionError, Error, LocalError, Secret};
+use lictor_agent::{DefinitionError, Error, InvalidDefinition, LocalError, Secret};
 
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -40,6 +40,7 @@ impl From<LocalError> for ApiError {
             LocalError::UnknownCheck(_) | LocalError::UnknownService(_) | LocalError::NoSuchService(_) => {
                 StatusCode::NOT_FOUND
             }
+            LocalError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             LocalError::Full => StatusCode::TOO_MANY_REQUESTS,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
@@ -61,7 +62,10 @@ impl From<Error> for ApiError {
 
 impl From<DefinitionError> for ApiError {
     fn from(error: DefinitionError) -> Self {
-        Self::bad_request(error.to_string())
+        match error {
+            DefinitionError::Invalid(InvalidDefinition::TooLarge(error)) => error.into(),
+            _ => Self::bad_request(error.to_string()),
+        }
     }
 }
 

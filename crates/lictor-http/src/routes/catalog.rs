@@ -361,6 +361,7 @@ fn authorize_deregister(ctx: &RequestContext, target: &Deregister) -> Result<(),
 }
 
 async fn apply(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError> {
+    ctx.api.node.view().check_copy_limit(&command)?;
     match ctx.api.node.propose(command).await? {
         Outcome::Failed(error) => Err(error.into()),
         _ => Ok(Reply::bool(true)),

@@ -51,7 +51,8 @@ pub(crate) async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     Ok(Reply::json(&serde_json::json!({ "ID": id.to_string() })))
 }
 
-/// Handles `PUT /v1/session/destroy/:id`. Responds with `true` even if the session does not exist.
+/// Handles `PUT /v1/session/destroy/:id`. Responds with `true` once all locks of the session are released,
+/// and also if the session does not exist.
 pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = session_param(&ctx)?;
@@ -77,7 +78,12 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
         id: bytes::Bytes::copy_from_slice(&id.0),
         author: None,
     });
-    apply(&ctx, ctx.with_author(command)).await?;
+    let are_locks_released = apply(&ctx, ctx.with_author(command)).await?;
+    if !are_locks_released && !ctx.api.node.wait_for_lock_release(id).await {
+        return Err(ApiError::internal(
+            "session was destroyed, but timed out waiting for the release of its locks; retry to wait again",
+        ));
+    }
     Ok(Reply::bool(true))
 }
 
@@ -219,10 +225,12 @@ fn session_param(ctx: &RequestContext) -> Result<String, ApiError> {
     }
 }
 
-async fn apply(ctx: &RequestContext, command: Command) -> Result<(), ApiError> {
+/// Proposes a command. Returns `false` only if it destroyed a session whose locks are still being released.
+async fn apply(ctx: &RequestContext, command: Command) -> Result<bool, ApiError> {
+    ctx.api.node.view().check_copy_limit(&command)?;
     match ctx.api.node.propose(command).await? {
         Outcome::Failed(error) => Err(ApiError::internal(format!("apply failed: {error}"))),
-        _ => Ok(()),
+        outcome => Ok(!matches!(outcome, Outcome::Bool(false))),
     }
 }
 

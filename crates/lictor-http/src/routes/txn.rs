@@ -107,12 +107,9 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
         }
         return Ok(write_reply(failed_outcome(request.errors)));
     }
-    match ctx
-        .api
-        .node
-        .propose(ctx.with_author(Command::Txn(request.txn)))
-        .await
-    {
+    let command = ctx.with_author(Command::Txn(request.txn));
+    ctx.api.node.view().check_copy_limit(&command)?;
+    match ctx.api.node.propose(command).await {
         Ok(Outcome::Txn(mut outcome)) => {
             filter(ctx, &mut outcome.results);
             Ok(write_reply(outcome))

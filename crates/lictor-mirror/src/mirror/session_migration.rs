@@ -75,8 +75,15 @@ impl Mirror {
                 json!({"Key": self.target.full_key(name), "Session": session, "LockIndex": index})
             })
             .collect();
-        for locks in locks.chunks(BATCH_MAX_ROWS) {
-            self.send_adopt_request(json!({"Locks": locks})).await?;
+        let mut batches: Vec<&[Value]> = locks.chunks(BATCH_MAX_ROWS).collect();
+        while let Some(batch) = batches.pop() {
+            match self.send_adopt_request(json!({"Locks": batch})).await {
+                // The target rejects a batch whose keys have too much data in total, so retry it in halves.
+                Err(StepError::Permanent(_)) if batch.len() > 1 => {
+                    batches.extend(batch.chunks(batch.len().div_ceil(2)))
+                }
+                result => result?,
+            }
         }
         Ok(())
     }

@@ -262,7 +262,7 @@ impl LockAttempt {
     /// acquired the lock.
     fn outcome_after_removal(&self, session: &str, state: &State) -> Result<Outcome, ProposeError> {
         let row = state.kv_get(&self.name);
-        let held_row = row.filter(|row| row.session() == Some(session));
+        let held_row = row.filter(|row| state.lock_holder(row) == Some(session));
         if let Some(row) = held_row {
             // Acquiring a lock that the session already holds succeeds.
             return Ok(Outcome::Explained(KvWriteDetails {

@@ -10,7 +10,7 @@
 //!
 //! Lock order: the session manager in `Timers`, then [`LocalWaiters`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -240,6 +240,7 @@ impl LocalWaiters {
     /// Records that the leader has accepted a report about waiting lock requests. `removing` lists the lock
     /// queue entries that the leader is evicting.
     pub(crate) fn record_report_ack(&self, report: &WaiterReport, removing: &[u64]) {
+        let removing: BTreeSet<u64> = removing.iter().copied().collect();
         for (index, joined) in report.abandoned.iter().zip(&report.abandoned_request_counts) {
             self.record_ack(*index, *joined, removing.contains(index));
         }

@@ -107,7 +107,7 @@ pub(super) fn weight(write: &RowWrite) -> usize {
     const ROW_OVERHEAD_BYTES: usize = 64;
     match write {
         RowWrite::Put(TableRow::Kv(row)) => ROW_OVERHEAD_BYTES + row.key().len() + row.value().len(),
-        RowWrite::Put(_) => 2 * ROW_OVERHEAD_BYTES,
+        RowWrite::Put(row) => 2 * ROW_OVERHEAD_BYTES + row.value_len(),
         RowWrite::Delete(_, key) | RowWrite::DeletePrefix(_, key) => ROW_OVERHEAD_BYTES + key.len(),
     }
 }

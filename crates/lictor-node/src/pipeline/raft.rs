@@ -41,6 +41,9 @@ const INLINE_APPLY_MAX: usize = 16;
 /// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
 /// microseconds, so this many do not delay Raft messages.
 const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
+/// Size of the checkpoint thread's backlog at which the leader pauses `Cleanup` entries. They produce rows
+/// faster than the checkpoint is written, and a full backlog would block the apply stage and with it all writes.
+const CLEANUP_BACKLOG_BYTES_MAX: usize = super::checkpoint::BACKLOG_BYTES / 2;
 
 pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
     pub(crate) subsystems: Arc<Subsystems>,
@@ -134,6 +137,11 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             now: subsystems.replica.clock.elapsed(),
             is_disk_full: subsystems.replica.raft_status.is_disk_full(),
             has_local_waiter: &|index| subsystems.lock_queues.waiters.has_waiter(index),
+            needs_cleanup: &|| {
+                subsystems.replica.view().needs_cleanup()
+                    && self.checkpoint.depth().1 < CLEANUP_BACKLOG_BYTES_MAX
+            },
+            estimate_cleanup_rows: &|command| subsystems.replica.view().estimate_cleanup_rows(command),
         };
         let mut actions = std::mem::take(&mut self.actions);
         self.server.step(events.drain(..), context, &mut actions);

@@ -28,4 +28,5 @@
     (81, "acl_delete"),
     (82, "acl_bootstrap"),
     (90, "adopt"),
+    (95, "cleanup"),
 ]

@@ -14,7 +14,7 @@ pub struct Entry {
     /// The lowest cluster version that supports this entry, plus 1.
     #[prost(uint32, tag = "3")]
     pub required_version: u32,
-    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90")]
+    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95")]
     pub command: ::core::option::Option<entry::Command>,
 }
 /// Nested message and enum types in `Entry`.
@@ -79,6 +79,8 @@ pub mod entry {
         AclBootstrap(super::AclBootstrap),
         #[prost(message, tag = "90")]
         Adopt(super::Adopt),
+        #[prost(message, tag = "95")]
+        Cleanup(super::Cleanup),
     }
 }
 /// Makes every server hash its state as of this Raft log entry, so that the hashes can be compared to detect
@@ -357,6 +359,11 @@ pub struct SessionDestroy {
     #[prost(message, optional, tag = "2")]
     pub author: ::core::option::Option<Author>,
 }
+/// Continues the work that was too large for an earlier entry: releasing the locks of invalidated sessions, and
+/// removing reaped tombstones. Has no effect if no such work remains.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Cleanup {
+}
 /// Removes all tombstones up to and including this index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReapTombstones {
@@ -593,6 +600,21 @@ pub struct SessionRow {
     /// If true, the session expires after one TTL without a renewal, instead of Consul's two TTLs.
     #[prost(bool, tag = "50")]
     pub ttl_exact: bool,
+}
+/// An invalidated session that still has locks to release.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InvalidatedSessionRow {
+    /// The session ID (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub id: ::prost::bytes::Bytes,
+    /// The effective lock-delay; 0 if there is none.
+    #[prost(uint64, tag = "2")]
+    pub lock_delay_ms: u64,
+    #[prost(enumeration = "SessionBehavior", tag = "3")]
+    pub behavior: i32,
+    /// The ACL token and time of the command that invalidated the session, to record on the released keys.
+    #[prost(message, optional, tag = "4")]
+    pub author: ::core::option::Option<Author>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionServiceCheck {

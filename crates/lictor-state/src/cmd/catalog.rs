@@ -6,8 +6,8 @@ use bytes::Bytes;
 use lictor_proto::v1::{self, CheckRow, NodeRow, ServiceRow};
 
 use super::Apply;
-use super::session::CRITICAL;
 use crate::composite_key::Key;
+use crate::kv_and_catalog_tables::CRITICAL;
 use crate::row::IndexedKey;
 use crate::{ApplyError, Table, TableRow, WatchScope};
 
@@ -263,17 +263,15 @@ impl Apply<'_> {
             self.mark_name_dirty(WatchScope::Service, &row.service_name);
             // The service may have been renamed since the check was written.
             let service = self.state.catalog.service(&row.node, &row.service_id);
-            if let Some(renamed) = service.filter(|found| found.service != row.service_name).cloned() {
-                self.mark_name_dirty(WatchScope::Service, &renamed.service);
+            if service.is_some_and(|found| found.service != row.service_name) {
+                let key = Key::name(&row.node).and_name(&row.service_id);
+                self.dirty_instances.insert(key.into_bytes());
             }
         }
     }
 
     fn mark_node_services_dirty(&mut self, node: &str) {
-        let services: Vec<_> = self.state.catalog.services_of_node(node).cloned().collect();
-        for service in services {
-            self.mark_name_dirty(WatchScope::Service, &service.service);
-        }
+        self.nodes_with_dirty_services.insert(node.to_lowercase());
     }
 
     /// Sets the blocking-query index of a service to the index of the current command. If the service has no

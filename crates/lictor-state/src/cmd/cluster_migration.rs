@@ -19,6 +19,7 @@ impl Apply<'_> {
             }
         }
         for lock in &adopt.locks {
+            self.release_if_invalidated(&lock.key);
             let Some(old) = self.state.kv.rows.get(&lock.key).cloned() else {
                 continue;
             };

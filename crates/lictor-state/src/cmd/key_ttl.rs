@@ -37,6 +37,7 @@ impl Apply<'_> {
     /// Deletes keys whose TTL has expired, except those that have been written since the TTL was set.
     pub(super) fn kv_expire(&mut self, command: &v1::KvExpire) {
         for expired in &command.ttls {
+            self.release_if_invalidated(&expired.key);
             let ttl = self.state.kv.ttls.get(&expired.key);
             if ttl.is_some_and(|ttl| ttl.set_index == expired.set_index) {
                 self.kv_delete(&expired.key, None);

@@ -5,6 +5,7 @@ use lictor_proto::SessionId;
 
 use super::Apply;
 use crate::btree::{Row, Tree};
+use crate::command_cost::cleanup_rows_for;
 use crate::composite_key::{Key, TombstoneKind, reap_key, split_reap_key};
 use crate::row::{IndexedKey, KvFields, KvRow};
 use crate::{Dirty, Effect, Table, TableRow};
@@ -120,7 +121,7 @@ impl Apply<'_> {
 
     /// Removes the keys under `prefix` from the secondary index of locked keys. `before` is the KV table
     /// before the deletion, in which the prefix had `count` rows. Scans either the locked keys or the deleted
-    /// rows, whichever set is smaller.
+    /// rows, whichever set is smaller. Starts the lock-delay of each key whose holder had been invalidated.
     fn unindex_held_keys(&mut self, prefix: &[u8], before: &Tree<KvRow>, count: usize) {
         const SESSION_BYTES: usize = 16;
         let held = &self.state.kv.held;
@@ -145,6 +146,9 @@ impl Apply<'_> {
         };
         for key in removed_keys {
             self.state.kv.held.remove(&key);
+            if let Some(session) = self.state.kv.invalidated_sessions.get(&key[..SESSION_BYTES]) {
+                self.start_lock_delay(&key.slice(SESSION_BYTES..), session.lock_delay_ms);
+            }
         }
     }
 
@@ -202,17 +206,29 @@ impl Apply<'_> {
         }
     }
 
-    /// Removes all key and prefix tombstones up to and including index `up_to`. Records the highest removed
-    /// index as the tombstone horizon, up to which deletions are no longer known.
+    /// Reaps all key and prefix tombstones up to and including index `up_to`. Records their highest index as
+    /// the tombstone horizon, up to which deletions are no longer known. Tombstones beyond the budget of this
+    /// command stay until a `Cleanup` command removes them, and the horizon already covers them.
     pub(super) fn reap_tombstones(&mut self, up_to: u64) {
+        let newest = self
+            .state
+            .kv
+            .reap_index
+            .floor(&Key::index(up_to.saturating_add(1)));
+        let horizon = newest.map_or(0, Row::index);
+        self.state.indexes.tombstone_horizon = self.state.indexes.tombstone_horizon.max(horizon);
         let due = self
             .state
             .kv
             .reap_index
             .iter()
             .take_while(|row| row.index() <= up_to);
-        let due: Vec<IndexedKey> = due.cloned().collect();
+        let due: Vec<IndexedKey> = due.take(self.cleanup_budget).cloned().collect();
         for row in &due {
+            if self.cleanup_budget == 0 {
+                break;
+            }
+            self.spend_cleanup_budget(cleanup_rows_for(row.key().len()));
             self.state.kv.reap_index.remove(row.key());
             let (kind, key) = split_reap_key(row.key());
             let owned_key = Bytes::copy_from_slice(key);
@@ -227,8 +243,6 @@ impl Apply<'_> {
                 }
             }
         }
-        let horizon = due.last().map_or(0, Row::index);
-        self.state.indexes.tombstone_horizon = self.state.indexes.tombstone_horizon.max(horizon);
     }
 
     /// Updates the secondary index of locked keys when the lock holder changes. Session IDs are compared

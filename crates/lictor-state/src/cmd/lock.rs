@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::limits::LOCK_DELAY_MAX;
-use lictor_proto::v1::{self, LockDelayRow, SessionRow};
+use lictor_proto::v1::{self, LockDelayRow};
 
 use super::Apply;
 use crate::row::{KvFields, KvRow};
@@ -118,33 +118,11 @@ impl Apply<'_> {
         }
     }
 
-    /// Releases or deletes a key that an invalidated session held, and starts the key's lock-delay.
-    pub(super) fn invalidate_lock(&mut self, key: &Bytes, session: &SessionRow) {
-        let Some(old) = self.state.kv.rows.get(key).cloned() else {
+    /// Starts a lock-delay on `key`, unless `delay_ms` is 0.
+    pub(super) fn start_lock_delay(&mut self, key: &Bytes, delay_ms: u64) {
+        if delay_ms == 0 {
             return;
-        };
-        let delay_ms = effective_delay_ms(session.lock_delay_ns);
-        if delay_ms > 0 {
-            self.set_lock_delay(key, delay_ms);
         }
-        match session.behavior() {
-            v1::SessionBehavior::Release => {
-                self.kv_write(
-                    key,
-                    Some(&old),
-                    &KvFields {
-                        session: None,
-                        ..old.fields()
-                    },
-                );
-            }
-            v1::SessionBehavior::Delete => {
-                self.kv_delete(key, None);
-            }
-        }
-    }
-
-    fn set_lock_delay(&mut self, key: &Bytes, delay_ms: u64) {
         let row = Arc::new(LockDelayRow {
             key: Bytes::copy_from_slice(key),
             set_index: self.index,
@@ -185,7 +163,7 @@ impl Apply<'_> {
 
 /// Returns the effective lock-delay in milliseconds: rounded up, capped at [`LOCK_DELAY_MAX`], and 0 if the
 /// requested value is not positive.
-fn effective_delay_ms(lock_delay_ns: i64) -> u64 {
+pub(super) fn effective_delay_ms(lock_delay_ns: i64) -> u64 {
     let max_ms = u64::try_from(LOCK_DELAY_MAX.as_millis()).unwrap_or(u64::MAX);
     u64::try_from(lock_delay_ns)
         .unwrap_or(0)

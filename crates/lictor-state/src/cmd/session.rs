@@ -5,15 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
-use lictor_proto::v1::SessionRow;
+use lictor_proto::v1::{InvalidatedSessionRow, SessionRow};
 
 use super::Apply;
-use crate::composite_key::Key;
-use crate::kv_and_catalog_tables::bound_checks;
+use super::lock::effective_delay_ms;
+use crate::kv_and_catalog_tables::{CRITICAL, bound_checks};
+use crate::row::Author;
 use crate::{ApplyError, Effect, Table, TableRow, WatchScope};
-
-/// The check status that invalidates dependent sessions.
-pub(super) const CRITICAL: &str = "critical";
 
 impl Apply<'_> {
     /// Creates a session with the ID, TTL and lock-delay given in the command. The session's node and checks
@@ -22,6 +20,11 @@ impl Apply<'_> {
         let id = SessionId::from_slice(&row.id).ok_or(ApplyError::MissingSession)?;
         if self.state.sessions.get(&id.0).is_some() {
             return Err(ApplyError::Other(format!("session {id} already exists")));
+        }
+        if self.state.is_releasing_locks(id) {
+            return Err(ApplyError::Other(format!(
+                "session {id} was invalidated and its locks are still being released; try again"
+            )));
         }
         let node = self
             .state
@@ -59,12 +62,12 @@ impl Apply<'_> {
         Ok(true)
     }
 
-    /// Destroys a session. Succeeds even if the session does not exist.
+    /// Destroys a session, if it exists. Returns `false` if some of its locks remain to be released.
     pub(super) fn session_destroy(&mut self, id: &[u8]) -> bool {
-        if let Some(id) = SessionId::from_slice(id) {
+        SessionId::from_slice(id).is_none_or(|id| {
             self.invalidate_session(id);
-        }
-        true
+            !self.state.is_releasing_locks(id)
+        })
     }
 
     /// Invalidates the sessions that depend on a check.
@@ -90,14 +93,12 @@ impl Apply<'_> {
         self.record_delete(Table::Session, Bytes::copy_from_slice(&id.0));
         self.delete_session_queries(id);
         self.remove_session_waiters(id);
-        let prefix = Key::session(id);
-        let held = self.state.kv.held.prefix(&prefix);
-        let held: Vec<Bytes> = held
-            .map(|entry| Bytes::copy_from_slice(&entry.key()[prefix.len()..]))
-            .collect();
-        for key in held {
-            self.invalidate_lock(&key, &row);
-        }
+        self.start_lock_release(InvalidatedSessionRow {
+            id: row.id.clone(),
+            lock_delay_ms: effective_delay_ms(row.lock_delay_ns),
+            behavior: row.behavior,
+            author: self.author.map(Author::to_proto),
+        });
     }
 
     fn session_changed(&mut self, row: &SessionRow) {

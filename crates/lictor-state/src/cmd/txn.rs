@@ -147,8 +147,11 @@ fn read_kv(state: &State, op: &KvTxnOp) -> Option<OpResult> {
         },
         KvVerb::CheckSession => match row {
             None => Err(format!("failed to check session, key {} doesn't exist", key())),
-            Some(row) if row.session().unwrap_or_default() != op.session => {
-                let (key, found) = (key(), quote(row.session().unwrap_or_default().as_bytes()));
+            Some(row) if state.lock_holder(row).unwrap_or_default() != op.session => {
+                let (key, found) = (
+                    key(),
+                    quote(state.lock_holder(row).unwrap_or_default().as_bytes()),
+                );
                 let requested = quote(op.session.as_bytes());
                 Err(format!(
                     "failed session check for key {key}, current session {found} != {requested}"
@@ -261,9 +264,11 @@ impl Apply<'_> {
             .iter()
             .any(can_fail)
             .then(|| (self.state.clone(), self.savepoint()));
-        let outcome = collect(&txn.ops, |op| match read(self.state, op) {
-            Some(result) => result,
-            None => self.txn_write(op, txn.checked_at),
+        let outcome = collect(&txn.ops, |op| {
+            if let Op::Kv(op) = op {
+                self.release_if_invalidated(&op.key);
+            }
+            read(self.state, op).unwrap_or_else(|| self.txn_write(op, txn.checked_at))
         });
         if let Some((before, savepoint)) = before.filter(|_| !outcome.errors.is_empty()) {
             self.rollback(before, &savepoint);

@@ -76,7 +76,11 @@ pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Res
 }
 
 fn format(state: &State) -> u32 {
-    if state.has_acl() { FORMAT } else { BASELINE_FORMAT }
+    if state.has_acl() || !state.kv.invalidated_sessions.is_empty() {
+        FORMAT
+    } else {
+        BASELINE_FORMAT
+    }
 }
 
 fn header(state: &State) -> Vec<u8> {

@@ -525,6 +525,7 @@ impl Model {
             | Command::AclDelete(_)
             | Command::AclBootstrap(_)
             | Command::Adopt(_)
+            | Command::Cleanup(_)
             | Command::Restore(_)
             | Command::FairLockAcquire(_)
             | Command::FairLockRenew(_)

@@ -1,5 +1,7 @@
 //! Decodes and validates the bodies of catalog register and deregister requests.
 
+use lictor_node::ProposeError;
+use lictor_proto::Command;
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use serde_json::{Map, Value};
 
@@ -15,6 +17,7 @@ use crate::wire::json_decode;
 /// # Errors
 ///
 /// Returns 400 if the body cannot be decoded, or 500 if a field is missing or invalid, with Consul's text.
+/// Returns 413 if the command cannot fit in a Raft log entry.
 pub(super) fn register(body: &[u8], datacenter: &str) -> Result<Register, ApiError> {
     let mut request = decode_register(body).map_err(|cause| ApiError::decode(&cause))?;
     if request.node.node.is_empty() {
@@ -32,6 +35,11 @@ pub(super) fn register(body: &[u8], datacenter: &str) -> Result<Register, ApiErr
         .service
         .map(|service| complete_service(service, &request.node.node))
         .transpose()?;
+    // Each check gets a copy of the node name, so check the total size before making the copies.
+    let names_bytes = request.node.node.len().saturating_mul(request.checks.len());
+    if !Command::fits_in_entry(names_bytes) {
+        return Err(ProposeError::TooLarge(names_bytes).into());
+    }
     let checks = request
         .checks
         .into_iter()
