@@ -801,11 +801,6 @@ paths:
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/TooManyRequests"}
         "500": {$ref: "#/components/responses/ServerError"}
-        "501":
-          description: The leader runs a version of Lictor that does not report remaining times.
-          content:
-            text/plain:
-              schema: {type: string}
         "503": {$ref: "#/components/responses/Unavailable"}
 
   /v1/fair-locks:
@@ -1062,7 +1057,7 @@ paths:
       responses:
         "200":
           description: |
-            A snapshot as a gzip-compressed tar archive. With `log`, the line `LICTOR-LOG 1` followed by the binary records
+            A snapshot as a gzip-compressed tar archive. With `log`, the line `LICTOR-LOG 2` followed by the binary records
             that `crates/lictor-archive/src/backup_log.rs` specifies; this response has none of the headers below.
           headers:
             X-Consul-Index:
@@ -1125,8 +1120,8 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/Versions"}
               example:
-                Level: 2
-                Servers: [{ID: 3de2b407-8bb5-4193-b39a-6552e930c96b, Node: node-1, Version: 0.1.0, Level: 2}]
+                Level: 1
+                Servers: [{ID: 3de2b407-8bb5-4193-b39a-6552e930c96b, Node: node-1, Version: 0.1.0, Level: 1}]
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/TooManyRequests"}

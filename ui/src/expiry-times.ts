@@ -1,7 +1,7 @@
 // Remaining time of sessions, lock-delays and fair locks, as reported by the leader. A renewal does not change any index, so
 // blocking queries cannot detect it. The UI polls instead, for the visible rows only.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { ApiError, parseJson, request, sleep, untilVisible } from "./api";
+import { parseJson, request, sleep, untilVisible } from "./api";
 
 /** The session IDs, keys and fair lock names to poll for. */
 export type Targets = { sessions: string[]; keys: string[]; fairLocks: string[] };
@@ -57,29 +57,24 @@ export function useDeadlines(targets: Targets, changes: unknown[]): Deadlines | 
 }
 
 /**
- * Returns null if the server or the leader does not support the request.
+ * Returns null if the server lacks the endpoint.
  * @throws {ApiError} on any other failure
  */
 async function fetchDeadlines(targets: Targets, signal: AbortSignal): Promise<Deadlines | null> {
   const deadlines: Deadlines = { sessions: new Map(), keys: new Map(), fairLocks: new Map() };
   for (const key of targets.keys) deadlines.keys.set(key, 0);
-  try {
-    const responses = await Promise.all(buildQueries(targets).map((query) => request(`/v1/locks/times?${query}`, { signal })));
-    if (responses.some(({ status }) => status === 404)) return null;
-    const now = performance.now();
-    const record = (kind: keyof Targets, remainingMs: Record<string, number>) =>
-      Object.entries(remainingMs).forEach(([name, ms]) => deadlines[kind].set(name, now + ms));
-    for (const response of responses) {
-      const { Sessions, LockDelays, FairLocks } = parseJson<TimesResponse>(response);
-      record("sessions", Sessions);
-      record("keys", LockDelays);
-      record("fairLocks", FairLocks);
-    }
-    return deadlines;
-  } catch (error) {
-    if (error instanceof ApiError && error.status === 501) return null;
-    throw error;
+  const responses = await Promise.all(buildQueries(targets).map((query) => request(`/v1/locks/times?${query}`, { signal })));
+  if (responses.some(({ status }) => status === 404)) return null;
+  const now = performance.now();
+  const record = (kind: keyof Targets, remainingMs: Record<string, number>) =>
+    Object.entries(remainingMs).forEach(([name, ms]) => deadlines[kind].set(name, now + ms));
+  for (const response of responses) {
+    const { Sessions, LockDelays, FairLocks } = parseJson<TimesResponse>(response);
+    record("sessions", Sessions);
+    record("keys", LockDelays);
+    record("fairLocks", FairLocks);
   }
+  return deadlines;
 }
 
 function buildQueries({ sessions, keys, fairLocks }: Targets): string[] {

@@ -1,7 +1,7 @@
 //! File format of the backup log that accompanies a snapshot: consecutive committed Raft entries, each with
 //! the time at which the server streamed it.
 //!
-//! A log starts with the line `LICTOR-LOG 1`, followed by records. Integers are little-endian.
+//! A log starts with the line `LICTOR-LOG 2`, followed by records. Integers are little-endian.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -27,8 +27,11 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use lictor_proto::limits::ENTRY_MAX_BYTES;
 use lictor_proto::{LogIndex, Term};
 
-/// Magic bytes at the start of every backup log.
-pub const MAGIC: &[u8] = b"LICTOR-LOG 1\n";
+/// The first line of every backup log. Its number is the format version, which must be raised whenever an
+/// existing entry would decode or apply differently.
+pub const MAGIC: &[u8] = b"LICTOR-LOG 2\n";
+/// The part of [`MAGIC`] that all format versions share.
+const MAGIC_PREFIX: &[u8] = b"LICTOR-LOG ";
 /// Placeholder timestamp of a Raft entry that was backed up too late for its commit time to be known. The
 /// real time lies between the nearest records that have a timestamp.
 pub const UNKNOWN_TIME: u64 = 0;
@@ -126,10 +129,16 @@ impl Record {
     }
 }
 
-/// The input is not a backup log, or contains a corrupt record.
+/// The reason why a backup log cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a Lictor backup log, or the log is corrupt")]
-pub struct InvalidLogError;
+pub enum InvalidLogError {
+    /// The input is not a backup log, or contains a corrupt record.
+    #[error("not a Lictor backup log, or the log is corrupt")]
+    Corrupt,
+    /// The log has another format version. Replaying it could yield a state that the cluster never had.
+    #[error("the backup log has an unsupported format; use the Lictor version that wrote it")]
+    UnsupportedFormat,
+}
 
 /// Incremental decoder for the backup log.
 #[derive(Debug, Default)]
@@ -159,7 +168,11 @@ impl Decoder {
         if !self.has_magic {
             let len = self.bytes.len().min(MAGIC.len());
             if self.bytes[..len] != MAGIC[..len] {
-                return Err(InvalidLogError);
+                return Err(if self.bytes.starts_with(MAGIC_PREFIX) {
+                    InvalidLogError::UnsupportedFormat
+                } else {
+                    InvalidLogError::Corrupt
+                });
             }
             if len < MAGIC.len() {
                 return Ok(None);
@@ -172,7 +185,7 @@ impl Decoder {
         };
         let (len, checksum) = (header.get_u32_le() as usize, header.get_u32_le());
         if len > ENTRY_MAX_BYTES {
-            return Err(InvalidLogError);
+            return Err(InvalidLogError::Corrupt);
         }
         let (index, term, time_ms) = (header.get_u64_le(), header.get_u64_le(), header.get_u64_le());
         if self.bytes.len() < RECORD_HEADER_BYTES + len {
@@ -180,7 +193,7 @@ impl Decoder {
         }
         let record = self.bytes.split_to(RECORD_HEADER_BYTES + len).freeze();
         if crc32fast::hash(&record[8..]) != checksum {
-            return Err(InvalidLogError);
+            return Err(InvalidLogError::Corrupt);
         }
         let data = record.slice(RECORD_HEADER_BYTES..);
         let position = BackupLogPosition {
@@ -211,7 +224,7 @@ impl Decoder {
                     entry: None,
                 }
             }
-            _ => return Err(InvalidLogError),
+            _ => return Err(InvalidLogError::Corrupt),
         };
         self.last = Some(record.position);
         Ok(Some(record))
@@ -252,7 +265,7 @@ mod tests {
     #[test]
     fn encoding_matches_documented_format() {
         let expected = [
-            &b"LICTOR-LOG 1\n"[..],
+            &b"LICTOR-LOG 2\n"[..],
             &[12, 0, 0, 0],
             &crc32fast::hash(&log()[MAGIC.len() + 8..][..36]).to_le_bytes(),
             &[7, 0, 0, 0, 0, 0, 0, 0],
@@ -322,9 +335,9 @@ mod tests {
             ..START
         };
         after_gap.write_entry(Term(2), 2, b"x", &mut log);
-        assert_eq!(read(&log), Err(InvalidLogError));
+        assert_eq!(read(&log), Err(InvalidLogError::Corrupt));
 
         let long = [MAGIC, &[0xff; RECORD_HEADER_BYTES]].concat();
-        assert_eq!(read(&long), Err(InvalidLogError));
+        assert_eq!(read(&long), Err(InvalidLogError::Corrupt));
     }
 }

@@ -273,10 +273,10 @@ impl Message for SessionRow {
             ttl => u64::try_from(go_compat::parse_duration(ttl).ok()? / 1_000_000).ok()?,
         };
         fields.field("NodeChecks", &mut self.node_checks)?;
-        let mut is_null = self.service_checks.is_empty() && self.service_checks_legacy.is_none();
+        let mut is_null = self.service_checks.is_empty() && self.empty_service_checks.is_none();
         fields.nullable("ServiceChecks", &mut self.service_checks, &mut is_null)?;
         let is_empty = self.service_checks.is_empty() && !is_null;
-        self.service_checks_legacy = is_empty.then(StringList::default);
+        self.empty_service_checks = is_empty.then(StringList::default);
         fields.field("Checks", &mut self.checks)?;
         // Consul omits an empty `Checks` from its responses.
         self.checks.take_if(|checks| checks.items.is_empty());

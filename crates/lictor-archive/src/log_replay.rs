@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lictor_proto::{Command, DecodeError};
 use lictor_state::{Effects, State};
 
-use crate::backup_log::{BackupLogPosition, Decoder, Record, UNKNOWN_TIME};
+use crate::backup_log::{BackupLogPosition, Decoder, InvalidLogError, Record, UNKNOWN_TIME};
 use crate::{ArchiveError, SnapshotContents, SnapshotMetadata, SnapshotWriter};
 
 const READ_BUFFER_BYTES: usize = 256 << 10;
@@ -115,14 +115,14 @@ pub fn replay<R: Read>(
 ///
 /// # Errors
 ///
-/// Returns [`io::ErrorKind::InvalidData`] if `log` does not start like a backup log, or the error from
-/// reading `log`.
+/// Returns [`io::ErrorKind::InvalidData`] if `log` does not start like a backup log,
+/// [`io::ErrorKind::Unsupported`] if it has another format version, or the error from reading `log`.
 pub fn first_restore_point(mut log: impl Read) -> io::Result<RestorePoint> {
     let (mut decoder, mut buffer) = (Decoder::default(), [0; 64]);
     loop {
         let len = log.read(&mut buffer)?;
         decoder.push(&buffer[..len]);
-        match decoder.next().map_err(invalid_data)? {
+        match decoder.next().map_err(to_io_error)? {
             Some(Record {
                 position, time_ms, ..
             }) => {
@@ -135,8 +135,12 @@ pub fn first_restore_point(mut log: impl Read) -> io::Result<RestorePoint> {
     }
 }
 
-fn invalid_data(error: crate::backup_log::InvalidLogError) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, error)
+fn to_io_error(error: InvalidLogError) -> io::Error {
+    let kind = match error {
+        InvalidLogError::Corrupt => io::ErrorKind::InvalidData,
+        InvalidLogError::UnsupportedFormat => io::ErrorKind::Unsupported,
+    };
+    io::Error::new(kind, error)
 }
 
 struct Replayer {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Format version of Lictor snapshots. Consul rejects this unknown version. With version 1, Consul would try
 /// to decode Lictor's records and exit at the first one.
 pub(crate) const VERSION: i64 = 2;
-/// Format version of Consul snapshots, and of snapshots from older Lictor builds.
+/// Format version of Consul snapshots.
 pub(crate) const CONSUL_VERSION: i64 = 1;
 
 /// Snapshot metadata, as stored in `meta.json`.

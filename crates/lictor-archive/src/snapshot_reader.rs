@@ -29,23 +29,10 @@ pub struct SnapshotContents {
 
 impl SnapshotContents {
     /// Returns the lowest cluster version (the feature level that all servers support) at which every server
-    /// restores this snapshot identically. For example, older builds skip the ACL objects and prepared
-    /// queries of a Consul snapshot.
+    /// restores this snapshot identically.
     pub fn min_cluster_version(&self) -> u32 {
-        let has_queries = || self.state.prepared_queries().next().is_some();
-        let has_authors = || {
-            self.state.kv_list(b"").any(|row| row.author().is_some())
-                || self.state.lock_waiters().any(|row| row.author.is_some())
-        };
-        if self.state.has_acl() || self.is_consul_format && has_queries() || has_authors() {
-            2
-        } else {
-            self.state
-                .services()
-                .map(|service| service.min_cluster_version())
-                .max()
-                .unwrap_or(0)
-        }
+        let versions = self.state.services().map(|service| service.min_cluster_version());
+        versions.max().unwrap_or(0)
     }
 }
 

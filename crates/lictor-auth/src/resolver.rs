@@ -10,8 +10,8 @@ use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Re
 use lictor_agent::TokenKind;
 use lictor_node::Node;
 use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
+use lictor_proto::go_compat;
 use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
-use lictor_proto::{ACL_CLUSTER_VERSION, go_compat};
 use lictor_state::State;
 use parking_lot::{Mutex, RwLock};
 
@@ -72,11 +72,12 @@ impl TokenResolver {
         sent.unwrap_or_else(|| self.default_token()).into()
     }
 
-    /// Returns `true` if the leader has yet to create the configured initial management token.
+    /// Returns `true` if the leader has yet to create the configured initial management token. Always `false`
+    /// on a client agent, whose state has no ACL objects.
     pub fn is_initial_token_pending(&self) -> bool {
         !self.settings.initial_management.is_empty()
             && self.node.view().acl_bootstrap_index() == 0
-            && self.node.membership().cluster_version() >= ACL_CLUSTER_VERSION
+            && !self.node.is_client()
     }
 
     /// Returns `true` if the token is cached, is up to date with `state`, and may read `key`. `false` is not

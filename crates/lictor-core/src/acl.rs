@@ -147,7 +147,6 @@ impl AclTasks {
         &mut self,
         due: Option<&DueAclCommand>,
         term: Term,
-        cluster_version: u32,
         now: Duration,
     ) -> Option<Command> {
         let previous = self.proposed_builtin.take();
@@ -156,15 +155,6 @@ impl AclTasks {
             self.initialized_term = Some(term);
         }
         let due = due?;
-        let required_version = due.command.min_cluster_version();
-        if cluster_version < required_version {
-            tracing::info!(
-                cluster_version,
-                required_version,
-                "ACL initialization is waiting for all servers to be upgraded"
-            );
-            return None;
-        }
         if previous.is_some() && previous == due.builtin {
             tracing::warn!(
                 name = previous,

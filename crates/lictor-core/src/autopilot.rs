@@ -27,10 +27,6 @@ const AGENT_DEAD_AFTER: Duration = Duration::from_secs(10);
 pub(crate) const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
 /// Time without a heartbeat after which a client agent's node is deregistered (Consul: `reconnect_timeout`).
 const AGENT_REAP_AFTER: Duration = Duration::from_secs(72 * 60 * 60);
-/// Rejection sent to a server that tries to rejoin after an operator removed it. The receiver compares this
-/// text, so it is part of the wire protocol.
-pub const REMOVED_BY_OPERATOR: &str = "this server was taken out of its cluster (leave, force-leave, remove-peer, or a new server of its \
-                         name) and stays out; to bring it back, stop it, empty its data directory and start it again";
 /// Maximum number of health updates that one autopilot run proposes. Later runs propose the rest.
 const HEALTH_UPDATES_MAX: usize = 1024;
 
@@ -280,10 +276,7 @@ impl Autopilot {
         {
             let noop = vec![noop_change(membership, RaftId(new.raft_id))];
             let mut plan = plan(noop, "member changed its address, name or version");
-            // Repeat the records of all other members in this change: a server that ran an older build for a
-            // while has lost the cluster versions that they support.
-            let others = membership.servers().filter(|other| other.raft_id != new.raft_id);
-            plan.context.servers = others.chain([new]).cloned().collect();
+            plan.context.servers.push(new.clone());
             return Some(plan);
         }
         let voters: Vec<RaftId> = membership.members().voters().collect();
@@ -346,11 +339,19 @@ fn describe(change: &MemberChange) -> (&'static str, RaftId) {
     }
 }
 
+/// The error for a server that tries to rejoin after an operator removed it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this server was removed from the cluster (by leave, force-leave, remove-peer, or a new server with the \
+     same name) and cannot rejoin; to add it again, stop it, empty its data directory and start it"
+)]
+pub struct RemovedByOperator;
+
 /// The reason why the leader refuses to add a server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JoinRefusal {
-    #[error("{REMOVED_BY_OPERATOR}")]
-    RemovedByOperator,
+    #[error(transparent)]
+    RemovedByOperator(RemovedByOperator),
     #[error(transparent)]
     Version(#[from] crate::UnsupportedClusterVersion),
     #[error(
@@ -372,7 +373,7 @@ pub(crate) fn plan_add_member(
         ..
     } = request;
     if !request.is_operator_request && membership.was_removed_by_operator(RaftId(server.raft_id)) {
-        return Err(JoinRefusal::RemovedByOperator);
+        return Err(JoinRefusal::RemovedByOperator(RemovedByOperator));
     }
     membership.check_cluster_version(&server.name, server.max_cluster_version)?;
     let (id, mut plan) = (RaftId(server.raft_id), AutopilotPlan::default());

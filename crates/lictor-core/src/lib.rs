@@ -37,7 +37,7 @@ mod storage;
 
 pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use autopilot::{
-    AddMemberRequest, AutopilotConfig, REMOVED_BY_OPERATOR, deregister_command, updated_member,
+    AddMemberRequest, AutopilotConfig, RemovedByOperator, deregister_command, updated_member,
 };
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
 pub use expiry_timers::Timers;

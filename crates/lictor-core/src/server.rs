@@ -514,8 +514,8 @@ impl<R: LogReader> Server<R> {
 
     /// Proposes the command that an ACL check found to be due, if it can succeed.
     fn finish_acl_check(&mut self, due: Option<&DueAclCommand>) {
-        let (before, version) = (self.raft.status(), self.membership.cluster_version());
-        let command = self.acl.finish_check(due, before.term, version, self.now);
+        let before = self.raft.status();
+        let command = self.acl.finish_check(due, before.term, self.now);
         self.propose_internal(command.into_iter().collect());
         let last = self.raft.status().last;
         if let Some(due) = due.filter(|_| last > before.last) {

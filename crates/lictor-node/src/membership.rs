@@ -11,15 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use futures_util::TryFutureExt as _;
 use lictor_core::{
     AddMemberRequest, AutopilotConfig, AutopilotInput, ClusterHealth, Event, HealthCallback, LastContacts,
-    LeadershipEpoch, MonitoredNodes, ProposeError, REMOVED_BY_OPERATOR, deregister_command, former_servers,
+    LeadershipEpoch, MonitoredNodes, ProposeError, RemovedByOperator, deregister_command, former_servers,
     updated_member,
 };
 use lictor_proto::RaftId;
-use lictor_proto::v1::join_reply::Outcome as Joining;
-use lictor_proto::v1::{Join, JoinReply, Leave, LeaveReply, MembersContext, ServerRow};
+use lictor_proto::v1::{Join, JoinReply, Leave, MembersContext, Refusal, RefusalKind, ServerRow};
 use lictor_raft::{Input, MemberChange};
 use lictor_state::Outcome;
 use prost::Message as _;
@@ -28,6 +26,7 @@ use tokio::sync::oneshot;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::published_state::Replica;
 use crate::transport::leader_forwarding::RetryPolicy;
+use crate::transport::leader_reply::new_refusal;
 use crate::transport::{Transport, rpc_kind};
 use crate::write::Proposer;
 use crate::write::pending_proposals::{ProposalClass, ResultDetail};
@@ -101,19 +100,10 @@ impl Members {
         }
         self.check_removal(id).await?;
         let request = Leave { raft_id: id.0 };
-        let left = |()| LeaveReply {
-            is_removed: true,
-            ..LeaveReply::default()
-        };
-        let local = || self.remove_on_leader(id).map_ok(left);
-        let reply = self
-            .transport
+        let local = || self.remove_on_leader(id);
+        self.transport
             .forward_to_leader(rpc_kind::LEAVE, &request, RetryPolicy::Idempotent, local)
-            .await?;
-        reply
-            .is_removed
-            .then_some(())
-            .ok_or(ProposeError::Storage(reply.text))
+            .await
     }
 
     /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the
@@ -150,7 +140,7 @@ impl Members {
     }
 
     /// Removes a member. Must be called on the leader.
-    async fn remove_on_leader(&self, id: RaftId) -> Result<(), ProposeError> {
+    pub(crate) async fn remove_on_leader(&self, id: RaftId) -> Result<(), ProposeError> {
         let membership = self.replica.membership();
         if !self.replica.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
@@ -204,50 +194,48 @@ impl Members {
     }
 
     /// Handles a join request from another server.
-    pub(crate) async fn handle_join(&self, bootstrapper: &Bootstrapper, join: Join) -> JoinReply {
+    pub(crate) async fn handle_join(
+        &self,
+        bootstrapper: &Bootstrapper,
+        join: Join,
+    ) -> Result<JoinReply, Refusal> {
+        let refusal = |kind, text: &str| new_refusal(kind, text, Vec::new());
         let server = join.server.unwrap_or_default();
         let Some(outcome) = bootstrapper.outcome() else {
-            return refused("the contacted server is not a member of a cluster yet".to_owned());
+            let text = "the contacted server is not a member of a cluster yet";
+            return Err(refusal(RefusalKind::Refused, text));
         };
         if server.raft_id == 0 || server.name.is_empty() {
-            return refused("join request lacks a Raft ID or node name".to_owned());
+            return Err(refusal(
+                RefusalKind::Refused,
+                "join request lacks a Raft ID or node name",
+            ));
         }
-        let (membership, id) = (self.replica.membership(), RaftId(server.raft_id));
-        if membership.was_removed_by_operator(id) {
-            return refused(REMOVED_BY_OPERATOR.to_owned());
-        }
-        match self.add_learner_on_leader(server, false).await {
-            Ok(()) => JoinReply {
-                is_new: !membership.members().contains(id),
-                outcome: Joining::Joined.into(),
+        let id = RaftId(server.raft_id);
+        let is_new = !self.replica.membership().members().contains(id);
+        let added = self.add_learner_on_leader(server, false).await;
+        let membership = self.replica.membership();
+        match added {
+            Ok(()) => Ok(JoinReply {
+                is_new,
                 cluster_id: outcome.cluster_id().to_owned(),
-                servers: self.replica.membership().servers().cloned().collect(),
-                ..JoinReply::default()
-            },
-            Err(ProposeError::Refused(text)) => refused(text),
-            Err(ProposeError::NoLeader) => JoinReply {
-                outcome: Joining::NotLeader.into(),
+                servers: membership.servers().cloned().collect(),
+            }),
+            // A follower reports this too, so that a removed server learns of its removal without a leader.
+            Err(_) if membership.was_removed_by_operator(id) => Err(refusal(
+                RefusalKind::RemovedByOperator,
+                &RemovedByOperator.to_string(),
+            )),
+            Err(ProposeError::Refused(text)) => Err(refusal(RefusalKind::Refused, &text)),
+            Err(ProposeError::NoLeader) => Err(Refusal {
                 leader: self
                     .replica
                     .leader()
-                    .and_then(|leader| self.replica.membership().get(leader).cloned()),
-                ..JoinReply::default()
-            },
-            Err(error) => JoinReply {
-                outcome: Joining::RetryLater.into(),
-                text: error.to_string(),
-                ..JoinReply::default()
-            },
-        }
-    }
-
-    /// Handles a request to remove a member.
-    pub(crate) async fn handle_leave(&self, leave: Leave) -> LeaveReply {
-        let error = self.remove_on_leader(RaftId(leave.raft_id)).await.err();
-        LeaveReply {
-            is_removed: error.is_none(),
-            not_leader: matches!(error, Some(ProposeError::NoLeader)),
-            text: error.map(|error| error.to_string()).unwrap_or_default(),
+                    .and_then(|leader| membership.get(leader).cloned()),
+                ..refusal(RefusalKind::NotLeader, "")
+            }),
+            // The other errors are temporary, and the joining server only logs them before it retries.
+            Err(error) => Err(refusal(RefusalKind::OutcomeUnknown, &error.to_string())),
         }
     }
 
@@ -345,13 +333,5 @@ impl Members {
                 drop(sender.send(health));
             }))));
         receiver.await.ok()
-    }
-}
-
-fn refused(text: String) -> JoinReply {
-    JoinReply {
-        outcome: Joining::Refused.into(),
-        text,
-        ..JoinReply::default()
     }
 }

@@ -384,8 +384,7 @@ impl Node {
     }
 
     /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
-    /// by the leader. Only the first `TTL_QUERY_MAX` are looked up. Returns `None` if the leader runs an
-    /// older build without this RPC.
+    /// by the leader. Only the first `TTL_QUERY_MAX` are looked up.
     ///
     /// # Errors
     ///
@@ -394,7 +393,7 @@ impl Node {
     pub async fn remaining_ttls(
         &self,
         request: RemainingTtlRequest,
-    ) -> Result<Option<RemainingTtlsMessage>, ProposeError> {
+    ) -> Result<RemainingTtlsMessage, ProposeError> {
         self.subsystems().sessions.remaining_ttls(request).await
     }
 
@@ -432,8 +431,6 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use lictor_proto::v1::remaining_ttl_reply::Result as TtlResult;
-
     use super::*;
     use crate::session::remaining_ttl::TTL_QUERY_MAX;
 
@@ -449,9 +446,7 @@ mod tests {
 
         let reply = node.subsystems().sessions.handle_remaining_ttl(&oversized).await;
 
-        let Some(TtlResult::Ttls(left)) = reply.result else {
-            panic!("expected remaining TTLs, because the node is the leader");
-        };
+        let left = reply.unwrap();
         let counts = [left.sessions, left.lock_delays, left.fair_locks].map(|list| list.len());
         assert_eq!(counts, [TTL_QUERY_MAX - 1, 1, 0]);
         tokio::task::spawn_blocking(move || node.stop()).await.unwrap();

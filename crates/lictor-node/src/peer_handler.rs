@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_peer::{AdmitError, BulkStream, Handler, RemotePeer, Role};
-use lictor_proto::v1::AgentProposal;
+use lictor_proto::v1::Leave;
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 use lictor_raft::{Input, PeerMessage};
 use prost::Message;
@@ -15,7 +15,7 @@ use crate::membership::bootstrap::Bootstrapper;
 use crate::pipeline::standby_raft_thread::Standby;
 use crate::published_state::INBOX_MAX;
 use crate::subsystem_wiring::Subsystems;
-use crate::transport::rpc_kind;
+use crate::transport::{leader_reply, rpc_kind};
 use crate::write::pending_proposals::ResultDetail;
 
 /// Connects the peer transport to the node. It holds a weak reference, because the node owns the transport.
@@ -62,14 +62,16 @@ impl PeerHandler {
             rpc_kind::JOIN => {
                 let bootstrapper = Arc::clone(&self.bootstrapper);
                 respond(body, |join| async move {
-                    subsystems.members.handle_join(&bootstrapper, join).await
+                    leader_reply::encode_with_refusal(
+                        subsystems.members.handle_join(&bootstrapper, join).await,
+                    )
                 })
             }
-            rpc_kind::LEAVE => respond(body, |leave| async move {
-                subsystems.members.handle_leave(leave).await
+            rpc_kind::LEAVE => respond(body, |leave: Leave| async move {
+                leader_reply::encode(subsystems.members.remove_on_leader(RaftId(leave.raft_id)).await)
             }),
             rpc_kind::OPERATOR => respond(body, |operation| async move {
-                subsystems.members.handle_operator(operation).await
+                leader_reply::encode(subsystems.members.handle_operator(operation).await)
             }),
             _ => empty_response(),
         }
@@ -93,15 +95,9 @@ impl PeerHandler {
                         .await
                 })
             }
-            rpc_kind::AGENT_PROPOSE | rpc_kind::AGENT_PROPOSE_WITH_TOKEN => {
+            rpc_kind::AGENT_PROPOSE => {
                 let agent = Arc::clone(from);
-                let proposal = if kind == rpc_kind::AGENT_PROPOSE {
-                    let token = String::new();
-                    AgentProposal { token, entry: body }
-                } else {
-                    AgentProposal::decode(body).unwrap_or_default()
-                };
-                Box::pin(async move {
+                respond(body, |proposal| async move {
                     subsystems
                         .agents
                         .handle_agent_proposal(&agent.identity.name, proposal)
@@ -133,13 +129,13 @@ fn empty_response() -> BoxFuture<'static, Bytes> {
     Box::pin(ready(Bytes::new()))
 }
 
-/// Decodes a request, passes it to `reply` and encodes the response.
+/// Decodes a request and passes it to `reply`, which returns the encoded response.
 fn respond<Q: Message + Default, R>(body: Bytes, reply: impl FnOnce(Q) -> R) -> BoxFuture<'static, Bytes>
 where
-    R: Future<Output: Message> + Send + 'static,
+    R: Future<Output = Bytes> + Send + 'static,
 {
     match Q::decode(body).map(reply) {
-        Ok(reply) => Box::pin(async move { reply.await.encode_to_vec().into() }),
+        Ok(reply) => Box::pin(reply),
         Err(_) => empty_response(),
     }
 }
@@ -207,18 +203,18 @@ impl Handler for PeerHandler {
                     .await
             }),
             rpc_kind::RENEW_SESSION => respond(body, |request| async move {
-                subsystems.sessions.handle_forwarded_renewal(request).await
+                leader_reply::encode(subsystems.sessions.handle_forwarded_renewal(request).await)
             }),
             rpc_kind::REMAINING_TTL => respond(body, |request| async move {
-                subsystems.sessions.handle_remaining_ttl(&request).await
+                leader_reply::encode(subsystems.sessions.handle_remaining_ttl(&request).await)
             }),
             rpc_kind::KEYRING => Box::pin(async move { subsystems.keyrings.handle_keyring(body).await }),
             rpc_kind::WAITER_REPORT => respond(body, |report| {
-                ready(
+                ready(leader_reply::encode(
                     subsystems
                         .lock_queues
                         .handle_report(from.identity.raft_id, &report),
-                )
+                ))
             }),
             rpc_kind::STATE_HASH => {
                 Box::pin(async move { subsystems.consistency.handle_state_hash(body).await })

@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use lictor_core::ProposeError;
 use lictor_proto::v1::{RenewReply, RenewRequest, SessionRow};
-use lictor_proto::{LogIndex, RaftId, SessionId, v1};
+use lictor_proto::{LogIndex, RaftId, SessionId};
 use lictor_session::RenewOutcome;
 use lictor_state::WatchScope;
 use lictor_watch::Topic;
@@ -23,7 +23,6 @@ use prost::Message as _;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::read::{Consistency, Reads};
 use crate::transport::{Transport, rpc_kind};
-use crate::write::forward::{to_error, to_refusal};
 
 /// Checks that the ACL token with the given secret exists, and may renew the session if there is one. The error
 /// is the message for the client.
@@ -172,32 +171,24 @@ impl Sessions {
             .transport
             .call_leader(leader, rpc_kind::RENEW_SESSION, body, deadline)
             .await;
-        // Renewal is idempotent, so report every failure as `NoLeader`, which triggers a retry.
-        let reply: RenewReply = response.or(Err(ProposeError::NoLeader))?;
-        match reply.outcome() {
-            v1::RenewOutcome::Renewed | v1::RenewOutcome::NotFound => Ok(reply.session.map(Arc::new)),
-            v1::RenewOutcome::NotLeader | v1::RenewOutcome::Unspecified => {
-                Err(reply.refusal.map_or(ProposeError::NoLeader, to_error))
-            }
+        match response {
+            Ok(RenewReply { session }) => Ok(session.map(Arc::new)),
+            // Renewal is idempotent, so report a lost response as `NoLeader`, which triggers a retry.
+            Err(ProposeError::OutcomeUnknown) => Err(ProposeError::NoLeader),
+            Err(error) => Err(error),
         }
     }
 
     /// Handles a renewal that another server sent with [`Self::forward_renewal`].
-    pub(crate) async fn handle_forwarded_renewal(&self, request: RenewRequest) -> RenewReply {
+    pub(crate) async fn handle_forwarded_renewal(
+        &self,
+        request: RenewRequest,
+    ) -> Result<RenewReply, ProposeError> {
         let renewed = match SessionId::from_slice(&request.session) {
             None => Ok(None),
             Some(id) => self.renew_local(id, request.token.as_deref()).await,
         };
-        let (outcome, session, refusal) = match renewed {
-            Ok(Some(session)) => (v1::RenewOutcome::Renewed, Some((*session).clone()), None),
-            Ok(None) => (v1::RenewOutcome::NotFound, None, None),
-            Err(ProposeError::NoLeader) => (v1::RenewOutcome::NotLeader, None, None),
-            Err(reason) => (v1::RenewOutcome::NotLeader, None, Some(to_refusal(&reason))),
-        };
-        RenewReply {
-            outcome: outcome.into(),
-            session,
-            refusal,
-        }
+        let session = renewed?.map(Arc::unwrap_or_clone);
+        Ok(RenewReply { session })
     }
 }

@@ -2,6 +2,7 @@
 //! by `peer_handler`.
 
 pub(crate) mod leader_forwarding;
+pub(crate) mod leader_reply;
 pub(crate) mod network;
 pub(crate) mod peer_transport;
 pub(crate) mod rpc_kind;

@@ -14,7 +14,7 @@ use lictor_node::{
     RestoreError, SnapshotUpload, Topic, WriteSet,
 };
 use lictor_proto::v1::{
-    KvLock, KvSet, NodeRow, Register, ServerRow, SessionCreate, SessionDestroy, SessionRow,
+    KvLock, KvSet, NodeRow, Register, ServerRow, ServiceRow, SessionCreate, SessionDestroy, SessionRow,
 };
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId, SessionId};
 use lictor_raft::{Config, MemLog, SimDisk};
@@ -126,16 +126,34 @@ async fn restore_reverts_rows_and_indexes_keep_increasing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_requiring_newer_cluster_version_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let node = start_at(1, dir.path(), &SimDisk::default(), MemCheckpoint::default());
+    let source_dir = tempfile::tempdir().unwrap();
+    let source = node(source_dir.path());
+    let without = save_snapshot(&source);
+    let register = Register {
+        node: Some(NodeRow {
+            node: "web".to_owned(),
+            ..NodeRow::default()
+        }),
+        service: Some(ServiceRow {
+            node: "web".to_owned(),
+            id: "web".to_owned(),
+            service: "web".to_owned(),
+            port: -1,
+            ..ServiceRow::default()
+        }),
+        ..Register::default()
+    };
+    source.propose(Command::Register(register)).await.unwrap();
+    let with_negative_port = save_snapshot(&source);
+    stop(source).await;
+    let node = start_at(0, dir.path(), &SimDisk::default(), MemCheckpoint::default());
     set(&node, "k", "now").await;
-    let with_tokens = include_bytes!("../../lictor-archive/tests/data/consul-snapshot-with-acls.tgz");
-    let without = include_bytes!("../../lictor-archive/tests/data/consul-snapshot.tgz");
 
-    let rejected = restore(&node, with_tokens).await.unwrap_err().to_string();
+    let rejected = restore(&node, &with_negative_port).await.unwrap_err().to_string();
 
-    assert!(rejected.contains("cluster version 2"), "{rejected}");
+    assert!(rejected.contains("cluster version 1"), "{rejected}");
     assert_eq!(value(&node, "k").as_deref(), Some("now"));
-    restore(&node, without).await.unwrap();
+    restore(&node, &without).await.unwrap();
     assert_eq!(value(&node, "k"), None);
     stop(node).await;
 }

@@ -32,7 +32,7 @@ use crate::wire::length_prefix;
 
 const MAGIC: [u8; 4] = *b"LICT";
 /// The minimum and maximum protocol version that this build supports.
-const VERSIONS: (u8, u8) = (1, 1);
+const VERSIONS: (u8, u8) = (2, 2);
 /// Maximum size of the hello message and of its response.
 const HELLO_MAX_BYTES: usize = 4096;
 /// Maximum length of the name, address, datacenter and version in a hello message.
@@ -300,7 +300,7 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
 fn version_mismatch((low, high): (u8, u8)) -> String {
     format!(
         "peer protocol version mismatch: this server supports versions {} to {}, the peer supports \
-         {low} to {high}",
+         {low} to {high}; upgrade the agent with the lower version",
         VERSIONS.0, VERSIONS.1
     )
 }

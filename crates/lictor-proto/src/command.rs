@@ -10,19 +10,15 @@ use crate::v1::{Author, KvLockEnqueue, KvSetTtl, ServiceRow, ServiceTxnOp, txn_o
 /// The highest cluster version that this build supports.
 ///
 /// The members of a cluster agree on a version that all of them support, and never write a command that needs
-/// a higher one. Older builds without cluster versions support version 0.
+/// a higher one.
 ///
 /// | version | adds |
 /// |---|---|
 /// | 1 | negative service ports |
-/// | 2 | ACLs, the `AI` field of services, author tracking for keys, migration from another cluster |
-pub const CLUSTER_VERSION_MAX: u32 = 2;
-/// The lowest cluster version that supports ACLs.
-pub const ACL_CLUSTER_VERSION: u32 = 2;
-/// The lowest cluster version in which commands may record their author: the ACL token and time of the write.
-pub const AUTHOR_CLUSTER_VERSION: u32 = 2;
-/// A Raft log entry stores its required cluster version plus this offset in its `required_version` field.
-const ENTRY_VERSION_OFFSET: u32 = 1;
+///
+/// Every build supports version 1. The simulator runs servers that are limited to version 0, so that rolling
+/// upgrades are tested with a real command.
+pub const CLUSTER_VERSION_MAX: u32 = 1;
 
 /// The first byte of an encoded Raft log entry: the protobuf tag of its `kind` field. The kind is below 128,
 /// so it fills the second byte.
@@ -59,7 +55,7 @@ impl Command {
             kind: self.kind(),
             // A build that does not know a command may skip it only if the command does not change the state.
             skippable: matches!(self, Self::ComputeStateHash(_)),
-            required_version: ENTRY_VERSION_OFFSET + self.min_cluster_version(),
+            required_version: self.min_cluster_version(),
             command: Some(self),
         };
         entry.encode_to_vec()
@@ -74,7 +70,7 @@ impl Command {
     /// this build does not support the command and must not skip it.
     pub fn from_entry_bytes(data: Bytes) -> Result<Option<Self>, DecodeError> {
         let entry = crate::v1::Entry::decode(data)?;
-        let cluster_version = entry.required_version.saturating_sub(ENTRY_VERSION_OFFSET);
+        let cluster_version = entry.required_version;
         match entry.command {
             // Even a known command may contain fields that this build does not support.
             Some(command) if cluster_version <= CLUSTER_VERSION_MAX => Ok(Some(command)),
@@ -88,15 +84,7 @@ impl Command {
 
     /// Returns the lowest cluster version that supports this command.
     pub fn min_cluster_version(&self) -> u32 {
-        let author = self.author().map_or(0, |_| AUTHOR_CLUSTER_VERSION);
-        author.max(self.payload_cluster_version())
-    }
-
-    fn payload_cluster_version(&self) -> u32 {
         match self {
-            Self::AclSet(_) | Self::AclDelete(_) | Self::AclBootstrap(_) | Self::Adopt(_) => {
-                ACL_CLUSTER_VERSION
-            }
             Self::Register(register) => register
                 .service
                 .as_ref()
@@ -204,9 +192,6 @@ impl Command {
 impl ServiceRow {
     /// Returns the lowest cluster version that supports this service definition.
     pub fn min_cluster_version(&self) -> u32 {
-        if !self.ai_json.is_empty() {
-            return 2;
-        }
         (self.port < 0 || self.tagged_addresses.values().any(|address| address.port < 0)).into()
     }
 }
@@ -249,12 +234,8 @@ mod tests {
         };
         assert_eq!([80, -1].map(|port| register(port).min_cluster_version()), [0, 1]);
         let mut entry = Entry::decode(&register(80).to_entry_bytes()[..]).unwrap();
-        assert_eq!(
-            entry.required_version, 1,
-            "cluster version 0 is always encoded as 1"
-        );
         let read = |entry: &Entry| Command::from_entry_bytes(entry.encode_to_vec().into());
-        entry.required_version = ENTRY_VERSION_OFFSET + CLUSTER_VERSION_MAX;
+        entry.required_version = CLUSTER_VERSION_MAX;
         assert!(read(&entry).is_ok());
 
         entry.required_version += 1;
@@ -265,19 +246,18 @@ mod tests {
     }
 
     #[test]
-    fn author_affects_version_and_size_only_when_set() {
+    fn author_affects_size_only_when_set() {
         let mut command = Command::KvSetTtl(KvSetTtl {
             set: Some(KvSet::default()),
             ttl_ms: 1,
         });
-        let (cluster_version, bytes) = (command.min_cluster_version(), command.clone().to_entry_bytes());
+        let bytes = command.clone().to_entry_bytes();
 
         command.set_author(Author::default());
 
-        // The encoded entry holds only the kind, the required cluster version, the TTL and an empty `KvSet`,
-        // so an absent author adds no bytes.
-        assert_eq!((cluster_version, bytes.len()), (0, 11));
-        assert_eq!(command.min_cluster_version(), AUTHOR_CLUSTER_VERSION);
+        // The encoded entry holds only the kind, the TTL and an empty `KvSet`, so an absent author adds no
+        // bytes.
+        assert_eq!(bytes.len(), 9);
         let decoded = Command::from_entry_bytes(command.to_entry_bytes().into()).unwrap();
         assert_eq!(decoded.unwrap().author(), Some(&Author::default()));
     }

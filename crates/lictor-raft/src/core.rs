@@ -389,15 +389,16 @@ impl<R: LogReader> Core<R> {
     }
 
     fn on_peer_message(&mut self, peer: &PeerMessage, out: &mut Vec<Output>) {
-        let mut message = match message::decode(peer, self.config.id) {
-            Ok(message) => message,
+        let (mut message, attachment) = match message::decode(peer, self.config.id) {
+            Ok((Some(message), attachment)) => (message, attachment),
+            Ok((None, attachment)) => return self.on_announcement(peer.from, attachment),
             Err(reason) => {
                 tracing::warn!(peer_raft_id = %peer.from, error = reason, "dropped invalid Raft message from peer");
                 return;
             }
         };
         let kind = message.get_msg_type();
-        if !self.check_reversion(&mut message, out) {
+        if !self.check_reversion(&mut message, attachment, out) {
             return;
         }
         let drop = match kind {

@@ -67,8 +67,6 @@ impl fmt::Display for LogPosition {
 pub enum EntryKind {
     /// A command, or a leader's empty no-op.
     Normal,
-    /// A membership change in the legacy `ConfChange` format.
-    Conf,
     /// A membership change in the `ConfChangeV2` format.
     ConfV2,
 }

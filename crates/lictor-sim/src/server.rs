@@ -674,9 +674,8 @@ impl Process {
         }));
     }
 
-    /// Proposes a service registration with a negative port. Builds that predate negative ports (cluster
-    /// version 0) cannot decode this command, so it must not reach the Raft log until all servers are
-    /// upgraded.
+    /// Proposes a service registration with a negative port. This command requires cluster version 1, so it
+    /// must not reach the Raft log until all servers are upgraded.
     pub(crate) fn register_negative_port(&mut self) {
         let node = self.sim_node.node().clone();
         let register = Command::Register(Register {

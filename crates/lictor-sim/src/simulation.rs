@@ -160,8 +160,8 @@ impl World {
     fn new(seed: u64, verbose: bool) -> Self {
         let mut random = SplitMix(seed);
         let size = [3, 3, 3, 5][usize::try_from(random.below(4)).unwrap_or(0)];
-        // Some clusters start with builds that predate negative service ports and ACLs (cluster version 0),
-        // and get a rolling upgrade during the run.
+        // Some clusters start with servers that are limited to cluster version 0, and get a rolling
+        // upgrade during the run.
         let max_version = if random.below(3) == 0 {
             0
         } else {

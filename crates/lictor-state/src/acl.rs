@@ -29,14 +29,6 @@ pub(crate) fn secret_key(secret: &str) -> Key {
 }
 
 impl AclTables {
-    fn is_empty(&self) -> bool {
-        self.tokens.is_empty()
-            && self.policies.is_empty()
-            && self.roles.is_empty()
-            && self.methods.is_empty()
-            && self.bindings.is_empty()
-    }
-
     pub(crate) fn tokens_by_method<'a>(
         &'a self,
         method: &str,
@@ -53,12 +45,6 @@ impl AclTables {
 }
 
 impl State {
-    /// Returns whether any ACL object exists. If so, builds that predate ACL support (cluster version below
-    /// 2) cannot read this state machine.
-    pub fn has_acl(&self) -> bool {
-        !self.acl.is_empty()
-    }
-
     /// Returns the token with the given 16-byte accessor ID.
     pub fn acl_token(&self, accessor: &[u8]) -> Option<&Arc<AclTokenRow>> {
         self.acl.tokens.get(accessor)

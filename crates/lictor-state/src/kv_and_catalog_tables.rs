@@ -68,7 +68,7 @@ fn ids<'a>(rows: impl Iterator<Item = &'a Arc<SessionRow>>) -> Vec<SessionId> {
 
 /// Returns the IDs of all checks that a session depends on, in the order in which they are validated.
 pub(crate) fn bound_checks(row: &SessionRow) -> impl Iterator<Item = &str> {
-    let lists = [&row.checks, &row.node_checks, &row.service_checks_legacy];
+    let lists = [&row.checks, &row.node_checks];
     let listed = lists.into_iter().flatten().flat_map(|list| &list.items);
     listed
         .chain(row.service_checks.iter().map(|check| &check.id))

@@ -17,18 +17,16 @@ use crate::composite_key::{Key, fold_name, queue_entry_key};
 use crate::indexed_table::{Keyed, SecondaryIndex};
 use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::{Stored, corrupt_row};
-use crate::snapshot::BASELINE_FORMAT;
 use crate::{CodecError, Loader, State};
 
 /// Declares the tables, in the order of [`State::dump`]. Each line has:
 ///
 /// * the variant and its row type;
 /// * the table's number in snapshots and its name on disk, which must never change;
-/// * the snapshot format that introduced the table;
 /// * the path of the table's field in [`State`];
 /// * optionally, the function that loads a row, if a plain insert is not enough.
 macro_rules! tables {
-    ($($(#[doc = $doc:literal])+ $table:ident($row:ty): $number:literal, $name:literal, $format:literal,
+    ($($(#[doc = $doc:literal])+ $table:ident($row:ty): $number:literal, $name:literal,
         $($place:ident).+ $(, $load:path)?;)+) => {
         /// A table of the state, as stored in checkpoints and snapshots.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -68,21 +66,6 @@ macro_rules! tables {
                     $(Self::$table => $number,)+
                     Self::Meta => 9,
                 }
-            }
-
-            /// Returns the snapshot format that introduced the table.
-            pub(crate) fn format(self) -> u32 {
-                match self {
-                    $(Self::$table => $format,)+
-                    Self::Meta => 1,
-                }
-            }
-
-            /// Returns whether every build knows this table, including builds that predate cluster versions
-            /// (and count as version 0). Other tables are created on disk only when their first row is
-            /// written, so that older builds can open a data directory that does not use them.
-            pub fn is_baseline(self) -> bool {
-                self.format() <= BASELINE_FORMAT
             }
         }
 
@@ -152,44 +135,44 @@ macro_rules! tables {
 
 tables! {
     /// KV entries.
-    Kv(KvRow): 1, "kv", 1, kv.rows, Loader::add_kv;
+    Kv(KvRow): 1, "kv", kv.rows, Loader::add_kv;
     /// Tombstones: a deleted key and the index of its deletion.
-    KvTomb(IndexedKey): 2, "kv_tomb", 1, kv.tombstones, Loader::add_tombstone;
+    KvTomb(IndexedKey): 2, "kv_tomb", kv.tombstones, Loader::add_tombstone;
     /// Prefix tombstones: a recursively deleted prefix and the index of its deletion.
-    KvTree(IndexedKey): 3, "kv_tree", 1, kv.prefix_tombstones, Loader::add_prefix_tombstone;
+    KvTree(IndexedKey): 3, "kv_tree", kv.prefix_tombstones, Loader::add_prefix_tombstone;
     /// Sessions, keyed by ID.
-    Session(Arc<SessionRow>): 4, "session", 1, sessions;
+    Session(Arc<SessionRow>): 4, "session", sessions;
     /// Active lock-delays, keyed by KV key.
-    LockDelay(Arc<LockDelayRow>): 5, "lock_delay", 1, kv.lock_delays;
+    LockDelay(Arc<LockDelayRow>): 5, "lock_delay", kv.lock_delays;
     /// Catalog nodes, keyed by name.
-    Node(Arc<NodeRow>): 6, "node", 1, catalog.nodes;
+    Node(Arc<NodeRow>): 6, "node", catalog.nodes;
     /// Service instances, keyed by node and service ID.
-    Service(Arc<ServiceRow>): 7, "service", 1, catalog.services;
+    Service(Arc<ServiceRow>): 7, "service", catalog.services;
     /// Health checks, keyed by node and check ID.
-    Check(Arc<CheckRow>): 8, "check", 1, catalog.checks;
+    Check(Arc<CheckRow>): 8, "check", catalog.checks;
     /// The queue entries of fair locks (etcd-style FIFO locks with a TTL).
-    Queue(Arc<FairLockEntryRow>): 10, "queue", 2, fair_locks.entries;
+    Queue(Arc<FairLockEntryRow>): 10, "queue", fair_locks.entries;
     /// Fair locks (etcd-style FIFO locks) with an empty queue: the lock name and the index at which it
     /// emptied.
-    QueueFree(IndexedKey): 11, "queue_free", 2, fair_locks.idle, Loader::add_idle_fair_lock;
+    QueueFree(IndexedKey): 11, "queue_free", fair_locks.idle, Loader::add_idle_fair_lock;
     /// The TTLs of KV entries.
-    KvTtl(Arc<KvTtlRow>): 12, "kv_ttl", 2, kv.ttls;
+    KvTtl(Arc<KvTtlRow>): 12, "kv_ttl", kv.ttls;
     /// Prepared queries, keyed by ID.
-    PreparedQuery(Arc<PreparedQueryRow>): 60, "prepared_query", 2, queries;
+    PreparedQuery(Arc<PreparedQueryRow>): 60, "prepared_query", queries;
     /// The waiters in KV lock queues.
-    LockWait(Arc<LockWaiterRow>): 61, "lock_wait", 3, kv.lock_waiters;
+    LockWait(Arc<LockWaiterRow>): 61, "lock_wait", kv.lock_waiters;
     /// ACL tokens, keyed by accessor ID.
-    AclToken(Arc<AclTokenRow>): 80, "acl_token", 4, acl.tokens;
+    AclToken(Arc<AclTokenRow>): 80, "acl_token", acl.tokens;
     /// ACL policies, keyed by ID.
-    AclPolicy(Arc<AclPolicyRow>): 81, "acl_policy", 4, acl.policies;
+    AclPolicy(Arc<AclPolicyRow>): 81, "acl_policy", acl.policies;
     /// ACL roles, keyed by ID.
-    AclRole(Arc<AclRoleRow>): 82, "acl_role", 4, acl.roles;
+    AclRole(Arc<AclRoleRow>): 82, "acl_role", acl.roles;
     /// ACL auth methods, keyed by name.
-    AclAuthMethod(Arc<AclAuthMethodRow>): 83, "acl_auth_method", 4, acl.methods;
+    AclAuthMethod(Arc<AclAuthMethodRow>): 83, "acl_auth_method", acl.methods;
     /// ACL binding rules, keyed by ID.
-    AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", 4, acl.bindings;
+    AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", acl.bindings;
     /// Invalidated sessions that still have locks to release, keyed by ID.
-    InvalidatedSession(Arc<InvalidatedSessionRow>): 90, "invalidated_session", 5, kv.invalidated_sessions;
+    InvalidatedSession(Arc<InvalidatedSessionRow>): 90, "invalidated_session", kv.invalidated_sessions;
 }
 
 /// The position of each secondary index within its table. See [`Keyed::index_keys`].

@@ -16,7 +16,7 @@
 //! The uncompressed frames contain protobuf records, each prefixed with its length as a varint. A record
 //! never spans frames. The first record is a `MetaRow` with the applied index. It is followed by one
 //! `SnapshotRow` per row, ordered by table number and then by key. The trailer holds the row count of every
-//! table in the format, and the SHA-256 digest of all preceding bytes.
+//! table, and the SHA-256 digest of all preceding bytes.
 //!
 //! The reader rejects a stream that is truncated, corrupt, in an unsupported format or larger than the
 //! caller's limit. It buffers only one frame at a time.
@@ -31,14 +31,11 @@ pub use write::{measure, write};
 
 use crate::{LoadError, Table};
 
-/// The newest snapshot format that this build reads and writes.
-///
-/// Older formats can also be read. Format 2 added fair locks, prepared queries and key TTLs, format 3 added
-/// KV lock queues, format 4 added ACLs, and format 5 added invalidated sessions. A state machine with neither
-/// is written as format 3.
+/// The snapshot format that this build writes.
 pub const FORMAT: u32 = 5;
-/// The snapshot format of builds that predate cluster versions (and count as version 0).
-pub(crate) const BASELINE_FORMAT: u32 = 3;
+/// The oldest snapshot format that this build reads. All formats since then have the same framing, and their
+/// rows still decode. The snapshots in `tests/fixtures` check this.
+const FORMAT_MIN: u32 = 3;
 
 /// The magic bytes at the start of a snapshot stream.
 pub const MAGIC: &[u8; 16] = b"LICTOR-SNAPSHOT\n";
@@ -54,14 +51,8 @@ const TRAILER_MAX_BYTES: usize = 4 * 1024;
 const TABLE_TAG: u8 = 0x08;
 const KEY_TAG: u8 = 0x12;
 const VALUE_TAG: u8 = 0x1a;
-/// The tables that a snapshot contains. Newer formats append tables to this list.
+/// The tables that a snapshot contains.
 const TABLES: [Table; Table::STATE_TABLES.len()] = Table::STATE_TABLES;
-
-/// Returns the number of tables in a format, or `None` if this build cannot read the format.
-fn table_count(format: u32) -> Option<usize> {
-    let known = TABLES.iter().filter(|table| table.format() <= format);
-    (1..=FORMAT).contains(&format).then(|| known.count())
-}
 
 /// The row counts and digest of a snapshot stream.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -87,7 +78,7 @@ pub enum SnapshotError {
     #[error("not a Lictor snapshot")]
     NotASnapshot,
     /// The format version is not supported, probably because a newer build wrote the stream.
-    #[error("unsupported snapshot format {found}; this build supports formats 1 to {FORMAT}")]
+    #[error("unsupported snapshot format {found}; this build supports formats {FORMAT_MIN} to {FORMAT}")]
     UnsupportedFormat {
         /// The format version in the stream's header.
         found: u32,

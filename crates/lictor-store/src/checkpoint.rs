@@ -136,10 +136,7 @@ impl StateStore {
             open::open(&path, self.memtables_bytes).map_err(|error| from_error_text(&error.to_string()))?;
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
-        let mut meta = MetaRow {
-            cluster_id: self.meta.cluster_id.clone(),
-            ..state.meta()
-        };
+        let mut meta = state.meta();
         meta.format = crate::data_dir::FORMAT;
         meta.installed_index = meta.applied_index;
         meta.conf_state = match members {
@@ -182,19 +179,11 @@ impl StateStore {
             .map_err(from_rocksdb_error)
     }
 
-    /// Returns the column family of a table, creating it if necessary.
+    /// Returns the column family of a table.
     fn column(&self, table: Table) -> Result<Arc<BoundColumnFamily<'_>>, CheckpointError> {
-        if let Some(column) = self.db.cf_handle(table.name()) {
-            return Ok(column);
-        }
-        open::create_table(&self.db, table, self.memtables_bytes).map_err(from_rocksdb_error)?;
-        let created = self.db.cf_handle(table.name());
-        created.ok_or_else(|| {
-            CheckpointError::Failed(format!(
-                "failed to create table {} in the checkpoint",
-                table.name()
-            ))
-        })
+        let missing =
+            || CheckpointError::Failed(format!("table {} is missing from the checkpoint", table.name()));
+        self.db.cf_handle(table.name()).ok_or_else(missing)
     }
 }
 
@@ -206,7 +195,6 @@ impl CheckpointStore for StateStore {
             Some(members) => members.clone().into(),
             None => self.meta.conf_state.clone(),
         };
-        meta.cluster_id = self.meta.cluster_id.clone();
         meta.installed_index = self.meta.installed_index;
         let mut batch = WriteBatch::default();
         let (mut table, mut column) = (Table::Kv, self.column(Table::Kv)?);

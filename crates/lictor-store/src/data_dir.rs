@@ -28,7 +28,7 @@ use prost::Message as _;
 use crate::StoreError;
 
 /// The version of the data directory format that this build reads and writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// The identity assigned to a data directory when it is created. It never changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +65,11 @@ impl DataDir {
         fs::create_dir_all(path).map_err(io_error)?;
         let format_file = path.join("FORMAT");
         let has_format = format_file.try_exists().map_err(io_error)?;
-        if !has_format {
+        if has_format {
+            // Check the format before creating `LOCK`, so that a rejected directory stays untouched. An
+            // unreadable file is reported below.
+            check_format(path, &fs::read_to_string(&format_file).unwrap_or_default())?;
+        } else {
             ensure_empty(path)?;
         }
         let lock = lock(path)?;
@@ -326,6 +330,27 @@ fn render(identity: &DirIdentity) -> String {
     format!("format={FORMAT}\nnode_id={node_id}\nraft_id={raft_id}\ncluster_id={cluster_id}\n")
 }
 
+/// Rejects the text of a `FORMAT` file that names a format other than [`FORMAT`].
+fn check_format(dir: &Path, text: &str) -> Result<(), StoreError> {
+    let Some(format) = text.lines().find_map(|line| line.strip_prefix("format=")) else {
+        return Ok(());
+    };
+    let (path, expected) = (dir.to_owned(), FORMAT);
+    match format.parse::<u32>() {
+        Ok(FORMAT) => Ok(()),
+        Ok(found @ 1..FORMAT) => Err(StoreError::OldFormat {
+            path,
+            found,
+            expected,
+        }),
+        _ => Err(StoreError::UnsupportedFormat {
+            path,
+            found: format.to_owned(),
+            expected,
+        }),
+    }
+}
+
 fn parse(dir: &Path, file: &Path, text: &str) -> Result<DirIdentity, StoreError> {
     let value = |name: &str| {
         let found = text
@@ -338,14 +363,8 @@ fn parse(dir: &Path, file: &Path, text: &str) -> Result<DirIdentity, StoreError>
             )
         })
     };
-    let format = value("format")?;
-    if format != FORMAT.to_string() {
-        return Err(StoreError::UnsupportedFormat {
-            path: dir.to_owned(),
-            found: format.to_owned(),
-            expected: FORMAT,
-        });
-    }
+    value("format")?;
+    check_format(dir, text)?;
     let raft_id = value("raft_id")?.parse().ok().filter(|id| *id != 0);
     Ok(DirIdentity {
         node_id: value("node_id")?.to_owned(),
@@ -455,6 +474,7 @@ mod tests {
             matches!(&error, StoreError::UnsupportedFormat { found, .. } if found == "99"),
             "{error}"
         );
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
     }
 
     #[test]
@@ -486,7 +506,7 @@ mod tests {
     #[test]
     fn malformed_format_file_is_corruption() {
         let root = tempfile::tempdir().unwrap();
-        for text in ["", "format=1\n", "format=1\nnode_id=n\nraft_id=0\ncluster_id=c\n"] {
+        for text in ["", "format=2\n", "format=2\nnode_id=n\nraft_id=0\ncluster_id=c\n"] {
             fs::write(root.path().join("FORMAT"), text).unwrap();
 
             let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();

@@ -40,8 +40,8 @@ impl WatermarkFile {
         let mut bytes = [0; POSITION_BYTES];
         let stored = match file.read_exact(&mut bytes) {
             Ok(()) => read(&bytes),
-            // The file is empty, as after an upgrade from a build that did not write it. Assume that the
-            // entire checkpointed state has been served to readers.
+            // The file is new, or a power loss left it empty. Assume that the entire checkpointed state
+            // has been served to readers.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => state,
             Err(error) => return Err(error),
         };

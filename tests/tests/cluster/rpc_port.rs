@@ -14,7 +14,7 @@ const PREAMBLES: [Option<&[u8]>; 6] = [
     None,
     Some(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
     Some(b"L"),
-    Some(b"LICT\x01\x01\x03\x00\x40"),
+    Some(b"LICT\x02\x02\x03\x00\x40"),
     Some(b"LICT\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"),
     Some(&[0x16, 0x03, 0x01, 0xff, 0xff, 0x01, 0x00, 0xff, 0xff]),
 ];

@@ -185,7 +185,7 @@ fn manually_removed_server_does_not_rejoin_and_logs_why() -> Result<()> {
 
             for number in [forced, leaving] {
                 cluster.server_mut(number).relaunch()?;
-                await_log_text(cluster, number, "was taken out of its cluster")?;
+                await_log_text(cluster, number, "and cannot rejoin")?;
                 await_voters(cluster, &remaining)?;
             }
             Ok(())

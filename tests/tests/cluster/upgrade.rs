@@ -1,14 +1,17 @@
 //! Mixed clusters of this build and the upgrade baseline, an older build whose commit is named in
-//! `tests/upgrade-baseline-commit`.
+//! `tests/upgrade-baseline-commit`. The baseline may support the same cluster version as this build, or a lower
+//! one. The simulator checks that commands wait for the cluster version that they require.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, Server, ServerOptions, run_binary, skip, wait_until};
+use anyhow::{Context, Result, ensure};
+use lictor_tests::{Cluster, Load, Server, ServerOptions, skip, wait_until};
 use rustix::process::Signal;
 
 use crate::server_maintenance::{await_healthy, await_log_text};
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
 /// Returns the binary of the older build to upgrade from (the upgrade baseline), if `$LICTOR_BASELINE` names
 /// one.
@@ -26,16 +29,20 @@ fn restart_with_binary(cluster: &mut Cluster, number: usize, program: Option<&Pa
     await_healthy(cluster, number)
 }
 
-fn cluster_version(cluster: &Cluster, at: usize) -> Result<u64> {
-    let versions = cluster.server(at).get("/v1/operator/version")?.json()?;
-    Ok(versions["Level"].as_u64().unwrap_or(u64::MAX))
+fn cluster_version(server: &Server) -> Result<u64> {
+    let versions = server.get("/v1/operator/version")?.json()?;
+    versions["Level"]
+        .as_u64()
+        .context("the response has no Level field")
 }
 
 #[test]
-fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()> {
+fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
+    // A server that has only ever run this build reports the version that the upgrade must reach.
+    let target = cluster_version(&Server::start()?)?;
     Cluster::new(3, 3)?
         .with_hcl(FAST_PROMOTION_HCL)
         .run_test(|cluster| {
@@ -43,35 +50,31 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
                 cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
             }
             cluster.await_ready()?;
+            let initial = cluster_version(cluster.server(0))?;
             let load = Load::start("load", &cluster.http_addrs(&[0, 1, 2]));
             for program in [None, Some(&baseline)] {
                 for number in [0, 1] {
                     restart_with_binary(cluster, number, program)?;
                     load.await_more(100)?;
                 }
-                if program.is_none() {
-                    ensure!(
-                        cluster_version(cluster, 0)? == 0,
-                        "the cluster version should stay 0 while the upgrade baseline is a member"
-                    );
-                    let port = r#"{"Node": "n", "Address": "a", "Service": {"Service": "s", "Port": -1}}"#;
-                    let rejected = cluster.server(0).put("/v1/catalog/register", port)?;
-                    ensure!(
-                        rejected.text().contains("requires cluster version 1"),
-                        "{}",
-                        rejected.text()
-                    );
-                }
+                ensure!(
+                    cluster_version(cluster.server(0))? == initial,
+                    "the cluster version should not change while the upgrade baseline is a member"
+                );
             }
             for number in [0, 1, 2] {
                 restart_with_binary(cluster, number, None)?;
             }
-            wait_until("the cluster version to increase", TIMEOUT, || {
-                Ok((cluster_version(cluster, 0)? > 0).then_some(()))
+            wait_until("the cluster to reach this build's version", TIMEOUT, || {
+                Ok((cluster_version(cluster.server(0))? == target).then_some(()))
             })?;
             load.await_more(100)?;
             verify_histories(cluster, &[0, 1, 2], &load.stop()?)?;
 
+            if target == initial {
+                restart_with_binary(cluster, 0, Some(&baseline))?;
+                return cluster.await_convergence(&[0, 1, 2]).map(drop);
+            }
             // Once the cluster version has increased, rollback is no longer possible. The other servers
             // reject a server that runs the older build, and it logs their reason.
             cluster.server_mut(0).kill()?;
@@ -81,84 +84,84 @@ fn rolling_upgrade_allows_rollback_until_last_server_is_upgraded() -> Result<()>
 }
 
 #[test]
-fn modified_by_is_recorded_once_all_servers_are_upgraded() -> Result<()> {
+fn snapshot_of_the_baseline_can_be_restored() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
-    Cluster::new(3, 3)?
-        .with_hcl(FAST_PROMOTION_HCL)
-        .run_test(|cluster| {
-            cluster.launch_with(0, |options| options.hcl += " audit { modified_by = true }")?;
-            for number in [1, 2] {
-                cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
-            }
-            cluster.await_ready()?;
-            let has_modified_at = |cluster: &Cluster, key: &str| {
-                ensure!(cluster.server(0).put(&format!("/v1/kv/{key}"), "")?.is_true());
-                let row = cluster.server(0).get(&format!("/v1/kv/{key}?explain"))?.entry()?;
-                Ok(row.get("ModifiedAt").is_some())
-            };
-
-            ensure!(!has_modified_at(cluster, "before")?);
-            for number in [1, 2] {
-                restart_with_binary(cluster, number, None)?;
-            }
-            wait_until("the cluster version to increase", TIMEOUT, || {
-                Ok((cluster_version(cluster, 0)? > 1).then_some(()))
-            })?;
-
-            ensure!(has_modified_at(cluster, "after")?);
-            Ok(())
-        })
-}
-
-/// Writes `row` to a server of this build and saves a snapshot. Checks that restoring it fails in a cluster
-/// in which a server still runs the older build (the upgrade baseline).
-fn ensure_restore_is_rejected(hcl: &str, target: &str, row: &str) -> Result<()> {
-    let Some(baseline) = baseline_binary() else {
-        return skip("needs the upgrade baseline; run `make upgrade-baseline`");
-    };
-    let newer = Server::start_with(ServerOptions {
-        hcl: hcl.to_owned(),
-        token: "root".to_owned(),
+    let old = Server::start_with(ServerOptions {
+        program: Some(baseline),
         ..ServerOptions::default()
     })?;
-    wait_until("the write to be accepted", TIMEOUT, || {
-        Ok((newer.put(target, row)?.status == 200).then_some(()))
-    })?;
-    let snapshot = newer.temp_dir().join("archive").display().to_string();
-    std::fs::write(&snapshot, newer.get("/v1/snapshot?token=root")?.body)?;
-    // Server 0 is the only voter, so it stays the leader.
-    crate::thread_and_clock_stalls::voter_and_learner()?.run_test(|cluster| {
-        for number in [0, 1] {
-            cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
+    let session = old.create_session("{}")?;
+    ensure!(old.put(&format!("/v1/kv/k?acquire={session}"), "v")?.is_true());
+    let new = Server::start()?;
+
+    let restored = new.put("/v1/snapshot", old.get("/v1/snapshot")?.body)?;
+
+    ensure!(restored.status == 200, "{}", restored.text());
+    assert_eq!(new.get("/v1/kv/k")?.json()?, old.get("/v1/kv/k")?.json()?);
+    Ok(())
+}
+
+/// Performs the peer handshake with server 0 as the member with `raft_id`, claiming to support cluster
+/// versions up to `max_version`. Returns the encoded response as text.
+fn handshake(cluster: &Cluster, raft_id: u64, max_version: u64) -> Result<String> {
+    // Protocol versions 2 to 2, a connection for a single RPC, and no TLS.
+    const PREAMBLE: &[u8] = b"\x02\x02\x05\x00";
+    // A `PeerHello` with the node ID (2), name (4), datacenter (6) and preamble (8), followed by the Raft ID
+    // (3) and the maximum cluster version (9) as varints.
+    let mut hello = [
+        &b"\x12\x100123456789abcdef\x22\x03old\x32\x03dc1\x42\x04"[..],
+        PREAMBLE,
+    ]
+    .concat();
+    for (tag, mut number) in [(0x18, raft_id), (0x48, max_version)] {
+        hello.push(tag);
+        while number >= 0x80 {
+            hello.push(number.to_le_bytes()[0] | 0x80);
+            number >>= 7;
         }
-        cluster.await_ready()?;
-        restart_with_binary(cluster, 0, None)?;
-        ensure!(cluster.server(0).put("/v1/kv/k", "v")?.is_true());
-        let http = format!("-http-addr={}", cluster.server(0).http_addr());
+        hello.push(number.to_le_bytes()[0]);
+    }
+    let target = cluster.server(0).node_config();
+    let mut stream = TcpStream::connect((target.address, target.server_port))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(
+        &[
+            &b"LICT"[..],
+            PREAMBLE,
+            &u32::try_from(hello.len())?.to_le_bytes(),
+            &hello,
+        ]
+        .concat(),
+    )?;
+    let (mut preamble, mut len) = ([0; 8], [0; 4]);
+    stream.read_exact(&mut preamble)?;
+    ensure!(
+        preamble.starts_with(b"LICT\0"),
+        "the preamble was rejected: {preamble:?}"
+    );
+    stream.read_exact(&mut len)?;
+    let mut response = vec![0; usize::try_from(u32::from_le_bytes(len))?];
+    stream.read_exact(&mut response)?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
+}
 
-        let output = run_binary(&["snapshot", "restore", &http, &snapshot])?;
+#[test]
+fn member_that_does_not_support_the_cluster_version_is_rejected() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let version = cluster_version(cluster.server(0))?;
+        let format = std::fs::read_to_string(cluster.server(1).data_dir().join("FORMAT"))?;
+        let raft_id = format.lines().find_map(|line| line.strip_prefix("raft_id="));
+        let raft_id = raft_id.context("the FORMAT file has no raft_id")?.parse()?;
+        cluster.server_mut(1).kill()?;
 
-        let stderr = String::from_utf8(output.stderr)?;
-        ensure!(output.status.code() == Some(1), "{}: {stderr}", output.status);
-        ensure!(
-            stderr.contains("requires cluster version") && stderr.lines().count() == 1,
-            "{stderr}"
-        );
-        ensure!(cluster.await_convergence(&[0, 1])?.contains_key("k"));
+        let rejected = handshake(cluster, raft_id, version - 1)?;
+        let accepted = handshake(cluster, raft_id, version)?;
+
+        let reason = format!("the cluster is at version {version}; upgrade that server");
+        ensure!(rejected.contains(&reason), "{rejected}");
+        ensure!(accepted.contains(cluster.server(0).node()), "{accepted}");
         Ok(())
     })
-}
-
-#[test]
-fn restore_with_acl_policies_is_rejected_in_mixed_cluster() -> Result<()> {
-    let hcl = r#"acl { enabled = true tokens { initial_management = "root" } }"#;
-    ensure_restore_is_rejected(hcl, "/v1/acl/policy?token=root", r#"{"Name": "p"}"#)
-}
-
-#[test]
-fn restore_with_newer_fields_is_rejected_in_mixed_cluster() -> Result<()> {
-    let port = r#"{"Node": "n", "Address": "a", "Service": {"Service": "s", "Port": -1}}"#;
-    ensure_restore_is_rejected("", "/v1/catalog/register", port)
 }

@@ -32,7 +32,7 @@ pub(crate) fn read_files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 }
 
 /// Starts a server that must exit with code 1 on this data directory, and returns its log.
-fn startup_error(data_dir: &Path) -> Result<String> {
+pub(crate) fn startup_error(data_dir: &Path) -> Result<String> {
     let mut server = Server::launch(ServerOptions {
         data_dir: Some(data_dir.to_owned()),
         ..ServerOptions::default()
@@ -89,7 +89,7 @@ fn data_files_are_accessible_only_to_the_owner() -> Result<()> {
     let open = accessible_to_others(server.data_dir())?;
     assert!(open.is_empty(), "{open:?}");
 
-    // Simulate a data directory written by an older build, which left its files accessible to other users.
+    // Simulate a data directory that was copied without preserving its permissions.
     server.kill()?;
     let data = server.data_dir().to_owned();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
@@ -198,8 +198,8 @@ fn unknown_format_version_is_rejected_without_changes() -> Result<()> {
     let data = dir.path().join("data");
     let format = data.join("FORMAT");
     let text = fs::read_to_string(&format)?;
-    assert!(text.contains("format=1\n"), "{text}");
-    fs::write(&format, text.replace("format=1\n", "format=99\n"))?;
+    assert!(text.contains("format=2\n"), "{text}");
+    fs::write(&format, text.replace("format=2\n", "format=99\n"))?;
     let before = read_files(&data)?;
 
     let log = startup_error(&data)?;

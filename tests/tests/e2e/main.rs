@@ -31,6 +31,7 @@ mod lock_queues;
 mod locks;
 mod malformed_requests;
 mod observability;
+mod old_formats;
 mod prepared_queries;
 mod process_lifecycle;
 mod raft_kv_demo_compat;

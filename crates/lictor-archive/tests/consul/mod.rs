@@ -97,13 +97,6 @@ fn imports_tokens_policies_and_roles() {
         (indexes.acl_tokens, indexes.acl_policies, indexes.acl_methods),
         (17, 14, 20)
     );
-    assert_eq!(
-        (
-            contents.min_cluster_version(),
-            read(CONSUL).unwrap().min_cluster_version()
-        ),
-        (2, 0)
-    );
     assert_eq!(state.verify(), Ok(()));
 }
 

@@ -1,6 +1,5 @@
 //! Tests with a leader that applies each command at once.
 
-use lictor_proto::ACL_CLUSTER_VERSION;
 use lictor_state::Effects;
 
 use super::*;
@@ -11,7 +10,6 @@ struct Leader {
     tasks: AclTasks,
     state: State,
     term: Term,
-    cluster_version: u32,
     now: Duration,
 }
 
@@ -26,7 +24,6 @@ impl Leader {
             tasks,
             state: State::default(),
             term: Term(1),
-            cluster_version: ACL_CLUSTER_VERSION,
             now: Duration::ZERO,
         }
     }
@@ -58,9 +55,7 @@ impl Leader {
             let Event::AclsChecked(_, due) = check.run(&self.state, inputs) else {
                 panic!("a check should return AclsChecked");
             };
-            let command = self
-                .tasks
-                .finish_check(due.as_deref(), self.term, self.cluster_version, self.now);
+            let command = self.tasks.finish_check(due.as_deref(), self.term, self.now);
             if let (Some(command), Some(due)) = (command, due) {
                 let index = self.apply(&command);
                 self.tasks.record_proposed(&due, index);
@@ -113,17 +108,6 @@ fn deleted_initial_token_is_recreated_only_in_a_later_term() {
     leader.tasks.restart();
     assert_eq!(leader.advance(0), 1);
     assert!(leader.state.acl_token_by_secret(SECRET).is_some());
-}
-
-#[test]
-fn initialization_waits_for_the_cluster_version() {
-    let mut leader = Leader::new(SECRET);
-    leader.cluster_version = ACL_CLUSTER_VERSION - 1;
-    assert_eq!([leader.advance(0), leader.advance(1000)], [0, 0]);
-
-    leader.cluster_version = ACL_CLUSTER_VERSION;
-
-    assert_eq!(leader.advance(1000), 4);
 }
 
 #[test]

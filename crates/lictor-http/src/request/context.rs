@@ -23,7 +23,7 @@ use crate::request::response_cache::ResponseCacheKey;
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, Indent};
 use lictor_proto::v1::Author;
-use lictor_proto::{AUTHOR_CLUSTER_VERSION, Command, go_compat};
+use lictor_proto::{Command, go_compat};
 
 const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// Internal marker header. A server sets it on requests that a client agent has forwarded.
@@ -362,11 +362,7 @@ impl RequestContext {
 
     /// Adds the token's accessor ID and the current time to the command, if author recording is enabled.
     pub(crate) fn with_author(&self, mut command: Command) -> Command {
-        // Record the author only if the cluster version supports it: during a rolling upgrade, older servers
-        // cannot decode the field.
-        if self.api.options().record_authors
-            && self.api.node.membership().cluster_version() >= AUTHOR_CLUSTER_VERSION
-        {
+        if self.api.options().record_authors {
             let token = self.authz.token();
             command.set_author(Author {
                 accessor: token.map(|token| token.accessor.clone()).unwrap_or_default(),

@@ -284,7 +284,7 @@ fn push_list(out: &mut Vec<u8>, list: Option<&StringList>) {
 
 /// Appends `ServiceChecks`, which is `null` unless the create request included the field.
 fn push_service_checks(out: &mut Vec<u8>, row: &SessionRow) {
-    if row.service_checks.is_empty() && row.service_checks_legacy.is_none() {
+    if row.service_checks.is_empty() && row.empty_service_checks.is_none() {
         return out.extend_from_slice(b"null");
     }
     out.push(b'[');

@@ -16,8 +16,8 @@ use lictor_peer::{
     SecurityError,
 };
 use lictor_proto::v1::{
-    AckReply, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, ProposeReply, Register,
-    ResolveTokenReply, ServerRow,
+    AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, Register, ResolveTokenReply,
+    ServerRow,
 };
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_state::{Dirty, Effects, Outcome, State};
@@ -28,7 +28,7 @@ use uuid::Uuid;
 
 use crate::event_broadcast::Broadcasts;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
-use crate::transport::rpc_kind;
+use crate::transport::{leader_reply, rpc_kind};
 use crate::write::forward::decode_write_reply;
 
 /// Interval between heartbeats to the upstream server.
@@ -354,8 +354,7 @@ impl Upstream {
             .peers
             .call(server, rpc_kind::AGENT_LEAVE, body, deadline)
             .await?;
-        let reply = AckReply::decode(response)?;
-        reply.done.then_some(()).ok_or(UpstreamError::Refused(reply.text))
+        leader_reply::decode(response).map_err(|error| UpstreamError::Refused(error.to_string()))
     }
 
     /// Sends heartbeats to an upstream server and fails over when necessary. Runs until the node stops.
@@ -543,18 +542,8 @@ impl Upstream {
         if !Command::fits_in_entry(entry.len()) {
             return Err(ProposeError::TooLarge(entry.len()));
         }
-        // Use the RPC with an ACL token only if there is a token, because servers running older builds do not
-        // support it.
-        let (kind, body) = if token.is_empty() {
-            (rpc_kind::AGENT_PROPOSE, entry)
-        } else {
-            let token = token.to_owned();
-            let proposal = AgentProposal { token, entry };
-            (
-                rpc_kind::AGENT_PROPOSE_WITH_TOKEN,
-                proposal.encode_to_vec().into(),
-            )
-        };
+        let token = token.to_owned();
+        let body = Bytes::from(AgentProposal { token, entry }.encode_to_vec());
         let deadline = Instant::now() + RPC_HOLD_TIMEOUT;
         let mut current = self.current.subscribe();
         loop {
@@ -563,9 +552,11 @@ impl Upstream {
             }
             let server = *current.borrow_and_update();
             if let Some(server) = server {
-                let call = self.peers.call(server, kind, body.clone(), deadline);
+                let call = self
+                    .peers
+                    .call(server, rpc_kind::AGENT_PROPOSE, body.clone(), deadline);
                 match call.await {
-                    Ok(body) => match decode_write_reply(ProposeReply::decode(body).unwrap_or_default()) {
+                    Ok(body) => match leader_reply::decode(body).and_then(decode_write_reply) {
                         Err(ProposeError::NoLeader) => {}
                         Ok((applied, _, outcome)) => {
                             self.apply_locally(applied.index, command);

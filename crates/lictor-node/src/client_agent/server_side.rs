@@ -17,8 +17,8 @@ use lictor_core::{HEALTH_CHECK, ProposeError, client_agents, deregister_command}
 use lictor_peer::RawStream;
 use lictor_proto::Command;
 use lictor_proto::v1::{
-    AckReply, AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows,
-    RefusalKind, Register, ResolveTokenReply,
+    AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, RefusalKind,
+    Register, ResolveTokenReply,
 };
 use lictor_state::{State, fold_name};
 use parking_lot::Mutex;
@@ -30,9 +30,9 @@ use crate::keyring::Keyrings;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
-use crate::transport::{Transport, rpc_kind};
+use crate::transport::{Transport, leader_reply, rpc_kind};
 use crate::write::Proposer;
-use crate::write::forward::{encode_refusal, rejection_reply, to_refusal};
+use crate::write::forward::rejection_reply;
 
 /// Timeout for relaying a client agent's heartbeat to the leader.
 const HEARTBEAT_RELAY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -247,22 +247,26 @@ impl AgentService {
         let result = match NodeRow::decode(body) {
             Ok(node) if node.node.eq_ignore_ascii_case(agent) => {
                 let removed = self.proposer.propose(deregister_command(&node.node)).await;
-                removed
-                    .map(|_| self.announce_left(node))
-                    .map_err(|error| error.to_string())
+                removed.map(|_| self.announce_left(node))
             }
-            _ => Err("leave request is malformed or names a different node".to_owned()),
+            _ => Err(ProposeError::Refused(
+                "leave request is malformed or names a different node".to_owned(),
+            )),
         };
-        done_reply(result)
+        leader_reply::encode(result)
     }
 
     /// Handles [`rpc_kind::AGENT_ALIVE`]: records, on the leader, a client agent's heartbeat that another
     /// server relayed.
     pub(crate) fn handle_agent_alive(&self, name: &[u8]) -> Bytes {
         let name = String::from_utf8_lossy(name);
-        let is_leader = self.replica.raft_status.is_serving();
-        let is_recorded = is_leader && self.registry.record_heartbeat(&name);
-        done_reply(is_recorded.then_some(()).ok_or_else(String::new))
+        leader_reply::encode(if !self.replica.raft_status.is_serving() {
+            Err(ProposeError::NoLeader)
+        } else if self.registry.record_heartbeat(&name) {
+            Ok(())
+        } else {
+            Err(ProposeError::Overloaded)
+        })
     }
 
     /// Handles [`rpc_kind::AGENT_HEARTBEAT`]: relays a client agent's heartbeat to the leader, and responds
@@ -319,7 +323,7 @@ impl AgentService {
         let name = Bytes::copy_from_slice(agent.as_bytes());
         let response = self
             .transport
-            .call_leader::<AckReply>(leader, rpc_kind::AGENT_ALIVE, name, deadline);
+            .call_leader::<()>(leader, rpc_kind::AGENT_ALIVE, name, deadline);
         response.await.is_ok()
     }
 
@@ -335,7 +339,7 @@ impl AgentService {
         // Do a linearizable read first, because node ownership and ACL tokens must be checked against the
         // current state.
         if self.reads.read(Consistency::Default).await.is_err() {
-            return encode_refusal(to_refusal(&ProposeError::NoLeader));
+            return rejection_reply(RefusalKind::NotLeader, "");
         }
         let command = match Command::from_entry_bytes(proposal.entry) {
             Ok(Some(command)) if is_own_node_command(&self.replica, agent, &command) => command,
@@ -352,14 +356,6 @@ impl AgentService {
             Err(reason) => rejection_reply(RefusalKind::Refused, &reason.0),
         }
     }
-}
-
-fn done_reply(result: Result<(), String>) -> Bytes {
-    let reply = AckReply {
-        done: result.is_ok(),
-        text: result.err().unwrap_or_default(),
-    };
-    reply.encode_to_vec().into()
 }
 
 fn node_rows(state: &State, node: &str) -> NodeRows {

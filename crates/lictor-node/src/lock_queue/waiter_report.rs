@@ -4,7 +4,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use lictor_core::Role;
+use lictor_core::{ProposeError, Role};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{WaiterReport, WaiterReportReply};
 use prost::Message as _;
@@ -99,12 +99,15 @@ impl LockQueues {
     }
 
     /// Handles another server's report about its waiting lock requests, sent with [`Self::send_report`].
-    pub(crate) fn handle_report(&self, from: RaftId, report: &WaiterReport) -> WaiterReportReply {
-        let removing = self.handle_waiter_report(from, report);
-        WaiterReportReply {
-            is_leader: removing.is_some(),
-            evicted: removing.unwrap_or_default(),
-        }
+    pub(crate) fn handle_report(
+        &self,
+        from: RaftId,
+        report: &WaiterReport,
+    ) -> Result<WaiterReportReply, ProposeError> {
+        let evicted = self
+            .handle_waiter_report(from, report)
+            .ok_or(ProposeError::NoLeader)?;
+        Ok(WaiterReportReply { evicted })
     }
 }
 
@@ -126,8 +129,8 @@ mod tests {
     use super::*;
     use crate::published_state::Replica;
     use crate::read::Reads;
-    use crate::transport::Transport;
     use crate::transport::peer_transport::PeerTransport;
+    use crate::transport::{Transport, leader_reply};
     use crate::write::Proposer;
 
     /// A mock leader that accepts every report about waiting lock requests and passes the report to the test.
@@ -147,11 +150,7 @@ mod tests {
             _: Instant,
         ) -> BoxFuture<'static, Result<Bytes, RpcError>> {
             self.0.send(WaiterReport::decode(body).unwrap()).unwrap();
-            let reply = WaiterReportReply {
-                is_leader: true,
-                evicted: Vec::new(),
-            };
-            Box::pin(ready(Ok(reply.encode_to_vec().into())))
+            Box::pin(ready(Ok(leader_reply::encode(Ok(WaiterReportReply::default())))))
         }
 
         fn since_contact(&self, _: RaftId) -> Option<Duration> {

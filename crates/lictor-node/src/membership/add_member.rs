@@ -273,11 +273,11 @@ impl Members {
         let reply = self
             .transport
             .call_leader::<JoinReply>(leader, rpc_kind::JOIN, body.into(), deadline);
-        if let Some(reply) = reply.await.ok().filter(|reply| !reply.text.is_empty()) {
+        if let Err(error) = reply.await {
             tracing::debug!(
                 peer = self.replica.membership().name(leader),
                 peer_id = leader.0,
-                reply = reply.text,
+                %error,
                 "failed to update this server's address on the leader"
             );
         }

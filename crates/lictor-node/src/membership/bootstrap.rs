@@ -26,15 +26,15 @@ use futures_util::future::BoxFuture;
 use lictor_core::{BootstrapStore, address};
 use lictor_peer::{NotSentReason, Peers, RpcError};
 use lictor_proto::v1::{
-    BootstrapRecord, BootstrapReply, BootstrapRequest, DiscoveryReply, DiscoveryRequest, Join, JoinReply,
-    ServerRow, join_reply,
+    BootstrapRecord, BootstrapReply, BootstrapRequest, DiscoveredServer, DiscoveryReply, DiscoveryRequest,
+    Join, JoinReply, Refusal, RefusalKind, ServerRow,
 };
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::Notify;
 
 use crate::clock::now;
-use crate::transport::rpc_kind;
+use crate::transport::{leader_reply, rpc_kind};
 
 /// Timeout for one discovery RPC.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -243,18 +243,20 @@ impl Bootstrapper {
             self.record_peer(&mut state, server);
             self.hello_received.notify_one();
         }
-        let age_ms = |peer: &DiscoveredPeer| {
+        let to_message = |peer: &DiscoveredPeer| {
             let age = peer
                 .last_seen
                 .map(|last_seen| now().duration_since(last_seen).as_millis());
-            age.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(u64::MAX)
+            DiscoveredServer {
+                server: Some(peer.server.clone()),
+                age_ms: age.and_then(|ms| u64::try_from(ms).ok()),
+            }
         };
         DiscoveryReply {
             server: Some(self.me.clone()),
             expect: self.expect,
             bootstrap_record: state.record.clone(),
-            discovered: state.known.values().map(|peer| peer.server.clone()).collect(),
-            discovered_age_ms: state.known.values().map(age_ms).collect(),
+            discovered: state.known.values().map(to_message).collect(),
         }
     }
 
@@ -279,9 +281,11 @@ impl Bootstrapper {
         if let Some(server) = &reply.server {
             self.record_peer(state, server.clone());
         }
-        let mut ages = reply.discovered_age_ms.iter().copied();
-        for server in &reply.discovered {
-            let age = ages.next().map(Duration::from_millis);
+        for discovered in &reply.discovered {
+            let Some(server) = &discovered.server else {
+                continue;
+            };
+            let age = discovered.age_ms.map(Duration::from_millis);
             let last_seen = age.and_then(|age| sent_at.checked_sub(age));
             let known = state.known.get(&server.raft_id);
             if known.is_none_or(|known| known.server != *server && known.last_seen < last_seen) {
@@ -610,7 +614,7 @@ impl Bootstrapper {
         // Try the discovered member first, then the leader to which it redirects.
         for _ in 0..2 {
             let (name, to) = (&peer.name, address(&peer));
-            let reply = match call_address::<JoinReply>(peers, &to, rpc_kind::JOIN, &join).await {
+            let reply = match call_join(peers, &to, &join).await {
                 Ok(reply) => reply,
                 Err(error) => {
                     problems.log(&format!(
@@ -619,8 +623,8 @@ impl Bootstrapper {
                     return Ok(());
                 }
             };
-            match reply.outcome() {
-                join_reply::Outcome::Joined => {
+            match reply {
+                Ok(reply) => {
                     tracing::info!(servers = names(&reply.servers).join(","), "joined the cluster");
                     let record = BootstrapRecord {
                         cluster_id: reply.cluster_id,
@@ -635,16 +639,14 @@ impl Bootstrapper {
                         Ok(())
                     };
                 }
-                join_reply::Outcome::NotLeader => match reply.leader {
+                Err(refusal) if refusal.kind() == RefusalKind::NotLeader => match refusal.leader {
                     Some(leader) => peer = leader,
                     None => return Ok(()),
                 },
-                join_reply::Outcome::Refused
-                | join_reply::Outcome::RetryLater
-                | join_reply::Outcome::Unspecified => {
+                Err(refusal) => {
                     problems.log(&format!(
                         "server {name} at {to} rejected the join request: {}",
-                        reply.text
+                        refusal.text
                     ));
                     return Ok(());
                 }
@@ -652,6 +654,17 @@ impl Bootstrapper {
         }
         Ok(())
     }
+}
+
+/// Sends a join request to the server at `to` (`host:port`), and returns its response or refusal.
+pub(crate) async fn call_join(
+    peers: &dyn DiscoveryTransport,
+    to: &str,
+    join: &Join,
+) -> Result<Result<JoinReply, Refusal>, RpcError> {
+    call_address(peers, to, rpc_kind::JOIN, join)
+        .await
+        .map(leader_reply::open)
 }
 
 /// Sends an RPC to the server at `to` (`host:port`) and decodes the response.
@@ -767,10 +780,13 @@ mod tests {
         assert_eq!(port_of(&informed, 3), Some(31));
         exchange_hello(&lagging, &informed);
         assert_eq!(port_of(&lagging, 3), Some(31));
-        // A response from an older build lists discovered servers without their age, so it must not overwrite
-        // a known address.
+        // An address of unknown age must not overwrite a known address.
+        let ageless = |server| DiscoveredServer {
+            server: Some(server),
+            age_ms: None,
+        };
         let old = DiscoveryReply {
-            discovered: vec![server(3, 30), server(4, 40)],
+            discovered: vec![ageless(server(3, 30)), ageless(server(4, 40))],
             ..DiscoveryReply::default()
         };
         lagging.merge_reply(&mut lagging.state.lock(), &old, Instant::now());

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use lictor_core::{ALIVE_WITHIN, AutopilotConfig, DEAD_AFTER, ProposeError};
 use lictor_proto::v1::operator_reply::Result as Done;
 use lictor_proto::v1::operator_request::Operation;
@@ -30,7 +29,7 @@ impl Members {
     pub(crate) async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
         match self.operator_rpc(Operation::GetHealth(true)).await? {
             Done::Health(report) => Ok(report),
-            _ => Err(ProposeError::NoLeader),
+            Done::Done(_) => Err(ProposeError::NoLeader),
         }
     }
 
@@ -95,34 +94,38 @@ impl Members {
         let reply = self
             .transport
             .forward_to_leader(rpc_kind::OPERATOR, &request, retry, || {
-                self.handle_operator(request).map(Ok)
+                self.handle_operator(request)
             })
             .await?;
         // The operation has taken effect even if this server does not catch up before the deadline.
         let _ = self.replica.catch_up(LogIndex(reply.applied), deadline).await;
-        match reply.result.ok_or(ProposeError::OutcomeUnknown)? {
-            Done::Refused(text) => Err(ProposeError::Storage(text)),
-            done => Ok(done),
-        }
+        reply.result.ok_or(ProposeError::OutcomeUnknown)
     }
 
     /// Executes an operator request if this server is the leader.
-    pub(crate) async fn handle_operator(&self, operate: OperatorRequest) -> OperatorReply {
+    pub(crate) async fn handle_operator(
+        &self,
+        operate: OperatorRequest,
+    ) -> Result<OperatorReply, ProposeError> {
         let raft_status = &self.replica.raft_status;
         let done = match operate.operation {
-            None => Done::Refused("malformed operator request".to_owned()),
-            _ if !raft_status.is_serving() => Done::Unavailable(true),
-            Some(Operation::GetHealth(_)) => self
-                .server_health_on_leader()
-                .await
-                .map_or(Done::Unavailable(true), Done::Health),
-            Some(Operation::TransferTo(to)) => self.transfer_and_wait(RaftId(to)).await,
-            Some(Operation::SetAutopilot(set)) => self.set_autopilot_on_leader(set).await,
+            None => return Err(ProposeError::Refused("malformed operator request".to_owned())),
+            _ if !raft_status.is_serving() => return Err(ProposeError::NoLeader),
+            Some(Operation::GetHealth(_)) => Done::Health(
+                self.server_health_on_leader()
+                    .await
+                    .ok_or(ProposeError::NoLeader)?,
+            ),
+            Some(Operation::TransferTo(to)) => {
+                self.transfer_and_wait(RaftId(to)).await?;
+                Done::Done(true)
+            }
+            Some(Operation::SetAutopilot(set)) => Done::Done(self.set_autopilot_on_leader(set).await?),
         };
-        OperatorReply {
+        Ok(OperatorReply {
             applied: raft_status.applied_index().0,
             result: Some(done),
-        }
+        })
     }
 
     async fn server_health_on_leader(&self) -> Option<ClusterHealthReport> {
@@ -160,10 +163,10 @@ impl Members {
 
     /// Transfers leadership and waits for the result. The target is the server with Raft ID `to`, or the most
     /// up-to-date voter if `to` is 0. Must be called on the leader.
-    pub(crate) async fn transfer_and_wait(&self, to: RaftId) -> Done {
+    pub(crate) async fn transfer_and_wait(&self, to: RaftId) -> Result<(), ProposeError> {
         let me = self.replica.me;
         let to = (to.0 != 0).then_some(to);
-        let refused = |text: &str| Done::Refused(text.to_owned());
+        let refused = |text: &str| Err(ProposeError::Refused(text.to_owned()));
         let membership = self.replica.membership();
         if to == Some(me) {
             return refused("cannot transfer leadership to itself");
@@ -176,12 +179,12 @@ impl Members {
         }
         self.transfer_leadership(to);
         match tokio::time::timeout(TRANSFER_TIMEOUT, self.replica.leader_changed(Some(me))).await {
-            Ok(()) => Done::Done(true),
+            Ok(()) => Ok(()),
             Err(_) => refused("leadership transfer timeout"),
         }
     }
 
-    async fn set_autopilot_on_leader(&self, set: SetAutopilot) -> Done {
+    async fn set_autopilot_on_leader(&self, set: SetAutopilot) -> Result<bool, ProposeError> {
         let context = MembersContext {
             autopilot: Some(set),
             ..MembersContext::default()
@@ -190,9 +193,10 @@ impl Members {
         // leader, which is already a voter.
         let changes = vec![MemberChange::AddVoter(self.replica.me)];
         match self.change_members_with(changes, &context).await {
-            Ok(outcome) => Done::Done(matches!(outcome, Outcome::Bool(true))),
-            Err(ProposeError::NoLeader | ProposeError::ChangePending) => Done::Unavailable(true),
-            Err(error) => Done::Refused(error.to_string()),
+            Ok(outcome) => Ok(matches!(outcome, Outcome::Bool(true))),
+            // Report `NoLeader`, because that error makes the caller retry.
+            Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
+            Err(error) => Err(error),
         }
     }
 }

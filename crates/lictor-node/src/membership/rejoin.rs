@@ -11,15 +11,13 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::{REMOVED_BY_OPERATOR, address};
+use lictor_core::address;
 use lictor_proto::RaftId;
-use lictor_proto::v1::join_reply::Outcome;
-use lictor_proto::v1::{DiscoveryRequest, Join, JoinReply};
+use lictor_proto::v1::{DiscoveryRequest, Join, JoinReply, Refusal, RefusalKind};
 use prost::Message as _;
 
 use crate::membership::Members;
-use crate::membership::bootstrap::{Bootstrapper, call_address};
-use crate::transport::rpc_kind;
+use crate::membership::bootstrap::{Bootstrapper, call_join};
 
 /// Interval between discovery requests to the configured servers while no leader is known.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
@@ -73,27 +71,28 @@ impl Members {
         let Some((address, reply)) = self.request_join(contacts).await else {
             return;
         };
-        let warning = if reply.outcome() == Outcome::Refused {
-            RejoinWarning::Refused(reply.text.clone())
-        } else {
-            let Some(net) = self.transport.net.get() else {
-                return;
-            };
-            // Register the addresses in the response, because the leader may be a server that this one does
-            // not know yet.
-            for server in &reply.servers {
-                net.add_non_member(&self.replica.membership(), server);
+        let (warning, servers) = match reply {
+            Err(refusal) => (RejoinWarning::Refused(refusal.text), Vec::new()),
+            Ok(reply) => {
+                let Some(net) = self.transport.net.get() else {
+                    return;
+                };
+                // Register the addresses in the response, because the leader may be a server that this one
+                // does not know yet.
+                for server in &reply.servers {
+                    net.add_non_member(&self.replica.membership(), server);
+                }
+                if !reply.is_new {
+                    return;
+                }
+                (RejoinWarning::Replaced, reply.servers)
             }
-            if !reply.is_new {
-                return;
-            }
-            RejoinWarning::Replaced
         };
         if last_warning.as_ref() == Some(&warning) {
             return;
         }
         let membership = self.replica.membership();
-        let mut known = membership.servers().chain(&reply.servers);
+        let mut known = membership.servers().chain(&servers);
         let responder = known.find(|server| self::address(server) == address);
         let (peer, peer_id) = responder
             .map(|server| (server.name.as_str(), server.raft_id))
@@ -124,18 +123,20 @@ impl Members {
         let (Ok(Some((_, reply))), membership) = (reply, self.replica.membership()) else {
             return false;
         };
-        // The responder may still list servers whose removal this server has applied. In that case the
-        // responder has the outdated membership, not this server.
-        let is_outdated = reply
-            .servers
-            .iter()
-            .any(|server| membership.was_removed_by_operator(RaftId(server.raft_id)));
-        reply.outcome() == Outcome::Joined && !is_outdated || reply.text == REMOVED_BY_OPERATOR
+        match reply {
+            // The responder may still list servers whose removal this server has applied. In that case the
+            // responder has the outdated membership, not this server.
+            Ok(reply) => !reply
+                .servers
+                .iter()
+                .any(|server| membership.was_removed_by_operator(RaftId(server.raft_id))),
+            Err(refusal) => refusal.kind() == RefusalKind::RemovedByOperator,
+        }
     }
 
     /// Sends join requests to the members and `contacts`. Returns the first response that accepts or rejects
     /// this server, with the responder's address.
-    async fn request_join(&self, contacts: &[String]) -> Option<(String, JoinReply)> {
+    async fn request_join(&self, contacts: &[String]) -> Option<(String, Result<JoinReply, Refusal>)> {
         let (peers, membership) = (self.transport.peers()?, self.replica.membership());
         let others = membership
             .servers()
@@ -148,13 +149,19 @@ impl Members {
         let mut attempts_left = 2 * addresses.len();
         while let (Some(next), 1..) = (addresses.pop(), attempts_left) {
             attempts_left -= 1;
-            let Ok(reply) = call_address::<JoinReply>(peers, &next, rpc_kind::JOIN, &join).await else {
+            let Ok(reply) = call_join(peers, &next, &join).await else {
                 continue;
             };
-            match reply.outcome() {
-                Outcome::Joined | Outcome::Refused => return Some((next, reply)),
-                Outcome::NotLeader => addresses.extend(reply.leader.as_ref().map(address)),
-                Outcome::RetryLater | Outcome::Unspecified => {}
+            match reply {
+                Err(refusal)
+                    if !matches!(
+                        refusal.kind(),
+                        RefusalKind::Refused | RefusalKind::RemovedByOperator
+                    ) =>
+                {
+                    addresses.extend(refusal.leader.as_ref().map(address));
+                }
+                reply => return Some((next, reply)),
             }
         }
         None

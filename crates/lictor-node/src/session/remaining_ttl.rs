@@ -2,11 +2,9 @@
 //! the leader knows it, because start times and renewals are kept in its memory and not in the Raft log.
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
 use lictor_core::ProposeError;
 use lictor_proto::SessionId;
-use lictor_proto::v1::remaining_ttl_reply::Result as TtlResult;
-use lictor_proto::v1::{RemainingTtlMessage, RemainingTtlReply, RemainingTtlRequest, RemainingTtlsMessage};
+use lictor_proto::v1::{RemainingTtlMessage, RemainingTtlRequest, RemainingTtlsMessage};
 
 use crate::read::Consistency;
 use crate::session::Sessions;
@@ -19,33 +17,30 @@ pub const TTL_QUERY_MAX: usize = 256;
 
 impl Sessions {
     /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
-    /// by the leader. Only the first [`TTL_QUERY_MAX`] are looked up. Returns `None` if the leader runs an
-    /// older build without this RPC.
+    /// by the leader. Only the first [`TTL_QUERY_MAX`] are looked up.
     pub(crate) async fn remaining_ttls(
         &self,
         request: RemainingTtlRequest,
-    ) -> Result<Option<RemainingTtlsMessage>, ProposeError> {
+    ) -> Result<RemainingTtlsMessage, ProposeError> {
         let reply = self.transport.forward_to_leader(
             rpc_kind::REMAINING_TTL,
             &request,
             RetryPolicy::Idempotent,
-            || self.handle_remaining_ttl(&request).map(Ok),
+            || self.handle_remaining_ttl(&request),
         );
-        Ok(match reply.await?.result {
-            Some(TtlResult::Ttls(left)) => Some(left),
-            _ => None,
-        })
+        reply.await
     }
 
     /// Looks up the remaining TTLs locally, after verifying leadership by lease or ReadIndex. A deposed
     /// leader would not know about recent renewals.
-    pub(crate) async fn handle_remaining_ttl(&self, request: &RemainingTtlRequest) -> RemainingTtlReply {
+    pub(crate) async fn handle_remaining_ttl(
+        &self,
+        request: &RemainingTtlRequest,
+    ) -> Result<RemainingTtlsMessage, ProposeError> {
         let is_leader =
             self.replica.raft_status.is_serving() && self.reads.read(Consistency::Default).await.is_ok();
         let left = is_leader.then(|| self.lookup_remaining_ttls(request)).flatten();
-        RemainingTtlReply {
-            result: Some(left.map_or(TtlResult::NotLeader(true), TtlResult::Ttls)),
-        }
+        left.ok_or(ProposeError::NoLeader)
     }
 
     fn lookup_remaining_ttls(&self, request: &RemainingTtlRequest) -> Option<RemainingTtlsMessage> {
@@ -84,27 +79,5 @@ impl Sessions {
                 fair_locks: holders.iter().map(fair_lock).collect(),
             }
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use prost::Message as _;
-
-    use super::*;
-
-    /// Older builds respond to an unknown RPC with an empty body, which must not be mistaken for a "not the
-    /// leader" response.
-    #[test]
-    fn unsupported_rpc_is_distinguishable_from_not_leader() {
-        let not_leader = RemainingTtlReply {
-            result: Some(TtlResult::NotLeader(true)),
-        };
-
-        let unknown = RemainingTtlReply::decode(Bytes::new()).unwrap();
-        let known = RemainingTtlReply::decode(Bytes::from(not_leader.encode_to_vec())).unwrap();
-
-        assert_eq!(unknown.result, None);
-        assert_eq!(known, not_leader);
     }
 }

@@ -242,7 +242,7 @@ impl LogTail {
 fn data(entry: &LogEntry) -> &[u8] {
     match entry.kind {
         EntryKind::Normal => &entry.data,
-        EntryKind::Conf | EntryKind::ConfV2 => &[],
+        EntryKind::ConfV2 => &[],
     }
 }
 

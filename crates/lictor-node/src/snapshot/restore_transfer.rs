@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lictor_core::ProposeError;
 use lictor_peer::{BulkReader, BulkStream, BulkWriter, NotSentReason, RemotePeer};
-use lictor_proto::v1::snapshot_file_reply::Result as Done;
 use lictor_proto::v1::{SnapshotFileHeader, SnapshotFileReply};
 use lictor_proto::{LogIndex, RaftId};
 use lictor_state::State;
@@ -29,8 +28,8 @@ use tokio::sync::mpsc;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::{SnapshotChecksum, SnapshotUpload, StagedSnapshot};
-use crate::transport::rpc_kind;
 use crate::transport::stream_timeout::with_idle_timeout;
+use crate::transport::{leader_reply, rpc_kind};
 
 /// Time that a server has to fsync a received snapshot file and respond.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -41,15 +40,6 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of chunks buffered between the connection and the disk.
 const CHUNK_BUFFER: usize = 4;
 const CHUNK_BYTES: usize = 256 * 1024;
-
-/// The result of sending a snapshot file to another server.
-pub(crate) enum SendOutcome {
-    Responded(SnapshotFileReply),
-    /// The snapshot file did not reach the other server, so the request had no effect.
-    NotDelivered,
-    /// The file was delivered, but no valid response arrived.
-    Unknown,
-}
 
 fn encode_head(digest: &SnapshotChecksum) -> Vec<u8> {
     let sha256 = Bytes::copy_from_slice(digest);
@@ -69,14 +59,14 @@ async fn write_file(path: &Path, writer: &mut BulkWriter) -> io::Result<()> {
     }
 }
 
-fn to_restore_reply(result: Result<(), RestoreError>) -> Done {
-    match result {
-        Ok(()) => Done::Done(true),
-        Err(RestoreError::Propose(ProposeError::NoLeader)) => Done::NotLeader(true),
-        Err(RestoreError::Propose(ProposeError::OutcomeUnknown | ProposeError::Stopping)) => {
-            Done::OutcomeUnknown(true)
+/// Converts the failure of a forwarded restore into the error that the sender receives.
+fn to_forwarded_error(error: RestoreError) -> ProposeError {
+    match error {
+        RestoreError::Propose(ProposeError::NoLeader) => ProposeError::NoLeader,
+        RestoreError::Propose(ProposeError::OutcomeUnknown | ProposeError::Stopping) => {
+            ProposeError::OutcomeUnknown
         }
-        Err(error) => Done::Refused(error.to_string()),
+        error => ProposeError::Refused(error.to_string()),
     }
 }
 
@@ -105,37 +95,29 @@ impl Restorer {
                 upload.path(),
             )
             .await;
-        let (done, applied) = match sent {
-            SendOutcome::Responded(SnapshotFileReply {
-                result: Some(done),
-                applied,
-            }) => (done, applied),
-            SendOutcome::Responded(_) | SendOutcome::Unknown => return Err(ProposeError::OutcomeUnknown),
-            SendOutcome::NotDelivered => return Err(ProposeError::NoLeader),
-        };
-        match done {
-            Done::Done(_) => {
+        match sent {
+            Ok(reply) => {
                 // The restore has succeeded even if this server does not catch up before the deadline.
                 let deadline = Instant::now() + RESTORE_TIMEOUT;
-                let _ = self.replica.catch_up(LogIndex(applied), deadline).await;
+                let _ = self.replica.catch_up(LogIndex(reply.applied), deadline).await;
                 Ok(Ok(()))
             }
-            Done::NotLeader(_) => Err(ProposeError::NoLeader),
-            Done::Refused(text) => Ok(Err(RestoreError::Leader(text))),
-            Done::OutcomeUnknown(_) => Err(ProposeError::OutcomeUnknown),
+            Err(ProposeError::Refused(text)) => Ok(Err(RestoreError::Leader(text))),
+            Err(error) => Err(error),
         }
     }
 
-    /// Streams a snapshot file to a server and waits for the response.
+    /// Streams a snapshot file to a server and waits for the response. [`ProposeError::NoLeader`] also means
+    /// that the file did not reach the server.
     pub(crate) async fn send_file(
         &self,
         to: RaftId,
         kind: u16,
         digest: &SnapshotChecksum,
         path: &Path,
-    ) -> SendOutcome {
+    ) -> Result<SnapshotFileReply, ProposeError> {
         let Some(net) = self.transport.net.get() else {
-            return SendOutcome::NotDelivered;
+            return Err(ProposeError::NoLeader);
         };
         let opened: Result<BulkStream, NotSentReason> =
             net.peers.open_bulk_stream(to, kind, &encode_head(digest)).await;
@@ -144,13 +126,13 @@ impl Restorer {
             mut writer,
         }) = opened
         else {
-            return SendOutcome::NotDelivered;
+            return Err(ProposeError::NoLeader);
         };
         if let Err(error) = write_file(path, &mut writer).await {
             let membership = self.replica.membership.load();
             tracing::debug!(peer = membership.name(to), peer_id = %to, %error, "failed to send snapshot file");
             // The snapshot file counts as not delivered, because the receiver discards an incomplete stream.
-            return SendOutcome::NotDelivered;
+            return Err(ProposeError::NoLeader);
         }
         let timeout = if kind == rpc_kind::SNAPSHOT_RESTORE {
             RESTORE_TIMEOUT
@@ -159,10 +141,8 @@ impl Restorer {
         };
         let response = tokio::time::timeout(timeout, reader.read()).await;
         match response {
-            Ok(Ok(Some(response))) => {
-                SnapshotFileReply::decode(response).map_or(SendOutcome::Unknown, SendOutcome::Responded)
-            }
-            _ => SendOutcome::Unknown,
+            Ok(Ok(Some(response))) => leader_reply::decode(response),
+            _ => Err(ProposeError::OutcomeUnknown),
         }
     }
 
@@ -219,29 +199,26 @@ impl Restorer {
             return;
         }
         if kind == rpc_kind::SNAPSHOT_RESTORE && !self.replica.raft_status.is_serving() {
-            self.reply(&from, Done::NotLeader(true), &mut stream.writer).await;
+            self.reply(&from, Err(ProposeError::NoLeader), &mut stream.writer)
+                .await;
             return;
         }
+        let refused = |error: io::Error| ProposeError::Refused(error.to_string());
         let done = match self.receive_file(&digest, &mut stream.reader).await {
             Ok(upload) if kind == rpc_kind::SNAPSHOT_RESTORE => {
-                to_restore_reply(self.restore_on_leader(upload).await)
+                self.restore_on_leader(upload).await.map_err(to_forwarded_error)
             }
-            Ok(upload) => match self.stage(upload).await {
-                Ok(()) => Done::Done(true),
-                Err(error) => Done::Refused(error.to_string()),
-            },
-            Err(error) => Done::Refused(error.to_string()),
+            Ok(upload) => self.stage(upload).await.map_err(refused),
+            Err(error) => Err(refused(error)),
         };
         self.reply(&from, done, &mut stream.writer).await;
     }
 
-    async fn reply(&self, to: &RemotePeer, done: Done, writer: &mut BulkWriter) {
-        let reply = SnapshotFileReply {
-            applied: self.replica.raft_status.applied_index().0,
-            result: Some(done),
-        };
+    async fn reply(&self, to: &RemotePeer, done: Result<(), ProposeError>, writer: &mut BulkWriter) {
+        let applied = self.replica.raft_status.applied_index().0;
+        let reply = leader_reply::encode(done.map(|()| SnapshotFileReply { applied }));
         let sent = async {
-            writer.write(&reply.encode_to_vec()).await?;
+            writer.write(&reply).await?;
             writer.finish().await
         };
         if let Err(error) = with_idle_timeout(sent).await {
@@ -267,18 +244,7 @@ impl Restorer {
             let sent = self
                 .send_file(to, rpc_kind::SNAPSHOT_STAGE, &staged.digest, &staged.path)
                 .await;
-            let is_staged = matches!(
-                &sent,
-                SendOutcome::Responded(SnapshotFileReply {
-                    result: Some(Done::Done(true)),
-                    ..
-                })
-            );
-            if let SendOutcome::Responded(SnapshotFileReply {
-                result: Some(Done::Refused(reason)),
-                ..
-            }) = sent
-            {
+            if let Err(ProposeError::Refused(reason)) = &sent {
                 tracing::warn!(
                     peer = self.replica.membership().name(to),
                     peer_id = %to,
@@ -286,7 +252,7 @@ impl Restorer {
                     "failed to stage snapshot for restore on peer"
                 );
             }
-            is_staged.then_some(to)
+            sent.is_ok().then_some(to)
         });
         let staged_on = futures_util::future::join_all(sent).await;
         let is_voter = |id: &RaftId| membership.members().voters().any(|voter| voter == *id);

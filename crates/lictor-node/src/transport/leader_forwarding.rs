@@ -7,13 +7,12 @@ use bytes::Bytes;
 use lictor_core::{ProposeError, Role};
 use lictor_peer::RpcError;
 use lictor_proto::RaftId;
-use lictor_proto::v1::{self, operator_reply, remaining_ttl_reply};
 use lictor_telemetry::request_trace;
 use tokio::sync::watch;
 
 use crate::clock::now;
 use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
-use crate::transport::Transport;
+use crate::transport::{Transport, leader_reply};
 
 /// How long to wait for the old leader's response after a leader change, if the old leader is unreachable.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(200);
@@ -23,44 +22,6 @@ const OLD_LEADER_GRACE_MAX: Duration = Duration::from_secs(3);
 /// A server is considered reachable if its last contact is more recent than this. It exceeds the transport's
 /// heartbeat interval.
 const ALIVE_WITHIN: Duration = Duration::from_millis(700);
-
-/// A response to an RPC that only the leader can handle. Each message type signals "not the leader"
-/// differently, as the wire format requires.
-pub(crate) trait LeaderReply: prost::Message + Default {
-    /// Returns whether the responder was not the leader, so that the request had no effect and can be
-    /// retried.
-    fn is_not_leader(&self) -> bool;
-}
-
-macro_rules! not_leader {
-    ($($reply:ident: $predicate:expr,)*) => {$(
-        impl LeaderReply for v1::$reply {
-            fn is_not_leader(&self) -> bool {
-                let predicate: fn(&Self) -> bool = $predicate;
-                predicate(self)
-            }
-        }
-    )*};
-}
-
-not_leader! {
-    // These two response types carry "not the leader" inside their `Refusal` field, which their callers
-    // decode, so the predicate is always false.
-    ProposeReply: |_| false,
-    RenewReply: |_| false,
-    AckReply: |reply| !reply.done,
-    JoinReply: |reply| reply.outcome() == v1::join_reply::Outcome::NotLeader,
-    LeaveReply: |reply| reply.not_leader,
-    OperatorReply: |reply| matches!(reply.result, Some(operator_reply::Result::Unavailable(_))),
-    WaiterReportReply: |reply| !reply.is_leader,
-    RemainingTtlReply: |reply| matches!(reply.result, Some(remaining_ttl_reply::Result::NotLeader(_))),
-}
-
-fn require_leader<R: LeaderReply>(reply: R) -> Result<R, ProposeError> {
-    Some(reply)
-        .filter(|reply| !reply.is_not_leader())
-        .ok_or(ProposeError::NoLeader)
-}
 
 /// How to handle a request that was sent but got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +35,7 @@ pub(crate) enum RetryPolicy {
 impl Transport {
     /// Sends an RPC of the given `kind` to the leader, or calls `local` if this server is the leader.
     pub(crate) async fn forward_to_leader<
-        R: LeaderReply,
+        R: prost::Message + Default,
         LocalFuture: Future<Output = Result<R, ProposeError>>,
     >(
         &self,
@@ -86,13 +47,15 @@ impl Transport {
         let local = &local;
         self.retry_on_leader(|leader, deadline| async move {
             let Some(leader) = leader else {
-                return require_leader(local().await?);
+                return local().await;
             };
             match self
                 .call_leader(leader, kind, request.encode_to_vec().into(), deadline)
                 .await
             {
-                Err(_) if retry == RetryPolicy::Idempotent => Err(ProposeError::NoLeader),
+                Err(ProposeError::OutcomeUnknown) if retry == RetryPolicy::Idempotent => {
+                    Err(ProposeError::NoLeader)
+                }
                 response => response,
             }
         })
@@ -101,7 +64,7 @@ impl Transport {
 
     /// Sends one RPC to `leader` without retrying. Returns [`ProposeError::NoLeader`] if the request was not
     /// sent or that server is not the leader.
-    pub(crate) async fn call_leader<R: LeaderReply>(
+    pub(crate) async fn call_leader<R: prost::Message + Default>(
         &self,
         leader: RaftId,
         kind: u16,
@@ -112,7 +75,7 @@ impl Transport {
         tokio::select! {
             biased;
             response = link.call(leader, kind, body, deadline) => match response {
-                Ok(response) => R::decode(response).map_or(Err(ProposeError::OutcomeUnknown), require_leader),
+                Ok(response) => leader_reply::decode(response),
                 Err(RpcError::NotSent(_)) => Err(ProposeError::NoLeader),
                 Err(RpcError::OutcomeUnknown(_)) => Err(ProposeError::OutcomeUnknown),
             },

@@ -1,11 +1,13 @@
 //! Identifiers of the RPCs and streams between servers and client agents. The values are part of the wire
 //! protocol.
+//!
+//! A *result* is a response in the envelope of `leader_reply`, which may hold a refusal instead.
 
-/// Forwards a write to the leader. Request: an encoded log entry. Response: `ProposeReply`.
+/// Forwards a write to the leader. Request: an encoded log entry. Result: `ProposeReply`.
 pub(crate) const PROPOSE: u16 = 1;
 /// Forwards a write like `PROPOSE`, and also requests the command's effect or the reason why it failed.
 pub(crate) const PROPOSE_EXPLAINED: u16 = 50;
-/// Forwards a session renewal to the leader. Request: the 16-byte session ID. Response: `RenewReply`.
+/// Forwards a session renewal to the leader. Request: `RenewRequest`. Result: `RenewReply`.
 pub(crate) const RENEW_SESSION: u16 = 2;
 /// Stream on which a follower fetches a Raft snapshot from the leader. Header: `SnapshotDescriptor`.
 pub(crate) const RAFT_SNAPSHOT: u16 = 3;
@@ -14,18 +16,18 @@ pub(crate) const HELLO: u16 = 4;
 /// Asks a server to accept the ID and initial members of a new cluster. Request: `BootstrapRequest`.
 /// Response: `BootstrapReply`.
 pub(crate) const BOOTSTRAP_PREPARE: u16 = 5;
-/// Asks the leader to add or update a member. Request: `Join`. Response: `JoinReply`.
+/// Asks the leader to add or update a member. Request: `Join`. Result: `JoinReply`.
 pub(crate) const JOIN: u16 = 6;
-/// Asks the leader to remove a member. Request: `Leave`. Response: `LeaveReply`.
+/// Asks the leader to remove a member. Request: `Leave`. The result is empty.
 pub(crate) const LEAVE: u16 = 7;
 /// Delivers an opaque payload to the receiver's broadcast subscribers. The response is empty.
 pub(crate) const BROADCAST: u16 = 8;
-/// Forwards an operator request to the leader. Request: `OperatorRequest`. Response: `OperatorReply`.
+/// Forwards an operator request to the leader. Request: `OperatorRequest`. Result: `OperatorReply`.
 pub(crate) const OPERATOR: u16 = 9;
 /// Stream that sends a snapshot file for the receiver to store ahead of a restore. Header:
-/// `SnapshotFileHeader`. Response: `SnapshotFileReply`.
+/// `SnapshotFileHeader`. Result: `SnapshotFileReply`.
 pub(crate) const SNAPSHOT_STAGE: u16 = 10;
-/// Stream that sends a snapshot file for the leader to restore. Header and response as for
+/// Stream that sends a snapshot file for the leader to restore. Header and result as for
 /// `SNAPSHOT_STAGE`.
 pub(crate) const SNAPSHOT_RESTORE: u16 = 11;
 /// Stream that fetches a staged snapshot file. Header: `SnapshotFileHeader`.
@@ -41,28 +43,25 @@ pub(crate) const RESYNC: u16 = 71;
 pub(crate) const FETCH_STATE: u16 = 72;
 /// Heartbeat from a client agent. Request: `AgentHeartbeat`. Response: `AgentHeartbeatReply`.
 pub(crate) const AGENT_HEARTBEAT: u16 = 60;
-/// Write from a client agent. Request and response as for `PROPOSE`, but any server accepts it and
-/// forwards it to the leader.
+/// Write from a client agent. Any server accepts it and forwards it to the leader. Request: `AgentProposal`.
+/// Result: `ProposeReply`.
 pub(crate) const AGENT_PROPOSE: u16 = 61;
-/// Relays a client agent's heartbeat to the leader. Request: the agent's node name. Response: `AckReply`.
+/// Relays a client agent's heartbeat to the leader. Request: the agent's node name. The result is empty.
 pub(crate) const AGENT_ALIVE: u16 = 62;
-/// Graceful leave of a client agent. Request: the agent's `NodeRow`. Response: `AckReply`.
+/// Graceful leave of a client agent. Request: the agent's `NodeRow`. The result is empty.
 pub(crate) const AGENT_LEAVE: u16 = 63;
 /// Notifies a server that a client agent has left. Request: the agent's `NodeRow`. The response is empty.
 pub(crate) const AGENT_LEFT: u16 = 64;
 /// Unframed stream that carries a client agent's HTTP/2 connection.
 pub(crate) const AGENT_TUNNEL: u16 = 65;
-/// Write from a client agent with an ACL token. Request: `AgentProposal`. Response: `ProposeReply`.
-pub(crate) const AGENT_PROPOSE_WITH_TOKEN: u16 = 66;
 /// Resolves an ACL token for a client agent. Request: the token's secret. Response: `ResolveTokenReply`.
 pub(crate) const RESOLVE_TOKEN: u16 = 67;
 /// The only RPCs and streams that client agents may use.
-pub(crate) const AGENT_KINDS: [u16; 6] = [
+pub(crate) const AGENT_KINDS: [u16; 5] = [
     AGENT_HEARTBEAT,
     AGENT_PROPOSE,
     AGENT_LEAVE,
     AGENT_TUNNEL,
-    AGENT_PROPOSE_WITH_TOKEN,
     RESOLVE_TOKEN,
 ];
 /// Lists or changes a server's keyring. Request: `KeyringRequest`. Response: `KeyringReply`.
@@ -71,7 +70,7 @@ pub(crate) const KEYRING: u16 = 80;
 /// `WanHello`.
 pub(crate) const WAN_HELLO: u16 = 81;
 /// Reports to the leader which lock queue entries have HTTP requests waiting on the sender. Request:
-/// `WaiterReport`. Response: `WaiterReportReply`.
+/// `WaiterReport`. Result: `WaiterReportReply`.
 pub(crate) const WAITER_REPORT: u16 = 40;
-/// Queries remaining TTLs from the leader. Request: `RemainingTtlRequest`. Response: `RemainingTtlReply`.
+/// Queries remaining TTLs from the leader. Request: `RemainingTtlRequest`. Result: `RemainingTtlsMessage`.
 pub(crate) const REMAINING_TTL: u16 = 90;

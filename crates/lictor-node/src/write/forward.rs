@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::ProposeError;
-use lictor_proto::v1::{ProposeReply, Refusal, RefusalKind, propose_reply};
+use lictor_proto::v1::{ProposeReply, RefusalKind};
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_raft::LogPosition;
 use lictor_state::{Outcome, TxnError, TxnOutcome};
 use lictor_telemetry::request_trace;
-use prost::Message as _;
 
 use crate::clock::now;
-use crate::transport::rpc_kind;
+use crate::transport::{leader_reply, rpc_kind};
 use crate::write::Proposer;
 use crate::write::pending_proposals::ResultDetail;
 
@@ -80,42 +79,35 @@ impl Proposer {
     }
 
     pub(crate) fn encode_write_reply(&self, result: Result<Outcome, ProposeError>, written: u64) -> Bytes {
-        match result {
-            Ok(Outcome::Txn(txn)) if txn.message_bytes() > RESULTS_MAX_BYTES => {
-                encode_refusal(to_refusal(&ProposeError::ResultsTooLarge(txn.message_bytes())))
+        leader_reply::encode(result.and_then(|outcome| match outcome {
+            Outcome::Txn(txn) if txn.message_bytes() > RESULTS_MAX_BYTES => {
+                Err(ProposeError::ResultsTooLarge(txn.message_bytes()))
             }
-            Ok(outcome) => {
+            outcome => {
                 let (index, term) = self.replica.view().applied();
-                ProposeReply {
+                Ok(ProposeReply {
                     applied: index.0,
                     applied_term: term.0,
                     entry_index: written,
-                    result: Some(propose_reply::Result::Outcome(outcome.to_message())),
-                }
-                .encode_to_vec()
-                .into()
+                    outcome: Some(outcome.to_message()),
+                })
             }
-            Err(error) => encode_refusal(to_refusal(&error)),
-        }
+        }))
     }
 }
 
 /// Decodes the response to a forwarded command into the responder's applied position, the command's log index
-/// (0 if none) and the outcome. Returns [`ProposeError::NoLeader`] if the command had no effect and can be
-/// retried.
+/// (0 if none) and the outcome.
 pub(crate) fn decode_write_reply(
     reply: ProposeReply,
 ) -> Result<(LogPosition, LogIndex, Outcome), ProposeError> {
-    match reply.result {
-        Some(propose_reply::Result::Outcome(outcome)) => Outcome::from_message(outcome)
-            .map(|outcome| {
-                let applied = log_position(reply.applied, reply.applied_term);
-                (applied, LogIndex(reply.entry_index), outcome)
-            })
-            .ok_or(ProposeError::OutcomeUnknown),
-        Some(propose_reply::Result::Refusal(refusal)) => Err(to_error(refusal)),
-        None => Err(ProposeError::OutcomeUnknown),
-    }
+    let outcome = reply.outcome.and_then(Outcome::from_message);
+    let applied = log_position(reply.applied, reply.applied_term);
+    Ok((
+        applied,
+        LogIndex(reply.entry_index),
+        outcome.ok_or(ProposeError::OutcomeUnknown)?,
+    ))
 }
 
 pub(crate) fn log_position(index: u64, term: u64) -> LogPosition {
@@ -142,67 +134,7 @@ fn results_too_large(op_index: usize) -> TxnOutcome {
 }
 
 pub(crate) fn rejection_reply(kind: RefusalKind, text: &str) -> Bytes {
-    encode_refusal(new_refusal(kind, text, Vec::new()))
-}
-
-fn new_refusal(kind: RefusalKind, text: &str, numbers: Vec<u64>) -> Refusal {
-    Refusal {
-        kind: kind.into(),
-        text: text.to_owned(),
-        numbers,
-    }
-}
-
-pub(crate) fn encode_refusal(refusal: Refusal) -> Bytes {
-    ProposeReply {
-        applied: 0,
-        applied_term: 0,
-        entry_index: 0,
-        result: Some(propose_reply::Result::Refusal(refusal)),
-    }
-    .encode_to_vec()
-    .into()
-}
-
-pub(crate) fn to_refusal(error: &ProposeError) -> Refusal {
-    let (kind, text, numbers) = match error {
-        // Report these errors as "not the leader", so that the follower retries: a stopping server is about
-        // to lose leadership. `ChangePending` does not occur, because commands do not change the membership.
-        ProposeError::NoLeader | ProposeError::Stopping | ProposeError::ChangePending => {
-            (RefusalKind::NotLeader, "", Vec::new())
-        }
-        ProposeError::Overloaded => (RefusalKind::Overloaded, "", Vec::new()),
-        ProposeError::OutcomeUnknown => (RefusalKind::OutcomeUnknown, "", Vec::new()),
-        ProposeError::Storage(text) => (RefusalKind::Storage, text.as_str(), Vec::new()),
-        ProposeError::Refused(text) => (RefusalKind::Refused, text.as_str(), Vec::new()),
-        ProposeError::ResultsTooLarge(bytes) => (RefusalKind::ResultsTooLarge, "", vec![*bytes as u64]),
-        ProposeError::TooLarge(bytes) => (RefusalKind::TooLarge, "", vec![*bytes as u64]),
-        ProposeError::LockDelay(operations) => {
-            let numbers = operations.iter().map(|&at| at as u64).collect();
-            (RefusalKind::LockDelay, "", numbers)
-        }
-    };
-    new_refusal(kind, text, numbers)
-}
-
-pub(crate) fn to_error(refusal: Refusal) -> ProposeError {
-    let mut numbers = refusal
-        .numbers
-        .iter()
-        .map(|&number| usize::try_from(number).unwrap_or(usize::MAX));
-    match refusal.kind() {
-        RefusalKind::NotLeader | RefusalKind::Stopping => ProposeError::NoLeader,
-        RefusalKind::Overloaded => ProposeError::Overloaded,
-        RefusalKind::Storage => ProposeError::Storage(refusal.text),
-        RefusalKind::Refused => ProposeError::Refused(refusal.text),
-        RefusalKind::ResultsTooLarge => ProposeError::ResultsTooLarge(numbers.next().unwrap_or_default()),
-        RefusalKind::TooLarge => ProposeError::TooLarge(numbers.next().unwrap_or_default()),
-        RefusalKind::LockDelay => ProposeError::LockDelay(numbers.collect()),
-        RefusalKind::Malformed => {
-            ProposeError::Storage(format!("leader rejected the forwarded command: {}", refusal.text))
-        }
-        RefusalKind::OutcomeUnknown | RefusalKind::Unspecified => ProposeError::OutcomeUnknown,
-    }
+    leader_reply::encode_with_refusal(Err::<(), _>(leader_reply::new_refusal(kind, text, Vec::new())))
 }
 
 #[cfg(test)]
@@ -214,26 +146,5 @@ mod tests {
         let limits = lictor_peer::Limits::default();
 
         assert!(RESULTS_MAX_BYTES + 1024 < limits.rpc_max_bytes);
-    }
-
-    #[test]
-    fn rejections_round_trip_through_encoding() {
-        let errors = [
-            ProposeError::NoLeader,
-            ProposeError::Overloaded,
-            ProposeError::OutcomeUnknown,
-            ProposeError::Storage("full".to_owned()),
-            ProposeError::TooLarge(7),
-            ProposeError::ResultsTooLarge(8),
-            ProposeError::Refused("why".to_owned()),
-            ProposeError::LockDelay(vec![1, 4]),
-        ];
-        for error in errors {
-            let reply = ProposeReply::decode(encode_refusal(to_refusal(&error))).unwrap();
-            let Some(propose_reply::Result::Refusal(refusal)) = reply.result else {
-                panic!("expected the reply to be a rejection");
-            };
-            assert_eq!(format!("{:?}", to_error(refusal)), format!("{error:?}"));
-        }
     }
 }

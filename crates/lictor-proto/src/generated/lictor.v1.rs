@@ -11,7 +11,7 @@ pub struct Entry {
     /// before its state diverges.
     #[prost(bool, tag = "2")]
     pub skippable: bool,
-    /// The lowest cluster version that supports this entry, plus 1.
+    /// The lowest cluster version that supports this entry.
     #[prost(uint32, tag = "3")]
     pub required_version: u32,
     #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95")]
@@ -586,8 +586,9 @@ pub struct SessionRow {
     /// from an empty list.
     #[prost(message, optional, tag = "8")]
     pub node_checks: ::core::option::Option<StringList>,
+    /// Present, and always empty, if service_checks is returned to clients as an empty list instead of JSON null.
     #[prost(message, optional, tag = "9")]
-    pub service_checks_legacy: ::core::option::Option<StringList>,
+    pub empty_service_checks: ::core::option::Option<StringList>,
     #[prost(message, repeated, tag = "10")]
     pub service_checks: ::prost::alloc::vec::Vec<SessionServiceCheck>,
     #[prost(uint64, tag = "11")]
@@ -820,7 +821,7 @@ pub struct SnapshotRow {
 /// The last record of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotTrailer {
-    /// The row count of each table, ordered by table number.
+    /// The row count of each table, ordered by table number. Readers ignore the counts of empty tables.
     #[prost(uint64, repeated, tag = "1")]
     pub rows: ::prost::alloc::vec::Vec<u64>,
     /// SHA-256 digest of all bytes that precede the trailer frame.
@@ -987,11 +988,6 @@ pub struct MetaRow {
     /// The encoded cluster membership as of applied_index.
     #[prost(bytes = "bytes", tag = "4")]
     pub conf_state: ::prost::bytes::Bytes,
-    /// The cluster ID: 16 random bytes generated at bootstrap.
-    #[prost(bytes = "bytes", tag = "5")]
-    pub cluster_id: ::prost::bytes::Bytes,
-    #[prost(uint32, tag = "6")]
-    pub feature_level: u32,
     /// The index that clients see (the "Consul index") is the log index plus this offset.
     #[prost(uint64, tag = "7")]
     pub index_offset: u64,
@@ -1195,7 +1191,7 @@ pub struct PeerHello {
     /// mode, one byte each.
     #[prost(bytes = "bytes", tag = "8")]
     pub preamble: ::prost::bytes::Bytes,
-    /// The highest cluster version that this server supports; 0 for older builds without cluster versions.
+    /// The highest cluster version that this server supports.
     #[prost(uint32, tag = "9")]
     pub max_cluster_version: u32,
 }
@@ -1327,24 +1323,18 @@ pub struct OperatorReply {
     /// The leader's applied index.
     #[prost(uint64, tag = "5")]
     pub applied: u64,
-    #[prost(oneof = "operator_reply::Result", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "operator_reply::Result", tags = "2, 3")]
     pub result: ::core::option::Option<operator_reply::Result>,
 }
 /// Nested message and enum types in `OperatorReply`.
 pub mod operator_reply {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Result {
-        /// The server is not the leader, or cannot handle the request now. The request had no effect and may be
-        /// retried.
-        #[prost(bool, tag = "1")]
-        Unavailable(bool),
         #[prost(message, tag = "2")]
         Health(super::ClusterHealthReport),
         /// Whether the operation succeeded.
         #[prost(bool, tag = "3")]
         Done(bool),
-        #[prost(string, tag = "4")]
-        Refused(::prost::alloc::string::String),
     }
 }
 /// The health of the cluster members as seen by the leader.
@@ -1382,22 +1372,29 @@ pub struct ProposeReply {
     /// The leader's applied index, which is at least the index of the command's entry.
     #[prost(uint64, tag = "1")]
     pub applied: u64,
-    /// The term of the entry at the applied index; 0 if not reported.
+    #[prost(message, optional, tag = "2")]
+    pub outcome: ::core::option::Option<OutcomeMessage>,
+    /// The term of the entry at the applied index.
     #[prost(uint64, tag = "4")]
     pub applied_term: u64,
-    /// The log index of the command's entry; 0 if there is no entry or the index is not reported.
+    /// The log index of the command's entry; 0 if there is no entry or the response is for a client agent.
     #[prost(uint64, tag = "5")]
     pub entry_index: u64,
-    #[prost(oneof = "propose_reply::Result", tags = "2, 3")]
-    pub result: ::core::option::Option<propose_reply::Result>,
 }
-/// Nested message and enum types in `ProposeReply`.
-pub mod propose_reply {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
+/// The envelope of every response to a request that needs the leader.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaderReply {
+    #[prost(oneof = "leader_reply::Result", tags = "1, 2")]
+    pub result: ::core::option::Option<leader_reply::Result>,
+}
+/// Nested message and enum types in `LeaderReply`.
+pub mod leader_reply {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
+        /// The encoded response message of the RPC.
+        #[prost(bytes, tag = "1")]
+        Body(::prost::bytes::Bytes),
         #[prost(message, tag = "2")]
-        Outcome(super::OutcomeMessage),
-        #[prost(message, tag = "3")]
         Refusal(super::Refusal),
     }
 }
@@ -1411,6 +1408,9 @@ pub struct Refusal {
     /// command or result, its size.
     #[prost(uint64, repeated, tag = "3")]
     pub numbers: ::prost::alloc::vec::Vec<u64>,
+    /// The leader, if a server that is not the leader refuses a join request and knows the leader.
+    #[prost(message, optional, tag = "4")]
+    pub leader: ::core::option::Option<ServerRow>,
 }
 /// The outcome of applying a command.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1494,9 +1494,6 @@ pub struct WaiterReport {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WaiterReportReply {
-    /// Whether the responding server is the leader. If not, it ignored the report.
-    #[prost(bool, tag = "1")]
-    pub is_leader: bool,
     /// The abandoned lock queue entries that the leader is evicting, because no API client on any server still
     /// uses them.
     #[prost(uint64, repeated, tag = "2")]
@@ -1573,14 +1570,9 @@ pub struct RenewRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RenewReply {
-    #[prost(enumeration = "RenewOutcome", tag = "1")]
-    pub outcome: i32,
-    /// The renewed session, which the sender may not have applied yet.
+    /// The renewed session, which the sender may not have applied yet. Absent if the session does not exist.
     #[prost(message, optional, tag = "5")]
     pub session: ::core::option::Option<SessionRow>,
-    /// Set if the server is the leader but refused to renew the session.
-    #[prost(message, optional, tag = "4")]
-    pub refusal: ::core::option::Option<Refusal>,
 }
 /// Requests the time until sessions, lock-delays and held fair locks (etcd-style FIFO locks) expire. Only the
 /// leader can respond, because deadlines are not written to the log.
@@ -1595,25 +1587,6 @@ pub struct RemainingTtlRequest {
     /// The names of the fair locks (etcd-style FIFO locks) whose remaining TTL is requested.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub fair_locks: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RemainingTtlReply {
-    /// Unset if the responding server runs an older build that does not support this RPC.
-    #[prost(oneof = "remaining_ttl_reply::Result", tags = "1, 2")]
-    pub result: ::core::option::Option<remaining_ttl_reply::Result>,
-}
-/// Nested message and enum types in `RemainingTtlReply`.
-pub mod remaining_ttl_reply {
-    /// Unset if the responding server runs an older build that does not support this RPC.
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Result {
-        /// The server is not the leader, or could not confirm its leadership. The request may be retried on
-        /// another server.
-        #[prost(bool, tag = "1")]
-        NotLeader(bool),
-        #[prost(message, tag = "2")]
-        Ttls(super::RemainingTtlsMessage),
-    }
 }
 /// The times until the requested sessions, lock-delays and locks expire. Each list is in the same order as in
 /// the request.
@@ -1676,12 +1649,16 @@ pub struct DiscoveryReply {
     #[prost(message, optional, tag = "3")]
     pub bootstrap_record: ::core::option::Option<BootstrapRecord>,
     /// The servers that the responder has discovered.
-    #[prost(message, repeated, tag = "4")]
-    pub discovered: ::prost::alloc::vec::Vec<ServerRow>,
-    /// For each server in `discovered`, the milliseconds since that server last announced its own address; the
-    /// largest uint64 if unknown.
-    #[prost(uint64, repeated, tag = "5")]
-    pub discovered_age_ms: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, repeated, tag = "6")]
+    pub discovered: ::prost::alloc::vec::Vec<DiscoveredServer>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiscoveredServer {
+    #[prost(message, optional, tag = "1")]
+    pub server: ::core::option::Option<ServerRow>,
+    /// The milliseconds since the server last announced its own address; absent if unknown.
+    #[prost(uint64, optional, tag = "2")]
+    pub age_ms: ::core::option::Option<u64>,
 }
 /// Asks an initial member of a new cluster to persist the BootstrapRecord, and so to take part in no other
 /// bootstrap attempt.
@@ -1704,80 +1681,22 @@ pub struct Join {
     #[prost(message, optional, tag = "1")]
     pub server: ::core::option::Option<ServerRow>,
 }
+/// The response to a join request, once the server is a member of the cluster.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinReply {
-    #[prost(enumeration = "join_reply::Outcome", tag = "1")]
-    pub outcome: i32,
-    #[prost(string, tag = "2")]
-    pub text: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub cluster_id: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "4")]
     pub servers: ::prost::alloc::vec::Vec<ServerRow>,
-    #[prost(message, optional, tag = "5")]
-    pub leader: ::core::option::Option<ServerRow>,
     /// True if this request added the server, false if it was already a member.
     #[prost(bool, tag = "6")]
     pub is_new: bool,
-}
-/// Nested message and enum types in `JoinReply`.
-pub mod join_reply {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-    #[repr(i32)]
-    pub enum Outcome {
-        Unspecified = 0,
-        /// The server is a member of the cluster.
-        Joined = 1,
-        /// The responder is not the leader. Retry on the leader, if the response names one.
-        NotLeader = 2,
-        /// The request was rejected permanently; text gives the reason.
-        Refused = 3,
-        /// The request cannot be handled now and may be retried; text gives the reason.
-        RetryLater = 4,
-    }
-    impl Outcome {
-        /// String value of the enum field names used in the ProtoBuf definition.
-        ///
-        /// The values are not transformed in any way and thus are considered stable
-        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-        pub fn as_str_name(&self) -> &'static str {
-            match self {
-                Self::Unspecified => "UNSPECIFIED",
-                Self::Joined => "JOINED",
-                Self::NotLeader => "NOT_LEADER",
-                Self::Refused => "REFUSED",
-                Self::RetryLater => "RETRY_LATER",
-            }
-        }
-        /// Creates an enum from field names used in the ProtoBuf definition.
-        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-            match value {
-                "UNSPECIFIED" => Some(Self::Unspecified),
-                "JOINED" => Some(Self::Joined),
-                "NOT_LEADER" => Some(Self::NotLeader),
-                "REFUSED" => Some(Self::Refused),
-                "RETRY_LATER" => Some(Self::RetryLater),
-                _ => None,
-            }
-        }
-    }
 }
 /// Requests the removal of a member from the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Leave {
     #[prost(uint64, tag = "1")]
     pub raft_id: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LeaveReply {
-    /// True if the server is no longer a member.
-    #[prost(bool, tag = "1")]
-    pub is_removed: bool,
-    /// True if the responder is not the leader.
-    #[prost(bool, tag = "2")]
-    pub not_leader: bool,
-    #[prost(string, tag = "3")]
-    pub text: ::prost::alloc::string::String,
 }
 /// A user event, which is broadcast to all servers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1828,32 +1747,12 @@ pub struct SnapshotFileHeader {
     #[prost(bytes = "bytes", tag = "1")]
     pub sha256: ::prost::bytes::Bytes,
 }
-/// The response to a streamed snapshot file.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+/// The response to a streamed snapshot file, once the responder has stored it for a later restore, or restored it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotFileReply {
     /// The responder's applied index.
     #[prost(uint64, tag = "5")]
     pub applied: u64,
-    #[prost(oneof = "snapshot_file_reply::Result", tags = "1, 2, 3, 4")]
-    pub result: ::core::option::Option<snapshot_file_reply::Result>,
-}
-/// Nested message and enum types in `SnapshotFileReply`.
-pub mod snapshot_file_reply {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Result {
-        /// The responder stored the snapshot file for a later restore, or restored it.
-        #[prost(bool, tag = "1")]
-        Done(bool),
-        /// The responder is not the leader. The request had no effect.
-        #[prost(bool, tag = "2")]
-        NotLeader(bool),
-        /// The reason why the snapshot was rejected. The request had no effect.
-        #[prost(string, tag = "3")]
-        Refused(::prost::alloc::string::String),
-        /// The snapshot may or may not have been restored.
-        #[prost(bool, tag = "4")]
-        OutcomeUnknown(bool),
-    }
 }
 // ---------------------------------------------------------------- client agents
 
@@ -1988,34 +1887,26 @@ pub struct NodeRows {
     #[prost(message, repeated, tag = "3")]
     pub checks: ::prost::alloc::vec::Vec<CheckRow>,
 }
-/// The response to an RPC that only succeeds or fails.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AckReply {
-    #[prost(bool, tag = "1")]
-    pub done: bool,
-    /// The reason for the failure.
-    #[prost(string, tag = "2")]
-    pub text: ::prost::alloc::string::String,
-}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum RefusalKind {
     Unspecified = 0,
-    /// The server is not the leader and did not propose the command. The command may be retried on another
-    /// server.
+    /// The server is not the leader, or cannot act as the leader now. The request had no effect and may be
+    /// retried.
     NotLeader = 1,
     Overloaded = 2,
     OutcomeUnknown = 3,
     Storage = 4,
     TooLarge = 5,
     LockDelay = 6,
-    Stopping = 7,
     /// The request body is not a valid command.
     Malformed = 8,
     /// The leader rejected the command. The text is a Consul error message.
     Refused = 50,
     /// The command was applied, but its results exceed the maximum message size.
     ResultsTooLarge = 80,
+    /// The server that asks to join was removed from the cluster by an operator.
+    RemovedByOperator = 100,
 }
 impl RefusalKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2031,10 +1922,10 @@ impl RefusalKind {
             Self::Storage => "REFUSAL_KIND_STORAGE",
             Self::TooLarge => "REFUSAL_KIND_TOO_LARGE",
             Self::LockDelay => "REFUSAL_KIND_LOCK_DELAY",
-            Self::Stopping => "REFUSAL_KIND_STOPPING",
             Self::Malformed => "REFUSAL_KIND_MALFORMED",
             Self::Refused => "REFUSAL_KIND_REFUSED",
             Self::ResultsTooLarge => "REFUSAL_KIND_RESULTS_TOO_LARGE",
+            Self::RemovedByOperator => "REFUSAL_KIND_REMOVED_BY_OPERATOR",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2047,10 +1938,10 @@ impl RefusalKind {
             "REFUSAL_KIND_STORAGE" => Some(Self::Storage),
             "REFUSAL_KIND_TOO_LARGE" => Some(Self::TooLarge),
             "REFUSAL_KIND_LOCK_DELAY" => Some(Self::LockDelay),
-            "REFUSAL_KIND_STOPPING" => Some(Self::Stopping),
             "REFUSAL_KIND_MALFORMED" => Some(Self::Malformed),
             "REFUSAL_KIND_REFUSED" => Some(Self::Refused),
             "REFUSAL_KIND_RESULTS_TOO_LARGE" => Some(Self::ResultsTooLarge),
+            "REFUSAL_KIND_REMOVED_BY_OPERATOR" => Some(Self::RemovedByOperator),
             _ => None,
         }
     }
@@ -2136,40 +2027,6 @@ impl ApplyFailureKind {
             "APPLY_FAILURE_KIND_MISSING_NODE" => Some(Self::MissingNode),
             "APPLY_FAILURE_KIND_MISSING_CHECK" => Some(Self::MissingCheck),
             "APPLY_FAILURE_KIND_CRITICAL_CHECK" => Some(Self::CriticalCheck),
-            _ => None,
-        }
-    }
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum RenewOutcome {
-    Unspecified = 0,
-    /// The server is not the leader, or could not confirm its leadership. The renewal may be retried.
-    NotLeader = 1,
-    Renewed = 2,
-    /// The session does not exist.
-    NotFound = 3,
-}
-impl RenewOutcome {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "RENEW_OUTCOME_UNSPECIFIED",
-            Self::NotLeader => "RENEW_OUTCOME_NOT_LEADER",
-            Self::Renewed => "RENEW_OUTCOME_RENEWED",
-            Self::NotFound => "RENEW_OUTCOME_NOT_FOUND",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "RENEW_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
-            "RENEW_OUTCOME_NOT_LEADER" => Some(Self::NotLeader),
-            "RENEW_OUTCOME_RENEWED" => Some(Self::Renewed),
-            "RENEW_OUTCOME_NOT_FOUND" => Some(Self::NotFound),
             _ => None,
         }
     }

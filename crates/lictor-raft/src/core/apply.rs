@@ -9,8 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use lictor_proto::{LogIndex, Term};
 use prost_011::Message as _;
-use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType};
-use raft_proto::ConfChangeI as _;
+use raft::eraftpb::{ConfChangeV2, Entry, EntryType};
 
 use super::Core;
 use crate::{CommittedEntry, ConfChangeAck, Config, LogReader, Output};
@@ -200,12 +199,7 @@ impl<R: LogReader> Core<R> {
 fn decode_conf_change(entry: &Entry) -> ConfChangeV2 {
     // Decoding cannot fail: only this crate creates these entries, and raft-rs decoded them before appending
     // them.
-    if entry.get_entry_type() == EntryType::EntryConfChange {
-        ConfChange::decode(entry.data.as_slice()).map(ConfChange::into_v2)
-    } else {
-        ConfChangeV2::decode(entry.data.as_slice())
-    }
-    .unwrap_or_else(|error| {
+    ConfChangeV2::decode(entry.data.as_slice()).unwrap_or_else(|error| {
         panic!(
             "failed to decode the membership change at index {}: {error}",
             entry.index

@@ -31,7 +31,7 @@ use crate::{LogPosition, LogReader, Output, PeerMessage};
 
 /// The message context that marks an append rejection as a report that the sender has lost acknowledged log
 /// entries. Part of the wire format.
-const REVERSION_CONTEXT: &[u8] = b"old copy";
+const REVERSION_CONTEXT: &[u8] = b"log reversion";
 
 /// The cause and remedy that are logged for diverged logs. Only an operator can decide which log to keep.
 const DIVERGENCE_HELP: &str = "the Raft logs have diverged (split brain) because servers were started with stale data directories. \
@@ -93,8 +93,7 @@ impl AckedPositions {
     }
 }
 
-/// The log positions that members have acknowledged, as piggybacked on a Raft message. They travel in the
-/// otherwise unused snapshot field, so that older builds ignore them.
+/// The log positions that members have acknowledged, as sent in the attachment of a Raft frame.
 struct AckedPositionsPayload {
     acked_positions: AckedPositions,
     /// Whether the candidate can reach a quorum only with the votes of members that have lost acknowledged
@@ -103,14 +102,13 @@ struct AckedPositionsPayload {
 }
 
 impl AckedPositionsPayload {
-    fn attach_to(&self, message: &mut Message) {
+    fn encode(&self) -> Vec<u8> {
         let mut bytes = self.acked_positions.encode();
         bytes.push(self.needs_reverted_votes.into());
-        message.mut_snapshot().data = bytes;
+        bytes
     }
 
-    fn take_from(message: &mut Message) -> Option<Self> {
-        let bytes = message.snapshot.take()?.data;
+    fn decode(bytes: &[u8]) -> Option<Self> {
         let (needs_reverted_votes, acked_positions) = bytes.split_last()?;
         Some(Self {
             acked_positions: AckedPositions::decode(acked_positions),
@@ -224,18 +222,13 @@ impl<R: LogReader> Core<R> {
             && raft.promotable()
             && self.ticks.is_multiple_of(self.config.heartbeat_ticks)
         {
+            let attachment = self.acked_positions_payload(false).encode();
             for &to in self.acked_positions().0.keys().filter(|id| **id != raft.id) {
-                // Send the acknowledged positions in a heartbeat response with the bootstrap term. That term
-                // never had a leader, so older builds ignore the message.
-                let mut announcement = Message {
-                    from: raft.id,
-                    to,
-                    term: LogPosition::BOOTSTRAP.term.0,
-                    ..Message::default()
-                };
-                announcement.set_msg_type(MessageType::MsgHeartbeatResponse);
-                self.acked_positions_payload(false).attach_to(&mut announcement);
-                out.push(Output::Send(PeerMessage::from_raft(&announcement)));
+                out.push(Output::Send(PeerMessage::from_attachment(
+                    self.config.id,
+                    RaftId(to),
+                    &attachment,
+                )));
             }
         }
     }
@@ -251,9 +244,9 @@ impl<R: LogReader> Core<R> {
         }
     }
 
-    /// Attaches the log positions that members have acknowledged to any message that could be the first one a
-    /// restarted member receives, so that it can detect lost entries.
-    pub(super) fn attach_acked_positions(&self, message: &mut Message) {
+    /// Encodes an outbound message. Attaches the log positions that members have acknowledged to any message
+    /// that could be the first one a restarted member receives, so that it can detect lost entries.
+    pub(super) fn encode_message(&self, message: &Message) -> PeerMessage {
         let members = self.raw.raft.prs();
         let is_probed = || {
             members
@@ -270,25 +263,48 @@ impl<R: LogReader> Core<R> {
                     .filter(|id| !self.reversion.is_reverted_peer(*id));
                 !members.has_quorum(&intact.collect())
             }
-            _ => return,
+            _ => return PeerMessage::from_raft(message),
         };
-        self.acked_positions_payload(needs_reverted_votes)
-            .attach_to(message);
+        PeerMessage::with_attachment(
+            message,
+            &self.acked_positions_payload(needs_reverted_votes).encode(),
+        )
+    }
+
+    /// Checks the acknowledged positions that a voter without a leader broadcasts for evidence of log reversion
+    /// or divergence.
+    pub(super) fn on_announcement(&mut self, from: RaftId, attachment: &[u8]) {
+        let Some(payload) =
+            AckedPositionsPayload::decode(attachment).filter(|_| !self.reversion.has_diverged)
+        else {
+            return;
+        };
+        let acked = payload.acked_positions.get(self.config.id.0);
+        if self.proves_divergence(None, acked) {
+            self.halt_on_divergence(from.0);
+        } else {
+            self.detect_own_reversion(acked);
+        }
     }
 
     /// Checks an inbound message for evidence of log reversion or divergence. Returns `true` if the message
     /// should be passed to raft-rs.
-    pub(super) fn check_reversion(&mut self, message: &mut Message, out: &mut Vec<Output>) -> bool {
+    pub(super) fn check_reversion(
+        &mut self,
+        message: &mut Message,
+        attachment: &[u8],
+        out: &mut Vec<Output>,
+    ) -> bool {
         let kind = message.get_msg_type();
         if kind == MessageType::MsgSnapshot || self.reversion.has_diverged {
             return !self.reversion.has_diverged;
         }
-        let payload = AckedPositionsPayload::take_from(message);
+        let payload = AckedPositionsPayload::decode(attachment);
         let acked = payload
             .as_ref()
             .map(|payload| payload.acked_positions.get(message.to))
             .unwrap_or_default();
-        if self.proves_divergence(message, acked) {
+        if self.proves_divergence(Some(message), acked) {
             self.halt_on_divergence(message.from);
             return false;
         }
@@ -306,7 +322,7 @@ impl<R: LogReader> Core<R> {
                 false
             }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
-                payload.is_none() && !self.is_from_diverged_peer(message)
+                !self.is_from_diverged_peer(message)
             }
             _ => true,
         }
@@ -353,22 +369,15 @@ impl<R: LogReader> Core<R> {
         payload: Option<AckedPositionsPayload>,
         out: &mut Vec<Output>,
     ) -> bool {
-        match payload {
-            Some(payload) if self.is_log_reverted() && !payload.needs_reverted_votes => {
-                self.report_reversion(request, out);
-            }
-            // Neither vote nor report the log reversion. The candidate is an older build, which would mistake
-            // the report for a response from a later term.
-            None if self.is_log_reverted() => {}
-            _ => {
-                let acked = self
-                    .acked_positions()
-                    .get(request.from)
-                    .max(self.acked_positions().get(request.to));
-                return (Term(request.log_term), LogIndex(request.index)) >= acked;
-            }
+        if self.is_log_reverted() && !payload.is_some_and(|payload| payload.needs_reverted_votes) {
+            self.report_reversion(request, out);
+            return false;
         }
-        false
+        let acked = self
+            .acked_positions()
+            .get(request.from)
+            .max(self.acked_positions().get(request.to));
+        (Term(request.log_term), LogIndex(request.index)) >= acked
     }
 
     /// Marks this member as reverted if its log ends before `acked`, a position that it is known to have
@@ -413,11 +422,11 @@ impl<R: LogReader> Core<R> {
         self.raw.raft.become_follower(term, raft::INVALID_ID);
     }
 
-    /// Returns `true` if `message` proves that a leader committed an entry that conflicts with the entries
-    /// committed here. A sole voter can commit without any other member, so it accepts this evidence from
-    /// every sender.
-    fn proves_divergence(&self, message: &Message, acked: TermIndex) -> bool {
-        let (log, kind) = (&self.raw.raft.raft_log, message.get_msg_type());
+    /// Returns `true` if `message` or `acked` proves that a leader committed an entry that conflicts with the
+    /// entries committed here. A sole voter can commit without any other member, so it accepts this evidence
+    /// from every sender.
+    fn proves_divergence(&self, message: Option<&Message>, acked: TermIndex) -> bool {
+        let log = &self.raw.raft.raft_log;
         let contradicts = |term: u64, index: u64| match log.term(index.min(log.committed)) {
             // The entry was compacted from one of the logs, so the terms cannot be compared.
             Ok(0) | Err(_) => false,
@@ -428,14 +437,17 @@ impl<R: LogReader> Core<R> {
         if self.is_sole_voter() {
             return acked > self.last_term_index() || contradicts(acked.0.0, acked.1.0);
         }
+        let Some(message) = message else { return false };
         let entries = message.entries.iter().map(|entry| (entry.term, entry.index));
         let mut entries = [(message.log_term, message.index)].into_iter().chain(entries);
         let common_commit = message.commit.min(log.committed);
         let sent = entries
             .rfind(|(_, index)| *index <= common_commit)
             .unwrap_or_default();
-        matches!(kind, MessageType::MsgHeartbeat | MessageType::MsgAppend)
-            && (contradicts(sent.0, sent.1) || contradicts(acked.0.0, acked.1.0))
+        matches!(
+            message.get_msg_type(),
+            MessageType::MsgHeartbeat | MessageType::MsgAppend
+        ) && (contradicts(sent.0, sent.1) || contradicts(acked.0.0, acked.1.0))
     }
 
     /// Returns `true` if a response to this leader comes from a member with a diverged log. Such a member
@@ -504,7 +516,7 @@ impl<R: LogReader> Core<R> {
 mod tests {
     use lictor_proto::RaftId;
 
-    use super::{MessageType, PeerMessage};
+    use super::MessageType;
     use crate::core::test_cluster::{TestCluster, config};
     use crate::{Config, Input, MemberChange, ProposalId, SimDisk};
 
@@ -738,9 +750,10 @@ mod tests {
             .sent(MessageType::MsgHeartbeat)
             .into_iter()
             .rfind(|sent| sent.to == 1)
-            .unwrap();
+            .unwrap()
+            .clone();
 
-        cluster.input(1, Input::Peer(PeerMessage::from_raft(heartbeat)));
+        cluster.input(1, Input::Peer(later.node(2).core.encode_message(&heartbeat)));
         restart(&mut cluster, 1);
         cluster.ticks(100);
 

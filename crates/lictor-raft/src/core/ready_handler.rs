@@ -29,8 +29,7 @@ impl<R: LogReader> Core<R> {
     fn process_ready(&mut self, mut ready: Ready, out: &mut Vec<Output>) -> bool {
         self.last_ready = ready.number();
         let mut had_work = ready.ss().is_some() || ready.hs().is_some() || !ready.snapshot().is_empty();
-        for mut message in ready.take_messages() {
-            self.attach_acked_positions(&mut message);
+        for message in ready.take_messages() {
             had_work = true;
             match message.get_msg_type() {
                 MessageType::MsgTimeoutNow => self.revoke_lease_for_term(out),
@@ -41,7 +40,7 @@ impl<R: LogReader> Core<R> {
                 }
                 _ => {}
             }
-            out.push(Output::Send(PeerMessage::from_raft(&message)));
+            out.push(Output::Send(self.encode_message(&message)));
         }
         if !ready.snapshot().is_empty() {
             self.reset_log(ready.snapshot(), ready.number(), out);
@@ -94,14 +93,13 @@ impl<R: LogReader> Core<R> {
         let vote_pending = self.pending_writes.iter().any(|task| task.changes_vote)
             || self.hard_state().term_or_vote_differs(self.written_hard_state);
         let mut deferred = Vec::new();
-        for mut message in messages {
-            self.attach_acked_positions(&mut message);
+        for message in messages {
             *had_work = true;
             match message.get_msg_type() {
-                MessageType::MsgReadIndex => out.push(Output::Send(PeerMessage::from_raft(&message))),
+                MessageType::MsgReadIndex => out.push(Output::Send(self.encode_message(&message))),
                 MessageType::MsgHeartbeatResponse => {
                     if vote_pending && !message.context.is_empty() {
-                        deferred.push(PeerMessage::from_raft(&message));
+                        deferred.push(self.encode_message(&message));
                     }
                     let context = if vote_pending {
                         Vec::new()
@@ -109,9 +107,9 @@ impl<R: LogReader> Core<R> {
                         message.context.clone()
                     };
                     let immediate = Message { context, ..message };
-                    out.push(Output::Send(PeerMessage::from_raft(&immediate)));
+                    out.push(Output::Send(self.encode_message(&immediate)));
                 }
-                _ => deferred.push(PeerMessage::from_raft(&message)),
+                _ => deferred.push(self.encode_message(&message)),
             }
         }
         deferred

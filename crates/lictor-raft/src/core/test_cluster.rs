@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use lictor_proto::{LogIndex, RaftId};
-use prost_011::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Core;
@@ -249,7 +248,8 @@ impl TestCluster {
     }
 
     fn send(&mut self, message: PeerMessage) {
-        self.sent.push(Message::decode(message.bytes.as_slice()).unwrap());
+        self.sent
+            .extend(crate::message::decode(&message, message.to).unwrap().0);
         self.network.push_back(message);
     }
 

@@ -67,7 +67,6 @@ impl LogEntry {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.kind {
             EntryKind::Normal => 0,
-            EntryKind::Conf => 1,
             EntryKind::ConfV2 => 2,
         });
         put_varint(out, self.term.0);
@@ -102,7 +101,6 @@ impl LogEntry {
         let (kind, mut rest) = bytes.split_first().ok_or(DecodeError)?;
         let kind = match kind {
             0 => EntryKind::Normal,
-            1 => EntryKind::Conf,
             2 => EntryKind::ConfV2,
             _ => return Err(DecodeError),
         };

@@ -227,7 +227,6 @@ fn size_of_entry(entry: &LogEntry) -> u64 {
 fn to_raft(entry: &LogEntry) -> Entry {
     let kind = match entry.kind {
         EntryKind::Normal => EntryType::EntryNormal,
-        EntryKind::Conf => EntryType::EntryConfChange,
         EntryKind::ConfV2 => EntryType::EntryConfChangeV2,
     };
     let mut converted = Entry {
@@ -245,8 +244,8 @@ fn to_raft(entry: &LogEntry) -> Entry {
 pub(crate) fn from_raft(entry: Entry) -> LogEntry {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => EntryKind::Normal,
-        EntryType::EntryConfChange => EntryKind::Conf,
-        EntryType::EntryConfChangeV2 => EntryKind::ConfV2,
+        // `EntryConfChange` does not occur: it is never proposed, and is rejected in appends.
+        EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => EntryKind::ConfV2,
     };
     let (index, term) = (LogIndex(entry.index), Term(entry.term));
     LogEntry {

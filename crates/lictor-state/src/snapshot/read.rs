@@ -9,8 +9,8 @@ use prost::Message;
 use prost::encoding::decode_varint;
 
 use super::{
-    FRAME_MAX_BYTES, KEY_TAG, MAGIC, SnapshotError, Summary, TABLE_TAG, TABLES, TRAILER_MAX_BYTES, VALUE_TAG,
-    table_count,
+    FORMAT, FORMAT_MIN, FRAME_MAX_BYTES, KEY_TAG, MAGIC, SnapshotError, Summary, TABLE_TAG, TABLES,
+    TRAILER_MAX_BYTES, VALUE_TAG,
 };
 use crate::{Loader, State, Table};
 
@@ -53,8 +53,6 @@ pub struct Decoder {
     phase: Phase,
     digest: Sha256,
     rows: [u64; TABLES.len()],
-    /// The number of tables in the stream's format.
-    table_count: usize,
     /// The table number of the previous row, used to reject tables that are out of order.
     table: u32,
     uncompressed_bytes: u64,
@@ -78,7 +76,6 @@ impl Decoder {
             phase: Phase::Header,
             digest: Sha256::default(),
             rows: [0; TABLES.len()],
-            table_count: 0,
             table: 0,
             uncompressed_bytes: 0,
             limit_bytes,
@@ -150,7 +147,9 @@ impl Decoder {
         let header = self.pending.split_to(HEADER_LEN);
         self.digest.update(&header);
         let found = (&header[MAGIC.len()..]).get_u32_le();
-        self.table_count = table_count(found).ok_or(SnapshotError::UnsupportedFormat { found })?;
+        if !(FORMAT_MIN..=FORMAT).contains(&found) {
+            return Err(SnapshotError::UnsupportedFormat { found });
+        }
         self.phase = Phase::Meta;
         Ok(true)
     }
@@ -198,7 +197,6 @@ impl Decoder {
     fn count_row(&mut self, number: u32) -> Result<Table, SnapshotError> {
         let found = TABLES
             .into_iter()
-            .take(self.table_count)
             .enumerate()
             .find(|(_, table)| table.number() == number);
         let Some((at, table)) = found else {
@@ -221,7 +219,10 @@ impl Decoder {
         if trailer.sha256[..] != self.digest.clone().finalize()[..] {
             return Err(SnapshotError::Corrupt("SHA-256 checksum mismatch"));
         }
-        if self.phase != Phase::Rows || trailer.rows != self.rows[..self.table_count] {
+        // Empty tables are skipped, because the writer may have known fewer tables than this build.
+        let [expected, found] =
+            [&trailer.rows[..], &self.rows[..]].map(|rows| rows.iter().filter(|rows| **rows > 0));
+        if self.phase != Phase::Rows || !expected.eq(found) {
             return Err(SnapshotError::Corrupt(
                 "the number of rows read does not match the counts in the snapshot trailer",
             ));

@@ -129,56 +129,40 @@ fn missing_or_swapped_frames_are_detected() {
     assert!(read(&swapped).is_err());
 }
 
-/// Older formats have fewer tables, so their trailers hold fewer row counts.
-#[test]
-fn older_formats_are_readable() {
-    let counts = |count: usize| {
-        [4, 0, 0, 0, 0, 1]
-            .into_iter()
-            .chain([0; 12])
-            .take(count)
-            .collect()
-    };
-    for (format, rows) in [(1, counts(8)), (2, counts(12))] {
-        assert_format_is_readable(format, rows);
-    }
-}
-
-fn assert_format_is_readable(format: u8, rows: Vec<u64>) {
-    let state = state(4);
-    let mut stream = stream(&state);
-    let trailer_at = stream.len() - 8 - (2 + table_count(BASELINE_FORMAT).unwrap() + 2 + 32);
-    stream.truncate(trailer_at);
-    stream[16] = format;
+/// Returns the stream of a state with 4 keys and a node, with other row counts in its trailer.
+fn stream_with_counts(rows: &[u64]) -> Vec<u8> {
+    let mut stream = stream(&state(4));
+    stream.truncate(stream.len() - 8 - (2 + TABLES.len() + 2 + 32));
     let trailer = lictor_proto::v1::SnapshotTrailer {
-        rows,
+        rows: rows.to_vec(),
         sha256: Bytes::copy_from_slice(&Sha256::digest(&stream)),
     };
     let trailer = trailer.encode_to_vec();
     stream.extend_from_slice(&[0; 4]);
     stream.extend_from_slice(&u32::try_from(trailer.len()).unwrap().to_le_bytes());
     stream.extend_from_slice(&trailer);
+    stream
+}
 
-    let loaded = read(&stream).unwrap();
-
-    assert!(
-        loaded
-            .state
-            .dump()
-            .map(|row| row.value_bytes())
-            .eq(state.dump().map(|row| row.value_bytes()))
-    );
+#[test]
+fn trailer_may_omit_only_empty_tables() {
+    assert!(read(&stream_with_counts(&[4, 0, 0, 0, 0, 1])).is_ok());
+    for wrong in [&[4][..], &[3, 0, 0, 0, 0, 1], &[4, 0, 0, 0, 0, 1, 1]] {
+        assert!(read(&stream_with_counts(wrong)).is_err(), "{wrong:?}");
+    }
 }
 
 #[test]
 fn unsupported_format_is_reported() {
-    let mut stream = stream(&state(1));
-    stream[16] = 9;
+    for found in [FORMAT_MIN - 1, FORMAT + 1] {
+        let mut stream = stream(&state(1));
+        stream[16..20].copy_from_slice(&found.to_le_bytes());
 
-    assert_eq!(
-        read(&stream).unwrap_err(),
-        SnapshotError::UnsupportedFormat { found: 9 }
-    );
+        assert_eq!(
+            read(&stream).unwrap_err(),
+            SnapshotError::UnsupportedFormat { found }
+        );
+    }
     assert_eq!(read(b"PK\x03\x04").unwrap_err(), SnapshotError::NotASnapshot);
 }
 

@@ -7,10 +7,7 @@ use lictor_proto::v1::{MetaRow, SnapshotRow, SnapshotTrailer};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::{
-    BASELINE_FORMAT, FORMAT, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES,
-    VALUE_TAG, table_count,
-};
+use super::{FORMAT, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES, VALUE_TAG};
 use crate::btree::Tree;
 use crate::row_codec::{encode_kv, encoded_kv_len};
 use crate::{KvRow, State, Table};
@@ -39,13 +36,13 @@ pub fn measure(state: &State, meta: &MetaRow, shard: usize, shard_count: usize) 
             rows,
             ..Summary::default()
         };
-        len += (header(state).len() + trailer(state, &summary).len()) as u64;
+        len += (header().len() + trailer(&summary).len()) as u64;
     }
     Ok(len)
 }
 
 /// Writes a snapshot of `state` to `out`. `meta` is [`State::meta`] plus the fields that the caller adds,
-/// such as the membership and the cluster ID.
+/// such as the membership.
 ///
 /// This blocks on `out` and buffers one frame at a time. Call it with a clone of the latest applied state, on
 /// a thread that may block.
@@ -60,7 +57,7 @@ pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Res
         digest.update(bytes);
         out.write_all(bytes)
     };
-    put(&header(state))?;
+    put(&header())?;
     let rows = for_each_frame(
         state,
         meta,
@@ -71,25 +68,17 @@ pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Res
         rows,
         sha256: digest.finalize(),
     };
-    out.write_all(&trailer(state, &summary))?;
+    out.write_all(&trailer(&summary))?;
     Ok(summary)
 }
 
-fn format(state: &State) -> u32 {
-    if state.has_acl() || !state.kv.invalidated_sessions.is_empty() {
-        FORMAT
-    } else {
-        BASELINE_FORMAT
-    }
+fn header() -> Vec<u8> {
+    [&MAGIC[..], &FORMAT.to_le_bytes()].concat()
 }
 
-fn header(state: &State) -> Vec<u8> {
-    [&MAGIC[..], &format(state).to_le_bytes()].concat()
-}
-
-fn trailer(state: &State, summary: &Summary) -> Vec<u8> {
+fn trailer(summary: &Summary) -> Vec<u8> {
     let trailer = SnapshotTrailer {
-        rows: summary.rows[..table_count(format(state)).unwrap_or(TABLES.len())].to_vec(),
+        rows: summary.rows.to_vec(),
         sha256: summary.sha256.to_vec().into(),
     };
     let trailer = trailer.encode_to_vec();

@@ -743,7 +743,7 @@ proptest! {
         for command in &commands {
             harness.apply(command);
         }
-        let meta = v1::MetaRow { cluster_id: bytes("c"), ..harness.state.meta() };
+        let meta = v1::MetaRow { conf_state: bytes("c"), ..harness.state.meta() };
         let mut stream = Vec::new();
         let written = snapshot::write(&harness.state, &meta, &mut stream).unwrap();
 

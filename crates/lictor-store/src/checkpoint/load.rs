@@ -134,13 +134,7 @@ impl CheckpointReader<'_> {
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let Some(column) = self.db.cf_handle(table.name()) else {
-            // A missing table is corruption only if every build creates it. Tables that newer builds added
-            // are created when their first row is written.
-            return if table.is_baseline() {
-                Err(self.corrupt(format!("table {} is missing from the checkpoint", table.name())))
-            } else {
-                Ok(())
-            };
+            return Err(self.corrupt(format!("table {} is missing from the checkpoint", table.name())));
         };
         let mut read = ReadOptions::default();
         read.set_verify_checksums(true);

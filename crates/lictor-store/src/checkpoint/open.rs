@@ -36,14 +36,8 @@ pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), St
         reject_unknown_tables(path, &options)?;
     }
     // The default column family is unused, but its options still affect the database.
-    let found = if exists {
-        Db::list_cf(&options, path).unwrap_or_default()
-    } else {
-        Vec::new()
-    };
     let names = Table::ALL
         .into_iter()
-        .filter(|table| table.is_baseline() || found.iter().any(|name| name == table.name()))
         .map(Table::name)
         .chain([DEFAULT_COLUMN_FAMILY_NAME]);
     let columns = names.map(|name| {
@@ -54,11 +48,6 @@ pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), St
     let db =
         Db::open_cf_descriptors(&options, path, columns).map_err(|error| to_store_error(path, &error))?;
     Ok((db, exists))
-}
-
-/// Creates the column family of a table, when its first row is written.
-pub(super) fn create_table(db: &Db, table: Table, memtables_bytes: usize) -> Result<(), rocksdb::Error> {
-    db.create_cf(table.name(), &options(memtables_bytes))
 }
 
 /// Opens an existing checkpoint database read-only.

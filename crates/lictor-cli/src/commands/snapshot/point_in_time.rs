@@ -2,7 +2,7 @@
 //! log.
 
 use std::fs::File;
-use std::io::{BufWriter, Read as _, Seek as _, Write as _};
+use std::io::{BufWriter, ErrorKind, Read as _, Seek as _, Write as _};
 
 use lictor_archive::{ReplayError, RestorePoint, RestoreTarget};
 use time::OffsetDateTime;
@@ -27,10 +27,19 @@ pub(super) async fn build_snapshot(
         let (Some(snapshot), Some(first)) = (snapshot, log.values().next()) else {
             continue;
         };
-        // Skip this backup if the first record of its log is unreadable, because its starting point is then
-        // unknown.
-        let Ok(log_start) = lictor_archive::first_restore_point(storage.fetch(first).await?) else {
-            continue;
+        let log_start = match lictor_archive::first_restore_point(storage.fetch(first).await?) {
+            Ok(log_start) => log_start,
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                let earliest = after.map(format_restore_point);
+                let earliest = earliest.map(|point| format!("; the next restore point is {point}"));
+                return Err(CommandError(format!(
+                    "Error reading {first}: {error}, or restore {snapshot} without -at{}",
+                    earliest.unwrap_or_default()
+                )));
+            }
+            // Skip this backup if the first record of its log is unreadable, because its starting point is
+            // then unknown.
+            Err(_) => continue,
         };
         // Skip a backup that starts after the requested index or time. The oldest backup is replayed anyway,
         // so that the error can report the earliest restorable index.

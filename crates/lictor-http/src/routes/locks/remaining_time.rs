@@ -2,7 +2,6 @@
 //! (etcd-style FIFO locks with a TTL) expire, as tracked by the leader.
 
 use bytes::Bytes;
-use hyper::StatusCode;
 use lictor_node::TTL_QUERY_MAX;
 use lictor_proto::SessionId;
 use lictor_proto::v1::{RemainingTtlMessage, RemainingTtlRequest, RemainingTtlsMessage};
@@ -21,11 +20,6 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     let request = request.readable(&ctx);
     let remaining = ctx.api.node.remaining_ttls(request.to_message()).await?;
-    let remaining = remaining.ok_or_else(|| {
-        let text =
-            "The leader's version of Lictor does not report the remaining time of sessions and locks\n";
-        ApiError::new(StatusCode::NOT_IMPLEMENTED, text)
-    })?;
     Ok(Reply::json_bytes(request.encode_response(&remaining)))
 }
 

@@ -110,7 +110,7 @@ impl SessionRequest {
             ttl: self.ttl,
             ttl_ms,
             node_checks: list(node_checks),
-            service_checks_legacy: is_empty.then(StringList::default),
+            empty_service_checks: is_empty.then(StringList::default),
             service_checks: self.service_checks.unwrap_or_default(),
             create_index: 0,
             modify_index: 0,
