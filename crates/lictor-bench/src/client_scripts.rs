@@ -53,7 +53,7 @@ impl Rng {
     }
 
     /// Fills `bytes` with random data, which the server cannot compress.
-    fn fill(&mut self, bytes: &mut [u8]) {
+    pub(crate) fn fill(&mut self, bytes: &mut [u8]) {
         for part in bytes.chunks_mut(8) {
             part.copy_from_slice(&self.next_u64().to_le_bytes()[..part.len()]);
         }

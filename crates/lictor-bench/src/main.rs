@@ -17,6 +17,7 @@ mod acl;
 mod blocking_queries;
 mod client_scripts;
 mod cluster;
+mod disk_use;
 mod http_client;
 mod load_generator;
 mod lock_handoff;

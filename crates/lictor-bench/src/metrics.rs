@@ -24,6 +24,8 @@ pub(crate) enum Metric {
     Flushes,
     /// Resident memory in bytes.
     Memory,
+    /// Peak disk space of the largest data directory, in bytes.
+    Disk,
     /// Duration of a one-time event in seconds.
     Time,
     /// Performance with an additional load or feature, such as idle blocking queries or ACLs, divided by the
@@ -47,6 +49,7 @@ impl Metric {
             Self::Device => "device writes",
             Self::Flushes => "flushes",
             Self::Memory => "memory",
+            Self::Disk => "peak disk use",
             Self::Time => "time",
             Self::BaselineRatio => "relative to baseline",
             Self::Failed => "failed",
@@ -59,7 +62,7 @@ impl Metric {
         match self {
             Self::Rate | Self::Flushes => format!("{}/s", with_separators(value)),
             Self::P50 | Self::P99 | Self::Cpu | Self::LoadCpu | Self::Time => format_seconds(value),
-            Self::Written | Self::Device | Self::Memory => format_bytes(value),
+            Self::Written | Self::Device | Self::Memory | Self::Disk => format_bytes(value),
             Self::BaselineRatio | Self::IdleCpu => format!("{:.1} %", value * 100.0),
             Self::Failed => format!("{value:.0}"),
         }

@@ -82,6 +82,7 @@ impl Bench {
             (Phase::Services, Self::run_services_phase),
             (Phase::Acl, Self::run_acl_phase),
             (Phase::Cluster, Self::run_cluster_phase),
+            (Phase::Disk, Self::run_disk_phase),
             (Phase::ClusterMillion, Self::run_cluster_million_phase),
             (Phase::Large, Self::run_large_phase),
             (Phase::ClusterLarge, Self::run_cluster_large_phase),

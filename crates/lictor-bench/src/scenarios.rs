@@ -28,6 +28,8 @@ pub(crate) enum Phase {
     Acl,
     /// Scenarios on a three-server cluster with 10,000 keys. Each measurement round starts a new cluster.
     Cluster,
+    /// A three-server cluster with one large key. Each measurement round starts a new cluster.
+    Disk,
     /// Scenarios on a three-server cluster with one million keys. Each measurement round starts a new
     /// cluster.
     ClusterMillion,
@@ -395,6 +397,13 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "three servers: leader killed, time to the first write through another server",
         Phase::Cluster,
         &[(P50, at_most(0.6, 1.0))],
+    ),
+    // This target is relative to a Lictor build that retains the log by entry count, passed as `--consul`.
+    scenario(
+        "disk-rewrite",
+        "three servers: peak disk use while one 100 KB key is rewritten 20,000 times",
+        Phase::Disk,
+        &[(Metric::Disk, fraction(15.0, 8.0))],
     ),
     scenario(
         "cluster-snapshot-save",

@@ -124,7 +124,7 @@ pub struct StepContext<'a> {
     /// Time since startup, read after all events of the step have arrived. It includes time that the machine
     /// spent suspended.
     pub now: Duration,
-    /// Whether the disk is too full to accept more entries.
+    /// Whether the disks are too full to accept even essential entries, such as expiries.
     pub is_disk_full: bool,
     /// Returns whether this server has an open HTTP request waiting on the lock queue entry with the given
     /// index.

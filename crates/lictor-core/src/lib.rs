@@ -23,6 +23,7 @@
 mod acl;
 mod apply_horizon;
 mod autopilot;
+mod disk_space;
 mod event_and_action;
 mod expiry_timers;
 mod member_health;
@@ -39,6 +40,7 @@ pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use autopilot::{
     AddMemberRequest, AutopilotConfig, RemovedByOperator, deregister_command, updated_member,
 };
+pub use disk_space::DiskUsage;
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
 pub use expiry_timers::Timers;
 pub use member_health::{
@@ -49,4 +51,4 @@ pub use membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore};
 pub use server::Server;
-pub use storage::{BootstrapStore, CheckpointError, CheckpointStore, WriteSet};
+pub use storage::{BootstrapStore, CheckpointError, CheckpointStore, Volume, WriteSet};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
 use lictor_proto::{MonoTime, RaftId};
-use lictor_raft::{PeerProgress, Status};
+use lictor_raft::{DiskStatus, PeerProgress, Status};
 use lictor_state::State;
 
 use crate::autopilot::AGENT_ALIVE_WITHIN;
@@ -33,6 +33,8 @@ pub struct ClusterHealth {
     pub now: MonoTime,
     /// Replication progress of all other members. Empty unless this server is the leader.
     pub peers: Vec<PeerProgress>,
+    /// Status of this server's disk.
+    pub disk: DiskStatus,
     /// How long each healthy server, including this one, has been continuously healthy.
     pub healthy_for: BTreeMap<RaftId, Duration>,
 }
@@ -58,11 +60,13 @@ impl ClusterHealth {
             .min()
     }
 
-    /// Returns whether `peer` is within autopilot's limits for last contact and trailing logs.
+    /// Returns whether `peer` is within autopilot's limits for last contact and trailing logs, and has enough
+    /// disk space.
     pub fn is_healthy(&self, peer: &PeerProgress, autopilot: &AutopilotConfig) -> bool {
         self.since_raft_contact(peer)
             .is_some_and(|elapsed| elapsed <= autopilot.last_contact_threshold)
             && self.status.commit.0.saturating_sub(peer.matched.0) <= autopilot.max_trailing_logs
+            && peer.disk == DiskStatus::Ok
     }
 }
 

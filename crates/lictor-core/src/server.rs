@@ -44,8 +44,8 @@ const AUTOPILOT_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before the leader retries a due expiry or autopilot run that is blocked, unless an event arrives
 /// first.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time after which a leader with a full disk transfers leadership, since another server may have free space.
-/// If all disks are full, leadership rotates at this interval.
+/// Minimum time as leader before leadership is transferred to a voter with more disk space. It limits the rate
+/// of transfers if the disks' statuses keep changing.
 const DISK_FULL_TRANSFER_AFTER: Duration = Duration::from_secs(5);
 /// Maximum size of the leader's own unapplied proposals, such as expiries. At the limit, further expiries
 /// wait. This budget is separate from that of clients, so that heavy write load cannot delay the release of
@@ -186,7 +186,6 @@ impl<R: LogReader> Server<R> {
     ) {
         std::mem::swap(&mut self.actions, actions);
         (self.now, self.is_disk_full) = (context.now, context.is_disk_full);
-        self.raft.set_disk_full(context.is_disk_full);
         if self.now >= self.next_tick {
             self.tick();
         }
@@ -528,15 +527,20 @@ impl<R: LogReader> Server<R> {
             status: self.raft.status(),
             now: self.millis(),
             peers: self.raft.peers(),
+            disk: self.raft.disk_status(),
             healthy_for: self.leader_state.autopilot.healthy_for(self.now),
         }
     }
 
-    /// Runs autopilot and proposes its changes. Transfers leadership instead if the disk is full.
+    /// Runs autopilot and proposes its changes. Transfers leadership instead if another voter's disk has a
+    /// better status.
     fn run_autopilot(&mut self, input: &AutopilotInput) {
         let health = self.cluster_health();
-        if self.is_disk_full && self.leader_state.autopilot.observed_for > DISK_FULL_TRANSFER_AFTER {
-            tracing::warn!("disk is nearly full; transferring leadership");
+        let successor = self.raft.best_successor().and_then(|id| health.peer(id));
+        if successor.is_some_and(|peer| peer.disk < health.disk)
+            && self.leader_state.autopilot.observed_for > DISK_FULL_TRANSFER_AFTER
+        {
+            tracing::warn!("disk is nearly full; transferring leadership to a server with more space");
             self.transfer(None);
         } else if Arc::ptr_eq(&input.membership, &self.membership) {
             let plan = self.leader_state.autopilot.run(&health, input, self.now);
@@ -670,6 +674,7 @@ fn to_propose_error(reason: RejectReason) -> ProposeError {
         RejectReason::NotLeader { .. } | RejectReason::Transferring | RejectReason::Replaced => {
             ProposeError::NoLeader
         }
+        RejectReason::DiskFull => ProposeError::disk_full(),
         RejectReason::ChangePending => ProposeError::ChangePending,
         _ => ProposeError::OutcomeUnknown,
     }

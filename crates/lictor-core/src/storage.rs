@@ -2,10 +2,13 @@
 //! The Raft log has its own interface, [`lictor_raft::LogStore`].
 
 use std::io;
+use std::sync::Arc;
 
 use lictor_proto::LogIndex;
 use lictor_proto::v1::{BootstrapRecord, MetaRow};
 use lictor_state::{RowWrite, State};
+
+use crate::DiskUsage;
 
 /// The changes from one batch of applied log entries, to be written to the checkpoint (the on-disk copy of
 /// the state).
@@ -58,12 +61,46 @@ pub trait CheckpointStore: Send + 'static {
     /// Returns the same errors as [`Self::write`].
     fn flush(&mut self) -> Result<LogIndex, CheckpointError>;
 
-    /// Returns the free and total bytes of the file system that holds the data directory.
+    /// Returns the file system that holds the data directory, or `None` if the store uses no disk.
+    fn volume(&self) -> Option<Arc<dyn Volume>> {
+        None
+    }
+
+    /// Returns the size of the checkpoint's files, including overwritten and deleted rows that are still stored.
+    fn size_bytes(&self) -> u64 {
+        0
+    }
+
+    /// Suspends or resumes background work that needs temporary disk space.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::write`].
+    fn conserve_space(&mut self, _is_conserving: bool) -> Result<(), CheckpointError> {
+        Ok(())
+    }
+
+    /// Frees the space of overwritten and deleted rows that have been flushed, as far as that is possible within
+    /// [`DiskUsage::workspace_bytes`]. Called only while [`Self::conserve_space`] is in effect.
+    fn reclaim_space(&mut self, _usage: &DiskUsage) {}
+}
+
+/// The file system that holds the data directory.
+pub trait Volume: std::fmt::Debug + Send + Sync {
+    /// Returns the total and free space and the size of the ballast file. The other fields are 0.
     ///
     /// # Errors
     ///
     /// Returns an error if the file system cannot be queried.
-    fn disk_space(&self) -> io::Result<(u64, u64)>;
+    fn usage(&self) -> io::Result<DiskUsage>;
+
+    /// Allocates the ballast file, which holds space for the time when the disk is full, or releases it if
+    /// `bytes` is 0.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the space cannot be allocated or released.
+    fn set_ballast(&self, bytes: u64) -> io::Result<()>;
 }
 
 /// Durable storage for the bootstrap record, which holds the cluster ID and the initial members that this

@@ -55,8 +55,9 @@ pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, Tunnel};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
     AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
-    ClusterHealth, ClusterMembership, ProposeError, ReadWatermark, WriteSet,
+    ClusterHealth, ClusterMembership, DiskUsage, ProposeError, ReadWatermark, Volume, WriteSet,
 };
+pub use lictor_raft::DiskStatus;
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};
 pub use membership::add_member::{AddMemberError, NewMember};

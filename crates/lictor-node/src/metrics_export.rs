@@ -95,6 +95,7 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
     } = subsystems;
     let membership = replica.membership();
     replica.metrics.encode(encoder);
+    replica.disk.encode_metrics(encoder);
     encode_peers(transport, encoder, &membership);
     proposer.quota.encode_metrics(&replica.view(), encoder);
     encoder.gauge(

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use lictor_core::{CheckpointStore, ClusterMembership, ReadWatermark, Server};
 use lictor_proto::v1::ServerRow;
-use lictor_raft::{LogPosition, LogStore, StateMetadata};
+use lictor_raft::{LogPosition, LogReader as _, LogStore, StateMetadata};
 use lictor_state::State;
 
 use crate::clock::now;
@@ -123,7 +123,7 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
             replica.raft_status.allow_stale_reads_from(was_applied.index);
             raft.known_applied = was_applied;
         }
-        let (core, writer) = lictor_raft::open(log, raft, &mark)?;
+        let (mut core, writer) = lictor_raft::open(log, raft, &mark)?;
         subsystems.log_tails.source.set_reader(core.log_reader());
         // Setting the read watermark cannot fail, because the pipeline starts only once.
         let _ = replica.read_watermark.set(read_watermark);
@@ -133,7 +133,11 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         replica.view.store(Arc::new(state.clone()));
         replica.raft_status.set_applied(index);
         let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));
-        let checkpoint_thread = CheckpointThread::new(subsystems, Arc::clone(&checkpoint_inbox), checkpoint);
+        let reader = core.log_reader();
+        let reclaim_log = Box::new(move || reader.reclaim_space());
+        let checkpoint_thread =
+            CheckpointThread::new(subsystems, Arc::clone(&checkpoint_inbox), checkpoint, reclaim_log);
+        core.set_disk_budget(replica.measure_disk().1);
         let apply = ApplyWorker::new(
             subsystems,
             Arc::clone(&checkpoint_inbox),

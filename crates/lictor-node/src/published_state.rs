@@ -1,6 +1,7 @@
 //! The local replica: the state and the Raft status that the pipeline publishes, and the inbox through which
 //! other threads reach the pipeline. Every subsystem builds on it.
 
+pub(crate) mod disk_monitor;
 pub(crate) mod raft_status;
 
 use std::sync::{Arc, OnceLock};
@@ -17,6 +18,7 @@ use crate::clock::Clock;
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::node_identity::Identity;
+use crate::published_state::disk_monitor::DiskMonitor;
 use crate::published_state::raft_status::RaftStatus;
 
 /// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
@@ -58,6 +60,7 @@ pub(crate) struct Replica {
     /// Membership as of the last applied membership change.
     pub(crate) membership: ArcSwap<ClusterMembership>,
     pub(crate) raft_status: RaftStatus,
+    pub(crate) disk: DiskMonitor,
     /// The highest log position served to readers. Set when the pipeline starts.
     pub(crate) read_watermark: OnceLock<ReadWatermark>,
     /// Blocking queries that wait for a change of `view`.
@@ -79,6 +82,7 @@ impl Replica {
             view: ArcSwap::default(),
             membership: ArcSwap::default(),
             raft_status: RaftStatus::new(),
+            disk: DiskMonitor::default(),
             read_watermark: OnceLock::new(),
             watches,
             timers: Arc::default(),

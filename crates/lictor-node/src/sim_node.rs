@@ -196,6 +196,22 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
         self.stages.checkpoint_thread.flush();
     }
 
+    /// Runs one iteration of the checkpoint thread, which flushes only if its own policy requires it.
+    pub fn maintain_disk(&mut self) {
+        self.stages.checkpoint_thread.step();
+        self.stages.checkpoint_thread.maintain();
+    }
+
+    /// Returns a reader of this server's Raft log.
+    pub fn log_reader(&self) -> S::Reader {
+        self.stages.raft.server.raft().log_reader()
+    }
+
+    /// Returns the status of this server's disk, as Raft last learned it.
+    pub fn disk_status(&self) -> lictor_raft::DiskStatus {
+        self.stages.raft.server.raft().disk_status()
+    }
+
     /// Delivers a Raft message from `from`.
     pub fn deliver_raft_message(&self, from: RaftId, message: Bytes) {
         self.handler.on_raft_message(from, message);

@@ -121,7 +121,9 @@ impl Proposer {
             self.replicate_session_ttl_min().await?;
             session_ttl::check(row, self.replica.view().session_ttl_min())?;
         }
-        self.replica.raft_status.check_disk()?;
+        self.replica
+            .raft_status
+            .check_disk_for(|| self.replica.view().is_essential(&command))?;
         if matches!(
             command,
             Command::KvLock(_) | Command::KvLockEnqueue(_) | Command::Txn(_)

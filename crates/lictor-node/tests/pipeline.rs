@@ -5,11 +5,13 @@
     reason = "a panic on unwrap is the intended way to fail a test"
 )]
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_node::{
-    CheckpointError, CheckpointStore, Consistency, Identity, InitialState, Node, NodeOptions, ProposeError,
-    Topic, WriteSet,
+    CheckpointError, CheckpointStore, Consistency, DiskUsage, Identity, InitialState, Node, NodeOptions,
+    ProposeError, Topic, Volume, WriteSet,
 };
 use lictor_proto::v1::{KvLock, KvSet, NodeRow, Register, SessionCreate, SessionRow};
 use lictor_proto::{Command, LogIndex, RaftId, SessionId};
@@ -35,6 +37,29 @@ fn node() -> Node {
 struct FullDisk {
     /// Whether writes still succeed, as on a disk that is only nearly full.
     accepts_writes: bool,
+    volume: Arc<FillableVolume>,
+}
+
+/// A file system that reports no free space once the flag is set, and has no ballast file.
+#[derive(Debug, Default)]
+struct FillableVolume(AtomicBool);
+
+impl Volume for FillableVolume {
+    fn usage(&self) -> std::io::Result<DiskUsage> {
+        Ok(DiskUsage {
+            total_bytes: 1 << 30,
+            free_bytes: if self.0.load(Ordering::Relaxed) {
+                0
+            } else {
+                1 << 30
+            },
+            ..DiskUsage::default()
+        })
+    }
+
+    fn set_ballast(&self, _: u64) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 impl CheckpointStore for FullDisk {
@@ -53,12 +78,12 @@ impl CheckpointStore for FullDisk {
         Err(CheckpointError::Full("No space left on device".to_owned()))
     }
 
-    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
-        Ok((0, 1 << 30))
+    fn volume(&self) -> Option<Arc<dyn Volume>> {
+        Some(Arc::<FillableVolume>::clone(&self.volume))
     }
 }
 
-fn node_on_full_disk(accepts_writes: bool) -> Node {
+fn node_on_full_disk(accepts_writes: bool, volume: Arc<FillableVolume>) -> Node {
     let me = RaftId(1);
     let options = NodeOptions {
         identity: identity(),
@@ -68,8 +93,15 @@ fn node_on_full_disk(accepts_writes: bool) -> Node {
     };
     let initial = InitialState::bootstrap(Config::new(me, 1), [options.identity.to_member(me)]);
     let node = Node::new(options).unwrap();
-    node.start(initial, MemLog::default(), FullDisk { accepts_writes })
-        .unwrap();
+    node.start(
+        initial,
+        MemLog::default(),
+        FullDisk {
+            accepts_writes,
+            volume,
+        },
+    )
+    .unwrap();
     node
 }
 
@@ -247,7 +279,7 @@ async fn held_lock_is_rejected_without_log_entry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_does_not_block_shutdown() {
-    let node = node_on_full_disk(false);
+    let node = node_on_full_disk(false, Arc::default());
     node.propose(set("a", "1", None)).await.unwrap();
     let (done, stopped) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -260,13 +292,15 @@ async fn full_disk_does_not_block_shutdown() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewal_of_expiring_session_fails_fast_on_full_disk() {
-    let node = node_on_full_disk(true);
+    let volume = Arc::<FillableVolume>::default();
+    let node = node_on_full_disk(true, Arc::clone(&volume));
     node.propose(register()).await.unwrap();
     let mut timed = session(1);
     if let Command::SessionCreate(create) = &mut timed {
         create.session.as_mut().unwrap().ttl_ms = 1000;
     }
     node.propose(timed).await.unwrap();
+    volume.0.store(true, Ordering::Relaxed);
     while !matches!(
         node.propose(set("a", "1", None)).await,
         Err(ProposeError::Storage(_))

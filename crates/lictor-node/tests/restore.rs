@@ -280,10 +280,6 @@ impl CheckpointStore for BlockingCheckpoint {
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
         self.inner.flush()
     }
-
-    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
-        self.inner.disk_space()
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -66,13 +66,11 @@ pub struct Config {
     pub max_sync_ms: u64,
     /// Number of log entries that compaction retains below the last checkpointed index, so that a restarted
     /// member can catch up without a snapshot. A sole voter without learners retains none.
+    /// [`crate::DiskBudget`] limits the size of these entries, and of those for a lagging follower.
     pub trailing_entries: u64,
     /// Maximum number of log entries that compaction retains below the last checkpointed index for a
     /// responsive follower that lags.
     pub max_retained_entries: u64,
-    /// Maximum total size of the log entries that compaction retains for lagging members. Only entries
-    /// appended since the process started are counted.
-    pub max_retained_bytes: u64,
     /// How long a follower may be silent before the leader stops retaining log entries for it.
     pub follower_timeout_ms: u64,
     /// Interval at which the leader resends `MsgSnapshot` until it receives [`crate::Input::SnapshotSent`].
@@ -112,7 +110,6 @@ impl Config {
             // Entries written while a follower fetches and installs a large snapshot must still be in the log
             // afterwards.
             max_retained_entries: 20_000_000,
-            max_retained_bytes: 8 << 30,
             follower_timeout_ms: 60_000,
             snapshot_retry_ms: 1000,
         }

@@ -46,6 +46,7 @@
 
 mod apply;
 mod commit_notify;
+mod disk_space;
 mod lease;
 mod log_compaction;
 mod log_reversion;
@@ -75,6 +76,8 @@ use crate::{
 };
 use apply::ApplyProgress;
 use commit_notify::CommitNotifier;
+use disk_space::PeerDisks;
+pub use disk_space::{DiskBudget, DiskStatus};
 use lease::LeaderLease;
 use log_compaction::LogSizeTracker;
 pub use log_reversion::AckedPositions;
@@ -112,8 +115,10 @@ pub struct Core<R: LogReader> {
     apply_progress: ApplyProgress,
     snapshots: SnapshotTransfers,
     log_size: LogSizeTracker,
-    /// Whether the disk has no free space for entries from the leader.
-    disk_full: bool,
+    disk: DiskBudget,
+    peer_disks: PeerDisks,
+    /// Log index up to which the applied state is known to be durable.
+    flushed: LogIndex,
     /// Log index of the latest user-requested snapshot restore whose restored data is durable on this member.
     restored: LogIndex,
     /// Tasks sent to the log thread and not yet reported as persisted, oldest first.
@@ -134,6 +139,8 @@ struct PendingWrite {
     first: Option<LogIndex>,
     /// Index of the last entry in the task, if any.
     last: Option<LogIndex>,
+    /// Total size of the payloads of the task's entries.
+    bytes: usize,
     /// When this member noticed that the write's entries were already committed by a quorum of other members.
     committed_at: Option<MonoTime>,
     /// Whether the task persists a new term or vote.
@@ -149,6 +156,7 @@ impl<R: LogReader> Core<R> {
         log: &RecoveredLog,
         state: &StateMetadata,
     ) -> raft::Result<Self> {
+        let log_size = LogSizeTracker::recovered(&reader, log);
         let view = LogView::new(
             reader,
             log.truncated,
@@ -183,8 +191,10 @@ impl<R: LogReader> Core<R> {
             commit_notifier: CommitNotifier::default(),
             apply_progress: ApplyProgress::new(applied),
             snapshots: SnapshotTransfers::default(),
-            log_size: LogSizeTracker::default(),
-            disk_full: false,
+            log_size,
+            disk: DiskBudget::UNLIMITED,
+            peer_disks: PeerDisks::new(),
+            flushed: applied,
             restored: LogIndex(0),
             pending_writes: VecDeque::new(),
             persisted_at: MonoTime::default(),
@@ -223,6 +233,7 @@ impl<R: LogReader> Core<R> {
                 conf: Some(ack),
             } => self.on_conf_change_reached(index, &ack, out),
             Input::Flushed(index) => self.on_flushed(index, out),
+            Input::DiskMeasured(budget) => self.on_disk_measured(budget, out),
             Input::Restored(index) => self.on_restored(index, out),
             Input::TransferLeadership(to) => self.raw.transfer_leader(to.0),
             Input::SnapshotReady {
@@ -284,12 +295,6 @@ impl<R: LogReader> Core<R> {
     /// completes or is aborted.
     pub fn is_transferring_leadership(&self) -> bool {
         self.is_leader() && self.raw.raft.lead_transferee.is_some()
-    }
-
-    /// Sets whether the disk is full. While it is, appends that carry entries are dropped as if lost, and the
-    /// leader resends them later.
-    pub fn set_disk_full(&mut self, disk_full: bool) {
-        self.disk_full = disk_full;
     }
 
     /// Returns the number of local proposals whose outcome is not yet known.
@@ -398,6 +403,7 @@ impl<R: LogReader> Core<R> {
             }
         };
         let kind = message.get_msg_type();
+        let attachment = self.take_disk_status(&message, attachment);
         if !self.check_reversion(&mut message, attachment, out) {
             return;
         }
@@ -411,7 +417,9 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgHeartbeatResponse => self.throttle_heartbeat_response(message.from),
             MessageType::MsgTimeoutNow => self.forms_quorum_alone() || !self.may_campaign(),
             MessageType::MsgAppend => {
-                self.snapshots.is_installing() || self.disk_full && !message.entries.is_empty()
+                // The leader resends a dropped append, as if it had been lost.
+                let bytes = message.entries.iter().map(|entry| entry.data.len()).sum();
+                self.snapshots.is_installing() || !self.has_space_for(bytes)
             }
             _ => false,
         } || self.is_late_response(&message);
@@ -480,6 +488,7 @@ impl<R: LogReader> Core<R> {
         let gained_leadership = is_leader && (!previous.is_leader || previous.term != term);
         if previous.term != term || previous.is_leader != is_leader {
             self.contacts.clear();
+            self.peer_disks.clear();
             self.commit_notifier.clear_sent();
             self.lease.end();
         }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 pub use lictor_proto::MonoTime;
 use lictor_proto::{LogIndex, RaftId, ReadyNo, Term};
 
-use crate::{LogPosition, LogTask, MemberChange, Membership, PeerMessage};
+use crate::{DiskBudget, DiskStatus, LogPosition, LogTask, MemberChange, Membership, PeerMessage};
 
 /// A caller-chosen ID for a proposal. Must be unique within the process's lifetime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -82,6 +82,8 @@ pub enum Input {
     },
     /// The applied state is durable up to this log index, so a restart needs no log entry at or below it.
     Flushed(LogIndex),
+    /// The free disk space or the size of the state has changed.
+    DiskMeasured(DiskBudget),
     /// Like [`Input::Flushed`], for an entry that restored a snapshot and replaced the whole state. Earlier
     /// entries are retained only for live followers.
     Restored(LogIndex),
@@ -243,6 +245,9 @@ pub enum RejectReason {
     /// A limit on in-flight, uncommitted or unapplied entries is reached. Nothing was appended.
     #[error("too many proposals in flight")]
     Overloaded,
+    /// The entries do not fit the leader's [`DiskBudget`]. Nothing was appended.
+    #[error("the leader's disk has no space for the proposal")]
+    DiskFull,
     /// The leader is transferring leadership. Nothing was appended.
     #[error("leadership is being transferred")]
     Transferring,
@@ -312,6 +317,8 @@ pub struct PeerProgress {
     /// Whether the member is a voter that reported a log reversion: its log lacked entries that it had
     /// acknowledged.
     pub is_log_reverted: bool,
+    /// The status of the member's disk, as last reported to this leader.
+    pub disk: DiskStatus,
 }
 
 /// How the leader replicates entries to a member.

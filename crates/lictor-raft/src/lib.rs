@@ -48,7 +48,7 @@ mod slog_bridge;
 mod startup_recovery;
 
 pub use config::Config;
-pub use core::{AckedPositions, Core};
+pub use core::{AckedPositions, Core, DiskBudget, DiskStatus};
 pub use input_output::{
     CommittedEntry, ConfChangeAck, Input, MonoTime, Output, PeerProgress, Proposal, ProposalId, ReadId,
     RejectReason, ReplicationState, RoleChange, Status,

@@ -160,6 +160,22 @@ pub trait LogReader: Clone + Send + 'static {
     ///
     /// Returns [`LogError`] if reading fails or the entry is missing.
     fn term(&self, index: LogIndex) -> Result<Term, LogError>;
+
+    /// Estimates the stored size of the entries in `low..high`. The result need only cover the entries that
+    /// were recovered when the log was opened.
+    fn stored_bytes(&self, _low: LogIndex, _high: LogIndex) -> u64 {
+        0
+    }
+
+    /// Returns the space of compacted entries to the file system now, if the store would otherwise do so
+    /// later. Blocks on disk I/O, but does not block the writer.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LogError`] if the store's files cannot be written.
+    fn reclaim_space(&self) -> Result<(), LogError> {
+        Ok(())
+    }
 }
 
 /// Writes the log. Used on the log thread.

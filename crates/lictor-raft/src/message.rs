@@ -3,7 +3,7 @@
 //! | part of a frame | contents |
 //! |---|---|
 //! | length (varint) | the size of the attachment in bytes; 0 if there is none |
-//! | attachment | the log positions that members have acknowledged (see `core::log_reversion`) |
+//! | attachment | the log positions that members have acknowledged (see `core::log_reversion`), or the disk status |
 //! | the rest | a message in the encoding of raft-rs; empty if the frame carries only the attachment |
 
 use lictor_proto::RaftId;

@@ -2,6 +2,7 @@
 //! first violation.
 
 mod acl;
+mod disk_space;
 mod lifetimes;
 pub mod linearizability;
 mod lock_queues;
@@ -10,6 +11,7 @@ mod raft;
 mod reference_model;
 
 pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
+pub(crate) use disk_space::{DiskChecker, Probe, check_disk_fits};
 pub use lifetimes::{ExpiryChecker, RenewalChecker, Timer, TimerKind};
 pub use lock_queues::QueueChecker;
 pub use locks::LockChecker;

@@ -22,6 +22,7 @@
 //! * A healthy leader ends unrenewed sessions, lock-delays and key TTLs on time.
 //! * The total of the bank accounts is constant.
 //! * A blocking query is woken when its result changes.
+//! * A server's files fit its disk, and essential requests succeed when the disks are nearly full.
 //!
 //! After the faults end, the cluster must recover, expire all sessions and have a linearizable history for
 //! every key. Finally, new servers must bootstrap exactly one cluster under faults, using the same seed.

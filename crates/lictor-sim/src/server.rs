@@ -12,6 +12,7 @@ mod disk;
 pub(crate) mod request_handlers;
 mod tasks;
 mod transport;
+mod volume;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,6 +36,7 @@ use crate::request::{PeerMessage, Reply, Request};
 use disk::{LogEvent, LogEvents, RecordingLog, SimCheckpoint};
 use tasks::Tasks;
 use transport::SimTransport;
+use volume::SimVolume;
 
 /// A time or duration in microseconds on the simulator's drift-free clock.
 pub(crate) type Micros = u64;
@@ -118,6 +120,10 @@ pub struct RunStats {
     pub slow_disk_periods: u64,
     /// Number of session renewals that reached a leader with a valid lease.
     pub renewals_at_leader: u64,
+    /// Number of times that another program filled a disk.
+    pub disks_filled: u64,
+    /// Number of runs that served essential requests on nearly full disks and then accepted writes again.
+    pub disk_recoveries: u64,
     /// Number of servers that were lost and replaced.
     pub replaced: u64,
     /// Number of servers restored from a stale disk image.
@@ -154,6 +160,8 @@ impl RunStats {
         self.apply_stalls += other.apply_stalls;
         self.slow_disk_periods += other.slow_disk_periods;
         self.renewals_at_leader += other.renewals_at_leader;
+        self.disks_filled += other.disks_filled;
+        self.disk_recoveries += other.disk_recoveries;
         self.replaced += other.replaced;
         self.restored += other.restored;
         self.version_changes += other.version_changes;
@@ -203,6 +211,7 @@ pub(crate) struct SimServer {
     /// The initial members of the cluster, or the members of the cluster that this server joins.
     peers: Vec<ServerRow>,
     is_initial_member: bool,
+    pub(crate) volume: Arc<SimVolume>,
     disk: SimDisk,
     checkpoint: SimCheckpoint,
     watermark: ReadWatermark,
@@ -307,6 +316,7 @@ impl SimServer {
             max_version,
             peers,
             is_initial_member,
+            volume: Arc::default(),
             disk: SimDisk::default(),
             checkpoint: SimCheckpoint::default(),
             watermark: ReadWatermark::default(),
@@ -336,6 +346,8 @@ impl SimServer {
             read_timeout_ms: 2000,
             ..Config::new(RaftId(id), self.incarnation)
         };
+        let raft = self.volume.configure(raft);
+        self.checkpoint.volume = Arc::clone(&self.volume);
         let initial = match self.checkpoint.open().map_err(|error| start_failed(&error))? {
             Some((state, membership, installed)) => InitialState {
                 raft,
@@ -372,6 +384,7 @@ impl SimServer {
         );
         let mut sim_node = sim_node.map_err(|error| start_failed(&error))?;
         configure(&mut sim_node, id, context.epoch);
+        self.volume.track_log(sim_node.log_reader());
         self.process = Some(Process {
             sim_node,
             tasks: Tasks::default(),

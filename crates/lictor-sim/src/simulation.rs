@@ -1,5 +1,6 @@
 //! The event loop of one simulation run. The seed determines every event, and all time is virtual.
 
+mod disk_space;
 mod faults;
 mod lifetimes;
 mod recovery;
@@ -76,6 +77,8 @@ enum Event {
         request_id: u64,
     },
     Fault,
+    /// Runs the checkpoint threads, faults and checks of a run with finite disks.
+    DiskTick,
     /// Partitions a follower from the leader.
     PartitionFollower {
         leader: u64,
@@ -116,6 +119,7 @@ pub(crate) struct World {
     stats: RunStats,
     operator: Operator,
     lifetimes: Lifetimes,
+    disks: disk_space::Disks,
     /// Clients send no requests before this time.
     quiet_until: Micros,
     /// The time at which all faults end.
@@ -201,6 +205,7 @@ impl World {
             stats: RunStats::default(),
             operator: Operator::default(),
             lifetimes: Lifetimes::default(),
+            disks: disk_space::Disks::default(),
             quiet_until: 0,
             heals_at: (5 + random.below(10)) * SECOND,
             healed: false,
@@ -217,6 +222,7 @@ impl World {
             let at = SECOND / 2 + world.random.below(SECOND);
             world.schedule(at, Event::Client(client));
         }
+        world.choose_disks();
         world.schedule(2 * SECOND, Event::Fault);
         let first_stall = 2 * SECOND + world.random.below(6 * SECOND);
         world.schedule(first_stall, Event::Stall);
@@ -304,6 +310,7 @@ impl World {
                 self.deliver_reply(client, request_id, &Reply::Unknown)
             }
             Event::Fault => self.fault(),
+            Event::DiskTick => self.tick_disks(),
             Event::PartitionFollower { .. } if self.healed => Ok(()),
             Event::PartitionFollower { leader, challenger } => {
                 self.network.reconnect();
@@ -431,6 +438,9 @@ impl World {
             return Ok(());
         }
         self.trace(|| format!("starting server {id}"));
+        if let Some(server) = self.servers.get(&id) {
+            server.volume.set_capacity(self.disks.capacity);
+        }
         self.with_server(id, SimServer::start)
     }
 

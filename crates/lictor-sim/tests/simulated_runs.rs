@@ -33,6 +33,8 @@ fn invariants_hold_under_faults() {
         && stats.apply_stalls > RUNS / 4
         && stats.slow_disk_periods > RUNS / 10
         && stats.renewals_at_leader > 5 * RUNS
+        && stats.disks_filled > RUNS / 4
+        && stats.disk_recoveries > 0
         && stats.replaced > RUNS / 8
         && stats.restored > 0
         && stats.blocking_queries > 5 * RUNS

@@ -40,6 +40,7 @@ mod cmd;
 mod command_cost;
 mod command_outcome;
 mod composite_key;
+mod essential;
 mod indexed_table;
 mod kv_and_catalog_tables;
 mod kv_changes;

@@ -12,6 +12,7 @@
 mod directory_switch;
 mod load;
 mod open;
+mod reclaim;
 #[cfg(test)]
 mod tests;
 
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use lictor_core::{CheckpointError, CheckpointStore, WriteSet};
+use lictor_core::{CheckpointError, CheckpointStore, DiskUsage, Volume, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_state::{RowWrite, State, Table, TableRow, prefix_end};
@@ -28,6 +29,7 @@ use prost::Message;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, WriteBatch, WriteOptions};
 
 use crate::StoreError;
+use crate::volume::DataVolume;
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
@@ -46,6 +48,9 @@ pub struct StateStore {
     memtables_bytes: usize,
     meta: MetaRow,
     write_options: WriteOptions,
+    /// The last value passed to [`CheckpointStore::conserve_space`]. `None` after an existing checkpoint was
+    /// opened, while compaction is suspended until the free space is known.
+    is_conserving: Option<bool>,
 }
 
 /// The data that [`StateStore::open`] loaded from the checkpoint.
@@ -85,11 +90,11 @@ impl StateStore {
 
     fn open_with(base_path: &Path, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
         let path = &directory_switch::resolve_and_clean_up(base_path)?;
+        if let Err(error) = DataVolume::containing(base_path).prepare_for_open() {
+            tracing::warn!(%error, "failed to check the free disk space before opening the checkpoint");
+        }
         let (db, existed) = open::open(path, memtables_bytes)?;
         let (meta, state) = load::load(&db, path)?;
-        if existed {
-            open::start_compaction(&db, path)?;
-        }
         let members = (!meta.conf_state.is_empty()).then(|| meta.conf_state.to_vec());
         let is_installed = meta.installed_index != 0 && meta.installed_index == meta.applied_index;
         let mut write_options = WriteOptions::default();
@@ -101,6 +106,7 @@ impl StateStore {
             memtables_bytes,
             meta,
             write_options,
+            is_conserving: (!existed).then_some(false),
         };
         let opened = OpenedState {
             state,
@@ -150,6 +156,7 @@ impl StateStore {
             memtables_bytes: self.memtables_bytes,
             meta,
             write_options,
+            is_conserving: Some(false),
         };
         checkpoint.write_all_rows(state)?;
         checkpoint.flush()?;
@@ -232,7 +239,10 @@ impl CheckpointStore for StateStore {
     }
 
     fn install(&mut self, state: &State, members: Option<&[u8]>) -> Result<LogIndex, CheckpointError> {
-        let checkpoint = self.write_new_checkpoint(state, members)?;
+        let checkpoint = self.write_new_checkpoint(state, members).inspect_err(|_| {
+            // An incomplete checkpoint would keep a full disk full. If this fails, the next attempt removes it.
+            let _ = fs::remove_dir_all(directory_switch::next_dir(&self.base_path, &self.path));
+        })?;
         directory_switch::activate(&self.base_path, &checkpoint.path)
             .map_err(|error| from_io_error(&error))?;
         let replaced = std::mem::replace(self, checkpoint);
@@ -258,9 +268,25 @@ impl CheckpointStore for StateStore {
         Ok(LogIndex(self.meta.applied_index))
     }
 
-    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
-        let found = rustix::fs::statvfs(&self.path)?;
-        Ok((found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize))
+    fn volume(&self) -> Option<Arc<dyn Volume>> {
+        Some(Arc::new(DataVolume::containing(&self.base_path)))
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.file_bytes()
+    }
+
+    fn conserve_space(&mut self, is_conserving: bool) -> Result<(), CheckpointError> {
+        // Changing options costs several fsyncs.
+        if self.is_conserving != Some(is_conserving) {
+            self.set_kv_compaction(is_conserving)?;
+            self.is_conserving = Some(is_conserving);
+        }
+        Ok(())
+    }
+
+    fn reclaim_space(&mut self, usage: &DiskUsage) {
+        self.compact_tables(usage);
     }
 }
 

@@ -8,6 +8,7 @@
 //! | `CLUSTER` | the `BootstrapRecord`, which names the server's cluster; initially absent |
 //! | `KEYRING` | the cluster keys in hex, one per line, primary key first; absent until they are changed |
 //! | `SHOWN` | the read watermark, and the log positions that the members have acknowledged |
+//! | `BALLAST` | no data; holds space that is released when the disk is full |
 //! | `raft/` | the Raft log |
 //! | `state/`, `state-N/` | the checkpoint; after it has been replaced, `state.at` names the current directory |
 //! | `restore/` | snapshot files that are being saved or restored |

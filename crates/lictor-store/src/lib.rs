@@ -21,6 +21,8 @@ mod quorum_recovery;
 mod read_watermark_file;
 #[cfg(feature = "rocksdb")]
 mod version_check;
+#[cfg(feature = "rocksdb")]
+mod volume;
 
 #[cfg(feature = "rocksdb")]
 pub use checkpoint::{OpenedState, StateStore};

@@ -40,8 +40,10 @@ mod tests;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_core::DiskUsage;
 use lictor_proto::{LogIndex, Term};
 use lictor_raft::{
     DecodeError, EntryKind, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask, LogWriter,
@@ -60,6 +62,9 @@ const WAL_FILES_RECYCLED: usize = 4;
 /// The number of WAL files to preallocate: the active file, and the one that takes over while the memtable is
 /// flushed.
 const WAL_FILES_PREALLOCATED: usize = 2;
+/// How long a write is retried while the disk is full. RocksDB tries to resume every 5 seconds.
+const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(20);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The length of an entry's key in bytes.
 const ENTRY_KEY_BYTES: usize = 12;
 /// The first byte after the group in metadata keys. No index starts with this byte, so metadata sorts after
@@ -231,12 +236,18 @@ fn open_verified(
     Ok(RocksLog { db, recovered })
 }
 
+/// Returns whether `bytes` are free in addition to the disk reserve.
 fn has_free_space(path: &Path, bytes: usize) -> Result<bool, LogError> {
     let found = rustix::fs::statvfs(path).map_err(|error| LogError::Io {
         operation: "failed to determine the free disk space",
         source: Box::new(error),
     })?;
-    Ok(found.f_bavail.saturating_mul(found.f_frsize) >= bytes as u64)
+    let usage = DiskUsage {
+        total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
+        free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
+        ..DiskUsage::default()
+    };
+    Ok(usage.spare_bytes() >= bytes as u64)
 }
 
 /// Preallocates WAL files of `bytes` bytes each for RocksDB to recycle. Each flush retires one file, and the
@@ -359,10 +370,67 @@ impl LogReader for RocksReader {
         let value = value.ok_or_else(|| missing_entry(index))?;
         LogEntry::decode_term(&value).map_err(|error| undecodable_entry(index, error))
     }
+
+    fn stored_bytes(&self, low: LogIndex, high: LogIndex) -> u64 {
+        let (low, high) = (entry_key(low), entry_key(high));
+        let range = rocksdb::Range::new(&low, &high);
+        self.db.get_approximate_sizes(&[range]).iter().sum()
+    }
+
+    fn reclaim_space(&self) -> Result<(), LogError> {
+        // The range deletions must reach an SST file before a compaction can drop the entries that they cover.
+        self.db
+            .flush()
+            .map_err(|error| log_error("failed to flush the memtable", error))?;
+        self.db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        Ok(())
+    }
 }
 
 impl LogWriter for RocksWriter {
     fn append(&mut self, tasks: &[LogTask]) -> Result<(), LogError> {
+        self.retry_while_disk_full(|writer| writer.try_append(tasks))
+    }
+
+    fn compact(&mut self, to: LogPosition) -> Result<(), LogError> {
+        self.retry_while_disk_full(|writer| writer.try_compact(to))
+    }
+
+    fn reset(&mut self, to: LogPosition) -> Result<(), LogError> {
+        self.retry_while_disk_full(|writer| writer.try_reset(to))
+    }
+}
+
+impl RocksWriter {
+    /// Repeats `write` while it fails for lack of space, which the server frees by releasing its ballast file.
+    ///
+    /// Unlike a failed fsync of a plain file, this is safe: RocksDB rejects all writes after such an error until it
+    /// has flushed its memtables and started a new WAL file, so no later write depends on the failed one.
+    fn retry_while_disk_full(
+        &mut self,
+        write: impl Fn(&mut Self) -> Result<(), LogError>,
+    ) -> Result<(), LogError> {
+        let before = (self.mark, self.truncated, self.last, self.synced);
+        let mut deadline = None;
+        loop {
+            let result = write(self);
+            let is_full = matches!(&result, Err(LogError::Io { source, .. }) if source.to_string().contains("No space left"));
+            if !is_full {
+                return result;
+            }
+            let deadline = deadline.get_or_insert_with(|| {
+                tracing::warn!("failed to write the Raft log because the disk is full; will retry");
+                Instant::now() + DISK_FULL_TIMEOUT
+            });
+            if Instant::now() >= *deadline {
+                return result;
+            }
+            (self.mark, self.truncated, self.last, self.synced) = before;
+            std::thread::sleep(DISK_FULL_RETRY_DELAY);
+        }
+    }
+
+    fn try_append(&mut self, tasks: &[LogTask]) -> Result<(), LogError> {
         let sync = tasks.iter().any(|task| task.must_sync);
         let hard_state = tasks.iter().rev().find_map(|task| task.hard_state);
         if let Some(first) = tasks
@@ -403,7 +471,7 @@ impl LogWriter for RocksWriter {
         Ok(())
     }
 
-    fn compact(&mut self, to: LogPosition) -> Result<(), LogError> {
+    fn try_compact(&mut self, to: LogPosition) -> Result<(), LogError> {
         if to.index <= self.truncated.index {
             return Ok(());
         }
@@ -415,7 +483,7 @@ impl LogWriter for RocksWriter {
         self.write(batch, false, "failed to compact the log")
     }
 
-    fn reset(&mut self, to: LogPosition) -> Result<(), LogError> {
+    fn try_reset(&mut self, to: LogPosition) -> Result<(), LogError> {
         let mut batch = WriteBatch::default();
         self.mark.synced_through = LogIndex(0);
         batch.put(meta_key(b'm'), self.mark.encode());
@@ -426,9 +494,7 @@ impl LogWriter for RocksWriter {
         self.synced = to.index;
         Ok(())
     }
-}
 
-impl RocksWriter {
     fn write(&self, batch: WriteBatch, sync: bool, operation: &'static str) -> Result<(), LogError> {
         let options = if sync {
             &self.synced_write

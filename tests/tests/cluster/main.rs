@@ -11,6 +11,7 @@ mod client_agent_acl;
 mod client_agent_isolation;
 mod client_agents;
 mod crash_and_disk_faults;
+mod disk_space;
 mod expiry_timing;
 mod failover;
 mod fair_locks;

@@ -22,6 +22,7 @@ fn cluster_health(silences: [u64; 3]) -> ClusterHealth {
         lag_entries: 0,
         last_contact: Some(MonoTime(now - silence * 1000)),
         is_log_reverted: false,
+        disk: lictor_raft::DiskStatus::Ok,
     };
     let status = Status {
         term: Term(2),
@@ -39,6 +40,7 @@ fn cluster_health(silences: [u64; 3]) -> ClusterHealth {
         status,
         now: MonoTime(now),
         peers: (2..).zip(silences).map(peer).collect(),
+        disk: lictor_raft::DiskStatus::Ok,
         healthy_for: BTreeMap::new(),
     }
 }

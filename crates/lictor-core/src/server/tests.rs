@@ -3,7 +3,9 @@
 
 use lictor_proto::v1::{MembersContext, NodeRow, Register, ServerRow, SessionCreate, SessionRow};
 use lictor_proto::{SessionId, Term};
-use lictor_raft::{Config, LogWriter as _, MemLog, MemReader, MemWriter, StateMetadata};
+use lictor_raft::{
+    Config, DiskBudget, DiskStatus, LogWriter as _, MemLog, MemReader, MemWriter, StateMetadata,
+};
 use lictor_state::{Effects, State};
 
 use super::*;
@@ -182,6 +184,14 @@ impl Pair {
             nodes: MonitoredNodes::default(),
         };
         self.deliver(0, Event::HealthCollected(self.leader().epoch, Box::new(input)));
+    }
+
+    fn report_disk(&mut self, server_index: usize, status: DiskStatus) {
+        let budget = DiskBudget {
+            status,
+            ..DiskBudget::UNLIMITED
+        };
+        self.deliver(server_index, Input::DiskMeasured(budget).into());
     }
 
     fn count(&self, action: &str) -> usize {
@@ -440,6 +450,7 @@ fn snapshot_is_unpinned_on_replacement_timeout_or_leader_change() {
 fn leader_with_full_disk_proposes_nothing_and_transfers_leadership() {
     let mut pair = Pair::elected(1, hold_nothing);
     pair.is_disk_full = true;
+    pair.report_disk(0, DiskStatus::Full);
 
     for _ in 0..5 {
         assert_eq!(pair.leader().role, Role::Leader);
@@ -451,6 +462,21 @@ fn leader_with_full_disk_proposes_nothing_and_transfers_leadership() {
         (pair.count("Proposed"), pair.leader().role),
         (0, Role::Follower(RaftId(2)))
     );
+}
+
+#[test]
+fn leader_keeps_leadership_and_expires_sessions_if_all_disks_are_nearly_full() {
+    let mut pair = Pair::elected(1, hold_nothing);
+    pair.report_disk(0, DiskStatus::NearlyFull);
+    pair.report_disk(1, DiskStatus::NearlyFull);
+
+    for _ in 0..5 {
+        pair.report_health(Arc::clone(&pair.leader().membership), Vec::new());
+        pair.advance(2100);
+    }
+
+    assert_eq!(pair.leader().role, Role::Leader);
+    assert!(pair.count("SessionsExpired(1)") > 0);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use lictor_proto::v1::{
     ClusterHealthReport, MembersContext, OperatorReply, OperatorRequest, ServerHealthReport, SetAutopilot,
 };
 use lictor_proto::{LogIndex, RaftId};
-use lictor_raft::MemberChange;
+use lictor_raft::{DiskStatus, MemberChange};
 use lictor_state::Outcome;
 
 use crate::clock::now;
@@ -136,10 +136,11 @@ impl Members {
         let me = ServerHealthReport {
             raft_id: self.replica.me.0,
             alive: true,
-            healthy: true,
+            healthy: cluster.disk == DiskStatus::Ok,
             stable_ms: stable_ms(self.replica.me),
             last_contact_ms: Some(0),
             last_index: cluster.status.last.0,
+            disk_status: cluster.disk.code().into(),
         };
         let others = cluster.peers.iter().map(|peer| {
             let since_contact = cluster.since_raft_contact(peer);
@@ -152,6 +153,7 @@ impl Members {
                 stable_ms: stable_ms(peer.id),
                 last_contact_ms: since_contact.map(ms),
                 last_index: peer.matched.0,
+                disk_status: peer.disk.code().into(),
             }
         });
         Some(ClusterHealthReport {

@@ -42,6 +42,8 @@ const PUBLISH_AFTER: usize = 512;
 /// checkpoint thread. After a recursive delete of a million keys, freeing takes longer than the rest of the
 /// batch and would delay all clients.
 const GARBAGE_ROWS: usize = 10_000;
+/// Approximate size of a stored log entry without its payload.
+const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// A work item for the apply stage.
 #[derive(Debug)]
@@ -107,6 +109,8 @@ pub(crate) struct ApplyWorker {
     results: Vec<(ProposalId, LogIndex, ProposalResult)>,
     /// Start time and first log index of the batch that is being applied and is not yet visible to readers.
     batch_start: Option<(Instant, LogIndex)>,
+    /// Size of the log entries applied since the last write to the checkpoint.
+    log_bytes: usize,
     /// Index of the last log entry taken from the apply queue. A copy of the state machine that was fetched
     /// from another server may already include later entries.
     consumed: LogIndex,
@@ -150,6 +154,7 @@ impl ApplyWorker {
             effects,
             results,
             batch_start: None,
+            log_bytes: 0,
             consumed,
             reported: consumed,
             resync: ResyncPhase::None,
@@ -224,6 +229,7 @@ impl ApplyWorker {
         }
         self.finish_resync();
         self.start_batch(index, proposal.is_some());
+        self.log_bytes += ENTRY_OVERHEAD_BYTES + data.len();
         let detail = proposal.map_or(ResultDetail::Plain, |id| self.proposer.pending.detail_of(id));
         let outcome = self.apply_command(index, term, data, detail);
         // If the snapshot file of a restore entry is unavailable, this server fetches a copy of another
@@ -332,18 +338,21 @@ impl ApplyWorker {
             });
         }
         let writes = std::mem::take(&mut self.effects.writes);
-        // Skip the checkpoint write if nothing changed. Also skip it while the state machine is being
-        // replaced with another server's copy, because the whole checkpoint is rewritten afterwards.
-        if writes.is_empty() && members.is_none() || matches!(self.resync, ResyncPhase::Skipping(_)) {
+        let log_bytes = std::mem::take(&mut self.log_bytes);
+        // Entries that changed no row must reach the checkpoint too, because the log is compacted only up to its
+        // applied index. Skip the write while the state machine is being replaced with another server's copy,
+        // because the whole checkpoint is rewritten afterwards.
+        let is_unchanged = log_bytes == 0 && writes.is_empty() && members.is_none();
+        if is_unchanged || matches!(self.resync, ResyncPhase::Skipping(_)) {
             return;
         }
-        let weight = writes.iter().map(weight).sum();
+        let weight = log_bytes.max(writes.iter().map(weight).sum());
         let set = WriteSet {
             meta: self.state.meta(),
             members,
             writes,
         };
-        self.send_to_checkpoint(CheckpointWork::Write(set), weight);
+        self.send_to_checkpoint(CheckpointWork::Write(set, weight), weight);
     }
 
     fn send_to_checkpoint(&self, work: CheckpointWork, weight: usize) {

@@ -2,19 +2,20 @@
 //! [`CheckpointStore`].
 //!
 //! No request waits for this thread unless its mailbox is full, which blocks the apply stage. Each flush
-//! allows the log to be compacted.
+//! allows the log to be compacted. When disk space is short, this thread also makes both stores free their garbage.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use lictor_core::{CheckpointError, CheckpointStore, WriteSet};
-use lictor_raft::{Input, LogPosition};
+use lictor_core::{CheckpointError, CheckpointStore, DiskUsage, WriteSet};
+use lictor_raft::{DiskStatus, Input, LogError, LogPosition};
 use lictor_state::{RowWrite, State, TableRow};
 
+use crate::clock::now;
 use crate::mailbox::{DrainResult, Mailbox};
 use crate::pipeline::abort_on_failure::fatal;
 use crate::published_state::Replica;
-use crate::published_state::raft_status::SPACE_MIN_BYTES;
 use crate::snapshot::backup_log_stream::LogTails;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::staging_dir::SnapshotChecksum;
@@ -22,10 +23,10 @@ use crate::subsystem_wiring::Subsystems;
 
 /// Maximum time that written rows stay unflushed, so that the log is compacted even under light load.
 const FLUSH_AFTER: Duration = Duration::from_secs(30);
+/// Replaces [`FLUSH_AFTER`] while the disk is nearly full, so that deletes soon free space.
+const NEARLY_FULL_FLUSH_AFTER: Duration = Duration::from_secs(1);
 /// Number of unflushed rows that triggers a flush. It bounds the work to replay after a restart.
 const FLUSH_ROWS: usize = 60_000;
-/// Size of unflushed rows that triggers a flush. It bounds the size of the log.
-const FLUSH_BYTES: usize = 12 * 1024 * 1024;
 /// Maximum size of the work queued for this thread. The apply stage blocks above it.
 pub(crate) const BACKLOG_BYTES: usize = 64 * 1024 * 1024;
 /// Delay before retrying a checkpoint write that failed because the disk is full.
@@ -36,6 +37,11 @@ const BATCH_DELAY: Duration = Duration::from_millis(20);
 const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// Interval between checks of the free disk space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// After reclaiming the checkpoint's space, the thread waits this many times as long before it does so again.
+const RECLAIM_PAUSE_FACTOR: u32 = 4;
+
+/// Calls [`lictor_raft::LogReader::reclaim_space`].
+pub(crate) type ReclaimLog = Box<dyn Fn() -> Result<(), LogError> + Send>;
 
 /// A work item for the checkpoint thread.
 #[expect(
@@ -44,8 +50,9 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 )]
 #[derive(Debug)]
 pub(crate) enum CheckpointWork {
-    /// The rows that one applied batch changed.
-    Write(WriteSet),
+    /// The rows that one applied batch changed, and the size of those rows or of the batch's log entries,
+    /// whichever is larger.
+    Write(WriteSet, usize),
     /// Replace the whole checkpoint.
     Install(Box<InstallRequest>),
     /// Drop a large value, such as an old copy of the state machine, that would be slow to free on another
@@ -88,6 +95,15 @@ pub(crate) struct CheckpointThread<C> {
     /// Rows not yet written to the checkpoint, and their size in bytes.
     buffered: Option<(WriteSet, usize)>,
     unflushed: Unflushed,
+    reclaim_log: ReclaimLog,
+    /// The latest measurement of the disk, and the time of the next one.
+    usage: DiskUsage,
+    status: DiskStatus,
+    measure_at: Instant,
+    /// Earliest time at which to reclaim the checkpoint's space again.
+    reclaim_at: Instant,
+    /// The free space when the checkpoint's space was last reclaimed; `None` if there has been a flush since.
+    reclaimed_with: Option<u64>,
     /// Set if the server is shutting down with a full disk. The next start replays the missing rows from the
     /// Raft log.
     is_aborted: bool,
@@ -113,7 +129,18 @@ pub(super) fn weight(write: &RowWrite) -> usize {
 }
 
 impl<C: CheckpointStore> CheckpointThread<C> {
-    pub(crate) fn new(subsystems: &Subsystems, inbox: Arc<Mailbox<CheckpointWork>>, checkpoint: C) -> Self {
+    pub(crate) fn new(
+        subsystems: &Subsystems,
+        inbox: Arc<Mailbox<CheckpointWork>>,
+        checkpoint: C,
+        reclaim_log: ReclaimLog,
+    ) -> Self {
+        let disk = &subsystems.replica.disk;
+        if let Some(volume) = checkpoint.volume() {
+            disk.set_volume(volume);
+        }
+        disk.set_checkpoint_bytes(checkpoint.size_bytes());
+        disk.has_log_garbage.store(true, Ordering::Relaxed);
         Self {
             replica: Arc::clone(&subsystems.replica),
             restorer: Arc::clone(&subsystems.restorer),
@@ -123,6 +150,12 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             checkpoint,
             buffered: None,
             unflushed: Unflushed::default(),
+            reclaim_log,
+            usage: DiskUsage::default(),
+            status: DiskStatus::Ok,
+            measure_at: now(),
+            reclaim_at: now(),
+            reclaimed_with: None,
             is_aborted: false,
         }
     }
@@ -142,12 +175,8 @@ impl<C: CheckpointStore> CheckpointThread<C> {
 
     pub(crate) fn run(mut self) {
         let mut work = Vec::new();
-        let mut next_space_check = Instant::now();
-        let mut is_full = false;
         loop {
-            // With nothing to flush and enough free space, sleep until the next write.
-            let until = (is_full || self.unflushed.since.is_some()).then_some(next_space_check);
-            let drained = self.inbox.drain(&mut work, until);
+            let drained = self.inbox.drain(&mut work, Some(self.measure_at));
             if let Some(read_watermark) = self.replica.read_watermark.get() {
                 read_watermark.persist_acknowledged();
             }
@@ -155,27 +184,33 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             if drained == DrainResult::Closed {
                 break;
             }
+            self.maintain();
             if drained == DrainResult::Items {
                 // No request waits for this thread, so let work accumulate: a context switch per write would
                 // cost more than the write itself.
                 std::thread::sleep(BATCH_DELAY);
             }
-            let now = Instant::now();
-            if now >= next_space_check {
-                is_full = self.check_free_space();
-                next_space_check = now + SPACE_CHECK_INTERVAL;
-            }
-            if self.unflushed.is_due(now) {
-                self.flush();
-            }
         }
         self.flush();
+    }
+
+    /// Measures the disk, flushes the checkpoint and reclaims space, as far as each is due.
+    pub(crate) fn maintain(&mut self) {
+        // Also measure before a flush, which may need the space of the ballast file.
+        if now() >= self.measure_at || self.is_flush_due() {
+            self.measure();
+        }
+        if self.is_flush_due() {
+            self.flush();
+        }
+        self.reclaim_log_space();
+        self.reclaim_checkpoint_space();
     }
 
     fn process_all(&mut self, work: &mut Vec<CheckpointWork>) {
         for work in work.drain(..) {
             match work {
-                CheckpointWork::Write(set) => self.buffer(set),
+                CheckpointWork::Write(set, bytes) => self.buffer(set, bytes),
                 CheckpointWork::Drop(old) => drop(old),
                 CheckpointWork::Wake => {}
                 CheckpointWork::Install(install) => {
@@ -191,12 +226,11 @@ impl<C: CheckpointStore> CheckpointThread<C> {
 
     /// Merges small write sets into large ones. This does not affect durability, which starts only at the
     /// flush.
-    fn buffer(&mut self, set: WriteSet) {
-        let bytes = set.writes.iter().map(weight).sum::<usize>();
+    fn buffer(&mut self, set: WriteSet, bytes: usize) {
         self.replica.metrics.checkpoint_rows.add(set.writes.len() as u64);
         self.unflushed.rows += set.writes.len();
         self.unflushed.bytes += bytes;
-        self.unflushed.since.get_or_insert_with(Instant::now);
+        self.unflushed.since.get_or_insert_with(now);
         match &mut self.buffered {
             None => self.buffered = Some((set, bytes)),
             Some((buffered, all_bytes)) => {
@@ -262,6 +296,8 @@ impl<C: CheckpointStore> CheckpointThread<C> {
                      is freed: {error}"
                     );
                     std::thread::sleep(DISK_FULL_RETRY_DELAY);
+                    self.measure();
+                    self.reclaim_log_space();
                 }
                 Err(CheckpointError::Failed(error)) => fatal("failed to write the checkpoint", &error),
             }
@@ -285,6 +321,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             Ok(applied) => {
                 self.replica.metrics.checkpoint_flush.observe(from.elapsed());
                 self.unflushed = Unflushed::default();
+                self.reclaimed_with = None;
                 let compactable = self.log_tails.source.compactable_index(applied);
                 self.replica.notify(Input::Flushed(compactable));
             }
@@ -292,7 +329,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
                 tracing::warn!(
                     "failed to flush the checkpoint because the disk is full; will retry: {error}"
                 );
-                self.unflushed.since = Some(Instant::now());
+                self.unflushed.since = Some(now());
                 self.unflushed.rows = 0;
                 self.unflushed.bytes = 0;
             }
@@ -300,38 +337,70 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         }
     }
 
-    /// Checks the free disk space and publishes the result. Returns whether the disk is nearly full.
-    fn check_free_space(&self) -> bool {
-        let (free, total) = match self.checkpoint.disk_space() {
-            Ok(space) => space,
-            Err(error) => {
-                tracing::warn!("failed to read the free disk space of the data directory: {error}");
-                return false;
-            }
+    fn is_flush_due(&self) -> bool {
+        let Unflushed { rows, bytes, since } = self.unflushed;
+        let max_age = match self.status {
+            DiskStatus::Ok => FLUSH_AFTER,
+            DiskStatus::NearlyFull | DiskStatus::Full => NEARLY_FULL_FLUSH_AFTER,
         };
-        let full = free < SPACE_MIN_BYTES.min(total / 8);
-        if self.replica.raft_status.set_disk_full(full) {
-            if full {
-                tracing::error!(
-                    free_bytes = free,
-                    "disk is nearly full; rejecting writes until space is freed"
-                );
-            } else {
-                tracing::info!(
-                    free_bytes = free,
-                    "disk has enough free space again; accepting writes"
-                );
-            }
-        }
-        full
+        since.is_some_and(|since| {
+            now() - since >= max_age || rows >= FLUSH_ROWS || bytes as u64 >= self.usage.flush_bytes()
+        })
     }
-}
 
-impl Unflushed {
-    fn is_due(&self, now: Instant) -> bool {
-        let aged = self
-            .since
-            .is_some_and(|since| now.duration_since(since) >= FLUSH_AFTER);
-        aged || self.rows >= FLUSH_ROWS || self.bytes >= FLUSH_BYTES
+    fn measure(&mut self) {
+        self.replica
+            .disk
+            .set_checkpoint_bytes(self.checkpoint.size_bytes());
+        let (usage, budget) = self.replica.measure_disk();
+        (self.usage, self.status) = (usage, budget.status);
+        self.measure_at = now() + SPACE_CHECK_INTERVAL;
+        // A failure is retried at the next measurement.
+        if let Err(error) = self.checkpoint.conserve_space(self.status != DiskStatus::Ok) {
+            tracing::debug!(%error, "failed to change the compaction settings of the checkpoint");
+        }
+    }
+
+    fn reclaim_log_space(&mut self) {
+        if !self.usage.is_scarce() || !self.replica.disk.has_log_garbage.load(Ordering::Relaxed) {
+            return;
+        }
+        // Reclaiming writes files first, and another program may have filled the disk since the last measurement.
+        self.measure();
+        if self.usage.workspace_bytes() == 0 {
+            return;
+        }
+        self.replica.disk.has_log_garbage.store(false, Ordering::Relaxed);
+        if let Err(error) = (self.reclaim_log)() {
+            tracing::warn!(
+                ?error,
+                "failed to free the disk space of compacted Raft log entries"
+            );
+        }
+    }
+
+    /// Frees the space of deleted rows while the disk is nearly full. Runs again only after a flush, or once the
+    /// free space has grown, so that a compaction that did not fit may fit now.
+    fn reclaim_checkpoint_space(&mut self) {
+        let free_bytes = self.usage.free_bytes;
+        let is_futile = self
+            .reclaimed_with
+            .is_some_and(|before| free_bytes <= before.saturating_add(before / 8));
+        if self.status == DiskStatus::Ok || is_futile || now() < self.reclaim_at {
+            return;
+        }
+        // The store relies on the measured size of the state, so first flush all deletes that the size reflects.
+        self.measure();
+        self.step();
+        self.flush();
+        if self.status == DiskStatus::Ok || self.unflushed.since.is_some() {
+            self.reclaim_at = now() + NEARLY_FULL_FLUSH_AFTER;
+            return;
+        }
+        let from = now();
+        self.checkpoint.reclaim_space(&self.usage);
+        self.reclaimed_with = Some(self.usage.free_bytes);
+        self.reclaim_at = now() + NEARLY_FULL_FLUSH_AFTER.max((now() - from) * RECLAIM_PAUSE_FACTOR);
+        self.measure();
     }
 }

@@ -2,6 +2,7 @@
 //! writer, and no other code syncs the log.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use lictor_raft::{Input, LogPosition, LogTask, LogWriter};
@@ -57,14 +58,16 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
                     if let Err(error) = self.writer.reset(to) {
                         fatal("failed to reset the Raft log", &error);
                     }
+                    self.replica.disk.has_log_garbage.store(true, Ordering::Relaxed);
                 }
             }
         }
         self.append(&mut tasks);
-        if let Some(to) = compact_to
-            && let Err(error) = self.writer.compact(to)
-        {
-            fatal("failed to compact the Raft log", &error);
+        if let Some(to) = compact_to {
+            if let Err(error) = self.writer.compact(to) {
+                fatal("failed to compact the Raft log", &error);
+            }
+            self.replica.disk.has_log_garbage.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -80,6 +83,10 @@ impl<W: LogWriter> LogWorker<W> {
             fatal("failed to write the Raft log", &error);
         }
         self.record_metrics(tasks, from);
+        // Measure before notifying Raft, which then no longer counts these entries against its disk budget.
+        let entries = tasks.iter().flat_map(|task| &task.entries);
+        self.replica
+            .record_log_bytes(entries.map(|entry| entry.data.len() as u64).sum());
         self.replica.notify(Input::Persisted(last));
         for message in tasks.drain(..).flat_map(|task| task.messages) {
             self.transport.send(message);

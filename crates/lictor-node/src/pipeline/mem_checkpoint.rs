@@ -1,7 +1,5 @@
 //! A checkpoint store that persists nothing, for development mode and for the tests of dependent crates.
 
-use std::io;
-
 use lictor_core::{CheckpointError, CheckpointStore, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_state::State;
@@ -25,9 +23,5 @@ impl CheckpointStore for MemCheckpoint {
 
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
         Ok(self.applied)
-    }
-
-    fn disk_space(&self) -> io::Result<(u64, u64)> {
-        Ok((u64::MAX, u64::MAX))
     }
 }

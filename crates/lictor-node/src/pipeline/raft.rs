@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lictor_core::{AclCheckInputs, Action, Event, ProposeError, Role, Server, StepContext};
 use lictor_proto::{Command, MonoTime};
-use lictor_raft::{CommittedEntry, Input, LogReader, LogWriter, Output, Proposal};
+use lictor_raft::{CommittedEntry, DiskStatus, Input, LogReader, LogWriter, Output, Proposal};
 use lictor_state::Outcome;
 use tokio::sync::oneshot;
 
@@ -135,7 +135,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         let (subsystems, started) = (&self.subsystems, now());
         let context = StepContext {
             now: subsystems.replica.clock.elapsed(),
-            is_disk_full: subsystems.replica.raft_status.is_disk_full(),
+            is_disk_full: self.server.raft().quorum_disk_status() == DiskStatus::Full,
             has_local_waiter: &|index| subsystems.lock_queues.waiters.has_waiter(index),
             needs_cleanup: &|| {
                 subsystems.replica.view().needs_cleanup()
@@ -148,6 +148,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         let raft = self.server.raft();
         let status = raft.status();
         subsystems.replica.metrics.record_candidacy(status.is_candidate);
+        subsystems
+            .replica
+            .raft_status
+            .set_disk_status(raft.quorum_disk_status());
         // Publish the commit index before sending messages. Otherwise a follower could serve a value that a
         // later lease read on the leader does not see.
         subsystems.replica.raft_status.set_raft(

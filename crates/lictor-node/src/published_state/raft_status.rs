@@ -1,16 +1,14 @@
 //! The Raft status that the pipeline threads publish for request handlers: role, lease and log indexes.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use lictor_core::{ProposeError, Role};
 use lictor_proto::{LogIndex, MonoTime, Term};
+use lictor_raft::DiskStatus;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Writes are rejected when free disk space is below this many bytes, or below one eighth of the file system
-/// if that is less.
-pub(crate) const SPACE_MIN_BYTES: u64 = 256 * 1024 * 1024;
 /// Sentinel for a time or index that is never reached.
 const NEVER: u64 = u64::MAX;
 /// Minimum number of tasks waiting for a log index to be applied before the cancelled ones are pruned.
@@ -29,7 +27,8 @@ pub(crate) struct RaftStatus {
     is_serving: AtomicBool,
     /// Whether the pipeline has been built, so that the Raft thread will process its mailbox.
     is_started: AtomicBool,
-    disk_full: AtomicBool,
+    /// The code of the [`DiskStatus`] that limits proposals: this server's, or a quorum's if that is worse.
+    disk_status: AtomicU8,
     /// Whether reads are blocked because this server's state machine failed the consistency check.
     quarantined: AtomicBool,
     quarantine_lifted: Notify,
@@ -101,7 +100,7 @@ impl RaftStatus {
             role: watch::Sender::new(Role::NoLeader),
             is_serving: AtomicBool::new(false),
             is_started: AtomicBool::new(false),
-            disk_full: AtomicBool::new(false),
+            disk_status: AtomicU8::new(DiskStatus::Ok.code()),
             quarantined: AtomicBool::new(false),
             quarantine_lifted: Notify::new(),
             lease_until: AtomicU64::new(0),
@@ -292,22 +291,23 @@ impl RaftStatus {
         }
     }
 
-    /// Returns an error if the disk is nearly full, so that proposals are rejected before disk writes start
-    /// to fail.
+    /// Returns an error if there is no disk space even for essential commands, such as the leader's own.
     pub(crate) fn check_disk(&self) -> Result<(), ProposeError> {
-        if self.is_disk_full() {
-            return Err(ProposeError::disk_full());
+        self.check_disk_for(|| true)
+    }
+
+    /// Returns an error if there is no disk space for a command. Only an essential one may use the reserve.
+    pub(crate) fn check_disk_for(&self, is_essential: impl FnOnce() -> bool) -> Result<(), ProposeError> {
+        match DiskStatus::from_code(self.disk_status.load(Ordering::Relaxed).into()) {
+            DiskStatus::Ok => Ok(()),
+            DiskStatus::NearlyFull if is_essential() => Ok(()),
+            DiskStatus::NearlyFull | DiskStatus::Full => Err(ProposeError::disk_full()),
         }
-        Ok(())
     }
 
-    pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk_full.load(Ordering::Relaxed)
-    }
-
-    /// Sets whether the disk is nearly full. Returns whether the value changed.
-    pub(crate) fn set_disk_full(&self, full: bool) -> bool {
-        self.disk_full.swap(full, Ordering::Relaxed) != full
+    /// Publishes the disk status that limits proposals. The Raft thread calls it after each step.
+    pub(crate) fn set_disk_status(&self, status: DiskStatus) {
+        self.disk_status.store(status.code(), Ordering::Relaxed);
     }
 
     /// Publishes the Raft status. The Raft thread calls it after each step, before executing the actions. The

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lictor_archive::SnapshotContents;
+use lictor_core::DiskUsage;
 use lictor_proto::Sha256;
 use lictor_state::State;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::published_state::raft_status::SPACE_MIN_BYTES;
 use crate::snapshot::restore_error::RestoreError;
 use crate::write::state_quota::StateQuota;
 
@@ -253,8 +253,12 @@ pub(crate) struct TempFile {
 impl TempFile {
     fn check_free_space(&self) -> io::Result<()> {
         let stats = rustix::fs::fstatvfs(&self.file)?;
-        let min_free = SPACE_MIN_BYTES.min(stats.f_blocks * stats.f_frsize / 8);
-        if stats.f_bavail * stats.f_frsize < min_free + SPACE_CHECK_BYTES {
+        let usage = DiskUsage {
+            total_bytes: stats.f_blocks * stats.f_frsize,
+            free_bytes: stats.f_bavail * stats.f_frsize,
+            ..DiskUsage::default()
+        };
+        if usage.spare_bytes() < SPACE_CHECK_BYTES {
             return Err(ErrorKind::StorageFull.into());
         }
         Ok(())

@@ -61,10 +61,6 @@ impl CheckpointStore for NullCheckpoint {
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
         Ok(LogIndex(0))
     }
-
-    fn disk_space(&self) -> io::Result<(u64, u64)> {
-        Ok((u64::MAX, u64::MAX))
-    }
 }
 
 struct Server {

@@ -38,10 +38,6 @@ impl CheckpointStore for StallingCheckpoint {
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
         self.inner.flush()
     }
-
-    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
-        self.inner.disk_space()
-    }
 }
 
 fn write(node: &Node, key: String, value: Vec<u8>) -> impl Future<Output = ()> + use<> {

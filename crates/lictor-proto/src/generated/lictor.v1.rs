@@ -1353,7 +1353,7 @@ pub struct ServerHealthReport {
     pub raft_id: u64,
     #[prost(bool, tag = "2")]
     pub alive: bool,
-    /// Whether the server is in contact with the leader and keeps up with the log.
+    /// Whether the server is in contact with the leader, keeps up with the log and has enough disk space.
     #[prost(bool, tag = "3")]
     pub healthy: bool,
     /// How long the server has been healthy, as far as the leader knows.
@@ -1365,6 +1365,9 @@ pub struct ServerHealthReport {
     /// The index of the last log entry that the server is known to have.
     #[prost(uint64, tag = "6")]
     pub last_index: u64,
+    /// 0 if the server's disk has enough space, 1 if it is nearly full, and 2 if it is full.
+    #[prost(uint32, tag = "7")]
+    pub disk_status: u32,
 }
 /// The response to a command that was forwarded to the leader.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -4,31 +4,49 @@
 //! | entries retained below the flushed index | applies to |
 //! |---|---|
 //! | none | a sole voter without learners |
-//! | `trailing_entries`, but none from before a snapshot restore | all others, because any of them may become leader |
+//! | `trailing_entries` or `trailing_bytes`, but none from before a snapshot restore | all others, which may become leader |
 //! | those needed by the slowest live follower, or after a Raft snapshot in flight | the leader |
-//! | none for lagging followers while the disk is nearly full | the leader |
-//! | at most `max_retained_entries` and `max_retained_bytes` | all members |
+//! | at most `max_retained_entries` and `lagging_bytes` | all members |
+//!
+//! The limits in bytes come from the [`crate::DiskBudget`], and follow the size of the state and the free space.
 
 use std::collections::VecDeque;
 
 use lictor_proto::LogIndex;
 
 use super::Core;
-use crate::{LogEntry, LogReader, Output};
+use crate::{LogEntry, LogReader, Output, RecoveredLog};
 
-/// Number of bytes appended to the Raft log between two samples of its size.
-const SAMPLE_BYTES: u64 = 1 << 20;
+/// The distance between two samples of the log size is this fraction of the log, within the bounds below.
+const SAMPLES_PER_LOG: u64 = 64;
+const SAMPLE_MIN_BYTES: u64 = 1 << 10;
+const SAMPLE_MAX_BYTES: u64 = 1 << 20;
+/// Approximate size of a stored entry without its payload.
+const ENTRY_OVERHEAD_BYTES: u64 = 16;
 
-/// Estimates the size of the log by sampling. Counts only entries appended since the process started.
+/// Estimates the size of the log by sampling.
 #[derive(Default)]
 pub(super) struct LogSizeTracker {
     total: u64,
-    /// Samples of the log size: a log index and the total bytes appended up to and including it. There is at
-    /// most one per MiB, so the log's size limit bounds their number.
+    /// Samples of the log size: a log index and the total bytes appended up to and including it. The log's
+    /// size limit bounds their number.
     samples: VecDeque<(LogIndex, u64)>,
 }
 
 impl LogSizeTracker {
+    /// Creates a tracker for the log that was found at startup. Its entries are assumed to be equally large.
+    pub(super) fn recovered(reader: &impl LogReader, log: &RecoveredLog) -> Self {
+        let (before, last) = (log.truncated.index.0, log.last.index.0);
+        let count = last.saturating_sub(before);
+        let total = reader.stored_bytes(LogIndex(before + 1), LogIndex(last + 1));
+        let parts = count.min(SAMPLES_PER_LOG);
+        let sample = |part| (LogIndex(before + count * part / parts), total * part / parts);
+        Self {
+            total,
+            samples: (1..=parts).map(sample).collect(),
+        }
+    }
+
     pub(super) fn append(&mut self, entries: &[LogEntry]) {
         let Some(first) = entries.first() else { return };
         // Drop the size samples of the entries that this append overwrites. Without any sample to drop,
@@ -41,10 +59,12 @@ impl LogSizeTracker {
             self.samples.pop_back();
             self.total = self.samples.back().map_or(0, |&(_, total)| total);
         }
+        let log_bytes = self.total - self.samples.front().map_or(0, |&(_, total)| total);
+        let distance = (log_bytes / SAMPLES_PER_LOG).clamp(SAMPLE_MIN_BYTES, SAMPLE_MAX_BYTES);
         for entry in entries {
-            self.total += entry.data.len() as u64;
+            self.total += ENTRY_OVERHEAD_BYTES + entry.data.len() as u64;
             let sampled = self.samples.back().map_or(0, |&(_, total)| total);
-            if self.total - sampled >= SAMPLE_BYTES {
+            if self.total - sampled >= distance {
                 self.samples.push_back((entry.index, self.total));
             }
         }
@@ -60,6 +80,9 @@ impl LogSizeTracker {
     /// Returns the index to compact to in order to retain about `bytes` of entries, accurate to one sample.
     /// Returns 0 if fewer bytes were counted.
     fn index_retaining(&self, bytes: u64) -> LogIndex {
+        if bytes == 0 {
+            return LogIndex(u64::MAX);
+        }
         let over = self.samples.iter().rev();
         let mut over = over.skip_while(|&&(_, total)| self.total - total <= bytes);
         over.next().map_or(LogIndex(0), |&(index, _)| index)
@@ -78,6 +101,7 @@ impl<R: LogReader> Core<R> {
     }
 
     pub(super) fn on_flushed(&mut self, index: LogIndex, out: &mut Vec<Output>) {
+        self.flushed = self.flushed.max(index);
         let flushed = index.0.min(self.raw.raft.raft_log.applied);
         let to = self.compaction_index(flushed);
         let Ok(position) = self.raw.store().position(LogIndex(to)) else {
@@ -102,10 +126,9 @@ impl<R: LogReader> Core<R> {
             self.now.0 - last_contact.0 > config.follower_timeout_ms
         };
         let trailing = flushed.saturating_sub(config.trailing_entries);
-        let mut to = trailing.max(self.restored.0.min(flushed));
-        // A full disk would stall the cluster, so stop retaining entries and send lagging followers a
-        // snapshot instead.
-        if self.is_leader() && !self.disk_full {
+        let trailing = trailing.max(self.log_size.index_retaining(self.disk.trailing_bytes).0);
+        let mut to = trailing.max(self.restored.0).min(flushed);
+        if self.is_leader() {
             let live = tracker
                 .iter()
                 .filter(|&(&id, _)| id != config.id.0 && !is_unresponsive(id));
@@ -116,7 +139,7 @@ impl<R: LogReader> Core<R> {
                 .min(snapshot.map_or(u64::MAX, |index| index.0));
         }
         let retention_floor = flushed.saturating_sub(config.max_retained_entries);
-        let retention_floor = retention_floor.max(self.log_size.index_retaining(config.max_retained_bytes).0);
+        let retention_floor = retention_floor.max(self.log_size.index_retaining(self.disk.lagging_bytes).0);
         to.max(retention_floor.min(flushed))
     }
 }
@@ -124,17 +147,17 @@ impl<R: LogReader> Core<R> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use lictor_proto::Term;
+    use lictor_proto::{ReadyNo, Term};
 
     use super::*;
-    use crate::EntryKind;
+    use crate::{EntryKind, LogPosition, LogStore as _, LogTask, LogWriter as _, MemLog};
 
     fn entries(range: std::ops::Range<u64>) -> Vec<LogEntry> {
         let entry = |index| LogEntry {
             index: LogIndex(index),
             term: Term(1),
             kind: EntryKind::Normal,
-            data: Bytes::from(vec![0; 512 << 10]),
+            data: Bytes::from(vec![0; (512 << 10) - 16]),
         };
         range.map(entry).collect()
     }
@@ -145,10 +168,28 @@ mod tests {
 
         log.append(&entries(1..101));
 
-        assert_eq!(log.index_retaining(10 << 20), LogIndex(78));
+        assert_eq!(log.index_retaining(10 << 20), LogIndex(79));
         assert_eq!(log.index_retaining(100 << 20), LogIndex(0));
-        log.compact(LogIndex(78));
-        assert_eq!(log.index_retaining(10 << 20), LogIndex(78));
+        log.compact(LogIndex(79));
+        assert_eq!(log.index_retaining(10 << 20), LogIndex(79));
+    }
+
+    #[test]
+    fn entries_from_before_a_restart_are_counted() {
+        let (mut log, reader, mut writer) = MemLog::default().split();
+        let task = LogTask {
+            ready_no: ReadyNo(1),
+            entries: entries(1..65),
+            hard_state: None,
+            must_sync: true,
+            messages: Vec::new(),
+        };
+        writer.append(&[task]).unwrap();
+        log.last = LogPosition::new(64, 1);
+
+        let log = LogSizeTracker::recovered(&reader, &log);
+
+        assert_eq!(log.index_retaining(10 << 20), LogIndex(43));
     }
 
     #[test]
@@ -159,6 +200,6 @@ mod tests {
         log.append(&entries(41..61));
 
         assert_eq!(log.total, 30 << 20);
-        assert_eq!(log.index_retaining(10 << 20), LogIndex(38));
+        assert_eq!(log.index_retaining(10 << 20), LogIndex(39));
     }
 }

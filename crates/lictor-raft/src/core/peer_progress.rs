@@ -1,6 +1,7 @@
 //! Tracks the other members' last contact and replication progress, and decides when and to which voter to
 //! transfer leadership.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use lictor_proto::{LogIndex, RaftId};
@@ -54,14 +55,15 @@ impl<R: LogReader> Core<R> {
                 lag_entries: last.saturating_sub(progress.matched),
                 last_contact: self.contacts.last(id),
                 is_log_reverted: self.reversion.is_reverted_peer(id),
+                disk: self.peer_disk_status(id),
             })
             .collect();
         peers.sort_unstable_by_key(|peer| peer.id);
         peers
     }
 
-    /// Returns the best target for a leadership transfer: the recently active voter with the highest matched
-    /// index.
+    /// Returns the best target for a leadership transfer: among the recently active voters with the best
+    /// disk status, the one with the highest matched index.
     ///
     /// Returns `None` if there is no such voter, or if this member is not the leader.
     pub fn best_successor(&self) -> Option<RaftId> {
@@ -73,7 +75,7 @@ impl<R: LogReader> Core<R> {
         let peers = self.peers().into_iter();
         let candidates = peers.filter(|peer| peer.recent_active && remains_voter(peer.id));
         candidates
-            .max_by_key(|peer| (peer.matched, peer.id))
+            .max_by_key(|peer| (Reverse(peer.disk), peer.matched, peer.id))
             .map(|peer| peer.id)
     }
 

@@ -118,7 +118,9 @@ impl PendingProposals {
 
 impl<R: LogReader> Core<R> {
     pub(super) fn propose(&mut self, batch: Vec<Proposal>, source: ProposalSource, out: &mut Vec<Output>) {
-        if let Some(reason) = self.check_admission(source, batch.len()) {
+        let bytes = batch.iter().map(|proposal| proposal.data.len()).sum();
+        let no_space = (!self.has_space_for(bytes)).then_some(RejectReason::DiskFull);
+        if let Some(reason) = self.check_admission(source, batch.len()).or(no_space) {
             out.extend(
                 batch
                     .into_iter()

@@ -107,7 +107,7 @@ impl<R: LogReader> Core<R> {
                         message.context.clone()
                     };
                     let immediate = Message { context, ..message };
-                    out.push(Output::Send(self.encode_message(&immediate)));
+                    out.push(Output::Send(self.encode_heartbeat_response(&immediate)));
                 }
                 _ => deferred.push(self.encode_message(&message)),
             }
@@ -146,6 +146,7 @@ impl<R: LogReader> Core<R> {
             since: self.now,
             first: entries.first().map(|entry| entry.index),
             last: entries.last().map(|entry| entry.index),
+            bytes: entries.iter().map(|entry| entry.data.len()).sum(),
             committed_at: None,
             changes_vote,
         });

@@ -790,29 +790,3 @@ fn learner_forgets_an_unresponsive_leader() {
     cluster.ticks(10);
     assert_eq!(cluster.node(3).core.status().leader, Some(RaftId(1)));
 }
-
-#[test]
-fn follower_with_full_disk_drops_appends_and_catches_up_later() {
-    let mut cluster = TestCluster::with_leader(3);
-    let before = cluster.node(3).core.status().last;
-    cluster.node(3).core.set_disk_full(true);
-    for batch in 0..5 {
-        cluster.propose(1, batch * 10..batch * 10 + 10);
-        cluster.settle();
-        cluster.ticks(10);
-    }
-    let commit = cluster.node(1).core.status().commit;
-    assert!(
-        commit.0 >= before.0 + 50,
-        "the other members should keep committing"
-    );
-    assert_eq!(cluster.node(3).core.status().last, before);
-    assert_eq!(
-        cluster.leader(),
-        Some(1),
-        "the leader should not change while the follower's disk is full"
-    );
-
-    cluster.node(3).core.set_disk_full(false);
-    cluster.tick_until(|cluster| cluster.node(3).core.status().commit >= commit);
-}

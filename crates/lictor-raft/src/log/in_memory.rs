@@ -151,6 +151,15 @@ impl LogReader for MemReader {
     fn term(&self, index: LogIndex) -> Result<Term, LogError> {
         lock(&self.shared).get(index).map(|entry| entry.term)
     }
+
+    fn stored_bytes(&self, low: LogIndex, high: LogIndex) -> u64 {
+        let contents = lock(&self.shared);
+        let entries = contents.entries.iter();
+        entries
+            .filter(|entry| (low..high).contains(&entry.index))
+            .map(|entry| (HEADER_BYTES + entry.data.len()) as u64)
+            .sum()
+    }
 }
 
 impl LogWriter for MemWriter {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lictor_node::{CheckpointError, CheckpointStore, ClusterMembership, WriteSet};
+use lictor_node::{CheckpointError, CheckpointStore, ClusterMembership, Volume, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
 use lictor_raft::{
@@ -14,6 +14,8 @@ use lictor_raft::{
 };
 use lictor_state::{LoadError, Loader, RowWrite, State, Table};
 use parking_lot::Mutex;
+
+use super::volume::SimVolume;
 
 /// The rows and metadata of a checkpoint, the persisted copy of the state machine.
 #[derive(Debug, Clone, Default)]
@@ -28,6 +30,7 @@ struct CheckpointData {
 pub(super) struct SimCheckpoint {
     flushed: Arc<Mutex<CheckpointData>>,
     written: CheckpointData,
+    pub(super) volume: Arc<SimVolume>,
 }
 
 impl Clone for SimCheckpoint {
@@ -35,6 +38,7 @@ impl Clone for SimCheckpoint {
         Self {
             flushed: Arc::clone(&self.flushed),
             written: self.flushed.lock().clone(),
+            volume: Arc::clone(&self.volume),
         }
     }
 }
@@ -126,8 +130,17 @@ impl CheckpointStore for SimCheckpoint {
         Ok(LogIndex(self.written.meta.applied_index))
     }
 
-    fn disk_space(&self) -> std::io::Result<(u64, u64)> {
-        Ok((u64::MAX, u64::MAX))
+    fn volume(&self) -> Option<Arc<dyn Volume>> {
+        Some(Arc::<SimVolume>::clone(&self.volume))
+    }
+
+    fn size_bytes(&self) -> u64 {
+        let flushed = self.flushed.lock();
+        let sizes = flushed
+            .rows
+            .iter()
+            .map(|((_, key), value)| key.len() + value.len());
+        sizes.sum::<usize>() as u64
     }
 }
 

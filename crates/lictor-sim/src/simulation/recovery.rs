@@ -34,8 +34,9 @@ impl World {
 
     /// Ends the run if the cluster has recovered, and fails it if the recovery timeout has passed.
     pub(super) fn check_recovery(&mut self) -> CheckResult {
-        self.done = self.has_recovered();
-        ensure(self.done || self.now < self.heals_at + RECOVERY_TIMEOUT, || {
+        self.done = !self.is_testing_disks() && self.has_recovered() && !self.start_testing_disks();
+        let is_late = !self.is_testing_disks() && self.now >= self.heals_at + RECOVERY_TIMEOUT;
+        ensure(self.done || !is_late, || {
             format!(
                 "the cluster did not recover after the faults ended: {}",
                 self.describe()

@@ -25,10 +25,11 @@ const BLOCK_CACHE_BYTES: usize = 4 << 20;
 const BLOCK_BYTES: usize = 32 << 10;
 /// The target size of an SST file. It is small enough that file boundaries split the keys into ranges of
 /// similar size for parallel loading.
-const FILE_BYTES: u64 = 16 << 20;
+pub(super) const FILE_BYTES: u64 = 16 << 20;
 
 /// Opens or creates the checkpoint database, and returns whether it already existed. If it did, compaction of
-/// the KV table is paused until [`start_compaction`], so that it does not slow down loading.
+/// the KV table is suspended until the store is notified of the free space, so that it neither slows down
+/// loading nor fills the disk.
 pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), StoreError> {
     let exists = has_current(path)?;
     let options = options(memtables_bytes);
@@ -75,16 +76,6 @@ fn reject_unknown_tables(path: &Path, options: &Options) -> Result<(), StoreErro
             current: VERSION,
         }),
     }
-}
-
-/// Resumes automatic compaction of the KV table. This costs several fsyncs, so it is skipped for a new
-/// database.
-pub(super) fn start_compaction(db: &Db, path: &Path) -> Result<(), StoreError> {
-    let Some(column) = db.cf_handle(Table::Kv.name()) else {
-        return Ok(());
-    };
-    db.set_options_cf(&column, &[("disable_auto_compactions", "false")])
-        .map_err(|error| to_store_error(path, &error))
 }
 
 /// Returns whether the directory contains a database, as indicated by RocksDB's `CURRENT` file.

@@ -113,6 +113,8 @@ struct AutopilotServer {
     name: String,
     node_status: String,
     healthy: bool,
+    #[serde(default)]
+    disk_status: String,
 }
 
 #[derive(Deserialize)]
@@ -258,13 +260,20 @@ impl ClusterChecker {
             let AutopilotServer {
                 name, node_status, ..
             } = server;
-            let text = if node_status == "alive" {
+            let text = if node_status != "alive" {
+                format!("Server {name} is offline (status: {node_status}). Restart or replace it.")
+            } else if server.disk_status == "full" {
+                format!("The disk of server {name} is full, so it accepts no writes. Free space on it.")
+            } else if server.disk_status == "nearly-full" {
+                format!(
+                    "The disk of server {name} is nearly full. Writes that add data are rejected unless a \
+                     quorum has space. Free space on the disk, or delete data."
+                )
+            } else {
                 format!(
                     "Server {name} is unresponsive or lagging behind the leader. Check its logs, disk \
                  and network."
                 )
-            } else {
-                format!("Server {name} is offline (status: {node_status}). Restart or replace it.")
             };
             self.findings.add(Critical, text);
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use hyper::StatusCode;
 use lictor_agent::json_decode::{DecodeError, Object};
-use lictor_node::AutopilotConfig;
+use lictor_node::{AutopilotConfig, DiskStatus};
 use lictor_proto::go_compat;
 use serde_json::{Map, Value, json};
 
@@ -151,7 +151,7 @@ pub(crate) async fn health(ctx: RequestContext) -> Result<Reply, ApiError> {
     let summary = HealthSummary::from_servers(&servers);
     let (now, version) = (SystemTime::now(), ctx.api.agent.version());
     let to_json = |server: ServerView<'_>| {
-        json!({
+        let entry = json!({
             "ID": server.row.node_id,
             "Name": server.row.name,
             "Address": server.address,
@@ -164,7 +164,8 @@ pub(crate) async fn health(ctx: RequestContext) -> Result<Reply, ApiError> {
             "Healthy": server.health.healthy,
             "Voter": server.is_voter,
             "StableSince": stable_since(&server, now),
-        })
+        });
+        with_disk_status(entry, &server)
     };
     let entries: Vec<Value> = servers.iter().map(to_json).collect();
     let reply = Reply::json(&json!({
@@ -209,7 +210,7 @@ pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
             "Meta": {"consul-network-segment": "", "consul-version": version},
             "NodeType": kind,
         });
-        (server.row.node_id.clone(), entry)
+        (server.row.node_id.clone(), with_disk_status(entry, &server))
     };
     let leader = servers.iter().find(|server| server.is_leader);
     let leader = leader
@@ -225,6 +226,16 @@ pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
         "Leader": leader,
         "Voters": voters,
     })))
+}
+
+/// Adds the `DiskStatus` field if the server is short of disk space. Consul's responses have no such field.
+fn with_disk_status(mut entry: Value, server: &ServerView<'_>) -> Value {
+    entry["DiskStatus"] = match DiskStatus::from_code(server.health.disk_status.into()) {
+        DiskStatus::Ok => return entry,
+        DiskStatus::NearlyFull => json!("nearly-full"),
+        DiskStatus::Full => json!("full"),
+    };
+    entry
 }
 
 fn node_status(server: &ServerView<'_>) -> &'static str {

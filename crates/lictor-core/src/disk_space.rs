@@ -1,0 +1,190 @@
+//! The policy for disk space: how much is reserved, how much the Raft log may use, and when to flush.
+//!
+//! ```text
+//! |<── used ──>|<────────────────── available: free space and the ballast file ──────────────────>|
+//!              |<── spare: all writes, log retention ──>|<── reserve: essential writes ──>|<floor>|
+//!                              Ok                                  NearlyFull               Full
+//! ```
+//! The reserve also covers the temporary files with which the checkpoint store rewrites its data. Part of it is
+//! allocated as a ballast file, so that another program cannot take it by filling the disk. On a small disk,
+//! every limit shrinks with the disk's size.
+
+use lictor_raft::{DiskBudget, DiskStatus};
+
+/// The reserve without the space for rewriting the checkpoint, on a disk of at least 2 GiB.
+const BASE_RESERVE_MAX_BYTES: u64 = 256 << 20;
+/// The most that one compaction of the checkpoint writes before it deletes its inputs.
+const REWRITE_MAX_BYTES: u64 = 512 << 20;
+const BALLAST_MAX_BYTES: u64 = 16 << 20;
+/// Space that is never used for entries, so that votes can be persisted and files can be compacted.
+const FLOOR_MAX_BYTES: u64 = 2 << 20;
+/// Below this much spare space, the garbage that the Raft log's store normally tolerates is reclaimed early.
+const SCARCE_MAX_BYTES: u64 = 128 << 20;
+/// The log is retained up to the size of the state, beyond which a snapshot is cheaper, but at least this much.
+const TRAILING_MIN_BYTES: u64 = 8 << 20;
+/// A lagging follower may keep this many times more, because it also needs the entries that are written while it
+/// installs a snapshot.
+const LAGGING_FACTOR: u64 = 4;
+const RETAINED_MAX_BYTES: u64 = 8 << 30;
+/// Size of the unflushed changes that triggers a checkpoint flush, if there is enough space.
+const FLUSH_MAX_BYTES: u64 = 12 << 20;
+
+/// One measurement of a server's disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Size of the file system.
+    pub total_bytes: u64,
+    /// Free space of the file system.
+    pub free_bytes: u64,
+    /// Size of the ballast file.
+    pub ballast_bytes: u64,
+    /// Size of the checkpoint's files.
+    pub checkpoint_bytes: u64,
+    /// Size of the state in memory.
+    pub state_bytes: u64,
+}
+
+impl DiskUsage {
+    /// Returns the free space that a server wants to keep for essential writes, excluding the part that depends
+    /// on the checkpoint.
+    pub fn base_reserve_bytes(&self) -> u64 {
+        BASE_RESERVE_MAX_BYTES.min(self.total_bytes / 8)
+    }
+
+    fn floor_bytes(&self) -> u64 {
+        FLOOR_MAX_BYTES.min(self.base_reserve_bytes() / 16)
+    }
+
+    fn available_bytes(&self) -> u64 {
+        self.free_bytes.saturating_add(self.ballast_bytes)
+    }
+
+    /// Returns the space that is left before the disk counts as nearly full.
+    pub fn spare_bytes(&self) -> u64 {
+        let reserve = self.base_reserve_bytes() + self.checkpoint_bytes.min(REWRITE_MAX_BYTES);
+        self.available_bytes().saturating_sub(reserve)
+    }
+
+    /// Returns the free space that may be filled with temporary files.
+    pub fn workspace_bytes(&self) -> u64 {
+        self.free_bytes.saturating_sub(self.floor_bytes() / 4)
+    }
+
+    /// Returns whether space is so low that the Raft log's garbage should be reclaimed after every compaction.
+    pub fn is_scarce(&self) -> bool {
+        self.spare_bytes() < SCARCE_MAX_BYTES.min(self.total_bytes / 4)
+    }
+
+    /// Returns the status, given the previous one. Returning to [`DiskStatus::Ok`] takes some spare space, so that
+    /// the status does not flap.
+    pub fn status(&self, previous: DiskStatus) -> DiskStatus {
+        let margin = match previous {
+            DiskStatus::Ok => 0,
+            DiskStatus::NearlyFull | DiskStatus::Full => self.base_reserve_bytes() / 8,
+        };
+        if self.available_bytes() <= self.floor_bytes() {
+            DiskStatus::Full
+        } else if self.spare_bytes() <= margin {
+            DiskStatus::NearlyFull
+        } else {
+            DiskStatus::Ok
+        }
+    }
+
+    /// Returns the size that the ballast file should have. The file is released as late as possible, because a
+    /// program that is still filling the disk would take its space too.
+    pub fn wanted_ballast_bytes(&self, status: DiskStatus) -> u64 {
+        let full_size = BALLAST_MAX_BYTES.min(self.base_reserve_bytes() / 2);
+        match status {
+            DiskStatus::Ok => full_size,
+            DiskStatus::NearlyFull | DiskStatus::Full if self.free_bytes < full_size => 0,
+            DiskStatus::NearlyFull | DiskStatus::Full => self.ballast_bytes,
+        }
+    }
+
+    /// Returns the space that the Raft log may use.
+    pub fn budget(&self, status: DiskStatus) -> DiskBudget {
+        // The store copies the retained entries when it rewrites its files, so they need their size again.
+        let affordable = match status {
+            DiskStatus::Ok => RETAINED_MAX_BYTES.min(self.spare_bytes() / 2),
+            DiskStatus::NearlyFull | DiskStatus::Full => 0,
+        };
+        let useful = self.state_bytes.max(TRAILING_MIN_BYTES);
+        DiskBudget {
+            status,
+            // Each entry is written twice: to the log and to the checkpoint.
+            append_bytes: self.available_bytes().saturating_sub(self.floor_bytes()) / 2,
+            trailing_bytes: useful.min(affordable / 2),
+            lagging_bytes: useful.saturating_mul(LAGGING_FACTOR).min(affordable),
+        }
+    }
+
+    /// Returns the size of the unflushed changes at which to flush the checkpoint, so that the log can be compacted.
+    pub fn flush_bytes(&self) -> u64 {
+        (self.spare_bytes() / 4)
+            .max(self.floor_bytes() / 2)
+            .min(FLUSH_MAX_BYTES)
+    }
+
+    /// Returns how many bytes may be appended to the log before the disk must be measured again.
+    pub fn measure_after_bytes(&self) -> u64 {
+        self.floor_bytes() / 4
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn usage(total_mib: u64, free_mib: u64, state_mib: u64) -> DiskUsage {
+        DiskUsage {
+            total_bytes: total_mib * MIB,
+            free_bytes: free_mib * MIB,
+            ballast_bytes: 0,
+            checkpoint_bytes: state_mib * MIB,
+            state_bytes: state_mib * MIB,
+        }
+    }
+
+    #[test]
+    fn retention_follows_the_state_size_and_the_free_space() {
+        let retained_mib = |usage: DiskUsage| {
+            let budget = usage.budget(usage.status(DiskStatus::Ok));
+            (budget.trailing_bytes / MIB, budget.lagging_bytes / MIB)
+        };
+
+        assert_eq!(retained_mib(usage(100_000, 90_000, 0)), (8, 32));
+        assert_eq!(retained_mib(usage(100_000, 90_000, 500)), (500, 2000));
+        assert_eq!(retained_mib(usage(100_000, 1156, 500)), (100, 200));
+        assert_eq!(retained_mib(usage(100_000, 700, 500)), (0, 0));
+    }
+
+    #[test]
+    fn reserve_covers_a_rewrite_of_the_checkpoint_and_the_status_does_not_flap() {
+        let status = |free_mib, previous| usage(400, free_mib, 100).status(previous);
+
+        assert_eq!(status(151, DiskStatus::Ok), DiskStatus::Ok);
+        assert_eq!(status(150, DiskStatus::Ok), DiskStatus::NearlyFull);
+        assert_eq!(status(151, DiskStatus::NearlyFull), DiskStatus::NearlyFull);
+        assert_eq!(status(160, DiskStatus::NearlyFull), DiskStatus::Ok);
+        assert_eq!(status(2, DiskStatus::Ok), DiskStatus::Full);
+    }
+
+    #[test]
+    fn ballast_is_released_only_when_free_space_runs_out() {
+        let wanted_mib = |free_mib| {
+            let usage = DiskUsage {
+                ballast_bytes: 16 * MIB,
+                ..usage(400, free_mib, 0)
+            };
+            let status = usage.status(DiskStatus::Ok);
+            (status, usage.wanted_ballast_bytes(status) / MIB)
+        };
+
+        assert_eq!(wanted_mib(100), (DiskStatus::Ok, 16));
+        assert_eq!(wanted_mib(20), (DiskStatus::NearlyFull, 16));
+        assert_eq!(wanted_mib(0), (DiskStatus::NearlyFull, 0));
+    }
+}

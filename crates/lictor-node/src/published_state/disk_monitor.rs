@@ -1,0 +1,174 @@
+//! Measures the disk of the data directory, manages its ballast file, and passes the resulting budget to Raft.
+//!
+//! The checkpoint thread measures periodically. The log stage also measures as it appends, because the checkpoint
+//! thread can be busy for longer than writes take to fill a small disk. [`DiskUsage`] holds the policy.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use lictor_core::{DiskUsage, Volume};
+use lictor_raft::{DiskBudget, DiskStatus, Input};
+use lictor_telemetry::MetricsEncoder;
+use parking_lot::Mutex;
+
+use super::Replica;
+
+/// Raft is notified when a limit has changed by this fraction, so that a measurement rarely wakes its thread.
+const NOTIFY_FRACTION: u64 = 8;
+
+/// The latest measurement of this server's disk.
+#[derive(Debug, Default)]
+pub(crate) struct DiskMonitor {
+    /// Set when the pipeline starts, unless the server has no disk.
+    volume: OnceLock<Arc<dyn Volume>>,
+    /// Locked during a measurement, so that Raft receives the budgets in order.
+    last: Mutex<Measurement>,
+    /// Size of the checkpoint's files, as published by the checkpoint thread.
+    checkpoint_bytes: AtomicU64,
+    /// Number of bytes that may still be appended to the log before the next measurement.
+    unmeasured_bytes_left: AtomicU64,
+    /// Whether the log may have been compacted since its space was last reclaimed.
+    pub(crate) has_log_garbage: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Measurement {
+    usage: DiskUsage,
+    /// The budget that Raft was last notified of.
+    budget: Option<DiskBudget>,
+    /// The size that the ballast file was last set to, even if that failed.
+    ballast_bytes: Option<u64>,
+    has_failed: bool,
+}
+
+impl DiskMonitor {
+    pub(crate) fn set_volume(&self, volume: Arc<dyn Volume>) {
+        // Setting the volume cannot fail, because the pipeline starts only once.
+        let _ = self.volume.set(volume);
+    }
+
+    pub(crate) fn set_checkpoint_bytes(&self, bytes: u64) {
+        self.checkpoint_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        let (status, spare_bytes) = {
+            let last = self.last.lock();
+            (last.status(), last.usage.spare_bytes())
+        };
+        encoder.gauge(
+            "lictor.disk.spare_bytes",
+            "Space that is left before the disk of the data directory counts as nearly full.",
+            self.volume.get().map_or(0, |_| spare_bytes),
+        );
+        encoder.gauge(
+            "lictor.disk.status",
+            "Status of the disk of the data directory: 0 if it has enough space, 1 if nearly full, 2 if full.",
+            status.code().into(),
+        );
+    }
+}
+
+impl Replica {
+    /// Measures the disk and returns the result. Blocks briefly on the file system.
+    pub(crate) fn measure_disk(&self) -> (DiskUsage, DiskBudget) {
+        let monitor = &self.disk;
+        let mut last = monitor.last.lock();
+        let mut usage = DiskUsage {
+            checkpoint_bytes: monitor.checkpoint_bytes.load(Ordering::Relaxed),
+            state_bytes: self.view().size_bytes(),
+            ..last.read(monitor.volume.get())
+        };
+        let status = usage.status(last.status());
+        if let Some(volume) = monitor.volume.get() {
+            last.adjust_ballast(&**volume, &mut usage, status);
+        }
+        if status != last.status() {
+            log_status(status, &usage);
+        }
+        let budget = usage.budget(status);
+        if last.budget.is_none_or(|notified| differs(&notified, &budget)) {
+            last.budget = Some(budget);
+            self.notify(Input::DiskMeasured(budget));
+        }
+        last.usage = usage;
+        monitor
+            .unmeasured_bytes_left
+            .store(usage.measure_after_bytes(), Ordering::Relaxed);
+        (usage, budget)
+    }
+
+    /// Counts bytes appended to the Raft log, and measures the disk once there are enough of them.
+    pub(crate) fn record_log_bytes(&self, bytes: u64) {
+        let left = &self.disk.unmeasured_bytes_left;
+        let counted = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            left.checked_sub(bytes)
+        });
+        if counted.is_err() {
+            self.measure_disk();
+        }
+    }
+}
+
+impl Measurement {
+    fn status(&self) -> DiskStatus {
+        self.budget.map(|budget| budget.status).unwrap_or_default()
+    }
+
+    /// Queries the file system. A server without a disk, or one that cannot be measured, has unlimited space.
+    fn read(&mut self, volume: Option<&Arc<dyn Volume>>) -> DiskUsage {
+        match volume.map(|volume| volume.usage()) {
+            // Some network and FUSE file systems report a size of 0.
+            Some(Ok(usage)) if usage.total_bytes > 0 => return usage,
+            Some(Err(error)) if !self.has_failed => {
+                self.has_failed = true;
+                tracing::warn!(%error, "failed to read the free disk space of the data directory");
+            }
+            _ => {}
+        }
+        DiskUsage {
+            total_bytes: u64::MAX,
+            free_bytes: u64::MAX,
+            ..DiskUsage::default()
+        }
+    }
+
+    fn adjust_ballast(&mut self, volume: &dyn Volume, usage: &mut DiskUsage, status: DiskStatus) {
+        let wanted = usage.wanted_ballast_bytes(status);
+        if self.ballast_bytes.replace(wanted) == Some(wanted) || wanted == usage.ballast_bytes {
+            return;
+        }
+        match volume.set_ballast(wanted) {
+            Ok(()) => {
+                let available = usage.free_bytes.saturating_add(usage.ballast_bytes);
+                (usage.free_bytes, usage.ballast_bytes) = (available.saturating_sub(wanted), wanted);
+            }
+            Err(error) => tracing::warn!(
+                %error,
+                bytes = wanted,
+                "failed to resize the ballast file; deletes may fail if another program fills the disk"
+            ),
+        }
+    }
+}
+
+fn differs(one: &DiskBudget, other: &DiskBudget) -> bool {
+    let limits = |budget: &DiskBudget| [budget.append_bytes, budget.trailing_bytes, budget.lagging_bytes];
+    let mut pairs = limits(one).into_iter().zip(limits(other));
+    one.status != other.status || pairs.any(|(old, new)| old.abs_diff(new) > old / NOTIFY_FRACTION)
+}
+
+fn log_status(status: DiskStatus, usage: &DiskUsage) {
+    let free_bytes = usage.free_bytes;
+    match status {
+        DiskStatus::Ok => tracing::info!(free_bytes, "disk has enough free space again; accepting writes"),
+        DiskStatus::NearlyFull => tracing::error!(
+            free_bytes,
+            "disk is nearly full; rejecting writes that add data until space is freed or data is deleted"
+        ),
+        DiskStatus::Full => tracing::error!(
+            free_bytes,
+            "disk is full and its reserve is used up; rejecting all writes until space is freed"
+        ),
+    }
+}

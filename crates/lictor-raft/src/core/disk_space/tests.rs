@@ -1,0 +1,90 @@
+use lictor_proto::RaftId;
+
+use super::*;
+use crate::Input;
+use crate::core::test_cluster::TestCluster;
+
+fn measure(cluster: &mut TestCluster, id: u64, status: DiskStatus) {
+    let budget = match status {
+        DiskStatus::Ok => DiskBudget::UNLIMITED,
+        DiskStatus::NearlyFull | DiskStatus::Full => DiskBudget {
+            status,
+            append_bytes: if status == DiskStatus::Full { 0 } else { 1 << 20 },
+            trailing_bytes: 0,
+            lagging_bytes: 0,
+        },
+    };
+    cluster.input(id, Input::DiskMeasured(budget));
+    cluster.ticks(10);
+}
+
+#[test]
+fn follower_with_full_disk_drops_appends_and_catches_up_later() {
+    let mut cluster = TestCluster::with_leader(3);
+    let before = cluster.node(3).core.status().last;
+    measure(&mut cluster, 3, DiskStatus::Full);
+    for batch in 0..5 {
+        cluster.propose(1, batch * 10..batch * 10 + 10);
+        cluster.settle();
+        cluster.ticks(10);
+    }
+
+    let commit = cluster.node(1).core.status().commit;
+    assert!(commit.0 >= before.0 + 50, "the others should keep committing");
+    assert_eq!(cluster.node(3).core.status().last, before);
+    assert_eq!(cluster.leader(), Some(1));
+
+    measure(&mut cluster, 3, DiskStatus::Ok);
+    cluster.tick_until(|cluster| cluster.node(3).core.status().commit >= commit);
+}
+
+#[test]
+fn proposals_are_limited_by_the_disks_of_a_responsive_quorum() {
+    let mut cluster = TestCluster::with_leader(3);
+    let limit = |cluster: &mut TestCluster| cluster.node(1).core.quorum_disk_status();
+
+    measure(&mut cluster, 3, DiskStatus::Full);
+    assert_eq!(limit(&mut cluster), DiskStatus::Ok);
+    assert_eq!(cluster.node(1).core.best_successor(), Some(RaftId(2)));
+    measure(&mut cluster, 2, DiskStatus::NearlyFull);
+    assert_eq!(limit(&mut cluster), DiskStatus::NearlyFull);
+    measure(&mut cluster, 2, DiskStatus::Ok);
+    assert_eq!(limit(&mut cluster), DiskStatus::Ok);
+
+    cluster.isolated.insert(2);
+    cluster.ticks(100);
+    assert_eq!(limit(&mut cluster), DiskStatus::Full);
+}
+
+#[test]
+fn members_with_full_disks_commit_a_no_op_and_nothing_else() {
+    let mut cluster = TestCluster::with_leader(3);
+    for id in 1..=3 {
+        measure(&mut cluster, id, DiskStatus::Full);
+    }
+    let before = cluster.node(2).core.status().commit;
+
+    cluster.input(1, Input::TransferLeadership(RaftId(2)));
+    cluster.ticks(10);
+    cluster.propose(2, 0..5);
+    cluster.ticks(10);
+
+    let status = cluster.node(2).core.status();
+    assert!(status.is_leader);
+    assert_eq!((status.commit.0, status.last.0), (before.0 + 1, before.0 + 1));
+}
+
+#[test]
+fn nearly_full_disk_compacts_the_entries_retained_for_a_follower() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.node(3).stall_disk = true;
+    cluster.propose(1, 0..30);
+    cluster.ticks(5);
+    cluster.flush(1);
+    assert_eq!(cluster.node(1).core.status().first.0, 3);
+
+    measure(&mut cluster, 1, DiskStatus::NearlyFull);
+
+    let status = cluster.node(1).core.status();
+    assert_eq!(status.first.0, status.applied.0 + 1);
+}
