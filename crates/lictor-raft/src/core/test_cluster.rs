@@ -248,8 +248,11 @@ impl TestCluster {
     }
 
     fn send(&mut self, message: PeerMessage) {
-        self.sent
-            .extend(crate::message::decode(&message, message.to).unwrap().0);
+        match crate::message::decode(&message, message.to) {
+            Ok((decoded, _)) => self.sent.extend(decoded),
+            // raft-rs may address a message to its own sender. The recipient drops it.
+            Err(reason) => assert_eq!(message.from, message.to, "{reason}"),
+        }
         self.network.push_back(message);
     }
 

@@ -213,7 +213,10 @@ impl Decoder {
     }
 
     fn verify_trailer(&self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        let Ok(trailer) = SnapshotTrailer::decode(bytes) else {
+        // The digest does not cover the trailer. Requiring the shortest encoding detects a flipped bit that
+        // merges two zero counts.
+        let trailer = SnapshotTrailer::decode(bytes).ok();
+        let Some(trailer) = trailer.filter(|trailer| trailer.encoded_len() == bytes.len()) else {
             return Err(SnapshotError::Corrupt("failed to decode the snapshot trailer"));
         };
         if trailer.sha256[..] != self.digest.clone().finalize()[..] {
