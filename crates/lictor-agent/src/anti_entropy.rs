@@ -86,8 +86,8 @@ async fn sync_until_stopped(shared: &Shared) {
         }
         let is_full = Instant::now() >= full_at;
         let mut result = sync_changes(shared, is_full).await;
-        if is_full && result.is_ok() {
-            result = sync_full(shared).await;
+        if is_full && classify(&result) != BatchResult::Unavailable {
+            result = sync_full(shared).await.and(result);
         }
         match result {
             Ok(()) if is_full => {
