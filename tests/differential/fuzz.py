@@ -227,6 +227,7 @@ def mask_known_differences(op, value, name=""):
 # docs/reference/compatibility.md.
 NEVER_GENERATED = {
     "live-node-without-id": "a registration without an ID clears the ID of a live agent's node in Consul, which frees its name",
+    "node-renamed-with-acls": "Lictor also requires permission on the node that a registration renames",
     "id-case": "Consul treats service and check IDs as case-sensitive in only some components",
     "node-case": "Consul treats node names as case-sensitive in only some components",
     "check-type": "Consul ignores an update that changes only a check's Type, and drops Type in a transaction",
@@ -500,7 +501,8 @@ class Generator:
     def node_row(self, name):
         row = {"Node": name, "Address": self.pick("192.0.2.1", "192.0.2.1", "192.0.2.2")}
         if self.rare["node ids"] and not self.may("node-without-id", 0.3):
-            row["ID"] = self.pick(*NODE_IDS) if self.may("node-other-id", 0.3) else NODE_IDS[name.lower() == "y"]
+            may_rename = self.may("node-other-id", 0.3) and (not self.acl or self.may("node-renamed-with-acls"))
+            row["ID"] = self.pick(*NODE_IDS) if may_rename else NODE_IDS[name.lower() == "y"]
         return {**row, **self.fields(0.2, Meta=self.maps(), TaggedAddresses=[{"wan": "192.0.2.9"}])}
 
     def maps(self):
