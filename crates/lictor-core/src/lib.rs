@@ -49,6 +49,6 @@ pub use member_health::{
 };
 pub use membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use read_index::ReadPolicy;
-pub use read_watermark::{ReadWatermark, WatermarkStore};
+pub use read_watermark::{ReadWatermark, WatermarkStore, Watermarks};
 pub use server::Server;
 pub use storage::{BootstrapStore, CheckpointError, CheckpointStore, Volume, WriteSet};

@@ -5,24 +5,34 @@
 //! an older state than before until it hears from a leader, and a new server could serve an empty state.
 //! Clients would see both as deletes. So the server writes each position to a [`WatermarkStore`] before it
 //! publishes the state. The store is not synced: it survives a process crash, but may be older after a power
-//! loss. It also holds the log positions that the members have acknowledged, which are used to detect a stale
-//! data directory (log reversion).
+//! loss.
+//!
+//! The same store holds the evidence for log reversion: how far this server's log has been fsynced, and the log
+//! positions that the members have acknowledged.
 
 use std::{fmt, io};
 
 use lictor_proto::RaftId;
-use lictor_raft::{AckedPositions, LogPosition};
+use lictor_raft::{AckedPositions, LogPosition, LogWatermark};
 use parking_lot::Mutex;
 
-/// Storage for a [`ReadWatermark`], the highest log position served to readers. Its writes must survive a
-/// process crash, but need not be synced.
+/// The positions that a server records about itself. They are written together.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Watermarks {
+    /// The highest position served to readers, or zero if none is known.
+    pub served: LogPosition,
+    /// How far the Raft log has been fsynced.
+    pub synced: LogWatermark,
+}
+
+/// Storage for a [`ReadWatermark`]. Its writes must survive a process crash, but need not be synced.
 pub trait WatermarkStore: fmt::Debug + Send + Sync {
-    /// Stores the highest position served to readers.
+    /// Stores the watermarks.
     ///
     /// # Errors
     ///
-    /// Returns an error if the position cannot be written.
-    fn write_position(&self, position: LogPosition) -> io::Result<()>;
+    /// Returns an error if they cannot be written.
+    fn write_watermarks(&self, watermarks: &Watermarks) -> io::Result<()>;
 
     /// Stores the members' acknowledged log positions.
     ///
@@ -30,6 +40,13 @@ pub trait WatermarkStore: fmt::Debug + Send + Sync {
     ///
     /// Returns an error if the positions cannot be written.
     fn write_acknowledged(&self, acknowledged: &AckedPositions) -> io::Result<()>;
+
+    /// Makes all earlier writes survive a power loss.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the store cannot be synced.
+    fn sync(&self) -> io::Result<()>;
 }
 
 /// The highest log position that this server has served to readers. A default instance is kept only in
@@ -38,91 +55,125 @@ pub trait WatermarkStore: fmt::Debug + Send + Sync {
 pub struct ReadWatermark {
     store: Option<Box<dyn WatermarkStore>>,
     at_startup: Option<LogPosition>,
-    /// The log position last written to `store`. Both the apply stage and the first linearizable read may
-    /// update it.
-    stored: Mutex<LogPosition>,
-    /// The members' acknowledged log positions, and whether they have changed since they were last written.
-    acknowledged: Mutex<(AckedPositions, bool)>,
+    /// The current watermarks. The log stage, the apply stage and the first linearizable read update them.
+    watermarks: Mutex<Watermarks>,
+    acknowledged: Mutex<Acknowledged>,
+}
+
+#[derive(Debug, Default)]
+struct Acknowledged {
+    positions: AckedPositions,
+    /// Whether `positions` has changed since it was last written.
+    is_dirty: bool,
+    /// Whether the change concerns this server's own position, which decides whether the server may vote.
+    must_sync: bool,
 }
 
 impl ReadWatermark {
-    /// Creates a watermark from the contents of `store`. `at_startup` is the highest log position served
-    /// before the restart, or `None` if this server has never served reads.
-    pub fn new(
-        store: Box<dyn WatermarkStore>,
-        at_startup: Option<LogPosition>,
-        acknowledged: AckedPositions,
-    ) -> Self {
+    /// Creates a watermark from the contents of `store`.
+    pub fn new(store: Box<dyn WatermarkStore>, watermarks: Watermarks, acknowledged: AckedPositions) -> Self {
         Self {
             store: Some(store),
-            at_startup,
-            stored: Mutex::new(at_startup.unwrap_or(LogPosition::ZERO)),
-            acknowledged: Mutex::new((acknowledged, false)),
+            ..Self::in_memory(watermarks, acknowledged)
+        }
+    }
+
+    fn in_memory(watermarks: Watermarks, positions: AckedPositions) -> Self {
+        Self {
+            store: None,
+            at_startup: (watermarks.served != LogPosition::ZERO).then_some(watermarks.served),
+            watermarks: Mutex::new(watermarks),
+            acknowledged: Mutex::new(Acknowledged {
+                positions,
+                ..Acknowledged::default()
+            }),
         }
     }
 
     /// Returns an in-memory copy of the watermark as a restarted server would load it. Used by the simulator.
     #[must_use]
     pub fn after_restart(&self) -> Self {
-        let stored = *self.stored.lock();
-        Self {
-            store: None,
-            at_startup: (stored != LogPosition::ZERO).then_some(stored),
-            stored: Mutex::new(stored),
-            acknowledged: Mutex::new((self.acknowledged(), false)),
-        }
+        let watermarks = *self.watermarks.lock();
+        Self::in_memory(watermarks, self.acknowledged())
     }
 
     /// Returns the log positions that the members are known to have acknowledged.
     pub fn acknowledged(&self) -> AckedPositions {
-        self.acknowledged.lock().0.clone()
+        self.acknowledged.lock().positions.clone()
     }
 
     /// Updates the members' acknowledged log positions in memory, without disk I/O. Returns `true` if the
-    /// positions newly show that this server (Raft ID `me`) has lost entries. Its data directory is then
-    /// stale.
+    /// position of this server (Raft ID `me`) has changed, because it has lost entries or has recovered them.
+    /// The caller must then call [`Self::persist_acknowledged`] without delay.
     pub fn update_acknowledged(&self, acknowledged: &AckedPositions, me: RaftId) -> bool {
         let mut known = self.acknowledged.lock();
-        let is_newly_stale = acknowledged.contains(me) && !known.0.contains(me);
-        if known.0 != *acknowledged {
-            *known = (acknowledged.clone(), true);
+        let is_own_changed = acknowledged.differs_for(&known.positions, me);
+        known.must_sync |= is_own_changed;
+        if known.positions != *acknowledged {
+            (known.positions, known.is_dirty) = (acknowledged.clone(), true);
         }
-        is_newly_stale
+        is_own_changed
     }
 
-    /// Writes the members' acknowledged log positions to the store if they have changed.
+    /// Writes the members' acknowledged log positions to the store if they have changed, and syncs the store if
+    /// this server's own position has.
     pub fn persist_acknowledged(&self) {
-        let is_dirty = std::mem::take(&mut self.acknowledged.lock().1);
-        if let (true, Some(store)) = (is_dirty, &self.store)
-            && let Err(error) = store.write_acknowledged(&self.acknowledged())
-        {
+        let (is_dirty, must_sync) = {
+            let mut known = self.acknowledged.lock();
+            (
+                std::mem::take(&mut known.is_dirty),
+                std::mem::take(&mut known.must_sync),
+            )
+        };
+        let Some(store) = self.store.as_ref().filter(|_| is_dirty) else {
+            return;
+        };
+        let written = store.write_acknowledged(&self.acknowledged());
+        if let Err(error) = written.and_then(|()| if must_sync { store.sync() } else { Ok(()) }) {
             tracing::debug!(%error, "failed to persist the Raft log positions that cluster members have acknowledged (used \
              to detect a stale data directory)");
         }
     }
 
-    /// Returns the highest log position served before the restart, or `None` if this server has never served
-    /// reads.
+    /// Returns the highest log position served before the restart, or `None` if none is known.
     pub fn at_startup(&self) -> Option<LogPosition> {
         self.at_startup
+    }
+
+    /// Returns how far the Raft log is known to have been fsynced.
+    pub fn synced(&self) -> LogWatermark {
+        self.watermarks.lock().synced
+    }
+
+    /// Records that the Raft log is durable up to `synced`. Must be called before Raft learns of that.
+    ///
+    /// A server without peers saves the write: it acknowledges an entry only after [`Self::advance`], which
+    /// stores both watermarks.
+    pub fn record_synced(&self, synced: LogWatermark, has_peers: bool) {
+        let mut watermarks = self.watermarks.lock();
+        let merged = watermarks.synced.merge(synced);
+        if std::mem::replace(&mut watermarks.synced, merged) != merged && has_peers {
+            self.write(&watermarks);
+        }
     }
 
     /// Records `position` as served to readers. Must be called before the state at that position becomes
     /// visible to them.
     pub fn advance(&self, position: LogPosition) {
-        let mut stored = self.stored.lock();
-        if position <= *stored {
-            return;
+        let mut watermarks = self.watermarks.lock();
+        if position > watermarks.served {
+            watermarks.served = position;
+            self.write(&watermarks);
         }
-        let written = self
+    }
+
+    fn write(&self, watermarks: &Watermarks) {
+        if let Some(Err(error)) = self
             .store
             .as_ref()
-            .map_or(Ok(()), |store| store.write_position(position));
-        match written {
-            Ok(()) => *stored = position,
-            Err(error) => {
-                tracing::debug!(%error, "failed to write read watermark (the highest log index served to readers)");
-            }
+            .map(|store| store.write_watermarks(watermarks))
+        {
+            tracing::debug!(%error, "failed to record the highest served and fsynced log positions");
         }
     }
 }

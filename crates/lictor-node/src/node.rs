@@ -278,7 +278,7 @@ impl Node {
     ///
     /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
     /// during shutdown. Returns [`ReadError::Resyncing`] if this server failed the consistency check and has
-    /// not replaced its state machine before that timeout.
+    /// not replaced its state machine before that timeout, and [`ReadError::Diverged`] if its log has diverged.
     pub fn read(&self, consistency: Consistency) -> impl Future<Output = Result<ReadMeta, ReadError>> {
         // An `async fn` would add its own state to the future of every blocking query.
         self.subsystems().reads.read(consistency)

@@ -119,11 +119,16 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         };
         let (tick, replica) = (Duration::from_millis(raft.tick_ms), &subsystems.replica);
         raft.acked_positions = read_watermark.acknowledged();
+        raft.log_watermark = read_watermark.synced();
         if let Some(was_applied) = read_watermark.at_startup() {
             replica.raft_status.allow_stale_reads_from(was_applied.index);
             raft.known_applied = was_applied;
         }
         let (mut core, writer) = lictor_raft::open(log, raft, &mark)?;
+        // Persist a loss of entries before the log is written, because a later term in the log would hide it.
+        read_watermark.update_acknowledged(core.acked_positions(), replica.me);
+        read_watermark.persist_acknowledged();
+        read_watermark.record_synced(core.log_watermark(), true);
         subsystems.log_tails.source.set_reader(core.log_reader());
         // Setting the read watermark cannot fail, because the pipeline starts only once.
         let _ = replica.read_watermark.set(read_watermark);

@@ -48,6 +48,9 @@ pub enum ReadError {
     /// from another server.
     #[error("this server is resyncing its state after a failed consistency check; retry on another server")]
     Resyncing,
+    /// This server has applied entries that conflict with those of the cluster. An operator must repair it.
+    #[error("this server's Raft log has diverged from the cluster's; retry on another server")]
+    Diverged,
     /// The server is shutting down.
     #[error("the server is shutting down")]
     Stopping,
@@ -151,9 +154,12 @@ impl Reads {
         if let Some(meta) = self.try_read(consistency) {
             return Ok(meta);
         }
+        let raft_status = &self.replica.raft_status;
+        if raft_status.has_diverged() {
+            return Err(ReadError::Diverged);
+        }
         let from = now();
         let deadline = from + RPC_HOLD_TIMEOUT;
-        let raft_status = &self.replica.raft_status;
         let ready = async {
             raft_status.wait_until_unquarantined().await;
             if consistency == Consistency::Stale {
@@ -168,6 +174,7 @@ impl Reads {
         let ready = tokio::time::timeout_at(deadline.into(), ready).await;
         request_trace::add(request_trace::Stage::ReadIndex, from.elapsed());
         match ready {
+            _ if raft_status.has_diverged() => Err(ReadError::Diverged),
             Ok(done) => done,
             Err(_) if raft_status.is_quarantined() => Err(ReadError::Resyncing),
             Err(_) => Err(ReadError::NoLeader),

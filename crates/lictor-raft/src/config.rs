@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use lictor_proto::RaftId;
 
-use crate::{AckedPositions, LogPosition};
+use crate::{AckedPositions, LogPosition, LogWatermark};
 
 /// Configuration of a [`Core`](crate::Core). [`Config::new`] returns the production defaults.
 #[derive(Debug, Clone)]
@@ -22,6 +22,8 @@ pub struct Config {
     /// before the restart. Used to detect members that lost acknowledged entries; the more recent the value,
     /// the more such losses are detected.
     pub acked_positions: AckedPositions,
+    /// How far the log had been fsynced before the restart. Used to detect that the log has lost its end.
+    pub log_watermark: LogWatermark,
     /// Tick interval, in milliseconds.
     pub tick_ms: u64,
     /// Heartbeat interval, in ticks.
@@ -88,6 +90,7 @@ impl Config {
             incarnation,
             known_applied: LogPosition::ZERO,
             acked_positions: AckedPositions::default(),
+            log_watermark: LogWatermark::default(),
             tick_ms: TICK_MS,
             heartbeat_ticks: 3,
             election_ticks: 15..30,

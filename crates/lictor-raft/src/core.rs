@@ -185,7 +185,7 @@ impl<R: LogReader> Core<R> {
             has_committed_in_term: false,
             lease: LeaderLease::new(&config),
             contacts: ContactTracker::default(),
-            reversion: ReversionTracker::new(config.acked_positions.clone()),
+            reversion: ReversionTracker::new(config.acked_positions.clone(), config.id),
             proposals: PendingProposals::default(),
             reads: PendingReads::new(&config),
             commit_notifier: CommitNotifier::default(),

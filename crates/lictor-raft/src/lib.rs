@@ -42,6 +42,7 @@ mod config;
 mod core;
 mod input_output;
 mod log;
+mod log_watermark;
 mod membership;
 mod message;
 mod slog_bridge;
@@ -57,6 +58,7 @@ pub use log::{
     DecodeError, EntryKind, HardState, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask,
     LogWriter, MemLog, MemReader, MemWriter, RecoveredLog, SimDisk, SplitMix, SyncMark,
 };
+pub use log_watermark::LogWatermark;
 pub use membership::{MemberChange, Membership};
 pub use message::PeerMessage;
-pub use startup_recovery::{OpenError, StateMetadata, open};
+pub use startup_recovery::{OpenError, StateMetadata, open, verify};

@@ -1,9 +1,10 @@
 //! Startup recovery: reconciles the Raft log with the state machine, which are persisted independently.
 
-use lictor_proto::LogIndex;
+use lictor_proto::{LogIndex, RaftId};
 
 use crate::{
-    Config, Core, LogError, LogPosition, LogReader, LogStore, LogWriter as _, Membership, RecoveredLog,
+    Config, Core, LogError, LogPosition, LogReader, LogStore, LogWatermark, LogWriter as _, Membership,
+    RecoveredLog,
 };
 
 /// The applied position and membership of the durable state.
@@ -79,6 +80,10 @@ pub enum OpenError {
 
 /// Reconciles the log with the state. Returns the core for the Raft thread and the writer for the log thread.
 ///
+/// If [`Config::log_watermark`] shows that the log has lost its end, the member starts with its last term and vote,
+/// and does not vote again until a leader has resent the entries. The caller must then persist
+/// [`Core::acked_positions`] before the log is written.
+///
 /// # Errors
 ///
 /// Returns an [`OpenError`]. Except for [`OpenError::Raft`] and an I/O failure in [`OpenError::Log`], an
@@ -89,17 +94,17 @@ pub fn open<S: LogStore>(
     state: &StateMetadata,
 ) -> Result<(Core<S::Reader>, S::Writer), OpenError> {
     let (mut log, reader, mut writer) = store.split();
-    check_log_end(&log)?;
-    if !log_covers_state(&log, &reader, state)? {
+    let Findings {
+        needs_reset,
+        has_lost_end,
+    } = examine(&log, &reader, config.id, &config.log_watermark, state)?;
+    if needs_reset {
         writer.reset(state.applied)?;
         (log.truncated, log.last) = (state.applied, state.applied);
     }
-    if log.truncated.index > state.applied.index {
-        return Err(OpenError::Gap {
-            first: log.truncated.index,
-            state: state.applied.index,
-        });
-    }
+    let watermark = config.log_watermark;
+    (log.hard_state.term, log.hard_state.vote) =
+        (log.hard_state.term, log.hard_state.vote).max((watermark.term, watermark.vote));
     // A commit index change alone is not synced, so the flushed state may be ahead of the persisted commit
     // index.
     log.hard_state.commit = log.hard_state.commit.max(state.applied.index);
@@ -113,8 +118,66 @@ pub fn open<S: LogStore>(
         log.hard_state.commit = known_applied.index;
     }
     log.hard_state.term = log.hard_state.term.max(log.last.term);
-    let core = Core::new(config, reader, &log, state).map_err(|error| OpenError::Raft(error.to_string()))?;
+    let mut core =
+        Core::new(config, reader, &log, state).map_err(|error| OpenError::Raft(error.to_string()))?;
+    if has_lost_end {
+        core.record_lost_end(watermark.last);
+    }
     Ok((core, writer))
+}
+
+/// Performs the checks of [`open`] for member `id`, without writing to the log.
+///
+/// # Errors
+///
+/// Fails like [`open`].
+pub fn verify<S: LogStore>(
+    store: S,
+    id: RaftId,
+    watermark: &LogWatermark,
+    state: &StateMetadata,
+) -> Result<(), OpenError> {
+    let (log, reader, _) = store.split();
+    examine(&log, &reader, id, watermark, state).map(drop)
+}
+
+/// The conditions of a log from which a member can start.
+struct Findings {
+    /// Whether an installed state replaces the log.
+    needs_reset: bool,
+    /// Whether fsynced entries are missing from the end of the log, which a leader must resend.
+    has_lost_end: bool,
+}
+
+fn examine<R: LogReader>(
+    log: &RecoveredLog,
+    reader: &R,
+    id: RaftId,
+    watermark: &LogWatermark,
+    state: &StateMetadata,
+) -> Result<Findings, OpenError> {
+    check_log_end(log)?;
+    let needs_reset = !log_covers_state(log, reader, state)?;
+    if !needs_reset && log.truncated.index > state.applied.index {
+        return Err(OpenError::Gap {
+            first: log.truncated.index,
+            state: state.applied.index,
+        });
+    }
+    let last = if needs_reset { state.applied } else { log.last };
+    let has_lost_end = watermark.proves_lost_entries(log.hard_state.term, last);
+    // A sole voter has no leader that could resend the entries.
+    if has_lost_end && state.members.is_sole_voter(id) {
+        return Err(OpenError::LogLost {
+            last: last.index,
+            proven: watermark.last.index,
+            proof: "the file SHOWN",
+        });
+    }
+    Ok(Findings {
+        needs_reset,
+        has_lost_end,
+    })
 }
 
 /// Checks that the log has not lost entries: it must reach both the last index recorded as synced and the

@@ -28,8 +28,8 @@ use lictor_state::{RowWrite, State, Table, TableRow, prefix_end};
 use prost::Message;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, WriteBatch, WriteOptions};
 
-use crate::StoreError;
 use crate::volume::DataVolume;
+use crate::{StoreError, corruption};
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
@@ -80,21 +80,56 @@ impl StateStore {
     /// Verifies all rows without modifying the checkpoint, and returns its meta row. Returns `None` if there
     /// is no checkpoint.
     pub(crate) fn inspect(base_path: &Path) -> Result<Option<MetaRow>, StoreError> {
+        Ok(Self::read(base_path)?.map(|(meta, _)| meta))
+    }
+
+    /// Loads the checkpoint without modifying it. Returns `None` if there is none, or if it was never flushed.
+    fn read(base_path: &Path) -> Result<Option<(MetaRow, State)>, StoreError> {
         let path = directory_switch::resolve(base_path)?;
         if !open::has_current(&path)? {
             return Ok(None);
         }
-        let (meta, _) = load::load(&open::open_read_only(&path)?, &path)?;
-        Ok(Some(meta))
+        let db = open::open_read_only(&path)?;
+        // A database whose creation was interrupted lacks some of its tables.
+        if db.live_files().is_ok_and(|files| files.is_empty()) {
+            return Ok(None);
+        }
+        load::load(&db, &path).map(Some)
+    }
+
+    /// Returns the meta row if it is readable, even if other rows are corrupt.
+    pub(crate) fn read_meta(base_path: &Path) -> Option<MetaRow> {
+        let db = open::open_read_only(&directory_switch::resolve(base_path).ok()?).ok()?;
+        let row = db.get_cf(&db.cf_handle(Table::Meta.name())?, b"").ok()??;
+        MetaRow::decode(&row[..]).ok()
+    }
+
+    /// Like [`Self::open`], but modifies nothing unless all rows are intact and `verify` accepts the meta row.
+    pub(crate) fn open_after(
+        base_path: &Path,
+        verify: impl FnOnce(&MetaRow) -> Result<(), StoreError>,
+    ) -> Result<(Self, OpenedState), StoreError> {
+        let (meta, state) = Self::read(base_path)?.unwrap_or_default();
+        verify(&meta)?;
+        Self::open_loaded(base_path, open::MEMTABLES_BYTES, meta, state)
     }
 
     fn open_with(base_path: &Path, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
+        let (meta, state) = Self::read(base_path)?.unwrap_or_default();
+        Self::open_loaded(base_path, memtables_bytes, meta, state)
+    }
+
+    fn open_loaded(
+        base_path: &Path,
+        memtables_bytes: usize,
+        meta: MetaRow,
+        state: State,
+    ) -> Result<(Self, OpenedState), StoreError> {
         let path = &directory_switch::resolve_and_clean_up(base_path)?;
         if let Err(error) = DataVolume::containing(base_path).prepare_for_open() {
             tracing::warn!(%error, "failed to check the free disk space before opening the checkpoint");
         }
         let (db, existed) = open::open(path, memtables_bytes)?;
-        let (meta, state) = load::load(&db, path)?;
         let members = (!meta.conf_state.is_empty()).then(|| meta.conf_state.to_vec());
         let is_installed = meta.installed_index != 0 && meta.installed_index == meta.applied_index;
         let mut write_options = WriteOptions::default();
@@ -329,6 +364,9 @@ fn key_after_last_row(db: &Db, column: &Arc<BoundColumnFamily<'_>>, highest: Opt
 
 #[expect(clippy::needless_pass_by_value, reason = "passed directly to map_err")]
 fn from_rocksdb_error(error: rocksdb::Error) -> CheckpointError {
+    if corruption::is_corruption(&error) {
+        corruption::report(&format!("the checkpoint is corrupt: {error}"));
+    }
     from_error_text(error.as_ref())
 }
 

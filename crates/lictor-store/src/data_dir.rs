@@ -7,13 +7,16 @@
 //! | `RELEASE` | the newest Lictor version that has written to the directory, such as `1.2.3` |
 //! | `CLUSTER` | the `BootstrapRecord`, which names the server's cluster; initially absent |
 //! | `KEYRING` | the cluster keys in hex, one per line, primary key first; absent until they are changed |
-//! | `SHOWN` | the read watermark, and the log positions that the members have acknowledged |
+//! | `SHOWN` | the read and log watermarks, and the log positions that the members have acknowledged |
 //! | `BALLAST` | no data; holds space that is released when the disk is full |
 //! | `raft/` | the Raft log |
 //! | `state/`, `state-N/` | the checkpoint; after it has been replaced, `state.at` names the current directory |
 //! | `restore/` | snapshot files that are being saved or restored |
+//! | `corrupt/` | the files that the latest repair moved aside |
 //!
 //! Other components may create additional subdirectories.
+
+pub(crate) mod repair;
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -31,7 +34,7 @@ use crate::StoreError;
 /// The version of the data directory format that this build reads and writes.
 pub const FORMAT: u32 = 2;
 
-/// The identity assigned to a data directory when it is created. It never changes.
+/// The identity assigned to a data directory when it is created. Only a repair changes the Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirIdentity {
     /// The node ID as a UUID string.

@@ -12,6 +12,8 @@
 
 #[cfg(feature = "rocksdb")]
 mod checkpoint;
+#[cfg(feature = "rocksdb")]
+mod corruption;
 mod data_dir;
 mod error;
 #[cfg(feature = "rocksdb")]
@@ -20,12 +22,16 @@ pub mod log;
 mod quorum_recovery;
 mod read_watermark_file;
 #[cfg(feature = "rocksdb")]
+mod verification;
+#[cfg(feature = "rocksdb")]
 mod version_check;
 #[cfg(feature = "rocksdb")]
 mod volume;
 
 #[cfg(feature = "rocksdb")]
 pub use checkpoint::{OpenedState, StateStore};
+#[cfg(feature = "rocksdb")]
+pub use corruption::set_corruption_handler;
 pub use data_dir::{BootstrapFile, DataDir, DirIdentity, FORMAT, KeyringFile};
 pub use error::StoreError;
 #[cfg(feature = "rocksdb")]

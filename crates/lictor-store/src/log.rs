@@ -23,6 +23,7 @@
 //!   synced entries were lost: [`RecoveredLog::synced_through`] exceeds [`RecoveredLog::last`], and opening the log
 //!   fails. Invalid data after the last marker is a torn write and is truncated, so a power failure never
 //!   prevents a restart.
+//! * A file that loses its end loses the markers too. [`lictor_raft::LogWatermark`] detects that.
 //!
 //! # RocksDB settings
 //!
@@ -33,6 +34,7 @@
 //! At moderate write rates, entries are compacted before the memtable is flushed, so they are written only
 //! once, to the WAL.
 
+pub(crate) mod salvage;
 mod wal;
 
 #[cfg(test)]
@@ -50,11 +52,11 @@ use lictor_raft::{
     RecoveredLog, SyncMark,
 };
 use rocksdb::{
-    BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, ErrorKind, LogLevel, Options,
-    ReadOptions, WriteBatch, WriteOptions,
+    BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, LogLevel, Options, ReadOptions,
+    WriteBatch, WriteOptions,
 };
 
-use crate::MANIFEST_PREALLOCATION_BYTES;
+use crate::{MANIFEST_PREALLOCATION_BYTES, corruption};
 
 const GROUP: u32 = 0;
 /// The number of retired WAL files to keep for recycling.
@@ -132,15 +134,23 @@ impl RocksLog {
     /// Returns [`LogError::Io`] if the directory cannot be used, and [`LogError::Corrupt`] if the log is
     /// invalid or has lost synced entries. A corrupt log is left unmodified.
     pub fn open(path: &Path, options: LogOptions, known_index: LogIndex) -> Result<Self, LogError> {
-        let sync_markers = read_sync_markers(path)?;
-        if path.join("CURRENT").exists() {
+        if Self::exists(path)? {
             // Opening for writing truncates unreadable data and deletes the replayed WAL files. Check for
             // corruption in read-only mode first, so that the evidence is preserved.
-            open_verified(path, &sync_markers, known_index)?;
+            Self::open_read_only(path, known_index)?;
         }
+        Self::open_verified(path, options)
+    }
+
+    /// Like [`Self::open`], for a log that [`crate::DataDir::verify_and_open_state`] has already checked.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::open`].
+    pub fn open_verified(path: &Path, options: LogOptions) -> Result<Self, LogError> {
         let db = DB::open(&database_options(options), path)
             .map_err(|error| log_error("failed to open the Raft log database", error))?;
-        let recovered = recover_with_markers(&db, &sync_markers)?;
+        let recovered = recover(&db)?;
         if has_free_space(path, 2 * WAL_FILES_PREALLOCATED * options.preallocated_bytes)? {
             preallocate_wal_files(&db, options.preallocated_bytes)?;
         } else {
@@ -154,10 +164,29 @@ impl RocksLog {
 }
 
 impl RocksLog {
-    /// Opens the log in the directory `path` read-only. Fails if synced entries were lost. See [`Self::open`]
-    /// for `known_index`.
+    /// Returns whether the directory `path` contains a log. Fails if it contains only a part of one.
+    pub(crate) fn exists(path: &Path) -> Result<bool, LogError> {
+        let has_current = path.join("CURRENT").exists();
+        if !has_current && wal::files(path).is_ok_and(|files| !files.is_empty()) {
+            return Err(LogError::Corrupt(format!(
+                "the file CURRENT in {} is missing",
+                path.display()
+            )));
+        }
+        Ok(has_current)
+    }
+
+    /// Opens the log in the directory `path` read-only, and reads every entry. Fails if one is unreadable or if
+    /// synced entries were lost. See [`Self::open`] for `known_index`.
     pub(crate) fn open_read_only(path: &Path, known_index: LogIndex) -> Result<Self, LogError> {
-        open_verified(path, &read_sync_markers(path)?, known_index)
+        let log = open_and_check_end(path, &read_sync_markers(path)?, known_index)?;
+        log.for_each_entry(LogIndex(0), drop)?;
+        Ok(log)
+    }
+
+    /// Returns the durable term at the time the log was opened.
+    pub(crate) fn term(&self) -> Term {
+        self.recovered.hard_state.term
     }
 
     /// Returns the position of the last entry at the time the log was opened.
@@ -167,6 +196,15 @@ impl RocksLog {
 
     /// Returns all membership change entries after index `after`.
     pub(crate) fn membership_changes(&self, after: LogIndex) -> Result<Vec<LogEntry>, LogError> {
+        let mut changes = Vec::new();
+        self.for_each_entry(after, |entry| {
+            changes.extend((entry.kind != EntryKind::Normal).then_some(entry));
+        })?;
+        Ok(changes)
+    }
+
+    /// Passes each entry after index `after` to `visit`.
+    fn for_each_entry(&self, after: LogIndex, mut visit: impl FnMut(LogEntry)) -> Result<(), LogError> {
         /// The maximum number of bytes to read per batch.
         const BATCH_BYTES: u64 = 8 << 20;
         let db = Arc::clone(&self.db);
@@ -175,14 +213,13 @@ impl RocksLog {
             after.max(self.recovered.truncated.index).0 + 1,
             self.last().index.0 + 1,
         );
-        let mut changes = Vec::new();
         while next < end {
             for entry in reader.entries(LogIndex(next), LogIndex(end), BATCH_BYTES)? {
                 next = entry.index.0 + 1;
-                changes.extend((entry.kind != EntryKind::Normal).then_some(entry));
+                visit(entry);
             }
         }
-        Ok(changes)
+        Ok(())
     }
 
     /// Durably replaces all membership changes after index `after` with no-op entries.
@@ -213,7 +250,7 @@ fn read_sync_markers(path: &Path) -> Result<Vec<wal::WalMarker>, LogError> {
 }
 
 /// Opens the log read-only, and fails if synced entries were lost.
-fn open_verified(
+fn open_and_check_end(
     path: &Path,
     sync_markers: &[wal::WalMarker],
     known_index: LogIndex,
@@ -226,7 +263,7 @@ fn open_verified(
     if db.latest_sequence_number() > 0 && wal::files(path).is_ok_and(|files| files.is_empty()) {
         return Err(LogError::Corrupt(format!(
             "the *.log files in {} are missing. They hold the newest Raft log entries, not log \
-             messages. Restore them or, if other servers have the data, empty the data directory",
+             messages",
             path.display()
         )));
     }
@@ -296,9 +333,7 @@ fn ensure_no_lost_entries(path: &Path, found: &RecoveredLog, known_index: LogInd
         return Ok(());
     }
     Err(LogError::Corrupt(format!(
-        "{} is readable only up to entry {last}, but entries up to {reached} were acknowledged. No \
-         data was modified. Move the data directory aside and keep it, then let the server resync \
-         from other servers, or restore a backup with `lictor snapshot restore`",
+        "{} is readable only up to entry {last}, but entries up to {reached} were acknowledged",
         path.display()
     )))
 }
@@ -347,7 +382,7 @@ impl LogReader for RocksReader {
             let row = rows.item().filter(|(key, _)| *key == entry_key(index));
             let Some((_, value)) = row else {
                 rows.status()
-                    .map_err(|error| log_error("failed to read Raft log entries", error))?;
+                    .map_err(|error| read_error("failed to read Raft log entries", error))?;
                 return Err(missing_entry(index));
             };
             let entry = LogEntry::decode(index, value).map_err(|error| undecodable_entry(index, error))?;
@@ -366,7 +401,7 @@ impl LogReader for RocksReader {
         let value = self
             .db
             .get_pinned(entry_key(index))
-            .map_err(|error| log_error("failed to read the term of a Raft log entry", error))?;
+            .map_err(|error| read_error("failed to read the term of a Raft log entry", error))?;
         let value = value.ok_or_else(|| missing_entry(index))?;
         LogEntry::decode_term(&value).map_err(|error| undecodable_entry(index, error))
     }
@@ -630,8 +665,8 @@ fn decode_position(bytes: &[u8]) -> Result<LogPosition, LogError> {
 }
 
 fn log_error(operation: &'static str, error: rocksdb::Error) -> LogError {
-    if error.kind() == ErrorKind::Corruption {
-        return LogError::Corrupt(format!("{operation}: {error}"));
+    if corruption::is_corruption(&error) {
+        return corrupt(format!("{operation}: {error}"));
     }
     LogError::Io {
         operation,
@@ -639,10 +674,25 @@ fn log_error(operation: &'static str, error: rocksdb::Error) -> LogError {
     }
 }
 
+/// Like [`log_error`], but also treats a block that the disk cannot read as corrupt.
+fn read_error(operation: &'static str, error: rocksdb::Error) -> LogError {
+    if error.as_ref().contains("Input/output error") {
+        return corrupt(format!("{operation}: {error}"));
+    }
+    log_error(operation, error)
+}
+
+fn corrupt(detail: String) -> LogError {
+    let error = LogError::Corrupt(detail);
+    corruption::report(&error.to_string());
+    error
+}
+
+/// Does not report corruption to the handler, because a backup stream may request compacted entries.
 fn missing_entry(index: LogIndex) -> LogError {
     LogError::Corrupt(format!("log entry {index} is missing"))
 }
 
 fn undecodable_entry(index: LogIndex, error: DecodeError) -> LogError {
-    LogError::Corrupt(format!("failed to decode Raft log entry {index}: {error}"))
+    corrupt(format!("failed to decode Raft log entry {index}: {error}"))
 }

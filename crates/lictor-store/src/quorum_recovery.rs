@@ -13,7 +13,7 @@
 //! If recovery is interrupted between steps, the server finds no leader when it starts, and recovery can be
 //! run again.
 
-use std::io;
+use std::{fs, io};
 
 use bytes::Bytes;
 use lictor_core::{BootstrapStore as _, CheckpointError, ClusterMembership};
@@ -22,8 +22,10 @@ use lictor_proto::{Command, LogIndex, RaftId, ReadyNo};
 use lictor_raft::{
     AckedPositions, EntryKind, LogEntry, LogError, LogPosition, LogStore as _, LogTask, LogWriter as _,
 };
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::log::{LogOptions, RocksLog};
+use crate::data_dir::repair::remove_dir_if_present;
+use crate::log::{LogOptions, RocksLog, salvage};
 use crate::{DataDir, StoreError, WatermarkFile};
 
 /// The error returned when recovery from quorum loss fails.
@@ -36,6 +38,15 @@ pub enum RecoverError {
     /// The Raft log could not be read or written.
     #[error(transparent)]
     Log(#[from] LogError),
+    /// The Raft log is corrupt.
+    #[error(
+        "the Raft log is corrupt: {0}; to recover from the checkpoint and the entries that are still readable, \
+         add -discard-corrupt-log"
+    )]
+    CorruptLog(String),
+    /// The corrupt Raft log could not be replaced.
+    #[error("failed to replace the corrupt Raft log")]
+    ReplaceLog(#[source] io::Error),
     /// The checkpoint could not be written.
     #[error("failed to write the checkpoint: {0}")]
     State(#[from] CheckpointError),
@@ -70,27 +81,46 @@ pub struct SurvivingServer<'a> {
     pub applied: LogIndex,
     /// The log positions that the members had acknowledged, as far as this server knows.
     acknowledged: AckedPositions,
+    /// Whether the server's own log watermark shows that its log has lost its end.
+    has_lost_end: bool,
+    /// If the log is to be discarded: its readable entries after the checkpoint.
+    salvaged: Option<Vec<LogEntry>>,
 }
 
 impl<'a> SurvivingServer<'a> {
-    /// Inspects a data directory without modifying it.
+    /// Inspects a data directory without modifying it. With `discard_log`, the server keeps only the log entries
+    /// between the checkpoint and the first unreadable one.
     ///
     /// # Errors
     ///
     /// Returns [`RecoverError::Empty`] if the directory has no cluster state or the server is not a member,
     /// and another [`RecoverError`] if the data cannot be read.
-    pub fn inspect(dir: &'a DataDir) -> Result<Self, RecoverError> {
+    pub fn inspect(dir: &'a DataDir, discard_log: bool) -> Result<Self, RecoverError> {
         let meta = dir.inspect_state()?.unwrap_or_default();
         let membership = ClusterMembership::decode(&meta.conf_state).filter(|_| meta.applied_index > 0);
         let mut membership = membership.ok_or(RecoverError::Empty)?;
         let applied = LogPosition::new(meta.applied_index, meta.applied_term);
         let is_installed = meta.installed_index == meta.applied_index || applied <= LogPosition::BOOTSTRAP;
-        let log = RocksLog::open_read_only(
-            &dir.raft_log_path(),
-            if is_installed { LogIndex(0) } else { applied.index },
-        )?;
-        let (last, mut earlier_memberships) = (log.last(), Vec::new());
-        for entry in log.membership_changes(applied.index)? {
+        let path = dir.raft_log_path();
+        let salvaged = discard_log.then(|| salvage::readable_entries(&path, applied));
+        let (term, last, changes) = if let Some(entries) = &salvaged {
+            let last = entries
+                .last()
+                .map_or(applied, |entry| LogPosition::new(entry.index.0, entry.term.0));
+            let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Normal);
+            (last.term, last, changes.cloned().collect())
+        } else {
+            let known_index = if is_installed { LogIndex(0) } else { applied.index };
+            let log = RocksLog::open_read_only(&path, known_index).map_err(|error| match error {
+                LogError::Corrupt(detail) => RecoverError::CorruptLog(detail),
+                error => error.into(),
+            })?;
+            (log.term(), log.last(), log.membership_changes(applied.index)?)
+        };
+        // A checkpoint that was installed from a snapshot may be ahead of the log.
+        let last = if last.index < applied.index { applied } else { last };
+        let mut earlier_memberships = Vec::new();
+        for entry in changes {
             if let Some(next) = membership.after_entry(&entry) {
                 earlier_memberships.push(std::mem::replace(&mut membership, next));
             }
@@ -108,10 +138,12 @@ impl<'a> SurvivingServer<'a> {
             membership,
             earlier_memberships,
             cluster_id: record.map_or_else(|| dir.identity().cluster_id.clone(), |record| record.cluster_id),
-            // A checkpoint that was installed from a snapshot may be ahead of the log.
-            last: if last.index < applied.index { applied } else { last },
+            last,
             applied: applied.index,
             acknowledged: WatermarkFile::load_acknowledged(&dir.read_watermark_path()),
+            has_lost_end: WatermarkFile::load_log_watermark(&dir.read_watermark_path())
+                .proves_lost_entries(term, last),
+            salvaged,
         })
     }
 
@@ -124,6 +156,10 @@ impl<'a> SurvivingServer<'a> {
     pub fn force_new_cluster(&self, cluster_id: &str) -> Result<(), RecoverError> {
         // Open both stores before writing, so that a corrupt data directory is not modified.
         let (mut store, opened) = self.dir.open_state()?;
+        if let Some(entries) = &self.salvaged {
+            let (index, term) = opened.state.applied();
+            self.replace_log(LogPosition { index, term }, entries)?;
+        }
         let log = RocksLog::open(&self.dir.raft_log_path(), LogOptions::default(), LogIndex(0))?;
         self.dir.bootstrap_file().save(Some(&BootstrapRecord {
             cluster_id: cluster_id.to_owned(),
@@ -131,7 +167,7 @@ impl<'a> SurvivingServer<'a> {
             servers: vec![self.server.clone()],
             is_complete: true,
         }))?;
-        WatermarkFile::clear_acknowledged(&self.dir.read_watermark_path())?;
+        WatermarkFile::clear(&self.dir.read_watermark_path())?;
         log.discard_membership_changes(self.applied)?;
         let (found, _, mut writer) = log.split();
         if found.last.index < self.last.index {
@@ -143,6 +179,34 @@ impl<'a> SurvivingServer<'a> {
             self.membership.with_sole_member(self.server.clone()).encode(),
         )?;
         Ok(())
+    }
+
+    /// Writes a log with `entries`, which follow `applied`, and atomically exchanges it for the corrupt log.
+    fn replace_log(&self, applied: LogPosition, entries: &[LogEntry]) -> Result<(), RecoverError> {
+        let (current, aside) = (
+            self.dir.raft_log_path(),
+            self.dir.corrupt_files_path().join("raft"),
+        );
+        remove_dir_if_present(&aside)
+            .and_then(|()| fs::create_dir_all(&aside))
+            .map_err(RecoverError::ReplaceLog)?;
+        {
+            let (_, _, mut writer) = RocksLog::open(&aside, LogOptions::default(), LogIndex(0))?.split();
+            writer.reset(applied)?;
+            writer.append(&[synced_task(entries.to_vec())])?;
+        }
+        let exchange = || {
+            fs::create_dir_all(&current)?;
+            renameat_with(CWD, &aside, CWD, &current, RenameFlags::EXCHANGE)?;
+            lictor_fs::sync_parent(&aside)?;
+            lictor_fs::sync_parent(&current)
+        };
+        exchange().map_err(RecoverError::ReplaceLog)
+    }
+
+    /// Returns whether the recovery discards a part of this server's log.
+    pub fn discards_log(&self) -> bool {
+        self.salvaged.is_some()
     }
 
     /// Returns the log entries that deregister the nodes of all other members, which also invalidates their
@@ -161,21 +225,16 @@ impl<'a> SurvivingServer<'a> {
             kind: EntryKind::Normal,
             data: Bytes::from(command.to_entry_bytes()),
         };
-        LogTask {
-            ready_no: ReadyNo(0),
-            entries: (self.last.index.0 + 1..).zip(others).map(entry).collect(),
-            hard_state: None,
-            must_sync: true,
-            messages: Vec::new(),
-        }
+        synced_task((self.last.index.0 + 1..).zip(others).map(entry).collect())
     }
 
-    /// Returns whether this server's data directory is an outdated copy. That is the case if this server, or
+    /// Returns whether this server's data directory is outdated or truncated. That is the case if this server, or
     /// one of the survivors in `all`, has recorded that this server acknowledged log entries that it no
     /// longer has.
     pub fn has_stale_data_dir(&self, all: &[Self]) -> bool {
         let me = RaftId(self.server.raft_id);
-        self.acknowledged.contains(me)
+        self.has_lost_end
+            || self.acknowledged.contains(me)
             || all
                 .iter()
                 .any(|other| other.acknowledged.has_acked_beyond(me, self.last))
@@ -202,6 +261,16 @@ impl<'a> SurvivingServer<'a> {
                     .filter(|voter| !survivors.contains(voter));
                 lost.count() > membership.members().voters().count() / 2
             })
+    }
+}
+
+fn synced_task(entries: Vec<LogEntry>) -> LogTask {
+    LogTask {
+        ready_no: ReadyNo(0),
+        entries,
+        hard_state: None,
+        must_sync: true,
+        messages: Vec::new(),
     }
 }
 
@@ -236,7 +305,10 @@ mod tests {
     fn recovery_keeps_the_whole_log_and_removes_other_members() {
         let root = tempfile::tempdir().unwrap();
         let dir = DataDir::open(root.path(), identity).unwrap();
-        assert!(matches!(SurvivingServer::inspect(&dir), Err(RecoverError::Empty)));
+        assert!(matches!(
+            SurvivingServer::inspect(&dir, false),
+            Err(RecoverError::Empty)
+        ));
         let mut state = State::default();
         state.apply_empty(LogIndex(1), Term(1));
         {
@@ -271,7 +343,7 @@ mod tests {
             writer.append(&[task]).unwrap();
         }
 
-        let survivor = SurvivingServer::inspect(&dir).unwrap();
+        let survivor = SurvivingServer::inspect(&dir, false).unwrap();
         assert_eq!(
             (survivor.last, survivor.applied),
             (LogPosition::new(3, 3), LogIndex(1))
@@ -282,12 +354,12 @@ mod tests {
         );
         // Running the recovery a second time is harmless.
         survivor.force_new_cluster("new").unwrap();
-        SurvivingServer::inspect(&dir)
+        SurvivingServer::inspect(&dir, false)
             .unwrap()
             .force_new_cluster("newer")
             .unwrap();
 
-        let after = SurvivingServer::inspect(&dir).unwrap();
+        let after = SurvivingServer::inspect(&dir, false).unwrap();
         assert_eq!(after.cluster_id, "newer");
         assert_eq!(after.membership.members(), &Membership::from_voters([RaftId(2)]));
         let log = RocksLog::open(&dir.raft_log_path(), LogOptions::default(), LogIndex(0)).unwrap();

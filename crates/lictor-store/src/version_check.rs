@@ -20,7 +20,15 @@ impl DataDir {
     /// Returns a [`StoreError`] if the checkpoint cannot be loaded. Unreadable data from a newer build is
     /// reported as [`StoreError::NewerVersion`], not as corruption.
     pub fn open_state(&self) -> Result<(StateStore, OpenedState), StoreError> {
-        let opened = StateStore::open(&self.checkpoint_path())
+        self.open_state_after(|_| Ok(()))
+    }
+
+    /// Like [`Self::open_state`], but modifies nothing unless `verify` accepts the checkpoint's meta row.
+    pub(crate) fn open_state_after(
+        &self,
+        verify: impl FnOnce(&MetaRow) -> Result<(), StoreError>,
+    ) -> Result<(StateStore, OpenedState), StoreError> {
+        let opened = StateStore::open_after(&self.checkpoint_path(), verify)
             .map_err(|error| self.attribute_to_newer_version(error))?;
         if parse_version(&self.recorded_version()) < parse_version(VERSION) {
             // Record this version in the `RELEASE` file. The file only improves the error messages of older

@@ -6,6 +6,8 @@ mod memory_limit;
 mod raft_kv_demo;
 mod reload;
 mod run;
+#[cfg(feature = "durable")]
+mod self_repair;
 mod startup;
 mod storage_backend;
 

@@ -35,7 +35,7 @@ pub(crate) fn run(args: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()>
     }
     let dirs = args.data_dirs.iter().map(|path| DataDir::open_existing(path));
     let dirs: Vec<_> = dirs.collect::<Result<_, _>>()?;
-    recover_from(&dirs, args.dry_run == Some(true), out)
+    recover_from(&dirs, args, out)
 }
 
 /// If running as root, switches to the directory's owner, so that the server can later access the files
@@ -53,9 +53,9 @@ fn become_owner(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn recover_from(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow::Result<()> {
+fn recover_from(dirs: &[DataDir], args: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()> {
     let inspect = |dir| {
-        SurvivingServer::inspect(dir)
+        SurvivingServer::inspect(dir, args.discard_corrupt_log == Some(true))
             .with_context(|| format!("failed to inspect data directory {}", dir.path().display()))
     };
     let survivors: Vec<_> = dirs.iter().map(inspect).collect::<Result<_, _>>()?;
@@ -85,7 +85,7 @@ fn recover_from(dirs: &[DataDir], dry_run: bool, out: &mut dyn Write) -> anyhow:
         );
     }
     report_data_loss(newest, &survivors, out)?;
-    if dry_run {
+    if args.dry_run == Some(true) {
         writeln!(out, "Nothing was changed (-dry-run).")?;
         return Ok(());
     }
@@ -121,6 +121,7 @@ fn report_data_loss(
     }
     let surviving_ids: Vec<_> = current
         .iter()
+        .filter(|survivor| !survivor.discards_log())
         .map(|survivor| RaftId(survivor.server.raft_id))
         .collect();
     writeln!(
@@ -167,7 +168,7 @@ pub(crate) fn recover_from_peers_json(dir: &DataDir) -> anyhow::Result<()> {
     };
     let peers: Vec<serde_json::Value> = serde_json::from_slice(&text)
         .with_context(|| format!("failed to parse {} as a JSON list of servers", path.display()))?;
-    let survivor = SurvivingServer::inspect(dir).with_context(|| path.display().to_string())?;
+    let survivor = SurvivingServer::inspect(dir, false).with_context(|| path.display().to_string())?;
     let me = &survivor.server;
     let address = survivor
         .membership

@@ -10,6 +10,7 @@ mod check_sync;
 mod client_agent_acl;
 mod client_agent_isolation;
 mod client_agents;
+mod corruption;
 mod crash_and_disk_faults;
 mod disk_space;
 mod expiry_timing;

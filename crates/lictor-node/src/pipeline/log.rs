@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use lictor_raft::{Input, LogPosition, LogTask, LogWriter};
+use lictor_raft::{Input, LogPosition, LogTask, LogWatermark, LogWriter};
 
 use crate::pipeline::abort_on_failure::fatal;
 use crate::pipeline::stage::Worker;
@@ -87,6 +87,9 @@ impl<W: LogWriter> LogWorker<W> {
         let entries = tasks.iter().flat_map(|task| &task.entries);
         self.replica
             .record_log_bytes(entries.map(|entry| entry.data.len() as u64).sum());
+        if let Some(watermark) = self.replica.read_watermark.get() {
+            watermark.record_synced(LogWatermark::of_tasks(tasks), self.replica.has_peers());
+        }
         self.replica.notify(Input::Persisted(last));
         for message in tasks.drain(..).flat_map(|task| task.messages) {
             self.transport.send(message);

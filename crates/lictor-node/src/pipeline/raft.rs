@@ -159,6 +159,9 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             raft.is_only_member(),
             MonoTime::from_elapsed(context.now),
         );
+        if raft.has_diverged() {
+            subsystems.replica.raft_status.set_diverged();
+        }
         if let Some(read_watermark) = subsystems
             .replica
             .read_watermark

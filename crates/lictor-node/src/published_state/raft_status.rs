@@ -32,6 +32,8 @@ pub(crate) struct RaftStatus {
     /// Whether reads are blocked because this server's state machine failed the consistency check.
     quarantined: AtomicBool,
     quarantine_lifted: Notify,
+    /// Whether this server's log has diverged from the cluster's, which blocks reads permanently.
+    diverged: AtomicBool,
     /// End of the leader lease in milliseconds: 0 without a lease, and [`NEVER`] for a sole voter.
     lease_until: AtomicU64,
     /// Time of the last contact with a leader in milliseconds, plus 1; 0 if there was none.
@@ -103,6 +105,7 @@ impl RaftStatus {
             disk_status: AtomicU8::new(DiskStatus::Ok.code()),
             quarantined: AtomicBool::new(false),
             quarantine_lifted: Notify::new(),
+            diverged: AtomicBool::new(false),
             lease_until: AtomicU64::new(0),
             last_contact: AtomicU64::new(0),
             term: AtomicU64::new(0),
@@ -155,7 +158,16 @@ impl RaftStatus {
     }
 
     pub(crate) fn is_quarantined(&self) -> bool {
-        self.quarantined.load(Ordering::SeqCst)
+        self.quarantined.load(Ordering::SeqCst) || self.has_diverged()
+    }
+
+    /// Blocks all reads permanently, because this server has applied entries that the cluster does not have.
+    pub(crate) fn set_diverged(&self) {
+        self.diverged.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.diverged.load(Ordering::SeqCst)
     }
 
     /// Waits until reads are no longer blocked by a failed consistency check. Cancel safe.

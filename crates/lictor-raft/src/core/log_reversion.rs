@@ -2,7 +2,8 @@
 //! restored from a backup. The member has lost entries that it acknowledged, although the others rely on it
 //! to have them.
 //!
-//! The member cannot detect this alone, so all members track each other's [`AckedPositions`]. The leader
+//! If only the log has lost its end, the member's own [`LogWatermark`] shows that at startup. If the whole directory
+//! is stale, the member cannot detect this alone, so all members track each other's [`AckedPositions`]. The leader
 //! piggybacks them on heartbeats, and a candidate on vote requests. While there is no leader, every voter
 //! broadcasts them periodically.
 //!
@@ -18,7 +19,7 @@
 //! vote for a candidate that has every entry they are known to have acknowledged.
 //!
 //! Reverted members that were not notified in time may have committed new entries on their own. Raft cannot
-//! merge diverged logs, so a member that meets a leader with a diverged log stops participating.
+//! merge diverged logs, so a member that meets a leader with a diverged log permanently stops participating.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,7 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Core;
-use crate::{LogPosition, LogReader, Output, PeerMessage};
+use crate::{LogPosition, LogReader, LogWatermark, Output, PeerMessage};
 
 /// The message context that marks an append rejection as a report that the sender has lost acknowledged log
 /// entries. Part of the wire format.
@@ -35,9 +36,12 @@ const REVERSION_CONTEXT: &[u8] = b"log reversion";
 
 /// The cause and remedy that are logged for diverged logs. Only an operator can decide which log to keep.
 const DIVERGENCE_HELP: &str = "the Raft logs have diverged (split brain) because servers were started with stale data directories. \
- Save a snapshot of each server (`lictor snapshot save -stale`), empty the data directories of the \
- servers that were restored from a backup, and restart the others. If no leader is elected after \
- that, run `lictor recover`";
+ Copy the data directory of each server, then empty those of the servers that were restored from a backup. If no \
+ leader is elected after that, run `lictor recover`";
+
+/// The position that a member records for itself when its log has diverged. No log can reach it, so the member
+/// stays halted after a restart.
+const DIVERGED: TermIndex = (Term(u64::MAX), LogIndex(u64::MAX));
 
 /// The term and index of an entry, ordered as in Raft's election restriction. A log that contains the entry
 /// ends at an equal or greater position.
@@ -82,6 +86,11 @@ impl AckedPositions {
     /// knows that its log has reverted.
     pub fn contains(&self, member: RaftId) -> bool {
         self.0.contains_key(&member.0)
+    }
+
+    /// Returns `true` if `self` and `other` record different positions for `member`.
+    pub fn differs_for(&self, other: &Self, member: RaftId) -> bool {
+        self.get(member.0) != other.get(member.0)
     }
 
     fn get(&self, member: u64) -> TermIndex {
@@ -133,8 +142,15 @@ pub(super) struct ReversionTracker {
 }
 
 impl ReversionTracker {
-    pub(super) fn new(acked_positions: AckedPositions) -> Self {
+    pub(super) fn new(acked_positions: AckedPositions, me: RaftId) -> Self {
+        let has_diverged = acked_positions.get(me.0) == DIVERGED;
+        if has_diverged {
+            tracing::error!(
+                "this server does not participate in Raft and serves no requests: {DIVERGENCE_HELP}"
+            );
+        }
         Self {
+            has_diverged,
             acked_positions,
             ..Self::default()
         }
@@ -160,6 +176,36 @@ impl<R: LogReader> Core<R> {
     /// passes them as [`crate::Config::acked_positions`] after a restart.
     pub fn acked_positions(&self) -> &AckedPositions {
         &self.reversion.acked_positions
+    }
+
+    /// Returns `true` if the entries committed here conflict with those of another member. The caller must then
+    /// stop serving reads.
+    pub fn has_diverged(&self) -> bool {
+        self.reversion.has_diverged
+    }
+
+    /// Returns the watermark of the log as it was opened. Valid only before the first input.
+    pub fn log_watermark(&self) -> LogWatermark {
+        let (term, index) = self.last_term_index();
+        LogWatermark {
+            term: self.written_hard_state.term,
+            vote: self.written_hard_state.vote,
+            last: LogPosition { index, term },
+        }
+    }
+
+    /// Marks this member as reverted at startup, because its log had been fsynced up to `synced`.
+    pub(crate) fn record_lost_end(&mut self, synced: LogPosition) {
+        tracing::error!(
+            synced_index = %synced.index,
+            last_index = self.raw.raft.raft_log.last_index(),
+            "the Raft log has lost acknowledged entries at its end. This server will not vote until a leader has \
+             resent them. If there is no leader, start the other servers or run `lictor recover`"
+        );
+        let me = self.config.id.0;
+        self.reversion
+            .acked_positions
+            .record(me, (synced.term, synced.index));
     }
 
     /// Returns `true` if this member may have lost acknowledged entries, or if its log has diverged.
@@ -280,7 +326,7 @@ impl<R: LogReader> Core<R> {
             return;
         };
         let acked = payload.acked_positions.get(self.config.id.0);
-        if self.proves_divergence(None, acked) {
+        if self.proves_divergence(None, acked, TermIndex::default()) {
             self.halt_on_divergence(from.0);
         } else {
             self.detect_own_reversion(acked);
@@ -304,7 +350,11 @@ impl<R: LogReader> Core<R> {
             .as_ref()
             .map(|payload| payload.acked_positions.get(message.to))
             .unwrap_or_default();
-        if self.proves_divergence(Some(message), acked) {
+        let acked_by_sender = payload
+            .as_ref()
+            .map(|payload| payload.acked_positions.get(message.from))
+            .unwrap_or_default();
+        if self.proves_divergence(Some(message), acked, acked_by_sender) {
             self.halt_on_divergence(message.from);
             return false;
         }
@@ -324,6 +374,7 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
                 !self.is_from_diverged_peer(message)
             }
+            MessageType::MsgReadIndex => !self.reversion.diverged_peers.contains(&message.from),
             _ => true,
         }
     }
@@ -354,6 +405,9 @@ impl<R: LogReader> Core<R> {
             lacks_acked_entries = commit > last.1 || acked > last && commit >= acked.1;
             if lacks_acked_entries {
                 self.detect_own_reversion((Term(message.term), commit));
+            }
+            // The lost end of the log may have replaced older entries, which are now back at the same indexes.
+            if lacks_acked_entries || self.is_log_reverted() && last.0.0 < message.term {
                 message.commit = self.raw.raft.raft_log.committed;
             }
         }
@@ -404,15 +458,9 @@ impl<R: LogReader> Core<R> {
     fn halt_on_divergence(&mut self, other: u64) {
         tracing::error!(
             peer_raft_id = other,
-            "this server stopped participating in Raft: {DIVERGENCE_HELP}"
+            "this server stopped participating in Raft and serves no requests: {DIVERGENCE_HELP}"
         );
-        if self.forms_quorum_alone() {
-            // Record an acknowledged position that no log can reach. This keeps the member marked as
-            // reverted, or as sole voter it would become leader again after a restart.
-            self.reversion
-                .acked_positions
-                .record(self.config.id.0, (Term(u64::MAX), LogIndex(u64::MAX)));
-        }
+        self.reversion.acked_positions.record(self.config.id.0, DIVERGED);
         self.reversion.has_diverged = true;
         self.step_down();
     }
@@ -425,12 +473,18 @@ impl<R: LogReader> Core<R> {
     /// Returns `true` if `message` or `acked` proves that a leader committed an entry that conflicts with the
     /// entries committed here. A sole voter can commit without any other member, so it accepts this evidence
     /// from every sender.
-    fn proves_divergence(&self, message: Option<&Message>, acked: TermIndex) -> bool {
+    fn proves_divergence(&self, message: Option<&Message>, acked: TermIndex, acked_by_sender: TermIndex) -> bool {
         let log = &self.raw.raft.raft_log;
         let contradicts = |term: u64, index: u64| match log.term(index.min(log.committed)) {
-            // The entry was compacted from one of the logs, so the terms cannot be compared.
-            Ok(0) | Err(_) => false,
+            // The entry was compacted from the sender's log.
             _ if term == 0 => false,
+            // The entry was compacted from this log, but its term is at most that of the last committed entry.
+            Ok(0) | Err(_) => {
+                index > 0
+                    && log
+                        .term(log.committed)
+                        .is_ok_and(|last| (1..term).contains(&last))
+            }
             Ok(local_term) if index <= log.committed => local_term != term,
             Ok(local_term) => local_term > term,
         };
@@ -438,16 +492,21 @@ impl<R: LogReader> Core<R> {
             return acked > self.last_term_index() || contradicts(acked.0.0, acked.1.0);
         }
         let Some(message) = message else { return false };
+        let kind = message.get_msg_type();
+        if kind == MessageType::MsgReadIndexResp {
+            // A read index is that of a committed entry from the leader's term.
+            return contradicts(message.term, message.index);
+        }
         let entries = message.entries.iter().map(|entry| (entry.term, entry.index));
         let mut entries = [(message.log_term, message.index)].into_iter().chain(entries);
         let common_commit = message.commit.min(log.committed);
         let sent = entries
             .rfind(|(_, index)| *index <= common_commit)
             .unwrap_or_default();
-        matches!(
-            message.get_msg_type(),
-            MessageType::MsgHeartbeat | MessageType::MsgAppend
-        ) && (contradicts(sent.0, sent.1) || contradicts(acked.0.0, acked.1.0))
+        matches!(kind, MessageType::MsgHeartbeat | MessageType::MsgAppend)
+            && (contradicts(sent.0, sent.1)
+                || contradicts(acked.0.0, acked.1.0)
+                || contradicts(acked_by_sender.0.0, acked_by_sender.1.0))
     }
 
     /// Returns `true` if a response to this leader comes from a member with a diverged log. Such a member
@@ -722,8 +781,9 @@ mod tests {
         cluster.ticks(5);
 
         assert_eq!(cluster.node(leader).core.status().commit, commit);
-        let is_known = cluster.node(3).core.reversion.has_diverged;
-        assert!(is_known || cluster.node(leader).core.reversion.diverged_peers.contains(&3));
+        assert!(cluster.node(3).core.has_diverged());
+        restart(&mut cluster, 3);
+        assert!(cluster.node(3).core.has_diverged());
     }
 
     #[test]

@@ -285,3 +285,45 @@ fn restarted_sole_voter_reapplies_unflushed_entries() {
 
     assert_eq!(applied, (5..=11).collect::<Vec<_>>());
 }
+
+fn config_synced_through(index: u64, term: u64, vote: RaftId) -> Config {
+    let log_watermark = LogWatermark {
+        term: Term(term),
+        vote,
+        last: LogPosition::new(index, 1),
+    };
+    Config {
+        log_watermark,
+        ..Config::new(ME, 2)
+    }
+}
+
+#[test]
+fn member_whose_log_lost_its_end_keeps_its_vote_and_does_not_campaign() {
+    for (synced, is_lost) in [(10, false), (11, true)] {
+        let config = config_synced_through(synced, 5, RaftId(2));
+        let (mut core, _) = open(MemLog::open(&disk(10, 3)).unwrap(), config, &state(3, 1, false)).unwrap();
+        let watermark = core.log_watermark();
+        assert_eq!((watermark.term, watermark.vote), (Term(5), RaftId(2)));
+
+        for tick in 0..100 {
+            core.handle(Input::Tick, MonoTime(tick * 20), &mut Vec::new());
+        }
+
+        assert_eq!(core.acked_positions().contains(ME), is_lost);
+        assert_eq!(core.status().is_candidate, !is_lost);
+    }
+}
+
+#[test]
+fn sole_voter_whose_log_lost_its_end_is_rejected() {
+    let state = StateMetadata::bootstrap(Membership::from_voters([ME]));
+
+    let opened = open(
+        MemLog::open(&disk(10, 3)).unwrap(),
+        config_synced_through(11, 1, ME),
+        &state,
+    );
+
+    assert!(matches!(opened, Err(OpenError::LogLost { .. })));
+}

@@ -42,10 +42,13 @@ pub(super) struct PendingServer {
 }
 
 impl PendingServer {
-    /// Opens the storage backend and starts listening for peer connections.
-    pub(super) async fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
+    /// Starts listening for peer connections.
+    pub(super) async fn open(
+        config: &RuntimeConfig,
+        dir: &DataDir,
+        backend: Backend,
+    ) -> anyhow::Result<Self> {
         let me = dir.identity().raft_id;
-        let backend = Backend::open(config, dir)?;
         let node = Node::new(NodeOptions {
             identity: identity(config, dir),
             raft_id: me,
@@ -187,7 +190,11 @@ async fn connect(
 }
 
 /// Builds the peer transport's configuration: this agent's identity and its authentication settings.
-fn peers_config(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result<lictor_peer::Config> {
+pub(super) fn peers_config(
+    config: &RuntimeConfig,
+    dir: &DataDir,
+    node: &Node,
+) -> anyhow::Result<lictor_peer::Config> {
     let identity = node.identity();
     let server = identity.to_member(node.raft_id());
     let host = if server.address.contains(':') {

@@ -18,6 +18,7 @@ use super::cluster_setup::{self, PendingServer};
 use super::listeners::TlsConfigSender;
 use super::reload::Reloader;
 use super::startup::StartContext;
+use super::storage_backend::Backend;
 use super::{listeners, raft_kv_demo, storage_backend};
 use crate::lifecycle::{Leave, LogFile, Monitors};
 
@@ -38,7 +39,12 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     if !config.server {
         return run_client(&context, &dir, listeners, tls_sender, audit).await;
     }
-    let server = PendingServer::open(config, &dir).await?;
+    let Some((dir, backend, (listeners, tls_sender))) =
+        open_storage(&context, dir, (listeners, tls_sender)).await?
+    else {
+        return Ok(());
+    };
+    let server = PendingServer::open(config, &dir, backend).await?;
     let node = server.node.clone();
     node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config(&context, &dir)?)?;
@@ -88,6 +94,45 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
         peers.stop().await;
     }
     result.map(drop)
+}
+
+/// The bound HTTP listeners, and the sender for their TLS configuration.
+type Bound = (Vec<Listener>, Option<TlsConfigSender>);
+
+/// Opens a server's storage, after repairing it if it is corrupt. Returns `None` if a shutdown is requested
+/// during the repair.
+#[cfg(feature = "durable")]
+async fn open_storage(
+    context: &StartContext,
+    mut dir: DataDir,
+    bound: Bound,
+) -> anyhow::Result<Option<(DataDir, Backend, Bound)>> {
+    let config = &context.config;
+    let detail = match super::self_repair::open_backend(config, &dir)? {
+        Ok(backend) => return Ok(Some((dir, backend, bound))),
+        Err(detail) => detail,
+    };
+    // Refuse connections during the repair, so that clients try another server.
+    drop(bound);
+    tokio::select! {
+        repaired = super::self_repair::repair(config, &mut dir, new_raft_id(), &detail) => repaired?,
+        _ = context.control.stop_requested() => return Ok(None),
+    }
+    let bound = listeners::bind(config).await?;
+    let backend = Backend::open(config, &dir)?;
+    Ok(Some((dir, backend, bound)))
+}
+
+/// Opens a server's in-memory storage.
+#[cfg(not(feature = "durable"))]
+#[expect(clippy::unused_async, reason = "has the signature of the durable variant")]
+async fn open_storage(
+    context: &StartContext,
+    dir: DataDir,
+    bound: Bound,
+) -> anyhow::Result<Option<(DataDir, Backend, Bound)>> {
+    let backend = Backend::open(&context.config, &dir)?;
+    Ok(Some((dir, backend, bound)))
 }
 
 /// Returns whether this server is the only voter, is the leader and has applied its whole log.
@@ -206,13 +251,16 @@ async fn serve_until_stop(
 
 fn generate_identity(config: &RuntimeConfig) -> DirIdentity {
     let new_uuid = || uuid::Uuid::new_v4().to_string();
-    // Raft ID 0 is invalid, so use 1 in the unlikely case that the random number is 0.
-    let raft_id = RaftId(uuid::Uuid::new_v4().as_u64_pair().1.max(1));
     DirIdentity {
         node_id: config.node_id.clone().unwrap_or_else(new_uuid),
-        raft_id,
+        raft_id: new_raft_id(),
         cluster_id: new_uuid(),
     }
+}
+
+fn new_raft_id() -> RaftId {
+    // Raft ID 0 is invalid, so use 1 in the unlikely case that the random number is 0.
+    RaftId(uuid::Uuid::new_v4().as_u64_pair().1.max(1))
 }
 
 fn agent_config(context: &StartContext, dir: &DataDir) -> anyhow::Result<lictor_agent::Config> {

@@ -99,7 +99,6 @@ mod disk {
     use std::path::PathBuf;
 
     use anyhow::Context as _;
-    use lictor_proto::LogIndex;
     use lictor_raft::LogPosition;
     use lictor_store::log::{LogOptions, RocksLog};
     use lictor_store::{OpenedState, StateStore, WatermarkFile};
@@ -117,7 +116,8 @@ mod disk {
 
     impl DiskBackend {
         pub(super) fn open(dir: &DataDir) -> anyhow::Result<Self> {
-            let (store, opened) = dir.open_state()?;
+            let (store, opened) = dir.verify_and_open_state()?;
+            lictor_store::set_corruption_handler(crate::agent::self_repair::restart_for_repair);
             Ok(Self {
                 store,
                 opened,
@@ -166,15 +166,7 @@ mod disk {
                 initial
             };
             initial.read_watermark = watermark;
-            // Determine the index that the Raft log must reach to be intact. A state machine that was loaded
-            // from a snapshot may be ahead of the log. Otherwise the state machine was built from log
-            // entries, so the log must reach its applied index.
-            let required_index = if initial.installed {
-                LogIndex(0)
-            } else {
-                initial.state.applied().0
-            };
-            let log = RocksLog::open(&self.log, LogOptions::default(), required_index)?;
+            let log = RocksLog::open_verified(&self.log, LogOptions::default())?;
             Ok(node.start(initial, log, self.store)?)
         }
     }
