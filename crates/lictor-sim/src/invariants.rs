@@ -3,6 +3,7 @@
 
 mod acl;
 mod disk_space;
+mod durability;
 mod lifetimes;
 pub mod linearizability;
 mod lock_queues;
@@ -12,6 +13,7 @@ mod reference_model;
 
 pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
 pub(crate) use disk_space::{DiskChecker, Probe, check_disk_fits};
+pub use durability::DurabilityChecker;
 pub use lifetimes::{ExpiryChecker, RenewalChecker, Timer, TimerKind};
 pub use lock_queues::QueueChecker;
 pub use locks::LockChecker;

@@ -8,6 +8,7 @@
 //!                                                                                 periodically Checkpoint
 //! ```
 
+pub(crate) mod corruption;
 mod disk;
 pub(crate) mod request_handlers;
 mod tasks;
@@ -128,6 +129,12 @@ pub struct RunStats {
     pub replaced: u64,
     /// Number of servers restored from a stale disk image.
     pub restored: u64,
+    /// Number of times that a server's log was truncated or one of its files was corrupted.
+    pub corruptions: u64,
+    /// Number of servers that started with a log that had lost its end, and waited for a leader to resend it.
+    pub lost_log_ends: u64,
+    /// Number of corrupt servers that rejoined under a new Raft ID.
+    pub self_repairs: u64,
     /// Number of server upgrades and downgrades.
     pub version_changes: u64,
     /// Number of Raft log entries whose command requires a cluster version (feature level) above 0, so that
@@ -164,6 +171,9 @@ impl RunStats {
         self.disk_recoveries += other.disk_recoveries;
         self.replaced += other.replaced;
         self.restored += other.restored;
+        self.corruptions += other.corruptions;
+        self.lost_log_ends += other.lost_log_ends;
+        self.self_repairs += other.self_repairs;
         self.version_changes += other.version_changes;
         self.versioned_entries += other.versioned_entries;
         self.blocking_queries += other.blocking_queries;
@@ -215,6 +225,8 @@ pub(crate) struct SimServer {
     disk: SimDisk,
     checkpoint: SimCheckpoint,
     watermark: ReadWatermark,
+    /// The corruption that was injected since the process last started.
+    pub(crate) corruption: Option<corruption::Corruption>,
     /// A copy of this machine's disk from earlier in the run, used to simulate restoring a stale backup.
     backup: Option<Backup>,
     /// The simulator's copy of the most recent entries in this server's Raft log, kept for the invariant
@@ -273,6 +285,7 @@ fn node_options(id: u64) -> NodeOptions {
 }
 
 fn identity(id: u64) -> Identity {
+    let id = id % corruption::REPAIR_ID_STEP;
     Identity {
         node: format!("server-{id}"),
         node_id: id.to_string(),
@@ -320,6 +333,7 @@ impl SimServer {
             disk: SimDisk::default(),
             checkpoint: SimCheckpoint::default(),
             watermark: ReadWatermark::default(),
+            corruption: None,
             backup: None,
             entries: BTreeMap::new(),
             process: None,
@@ -348,13 +362,13 @@ impl SimServer {
         };
         let raft = self.volume.configure(raft);
         self.checkpoint.volume = Arc::clone(&self.volume);
-        let initial = match self.checkpoint.open().map_err(|error| start_failed(&error))? {
+        let mut initial = match self.checkpoint.open().map_err(|error| start_failed(&error))? {
             Some((state, membership, installed)) => InitialState {
                 raft,
                 state,
                 membership,
                 installed,
-                read_watermark: self.watermark.after_restart(),
+                read_watermark: ReadWatermark::default(),
             },
             None if self.is_initial_member => {
                 let initial = InitialState::bootstrap(raft, self.peers.clone());
@@ -369,6 +383,7 @@ impl SimServer {
                 read_watermark: ReadWatermark::default(),
             },
         };
+        initial.read_watermark = self.watermark.after_restart();
         let applied = initial.state.applied().0;
         let log_events = LogEvents::default();
         let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
@@ -473,6 +488,7 @@ impl SimServer {
     /// follow-up work.
     pub(crate) fn after_step(&mut self, context: &mut SimContext<'_>) -> CheckResult {
         self.check_log(context)?;
+        self.check_durability(context)?;
         self.check_state(context)?;
         let slow = (context.now < self.slow_until).then_some(self.slow_sync);
         let Some(process) = &mut self.process else {

@@ -1,5 +1,6 @@
 //! The event loop of one simulation run. The seed determines every event, and all time is virtual.
 
+mod corruption;
 mod disk_space;
 mod faults;
 mod lifetimes;
@@ -440,6 +441,13 @@ impl World {
         self.trace(|| format!("starting server {id}"));
         if let Some(server) = self.servers.get(&id) {
             server.volume.set_capacity(self.disks.capacity);
+        }
+        if self
+            .servers
+            .get(&id)
+            .is_some_and(|server| server.corruption.is_some())
+        {
+            return self.start_corrupt(id);
         }
         self.with_server(id, SimServer::start)
     }

@@ -37,6 +37,7 @@ fn invariants_hold_under_faults() {
         && stats.disk_recoveries > 0
         && stats.replaced > RUNS / 8
         && stats.restored > 0
+        && stats.corruptions > 0
         && stats.blocking_queries > 5 * RUNS
         && stats.fair_lock_grants > RUNS
         && stats.queued_lock_grants > RUNS / 2

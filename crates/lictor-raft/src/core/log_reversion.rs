@@ -473,7 +473,12 @@ impl<R: LogReader> Core<R> {
     /// Returns `true` if `message` or `acked` proves that a leader committed an entry that conflicts with the
     /// entries committed here. A sole voter can commit without any other member, so it accepts this evidence
     /// from every sender.
-    fn proves_divergence(&self, message: Option<&Message>, acked: TermIndex, acked_by_sender: TermIndex) -> bool {
+    fn proves_divergence(
+        &self,
+        message: Option<&Message>,
+        acked: TermIndex,
+        acked_by_sender: TermIndex,
+    ) -> bool {
         let log = &self.raw.raft.raft_log;
         let contradicts = |term: u64, index: u64| match log.term(index.min(log.committed)) {
             // The entry was compacted from the sender's log.

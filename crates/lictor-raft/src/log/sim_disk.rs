@@ -78,6 +78,13 @@ impl SimDisk {
         }
     }
 
+    /// Shortens the file to `len` bytes, whether the removed data is durable or not.
+    pub fn truncate(&self, len: usize) {
+        let mut inner = self.lock();
+        inner.bytes.truncate(len);
+        inner.durable_len = inner.durable_len.min(len);
+    }
+
     /// Sets a hook that runs on each sync. It may block to simulate a slow disk, or return an error to fail
     /// the sync.
     pub fn on_sync(&self, hook: impl FnMut() -> io::Result<()> + Send + 'static) {

@@ -10,7 +10,7 @@ use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
 use lictor_state::{Effect, Effects, State, snapshot};
 
-use super::{AclChecker, CheckResult, InvariantViolation, RenewalChecker, ensure};
+use super::{AclChecker, CheckResult, DurabilityChecker, InvariantViolation, RenewalChecker, ensure};
 use crate::server::SimContext;
 
 /// Interval, in Raft log indexes, at which the servers' states are compared with the reference state.
@@ -26,6 +26,7 @@ pub struct ReferenceModel {
     states: BTreeMap<LogIndex, State>,
     pub(crate) acl: AclChecker,
     pub(crate) renewals: RenewalChecker,
+    pub(crate) durability: DurabilityChecker,
 }
 
 impl Default for ReferenceModel {
@@ -37,6 +38,7 @@ impl Default for ReferenceModel {
             states: BTreeMap::new(),
             acl: AclChecker::default(),
             renewals: RenewalChecker::default(),
+            durability: DurabilityChecker::default(),
         }
     }
 }

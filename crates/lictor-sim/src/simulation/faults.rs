@@ -12,10 +12,12 @@ use crate::server::{Process, SimServer, member};
 pub(super) struct Operator {
     /// The ID of a server that was destroyed with its disk. It is cleared once the replacement has become a
     /// voter and the destroyed server has been removed from the cluster.
-    lost: Option<u64>,
-    /// Whether a server was restored from a stale disk image. If so, the simulator neither restores nor
-    /// destroys another server's disk in this run.
-    has_restored: bool,
+    pub(super) lost: Option<u64>,
+    /// Whether a server was restored from a stale disk image or was corrupted. If so, no other server loses data
+    /// in this run.
+    pub(super) has_restored: bool,
+    /// Whether this run corrupts a server's files. Chosen at the first fault.
+    pub(super) allows_corruption: Option<bool>,
 }
 
 impl World {
@@ -33,6 +35,7 @@ impl World {
         self.schedule(next, Event::Fault);
         let id = self.pick();
         self.restore(id)?;
+        self.corrupt_storage(id)?;
         match self.random.below(100) {
             0..12 => self.isolate(id),
             12..24 => self.partition_one_way(),
@@ -86,7 +89,7 @@ impl World {
         }
     }
 
-    fn crash(&mut self, id: u64, power_loss: bool) -> CheckResult {
+    pub(super) fn crash(&mut self, id: u64, power_loss: bool) -> CheckResult {
         self.trace(|| format!("crashing server {id}; power loss: {power_loss}"));
         self.kill(id, power_loss)?;
         let after = 20_000 + self.random.below(3 * SECOND);
