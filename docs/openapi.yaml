@@ -183,7 +183,9 @@ paths:
           schema: {$ref: "#/components/schemas/Flag"}
         - name: explain
           in: query
-          description: Extension. Adds the author and time of the last write to each entry, if `audit.modified_by` recorded them.
+          description: |
+            Extension. Adds the holder's fencing token to each locked entry, and the author and time of the last write if
+            `audit.modified_by` recorded them.
           allowEmptyValue: true
           schema: {$ref: "#/components/schemas/Flag"}
         - $ref: "#/components/parameters/novalue"
@@ -352,6 +354,7 @@ paths:
           headers:
             X-Lictor-Modify-Index: {$ref: "#/components/headers/X-Lictor-Modify-Index"}
             X-Lictor-Lock-Index: {$ref: "#/components/headers/X-Lictor-Lock-Index"}
+            X-Lictor-Fencing-Token: {$ref: "#/components/headers/X-Lictor-Fencing-Token"}
             X-Lictor-Refused: {$ref: "#/components/headers/X-Lictor-Refused"}
           content:
             application/json:
@@ -875,7 +878,7 @@ paths:
       summary: Acquire a fair lock
       description: |
         Adds an entry to the lock's queue and responds when the entry holds the lock. If an entry with the same `value`
-        exists, the request renews that entry or waits for it instead.
+        exists, the request renews that entry or waits for it instead. A waiting entry gets the longest `ttl` of its requests.
 
         A waiter stays in the queue while its request is open, even for longer than `ttl`, and is removed when the client
         disconnects. If the client's server fails, the waiter keeps its position for `ttl` seconds (60 if `ttl` is 0), so
@@ -908,7 +911,7 @@ paths:
       summary: Renew the holder or a waiter of a fair lock
       description: |
         Sets a new TTL for the entry with the given `index` or `value`. One of the two is required. With both, the entry with
-        that index also gets that value.
+        that index also gets that value. The TTL of a waiting entry is never shortened.
       parameters:
         - $ref: "#/components/parameters/fairLockTtl"
         - $ref: "#/components/parameters/fairLockIndex"
@@ -1602,9 +1605,12 @@ components:
       description: With `explain`, the key's new `ModifyIndex`, for a later `cas`. For a delete, the index of the delete.
       schema: {$ref: "#/components/schemas/Uint64"}
     X-Lictor-Lock-Index:
+      description: With `explain`, the key's `LockIndex` after an acquire.
+      schema: {$ref: "#/components/schemas/Uint64"}
+    X-Lictor-Fencing-Token:
       description: |
-        With `explain`, the key's `LockIndex` after an acquire. It increases with each new holder, so it can serve as a
-        fencing token for as long as the key is not deleted.
+        A number that increases strictly from one holder of the lock to the next. Returned when a fair lock is granted, and
+        with `explain` when a KV lock is acquired.
       schema: {$ref: "#/components/schemas/Uint64"}
     X-Lictor-Refused:
       description: |
@@ -1670,6 +1676,7 @@ components:
     FairLockGranted:
       description: The entry holds the lock. The body is the entry's index.
       headers:
+        X-Lictor-Fencing-Token: {$ref: "#/components/headers/X-Lictor-Fencing-Token"}
         X-Content-Type-Options: {$ref: "#/components/headers/X-Content-Type-Options"}
       content:
         text/plain:
@@ -1884,6 +1891,9 @@ components:
           $ref: "#/components/schemas/Uint64"
         CreateIndex: {$ref: "#/components/schemas/Uint64"}
         ModifyIndex: {$ref: "#/components/schemas/Uint64"}
+        FencingToken:
+          description: With `explain`, the fencing token of the session that holds the lock.
+          $ref: "#/components/schemas/Uint64"
         ModifiedBy:
           description: With `explain`, the accessor ID of the token that last wrote the key.
           $ref: "#/components/schemas/Uuid"
@@ -2415,7 +2425,7 @@ components:
       additionalProperties: false
       properties:
         IndexAbove:
-          description: Raises the cluster's indexes above this value, so that they do not go backwards for migrating clients.
+          description: Raises the cluster's indexes and fencing tokens above this value, so that they do not go backwards.
           type: integer
           minimum: 0
           maximum: 1152921504606846976

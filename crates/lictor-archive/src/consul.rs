@@ -242,6 +242,7 @@ fn decode_kv(value: &Value) -> Option<KvRow> {
         value: value.field("Value").bytes()?,
         flags: value.field("Flags").uint()?,
         session: Some(session).filter(|session| !session.is_empty()),
+        acquire_index: 0,
         create_index: value.field("CreateIndex").uint()?,
         modify_index: value.field("ModifyIndex").uint()?,
         lock_index: value.field("LockIndex").uint()?,

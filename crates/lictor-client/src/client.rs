@@ -37,6 +37,8 @@ pub struct ApiResponse {
     pub status: StatusCode,
     /// Value of `X-Consul-Index`, for use as the `index` of the next blocking query.
     pub index: Option<u64>,
+    /// Value of `X-Lictor-Fencing-Token`, which a successful `?acquire&explain` returns.
+    pub fencing_token: Option<u64>,
     /// Whether ACLs filtered some results out of the response.
     pub is_filtered: bool,
     /// The complete response body.
@@ -261,8 +263,8 @@ impl Client {
     pub async fn send(&mut self, api_request: ApiRequest<'_>) -> Result<ApiResponse, ClientError> {
         let (response, connection, target) = self.open(&api_request).await?;
         let status = response.status();
-        let index = response.headers().get("X-Consul-Index");
-        let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
+        let number = |name: &str| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
+        let (index, fencing_token) = (number("X-Consul-Index"), number("X-Lictor-Fencing-Token"));
         let is_filtered = is_filtered(&response);
         let body = response.into_body().collect().await;
         let body = body
@@ -279,6 +281,7 @@ impl Client {
         Ok(ApiResponse {
             status,
             index,
+            fencing_token,
             is_filtered,
             body,
         })

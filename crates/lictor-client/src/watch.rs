@@ -166,6 +166,7 @@ mod tests {
         ApiResponse {
             status: hyper::StatusCode::OK,
             index: Some(index),
+            fencing_token: None,
             is_filtered: false,
             body: bytes::Bytes::from_static(body.as_bytes()),
         }

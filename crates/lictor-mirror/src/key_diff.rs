@@ -10,7 +10,7 @@ use crate::StepError;
 use crate::remote_store::EntryStream;
 
 /// Maps each key that has ever been locked to its holder's session ID (empty if unlocked) and its
-/// `LockIndex`, which clients use as a fencing token.
+/// `LockIndex`.
 pub(crate) type LockStates = BTreeMap<String, (String, u64)>;
 
 pub(crate) fn record_lock(locks: &mut LockStates, entry: &KvEntry) {

@@ -179,7 +179,7 @@ pub enum Effect {
         /// The index that identifies the request's entry in the lock queue; `None` if the lock was granted
         /// without queueing.
         waiter_index: Option<u64>,
-        /// The key's `ModifyIndex` and `LockIndex` after the lock was acquired.
+        /// The key's indexes and the fencing token after the lock was acquired.
         details: KvWriteDetails,
     },
     /// The queue of a fair lock (etcd-style FIFO lock) became empty, so the lock may be garbage collected

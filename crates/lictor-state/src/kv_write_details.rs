@@ -14,9 +14,10 @@ pub struct KvWriteDetails {
     /// The key's `ModifyIndex` after the command or, for a delete, the index of the command. `None` if the
     /// command was refused.
     pub modify_index: Option<ConsulIndex>,
-    /// The key's `LockIndex`, if the command acquired a lock. It increases whenever the lock changes hands,
-    /// so it can serve as a fencing token.
+    /// The key's `LockIndex`, if the command acquired a lock.
     pub lock_index: Option<u64>,
+    /// The holder's fencing token, if the command acquired a lock.
+    pub fencing_token: Option<u64>,
     /// The reason why the command was refused, if known.
     pub refused: Option<RefusalReason>,
 }
@@ -43,7 +44,7 @@ pub enum RefusalReason {
     },
     /// The lock is free, but other sessions are already queued for it.
     Queued {
-        /// The number of entries in the key's lock queue.
+        /// The number of sessions in the key's lock queue.
         waiting: u64,
     },
 }
@@ -55,6 +56,7 @@ impl KvWriteDetails {
             done: false,
             modify_index: None,
             lock_index: None,
+            fencing_token: None,
             refused,
         }
     }
@@ -70,6 +72,7 @@ impl State {
         };
         let key = match command {
             Command::KvSet(set) | Command::KvSetTtl(v1::KvSetTtl { set: Some(set), .. }) => Some(&set.key),
+            Command::KvLock(lock) if done => return Outcome::Explained(self.grant_details(&lock.key)),
             Command::KvLock(lock) => Some(&lock.key),
             Command::KvUnlock(unlock) => Some(&unlock.key),
             Command::KvDelete(_) | Command::KvDeleteTree(_) => None,
@@ -79,16 +82,28 @@ impl State {
             return Outcome::Explained(KvWriteDetails::refused(self.refusal_reason(command)));
         }
         let row = key.and_then(|key| self.kv_get(key));
-        let is_lock = matches!(command, Command::KvLock(_));
         Outcome::Explained(KvWriteDetails {
             done,
             modify_index: Some(match row {
                 Some(row) => ConsulIndex(row.modify_index()),
                 None => self.consul_index(self.applied().0),
             }),
-            lock_index: row.filter(|_| is_lock).map(KvRow::lock_index),
+            lock_index: None,
+            fencing_token: None,
             refused: None,
         })
+    }
+
+    /// Returns the details of a successful acquisition by the session that now holds the lock on `key`.
+    pub fn grant_details(&self, key: &[u8]) -> KvWriteDetails {
+        let row = self.kv_get(key);
+        KvWriteDetails {
+            done: true,
+            modify_index: row.map(|row| ConsulIndex(row.modify_index())),
+            lock_index: row.map(KvRow::lock_index),
+            fencing_token: row.and_then(|row| self.kv_fencing_token(row)),
+            refused: None,
+        }
     }
 
     /// Returns the reason why this state refuses a KV command.
@@ -122,7 +137,7 @@ impl State {
     }
 
     fn queued_refusal(&self, key: &[u8]) -> Option<RefusalReason> {
-        let waiting = self.lock_waiters_of(key).count() as u64;
+        let waiting = self.waiting_sessions(key).count() as u64;
         (waiting > 0).then_some(RefusalReason::Queued { waiting })
     }
 

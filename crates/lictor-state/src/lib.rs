@@ -41,6 +41,7 @@ mod command_cost;
 mod command_outcome;
 mod composite_key;
 mod essential;
+mod fencing;
 mod indexed_table;
 mod kv_and_catalog_tables;
 mod kv_changes;
@@ -101,6 +102,8 @@ pub struct State {
     /// The client-visible index of the last snapshot restore; 0 if there was none. Indexes from before the
     /// restore do not describe the current rows.
     restored_at: u64,
+    /// The lowest fencing token of any lock holder. See the `fencing` module.
+    fencing_floor: u64,
     /// The minimum session TTL in milliseconds, as last replicated by a leader; 0 if it has never been set.
     session_ttl_min_ms: u64,
     indexes: TableIndexes,
@@ -149,6 +152,7 @@ impl State {
             index_offset: self.index_offset,
             indexes: Some(self.indexes),
             restored_index: self.restored_at,
+            fencing_floor: self.fencing_floor,
             session_ttl_min_ms: self.session_ttl_min_ms,
             acl_bootstrap_index: self.acl_bootstrap_index,
             ..MetaRow::default()

@@ -69,6 +69,7 @@ impl Loader {
             applied: (LogIndex(meta.applied_index), Term(meta.applied_term)),
             index_offset: meta.index_offset,
             restored_at: meta.restored_index,
+            fencing_floor: meta.fencing_floor,
             session_ttl_min_ms: meta.session_ttl_min_ms,
             acl_bootstrap_index: meta.acl_bootstrap_index,
             ..State::default()

@@ -16,7 +16,7 @@ use crate::btree::{Row, Tree};
 use crate::composite_key::{Key, queue_entry_key};
 use crate::indexed_table::{IndexedTable, Keyed};
 use crate::row::IndexedKey;
-use crate::schema::{ENTRIES_BY_VALUE, QUEUE_ROWS_BY_REQUEST, WAITERS_BY_SESSION};
+use crate::schema::{ENTRIES_BY_VALUE, QUEUE_ROWS_BY_REQUEST, WAITERS_BY_POSITION, WAITERS_BY_SESSION};
 
 /// A row in the wait queue of a lock. Its key is the name of the lock followed by the index at which the row
 /// was added.
@@ -34,9 +34,14 @@ impl<T: QueueRow> IndexedTable<T> {
     pub(crate) fn by_request(&self, name: &[u8], request_id: &[u8]) -> Option<&Arc<T>> {
         self.get_by_index(QUEUE_ROWS_BY_REQUEST, &Key::exact(name).and_bytes(request_id))
     }
+}
 
+impl IndexedTable<FairLockEntryRow> {
     /// Returns the queue entries of one lock, in the order in which they get the lock.
-    pub(crate) fn queue<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = &'a Arc<T>> + use<'a, T> {
+    pub(crate) fn queue<'a>(
+        &'a self,
+        name: &[u8],
+    ) -> impl Iterator<Item = &'a Arc<FairLockEntryRow>> + use<'a> {
         self.scan_prefix(Key::exact(name))
     }
 }
@@ -66,6 +71,20 @@ impl FairLockTables {
 }
 
 impl IndexedTable<LockWaiterRow> {
+    /// Returns the waiters for one key, in the order in which they get the lock. The waiters of one session
+    /// are adjacent.
+    pub(crate) fn queue<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a Arc<LockWaiterRow>> + use<'a> {
+        self.scan_index(WAITERS_BY_POSITION, Key::exact(key))
+    }
+
+    /// Returns the position that a session has in the lock queue of `key`. The ID is compared exactly, like
+    /// that of a lock holder.
+    pub(crate) fn position_of(&self, key: &[u8], session: &str) -> Option<u64> {
+        let prefix = Key::session(SessionId::parse(session)?).and_name_bytes(key);
+        let mut rows = self.scan_index(WAITERS_BY_SESSION, prefix);
+        rows.find(|row| row.session == session).map(|row| row.position)
+    }
+
     /// Returns the lock queue entries in which a session waits, in queue order, either for one key or for all
     /// keys.
     pub(crate) fn by_session(&self, session: SessionId, key: Option<&[u8]>) -> Vec<Arc<LockWaiterRow>> {
@@ -95,11 +114,15 @@ pub enum QueueOutcome {
     Granted {
         /// The client-visible index at which the lock queue entry was added, which identifies the entry.
         index: u64,
+        /// The holder's fencing token.
+        fencing_token: u64,
     },
     /// A queue entry with the same value as the request already held the lock, and its TTL was restarted.
     AlreadyHeld {
         /// The client-visible index at which the lock queue entry was added, which identifies the entry.
         index: u64,
+        /// The holder's fencing token.
+        fencing_token: u64,
     },
     /// The request is waiting in the queue.
     Waiting {
@@ -118,6 +141,18 @@ pub enum QueueOutcome {
     ValueTaken,
 }
 
+impl QueueOutcome {
+    /// Returns the index and the fencing token of the request's queue entry, if that entry holds the lock.
+    pub fn held(self) -> Option<(u64, u64)> {
+        match self {
+            Self::Granted { index, fencing_token } | Self::AlreadyHeld { index, fencing_token } => {
+                Some((index, fencing_token))
+            }
+            _ => None,
+        }
+    }
+}
+
 /// The lease (current TTL period) of a lock queue entry. The leader sets the entry's expiry timer from the
 /// lease. Apply reports the lease when the entry is added, shared by another HTTP request, renewed or granted
 /// the lock.
@@ -127,8 +162,8 @@ pub struct QueueLease {
     pub name: Bytes,
     /// The client-visible index at which the lock queue entry was added, which identifies the entry.
     pub index: u64,
-    /// The sequence number of this TTL period. It increases whenever the entry is granted the lock or
-    /// renewed, so that the expiry of an earlier period is ignored.
+    /// The sequence number of this TTL period. It increases whenever the entry is granted the lock,
+    /// renewed or joined, so that the expiry of an earlier period is ignored.
     pub lease: u64,
     /// The number of API requests that have used the lock queue entry, to wait for the lock or to renew it.
     pub request_count: u64,
@@ -214,8 +249,7 @@ impl State {
         self.kv.lock_waiters.entry_at(key, index)
     }
 
-    /// Returns the waiters of all KV lock queues, ordered by key and index. The first waiter for each key is
-    /// granted the lock next.
+    /// Returns the waiters of all KV lock queues, ordered by key and index.
     pub fn lock_waiters(&self) -> impl Iterator<Item = &Arc<LockWaiterRow>> {
         self.kv.lock_waiters.iter()
     }
@@ -226,5 +260,24 @@ impl State {
         key: &[u8],
     ) -> impl Iterator<Item = &'a Arc<LockWaiterRow>> + use<'a> {
         self.kv.lock_waiters.queue(key)
+    }
+
+    /// Returns the sessions in the lock queue of one key, in grant order. A session with several waiters is
+    /// returned once.
+    pub fn waiting_sessions<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a str> + use<'a> {
+        let mut previous = None;
+        self.lock_waiters_of(key)
+            .filter(move |row| previous.replace(row.position) != Some(row.position))
+            .map(|row| row.session.as_str())
+    }
+
+    /// Returns the outcome for a request that waits on this entry in the queue of a fair lock.
+    pub fn fair_lock_outcome(&self, entry: &FairLockEntryRow) -> QueueOutcome {
+        let index = entry.index;
+        if entry.granted_index == 0 {
+            return QueueOutcome::Waiting { index };
+        }
+        let fencing_token = self.fencing_token(entry.granted_index);
+        QueueOutcome::Granted { index, fencing_token }
     }
 }

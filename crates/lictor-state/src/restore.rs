@@ -44,7 +44,7 @@ impl State {
     /// which the snapshot is ahead of the log, and never decreases.
     ///
     /// Lock-delays restart at this entry, so a lock command that the leader accepted before the restore
-    /// cannot bypass them.
+    /// cannot bypass them. Restored lock holders get this entry's index as their fencing token.
     ///
     /// `snapshot` must have passed [`Self::validate_for_restore`].
     #[must_use]
@@ -55,6 +55,7 @@ impl State {
         state.index_offset = self.index_offset.max(ahead);
         let set_index = state.consul_index(log_index).0;
         state.restored_at = set_index;
+        state.fencing_floor = set_index;
         // The minimum session TTL is a setting of the current cluster, so it is not restored from the
         // snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
@@ -67,9 +68,14 @@ impl State {
             }));
         }
         state.kv.lock_delays = delays;
-        // Clear the KV lock queues. The API clients that were waiting when the snapshot was saved are gone,
-        // and those waiting now queued for keys that the restore has replaced.
+        // Remove all waiters. The API clients that were waiting when the snapshot was saved are gone, and
+        // those waiting now queued for locks that the restore has replaced.
         state.kv.lock_waiters = IndexedTable::default();
+        let mut holders = IndexedTable::default();
+        for entry in state.fair_lock_entries().filter(|entry| entry.granted_index > 0) {
+            holders.add(entry);
+        }
+        state.fair_locks.entries = holders;
         state
     }
 

@@ -32,14 +32,14 @@ pub(crate) fn row_size_bytes(len: usize) -> u64 {
 /// | 8 | CreateIndex | it differs from the ModifyIndex |
 /// | 16 | LockIndex and flags | either is non-zero |
 /// | 24 | the author | an author is recorded |
-/// | 1 + S | length S, then the session ID as sent by the client | the key is locked |
+/// | 9 + S | the index of the acquisition, length S, then the session ID as sent by the client | the key is locked |
 /// | rest | the value | |
 #[derive(Clone)]
 pub struct KvRow(ThinArc<u64, u8>);
 
 const HEADER_BYTES: usize = 4;
 /// Maximum total size of the fixed-length fields.
-const FIXED_MAX_BYTES: usize = HEADER_BYTES + 8 + 16 + Author::BYTES + 1;
+const FIXED_MAX_BYTES: usize = HEADER_BYTES + 8 + 16 + Author::BYTES + 8 + 1;
 /// The bits in the row header that mark which optional fields are present, in field order.
 const HAS_CREATE_INDEX: u32 = 1;
 const HAS_LOCK_INDEX_OR_FLAGS: u32 = 2;
@@ -100,6 +100,9 @@ pub struct KvFields<'a> {
     pub flags: u64,
     /// The ID of the session that holds the lock, as sent by the client. At most 255 bytes.
     pub session: Option<&'a str>,
+    /// The index at which `session` acquired the lock; 0 if it is unknown, as in an imported row. Not stored
+    /// if the key is not locked.
+    pub acquire_index: u64,
     /// The index at which the key was created.
     pub create_index: u64,
     /// The index at which the key was last modified.
@@ -145,6 +148,7 @@ impl KvRow {
         }
         if let Ok(len @ 1..) = u8::try_from(session.len()) {
             header |= HAS_SESSION;
+            put(&fields.acquire_index.to_ne_bytes());
             put(&[len]);
             put(session);
         }
@@ -160,7 +164,7 @@ impl KvRow {
     /// Returns the value.
     pub fn value(&self) -> &[u8] {
         match self.optional_field(HAS_SESSION) {
-            Some(rest) => &rest[1 + usize::from(rest[0])..],
+            Some(rest) => &rest[9 + usize::from(rest[8])..],
             None => self.bytes_from_field(HAS_SESSION),
         }
     }
@@ -188,8 +192,12 @@ impl KvRow {
     }
     /// Returns the ID of the session that holds the lock, exactly as the client sent it.
     pub fn session(&self) -> Option<&str> {
-        let (len, rest) = self.optional_field(HAS_SESSION)?.split_first()?;
+        let (len, rest) = self.optional_field(HAS_SESSION)?[8..].split_first()?;
         std::str::from_utf8(&rest[..usize::from(*len)]).ok()
+    }
+    /// Returns the index at which the holder acquired the lock, or 0 if it is unknown or the key is not locked.
+    pub(crate) fn acquire_index(&self) -> u64 {
+        self.read_u64(HAS_SESSION, 0).unwrap_or(0)
     }
 
     /// Returns all fields, from which a modified row can be built.
@@ -199,6 +207,7 @@ impl KvRow {
             value: self.value(),
             flags: self.flags(),
             session: self.session(),
+            acquire_index: self.acquire_index(),
             create_index: self.create_index(),
             modify_index: self.modify_index(),
             lock_index: self.lock_index(),
@@ -341,6 +350,7 @@ mod tests {
                 value: b"value",
                 flags: if has(0) { u64::MAX } else { 0 },
                 session: has(1).then_some("8A3BDA11-bf72-ec79-f42e-244e89801e8c"),
+                acquire_index: 5,
                 create_index: if has(2) { 3 } else { 9 },
                 modify_index: 9,
                 lock_index: if has(3) { 2 } else { 0 },
@@ -356,6 +366,7 @@ mod tests {
             assert_eq!(row.value(), fields.value);
             assert_eq!(row.flags(), fields.flags);
             assert_eq!(row.session(), fields.session);
+            assert_eq!(row.acquire_index(), if has(1) { 5 } else { 0 });
             assert_eq!(row.create_index(), fields.create_index);
             assert_eq!(row.modify_index(), fields.modify_index);
             assert_eq!(row.lock_index(), fields.lock_index);

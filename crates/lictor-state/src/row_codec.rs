@@ -15,12 +15,13 @@
 //! | offset | length | field |
 //! |---|---|---|
 //! | 0 | 8 | CreateIndex |
-//! | 8 | 8 | ModifyIndex; the highest bit is set if an author is recorded |
+//! | 8 | 8 | ModifyIndex; bit 63 is set if an author follows, and bit 62 if an acquire index follows |
 //! | 16 | 8 | LockIndex |
 //! | 24 | 8 | flags |
 //! | 32 | 1 | length S of the session ID; 0 if the key is not locked |
 //! | 33 | S | the session ID as sent by the client |
 //! | 33 + S | 24 | only with an author: the token's accessor ID (16 bytes) and Unix time in milliseconds |
+//! | next | 8 | only with an acquire index: the index at which the session acquired the lock |
 //! | next | rest | the value |
 
 use std::sync::Arc;
@@ -35,6 +36,8 @@ const KV_HEADER_BYTES: usize = 33;
 /// The flag bit that is set in the stored `ModifyIndex` if the row records its author (the ACL token and time
 /// of the last write). Real indexes never reach this bit.
 const HAS_AUTHOR: u64 = 1 << 63;
+/// The flag bit that is set in the stored `ModifyIndex` if the row records when its lock was acquired.
+const HAS_ACQUIRE_INDEX: u64 = 1 << 62;
 
 /// The error returned when stored bytes are not a valid row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -142,13 +145,28 @@ impl Stored for KvRow {
                 .ok_or_else(|| corrupt("truncated author"))?;
             (Some(Author::from_bytes(author)), value)
         };
+        let (acquire_index, value) = if number(1) & HAS_ACQUIRE_INDEX == 0 {
+            (0, value)
+        } else {
+            let (index, value) = value
+                .split_first_chunk()
+                .ok_or_else(|| corrupt("truncated acquire index"))?;
+            (u64::from_be_bytes(*index), value)
+        };
+        let modify_index = number(1) & !(HAS_AUTHOR | HAS_ACQUIRE_INDEX);
+        if acquire_index > modify_index {
+            return Err(corrupt(
+                "the acquire index of a stored KV entry exceeds its ModifyIndex",
+            ));
+        }
         Ok(Self::new(&KvFields {
             key,
             value,
             flags: number(3),
             session: Some(session),
+            acquire_index,
             create_index: number(0),
-            modify_index: number(1) & !HAS_AUTHOR,
+            modify_index,
             lock_index: number(2),
             author,
         }))
@@ -158,16 +176,20 @@ impl Stored for KvRow {
 /// Returns the length of the encoded value of a KV row.
 pub(crate) fn encoded_kv_len(row: &KvRow) -> usize {
     let author = row.author().map_or(0, |_| Author::BYTES);
-    KV_HEADER_BYTES + row.session().unwrap_or_default().len() + author + row.value().len()
+    let acquire_index = if row.acquire_index() == 0 { 0 } else { 8 };
+    KV_HEADER_BYTES + row.session().unwrap_or_default().len() + author + acquire_index + row.value().len()
 }
 
 /// Appends the encoded value of a KV row to `bytes`.
 pub(crate) fn encode_kv(row: &KvRow, bytes: &mut Vec<u8>) {
     let session = row.session().unwrap_or_default().as_bytes();
     let author = row.author();
+    let acquire_index = Some(row.acquire_index()).filter(|index| *index != 0);
     for number in [
         row.create_index(),
-        row.modify_index() | author.map_or(0, |_| HAS_AUTHOR),
+        row.modify_index()
+            | author.map_or(0, |_| HAS_AUTHOR)
+            | acquire_index.map_or(0, |_| HAS_ACQUIRE_INDEX),
         row.lock_index(),
         row.flags(),
     ] {
@@ -177,6 +199,9 @@ pub(crate) fn encode_kv(row: &KvRow, bytes: &mut Vec<u8>) {
     bytes.extend_from_slice(session);
     if let Some(author) = author {
         bytes.extend_from_slice(&author.to_bytes());
+    }
+    if let Some(index) = acquire_index {
+        bytes.extend_from_slice(&index.to_be_bytes());
     }
     bytes.extend_from_slice(row.value());
 }
@@ -200,6 +225,7 @@ mod tests {
             value: b"xy",
             flags: 4,
             session: Some("S"),
+            acquire_index: 0,
             create_index: 1,
             modify_index: 0x0203,
             lock_index: 5,
@@ -244,6 +270,32 @@ mod tests {
             (Some(author), 3, &b"xy"[..])
         );
         assert!(KvRow::decode(Table::Kv, b"a", &bytes[..56]).is_err());
+    }
+
+    #[test]
+    fn acquire_index_is_stored_with_a_locked_row() {
+        let encode = |acquire_index| {
+            let row = KvRow::new(&KvFields {
+                value: b"xy",
+                session: Some("S"),
+                acquire_index,
+                modify_index: 9,
+                ..KvFields::default()
+            });
+            assert_eq!(encoded_kv_len(&row), row.value_bytes().len());
+            row.value_bytes()
+        };
+
+        let bytes = encode(7);
+
+        assert_eq!((bytes[8], &bytes[33..]), (0x40, &b"S\0\0\0\0\0\0\0\x07xy"[..]));
+        let decoded = KvRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        assert_eq!(
+            (decoded.acquire_index(), decoded.modify_index(), decoded.value()),
+            (7, 9, &b"xy"[..])
+        );
+        assert!(KvRow::decode(Table::Kv, b"a", &bytes[..41]).is_err());
+        assert!(KvRow::decode(Table::Kv, b"a", &encode(10)).is_err());
     }
 
     #[test]

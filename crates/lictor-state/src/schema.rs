@@ -187,6 +187,7 @@ pub(crate) const QUERIES_BY_SESSION: usize = 1;
 pub(crate) const QUEUE_ROWS_BY_REQUEST: usize = 0;
 pub(crate) const ENTRIES_BY_VALUE: usize = 1;
 pub(crate) const WAITERS_BY_SESSION: usize = 1;
+pub(crate) const WAITERS_BY_POSITION: usize = 2;
 pub(crate) const TOKENS_BY_SECRET: usize = 0;
 pub(crate) const TOKENS_BY_METHOD: usize = 1;
 pub(crate) const TOKENS_BY_EXPIRY: usize = 2;
@@ -348,7 +349,7 @@ impl Keyed for FairLockEntryRow {
 }
 
 impl Keyed for LockWaiterRow {
-    type Indexes = [SecondaryIndex<Self>; 2];
+    type Indexes = [SecondaryIndex<Self>; 3];
 
     fn key(&self) -> Key {
         queue_entry_key(&self.key, self.index)
@@ -358,6 +359,10 @@ impl Keyed for LockWaiterRow {
         each(
             QUEUE_ROWS_BY_REQUEST,
             Key::exact(&self.key).and_bytes(&self.request_id),
+        );
+        each(
+            WAITERS_BY_POSITION,
+            queue_entry_key(&self.key, self.position).and_bytes(&self.index.to_be_bytes()),
         );
         if let Some(session) = SessionId::parse(&self.session) {
             let waiter_key = queue_entry_key(&self.key, self.index);

@@ -24,6 +24,21 @@ fn acquire(name: &str, value: Option<&str>, request: u16, no_wait: bool) -> Comm
     })
 }
 
+/// Returns an acquire command for the lock `n` with the value `a`.
+fn acquire_for(ttl_ms: u64, request: u16) -> Command {
+    Command::FairLockAcquire(v1::FairLockAcquire {
+        name: bytes("n"),
+        value: Some(bytes("a")),
+        ttl_ms,
+        request_id: Bytes::copy_from_slice(&request.to_be_bytes()),
+        no_wait: false,
+    })
+}
+
+fn holder_ttl_ms(harness: &Harness) -> Option<u64> {
+    harness.state.fair_lock_holder(b"n").map(|row| row.ttl_ms)
+}
+
 fn renew(name: &str, index: Option<u64>, value: Option<&str>) -> Command {
     Command::FairLockRenew(v1::FairLockRenew {
         name: bytes(name),
@@ -90,7 +105,10 @@ fn first_entry_holds_the_lock_and_the_rest_wait_in_log_order() {
 
     assert_eq!(
         harness.apply_queue(&acquire("n", None, 1, false)),
-        QueueOutcome::Granted { index: 2 }
+        QueueOutcome::Granted {
+            index: 2,
+            fencing_token: 2
+        }
     );
     assert_eq!(
         harness.apply_queue(&acquire("n", None, 2, false)),
@@ -144,7 +162,10 @@ fn same_value_joins_the_entry_and_renews_only_the_holder() {
 
     assert_eq!(
         harness.apply_queue(&acquire("n", Some("a"), 3, false)),
-        QueueOutcome::AlreadyHeld { index: 1 }
+        QueueOutcome::AlreadyHeld {
+            index: 1,
+            fencing_token: 1
+        }
     );
     assert_eq!(
         harness.state.fair_lock_entry(b"n", 1).map(|row| row.lease),
@@ -199,7 +220,10 @@ fn locks_with_similar_names_are_independent() {
         let index = u64::from(request);
         assert_eq!(
             harness.apply_queue(&acquire(name, None, request, true)),
-            QueueOutcome::Granted { index }
+            QueueOutcome::Granted {
+                index,
+                fencing_token: index
+            }
         );
         assert_eq!(holder(&harness, name), Some(index));
     }
@@ -227,13 +251,19 @@ fn duplicate_request_creates_one_entry() {
     );
     assert_eq!(
         harness.apply_queue(&acquire("n", None, 0, true)),
-        QueueOutcome::Granted { index: 1 }
+        QueueOutcome::Granted {
+            index: 1,
+            fencing_token: 1
+        }
     );
     harness.apply_queue(&release("n", Some(1), None));
 
     assert_eq!(
         harness.apply_queue(&acquire("n", None, 1, false)),
-        QueueOutcome::Granted { index: 2 }
+        QueueOutcome::Granted {
+            index: 2,
+            fencing_token: 5
+        }
     );
     assert_eq!(harness.state.fair_lock_entries().count(), 1);
 }
@@ -258,6 +288,56 @@ fn duplicate_join_is_counted_once() {
     }
     harness.apply_queue(&acquire("n", Some("a"), 8, false));
     assert_eq!(request_count(&harness), Some(3));
+}
+
+#[test]
+fn waiting_entry_takes_the_longest_ttl() {
+    for (first_ms, second, expected_ms) in [
+        (2_000, acquire_for(60_000, 2), 60_000),
+        (60_000, acquire_for(2_000, 2), 60_000),
+        (2_000, acquire_for(0, 2), 0),
+        (0, acquire_for(2_000, 2), 0),
+        (2_000, renew("n", None, Some("a")), 5_000),
+        (60_000, renew("n", None, Some("a")), 60_000),
+    ] {
+        let mut harness = lock_with_entries("n", 1);
+        harness.apply_queue(&acquire_for(first_ms, 1));
+
+        harness.apply_queue(&second);
+
+        harness.apply_queue(&release("n", Some(1), None));
+        assert_eq!(
+            holder_ttl_ms(&harness),
+            Some(expected_ms),
+            "{first_ms}, {second:?}"
+        );
+    }
+}
+
+#[test]
+fn only_a_new_request_shortens_the_ttl_of_the_holder() {
+    let mut harness = lock_with_entries("n", 1);
+    harness.apply_queue(&acquire_for(60_000, 1));
+    harness.apply_queue(&acquire_for(2_000, 2));
+    harness.apply_queue(&release("n", Some(1), None));
+
+    harness.apply_queue(&acquire_for(2_000, 2));
+    assert_eq!(holder_ttl_ms(&harness), Some(60_000));
+
+    harness.apply_queue(&acquire_for(2_000, 3));
+    assert_eq!(holder_ttl_ms(&harness), Some(2_000));
+}
+
+#[test]
+fn join_wins_over_expiry_of_the_waiting_entry() {
+    let mut harness = lock_with_entries("n", 1);
+    harness.apply_queue(&acquire_for(2_000, 1));
+    let late = expired_entry(&harness.state, "n", 2);
+
+    harness.apply_queue(&acquire_for(2_000, 2));
+    harness.apply_queue(&evict(vec![late]));
+
+    assert!(harness.state.fair_lock_entry(b"n", 2).is_some());
 }
 
 #[test]
@@ -412,6 +492,18 @@ struct Entry {
     lease: u64,
     request_count: u64,
     is_holder: bool,
+    granted_index: u64,
+}
+
+impl Entry {
+    fn outcome(&self) -> QueueOutcome {
+        let (index, fencing_token) = (self.index, self.granted_index);
+        if self.is_holder {
+            QueueOutcome::Granted { index, fencing_token }
+        } else {
+            QueueOutcome::Waiting { index }
+        }
+    }
 }
 
 /// The reference model: one plain list of entries per lock name.
@@ -551,36 +643,31 @@ impl Model {
         let index = self.at;
         let queue = self.queues.entry(name.to_owned()).or_default();
         if let Some(existing) = queue.iter().find(|entry| entry.request == request) {
-            return if existing.is_holder {
-                QueueOutcome::Granted {
-                    index: existing.index,
-                }
-            } else {
-                QueueOutcome::Waiting {
-                    index: existing.index,
-                }
-            };
+            return existing.outcome();
         }
         let same = |entry: &&mut Entry| value.is_some() && entry.value == value;
         if let Some(same) = queue.iter_mut().find(same) {
             let index = same.index;
+            if same.joined.contains(&request) {
+                return same.outcome();
+            }
             if same.is_holder {
                 same.lease += 1;
                 same.request_count += 1;
-                return QueueOutcome::AlreadyHeld { index };
+                let fencing_token = same.granted_index;
+                return QueueOutcome::AlreadyHeld { index, fencing_token };
             }
             if no_wait {
                 return QueueOutcome::Busy;
             }
             // Like the state machine, the model deduplicates only against the last 8 requests that shared the
             // queue entry.
-            if !same.joined.contains(&request) {
-                same.joined.push(request);
-                same.joined.reverse();
-                same.joined.truncate(8);
-                same.joined.reverse();
-                same.request_count += 1;
-            }
+            same.joined.push(request);
+            same.joined.reverse();
+            same.joined.truncate(8);
+            same.joined.reverse();
+            same.lease += 1;
+            same.request_count += 1;
             return QueueOutcome::Waiting { index };
         }
         if no_wait && !queue.is_empty() {
@@ -595,11 +682,15 @@ impl Model {
             lease: 1,
             request_count: 1,
             is_holder,
+            granted_index: if is_holder { index } else { 0 },
         });
         if is_holder {
             self.idle.remove(name);
             self.granted.entry(name.to_owned()).or_default().push(index);
-            QueueOutcome::Granted { index }
+            QueueOutcome::Granted {
+                index,
+                fencing_token: index,
+            }
         } else {
             QueueOutcome::Waiting { index }
         }
@@ -629,6 +720,7 @@ impl Model {
             Some(first) if first.is_holder => {}
             Some(first) => {
                 first.is_holder = true;
+                first.granted_index = self.at;
                 first.lease += 1;
                 self.granted.entry(name.to_owned()).or_default().push(first.index);
             }
@@ -670,6 +762,7 @@ fn assert_same_queues(state: &State, model: &Model) -> Result<(), TestCaseError>
             lease: row.lease,
             request_count: row.request_count,
             is_holder: row.granted_index > 0,
+            granted_index: row.granted_index,
         });
     }
     let queues = model.queues.iter().filter(|(_, queue)| !queue.is_empty());

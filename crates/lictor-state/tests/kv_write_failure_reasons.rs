@@ -29,12 +29,12 @@ fn write_reports_the_resulting_modify_index() {
 }
 
 #[test]
-fn fencing_token_increases_when_the_lock_changes_hands() {
+fn lock_index_increases_when_the_lock_changes_hands() {
     let mut harness = Harness::default();
     let one = harness.session(1, 0, SessionBehavior::Release);
     let other = harness.session(2, 0, SessionBehavior::Release);
 
-    let token = |harness: &mut Harness, session: &str| {
+    let lock_index = |harness: &mut Harness, session: &str| {
         let taken = apply_explained(harness, &lock("k", "v", session, u64::MAX));
         assert_eq!(
             taken.modify_index,
@@ -43,9 +43,9 @@ fn fencing_token_increases_when_the_lock_changes_hands() {
         );
         taken.lock_index
     };
-    assert_eq!(token(&mut harness, &one), Some(1));
+    assert_eq!(lock_index(&mut harness, &one), Some(1));
     assert_eq!(
-        token(&mut harness, &one),
+        lock_index(&mut harness, &one),
         Some(1),
         "reacquiring a held lock should not increment LockIndex"
     );
@@ -56,7 +56,7 @@ fn fencing_token_increases_when_the_lock_changes_hands() {
         (false, None, None)
     );
     harness.apply_ok(&unlock("k", "v", &one));
-    assert_eq!(token(&mut harness, &other), Some(2));
+    assert_eq!(lock_index(&mut harness, &other), Some(2));
 }
 
 #[test]

@@ -295,6 +295,38 @@ fn grant_completes_all_requests_of_the_session() {
 }
 
 #[test]
+fn retry_takes_over_the_position_of_its_session() {
+    let (mut harness, sessions) = lock_with_waiters(3, 0);
+    // The second retry checks that the position outlives the waiter that first had it.
+    for request in [7, 8] {
+        let lost = waiters(&harness)[0].0;
+        harness.apply(&enqueue("k", "retry", &sessions[1], u64::MAX, request));
+        assert!(harness.state.waiting_sessions(b"k").eq(&sessions[1..]));
+        harness.apply(&evict_waiter("k", lost));
+    }
+
+    harness.apply_ok(&unlock("k", "u", &sessions[0]));
+
+    assert_eq!(holder(&harness).as_deref(), Some(&sessions[1][..]));
+    assert_eq!((value(&harness).as_str(), granted(&harness)[0].0), ("retry", 8));
+}
+
+#[test]
+fn session_without_a_waiter_joins_the_end_of_the_queue() {
+    let (mut harness, sessions) = lock_with_waiters(3, 0);
+    harness.apply(&evict_waiter("k", waiters(&harness)[0].0));
+
+    harness.apply(&enqueue("k", "late", &sessions[1], u64::MAX, 7));
+
+    assert!(
+        harness
+            .state
+            .waiting_sessions(b"k")
+            .eq([&sessions[2], &sessions[1]])
+    );
+}
+
+#[test]
 fn lock_is_granted_only_after_the_transaction_commits() {
     let (mut harness, sessions) = lock_with_waiters(2, 0);
     let unlock = kv_op(KvVerb::Unlock, "k", "u", 0, &sessions[0]);

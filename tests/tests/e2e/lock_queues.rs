@@ -231,7 +231,7 @@ fn destroyed_session_leaves_queue_and_passes_lock_to_next_waiter() -> Result<()>
 }
 
 #[test]
-fn grant_has_fencing_token_and_delete_passes_lock_on() -> Result<()> {
+fn grant_is_explained_and_delete_passes_lock_on() -> Result<()> {
     with_server(|server| {
         let [first, second, third] = &create_sessions(server)?;
         server.put(&format!("/v1/kv/l?acquire={first}"), "v")?;

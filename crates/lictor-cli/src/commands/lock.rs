@@ -33,6 +33,8 @@ use session::Session;
 
 /// Exit code when `-child-exit-code` is set and the child process failed.
 const CHILD_FAILED: u8 = 2;
+/// The environment variable that passes the lock's fencing token to the child process.
+const FENCING_TOKEN_VARIABLE: &str = "LICTOR_FENCING_TOKEN";
 /// Timeout for releasing the lock. If the release times out, the session's TTL frees the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -219,6 +221,11 @@ async fn run_child(
     options.print_verbose(ui, "Starting handler")?;
     let mut command = subprocess::command(&options.child, options.args.shell.unwrap_or(true), ui.env);
     command.env("CONSUL_LOCK_HELD", "true");
+    match contender.fencing_token() {
+        Some(token) => command.env(FENCING_TOKEN_VARIABLE, token.to_string()),
+        // The child must not inherit the token of an enclosing `lock` command.
+        None => command.env_remove(FENCING_TOKEN_VARIABLE),
+    };
     if options.args.pass_stdin != Some(true) {
         command.stdin(Stdio::null());
     }

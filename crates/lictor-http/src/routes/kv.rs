@@ -264,7 +264,7 @@ impl KvView<'_> {
                     let mut out = vec![b'['];
                     push_row_with(&mut out, row, !extensions.no_value);
                     if extensions.explain {
-                        write_diagnostics::push_author(&mut out, row, state, &self.reader);
+                        write_diagnostics::push_details(&mut out, row, state, &self.reader);
                     }
                     out.push(b']');
                     Reply::json_bytes(out)

@@ -1,6 +1,7 @@
 //! Holds a request open while it waits in a lock's FIFO queue: for a KV acquire with `?queue`, or for an
 //! etcd-style `/mod/v2` lock.
 
+use hyper::header::HeaderName;
 use lictor_node::{LockAttempt, ProposeError, TooManyWaiters, Topic, Waiter};
 use lictor_state::{Outcome, WatchScope};
 use lictor_telemetry::request_trace;
@@ -9,6 +10,9 @@ use tokio::time::Instant;
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
+
+/// The response header with the fencing token of a KV lock or a fair lock that the request holds.
+pub(super) const X_FENCING_TOKEN: HeaderName = HeaderName::from_static("x-lictor-fencing-token");
 
 /// Waits for the outcome of a lock attempt. The request leaves the lock queue if the deadline `until` passes
 /// or the token loses write permission.

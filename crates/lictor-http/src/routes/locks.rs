@@ -92,11 +92,11 @@ impl<'a> LockInfo<'a> {
         out.extend_from_slice(b",\"ModifyIndex\":");
         json::push_u64(out, self.modify_index);
         out.extend_from_slice(b",\"Waiting\":[");
-        for (at, row) in state.lock_waiters_of(self.key).enumerate() {
+        for (at, session) in state.waiting_sessions(self.key).enumerate() {
             if at > 0 {
                 out.push(b',');
             }
-            json::push_str(out, row.session.as_bytes());
+            json::push_str(out, session.as_bytes());
         }
         out.extend_from_slice(b"]}");
     }

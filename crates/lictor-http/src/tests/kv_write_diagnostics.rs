@@ -5,7 +5,7 @@ use super::TestServer;
 use super::raw_http_client::Connection;
 
 const INDEX: &str = "X-Lictor-Modify-Index";
-const TOKEN: &str = "X-Lictor-Lock-Index";
+const LOCK_INDEX: &str = "X-Lictor-Lock-Index";
 const REFUSED: &str = "X-Lictor-Refused";
 
 async fn session(client: &mut Connection, body: &str) -> String {
@@ -28,7 +28,7 @@ async fn writes_are_explained_only_on_request() {
         ("true", Some(index.to_string().as_str()))
     );
     assert_eq!(
-        explained.header(TOKEN),
+        explained.header(LOCK_INDEX),
         None,
         "a write without a lock must not report a lock index"
     );
@@ -51,7 +51,10 @@ async fn failed_acquire_reports_holder_or_remaining_lock_delay() {
     let other = session(&mut client, "{}").await;
 
     let acquired = client.put(&format!("/v1/kv/l?acquire={one}&explain"), "").await;
-    assert_eq!((acquired.text(), acquired.header(TOKEN)), ("true", Some("1")));
+    assert_eq!(
+        (acquired.text(), acquired.header(LOCK_INDEX)),
+        ("true", Some("1"))
+    );
     let held = client.put(&format!("/v1/kv/l?acquire={other}&explain"), "").await;
     assert_eq!(
         (held.text(), held.header(REFUSED)),

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use lictor_core::ProposeError;
 use lictor_proto::limits::LOCK_WAITER_TTL;
 use lictor_proto::v1::{EvictQueueEntries, FairLockAcquire, KvLock, KvLockEnqueue};
-use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId};
+use lictor_proto::{Command, LogIndex, SessionId};
 use lictor_state::{ApplyError, KvWriteDetails, Outcome, QueueOutcome, State, WatchScope};
 use lictor_watch::{TooManyWaiters, Topic, Waiter};
 use tokio::sync::oneshot;
@@ -129,7 +129,7 @@ impl LockQueues {
             outcome => outcome,
         };
         match outcome {
-            Ok(Outcome::Queue(QueueOutcome::Granted { index } | QueueOutcome::Waiting { index })) => {
+            Ok(Outcome::Queue(QueueOutcome::Granted { index, .. } | QueueOutcome::Waiting { index })) => {
                 attempt.register_waiter(index, ttl_ms);
             }
             Ok(outcome) => attempt.immediate_outcome = Some(outcome),
@@ -238,7 +238,7 @@ impl LockAttempt {
         let Some(session) = &self.session else {
             let entry = state.fair_lock_entry(&self.name, index);
             let result = match entry.filter(|entry| entry.granted_index > 0) {
-                Some(_) => QueueOutcome::Granted { index },
+                Some(entry) => state.fair_lock_outcome(entry),
                 None if is_queued => return Ok(None),
                 None => QueueOutcome::EntryNotFound,
             };
@@ -261,16 +261,9 @@ impl LockAttempt {
     /// Determines the outcome for a session whose lock queue entry disappeared with no record that it
     /// acquired the lock.
     fn outcome_after_removal(&self, session: &str, state: &State) -> Result<Outcome, ProposeError> {
-        let row = state.kv_get(&self.name);
-        let held_row = row.filter(|row| state.lock_holder(row) == Some(session));
-        if let Some(row) = held_row {
+        if state.kv_get(&self.name).and_then(|row| state.lock_holder(row)) == Some(session) {
             // Acquiring a lock that the session already holds succeeds.
-            return Ok(Outcome::Explained(KvWriteDetails {
-                done: true,
-                modify_index: Some(ConsulIndex(row.modify_index())),
-                lock_index: Some(row.lock_index()),
-                refused: None,
-            }));
+            return Ok(Outcome::Explained(state.grant_details(&self.name)));
         }
         if state.replaced_at() != self.replaced_at {
             return Err(ProposeError::OutcomeUnknown);

@@ -517,8 +517,8 @@ pub struct FairLockEntryRow {
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
-    /// The sequence number of the entry's current TTL period, incremented when the entry is granted the lock or
-    /// renewed. The expiry of an earlier period is ignored.
+    /// The sequence number of the entry's current TTL period, incremented when the entry is granted the lock,
+    /// renewed or joined. The expiry of an earlier period is ignored.
     #[prost(uint64, tag = "5")]
     pub lease: u64,
     /// The number of API requests that have used this lock queue entry, to wait for the lock or to renew it.
@@ -535,12 +535,12 @@ pub struct FairLockEntryRow {
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub joined_request_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// A session that is waiting in the lock queue of a key.
+/// One request of a session that is waiting in the lock queue of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LockWaiterRow {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// The index at which the waiter was added, which determines its position in the queue.
+    /// The index at which the waiter was added, which identifies it.
     #[prost(uint64, tag = "2")]
     pub index: u64,
     /// The session ID as sent by the client.
@@ -556,6 +556,10 @@ pub struct LockWaiterRow {
     pub request_id: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "7")]
     pub author: ::core::option::Option<Author>,
+    /// Orders the queue. It is the position of the session's other waiters for this key, or `index` if the
+    /// session had none.
+    #[prost(uint64, tag = "8")]
+    pub position: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StringList {
@@ -1003,6 +1007,9 @@ pub struct MetaRow {
     /// The minimum session TTL; 0 if it has never been set.
     #[prost(uint64, tag = "51")]
     pub session_ttl_min_ms: u64,
+    /// The lowest fencing token of any lock holder. Raised by a snapshot restore and by Adopt.
+    #[prost(uint64, tag = "58")]
+    pub fencing_floor: u64,
     /// The index of the last ACL bootstrap; 0 if ACLs have never been bootstrapped.
     #[prost(uint64, tag = "80")]
     pub acl_bootstrap_index: u64,
@@ -1446,6 +1453,8 @@ pub struct KvWriteDetailsMessage {
     pub modify_index: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "3")]
     pub lock_index: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "8")]
+    pub fencing_token: ::core::option::Option<u64>,
     /// The reason why the command was refused.
     #[prost(oneof = "kv_write_details_message::Refused", tags = "4, 5, 6, 7, 40")]
     pub refused: ::core::option::Option<kv_write_details_message::Refused>,
@@ -1479,6 +1488,9 @@ pub struct QueueOutcomeMessage {
     /// The index that identifies the lock queue entry, for the outcomes that refer to one.
     #[prost(uint64, tag = "2")]
     pub index: u64,
+    /// The holder's fencing token, for the outcomes in which the entry holds the lock.
+    #[prost(uint64, tag = "3")]
+    pub fencing_token: u64,
 }
 /// Reports to the leader the lock queue entries on which the sending server still has waiting API clients, so
 /// that those entries do not expire. The report is not written to the Raft log.

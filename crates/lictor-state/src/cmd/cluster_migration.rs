@@ -12,7 +12,9 @@ use crate::{ApplyError, RESTORE_INDEX_MAX};
 
 impl Apply<'_> {
     pub(super) fn adopt(&mut self, adopt: &v1::Adopt) -> Result<(), ApplyError> {
-        self.raise_indexes_above(adopt.index_above.min(RESTORE_INDEX_MAX));
+        let index_above = adopt.index_above.min(RESTORE_INDEX_MAX);
+        self.raise_indexes_above(index_above);
+        self.state.fencing_floor = self.state.fencing_floor.max(index_above + 1);
         for session in &adopt.sessions {
             if self.state.sessions.get(&session.id).is_none() {
                 self.session_create(session)?;

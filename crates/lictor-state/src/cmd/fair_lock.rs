@@ -19,6 +19,8 @@
 //! * Applying an acquire command twice neither adds a second entry (test
 //!   `duplicate_request_creates_one_entry`) nor counts the request twice (test
 //!   `duplicate_join_is_counted_once`).
+//! * The TTL of a waiting entry never decreases, so its position and its first lease cover every request that
+//!   waits on it (test `waiting_entry_takes_the_longest_ttl`). Only the holder can shorten its TTL.
 //! * Entries that expire together are all removed before the lock is granted, so the lock never passes
 //!   through an expired entry (test `entries_that_expire_together_are_never_granted`).
 
@@ -49,15 +51,7 @@ impl Apply<'_> {
             .cloned()
         {
             self.emit_lease(&existing);
-            return if existing.granted_index > 0 {
-                QueueOutcome::Granted {
-                    index: existing.index,
-                }
-            } else {
-                QueueOutcome::Waiting {
-                    index: existing.index,
-                }
-            };
+            return self.state.fair_lock_outcome(&existing);
         }
         let same_value = command.value.as_ref();
         if let Some(same_value) = same_value
@@ -91,7 +85,8 @@ impl Apply<'_> {
             // Wake the watchers of the new queue entry. If this server applies the command later than the
             // leader, the API client may already be waiting here for the lock.
             self.mark_entry_dirty(index);
-            QueueOutcome::Granted { index }
+            let fencing_token = self.state.fencing_token(index);
+            QueueOutcome::Granted { index, fencing_token }
         } else {
             QueueOutcome::Waiting { index }
         }
@@ -101,20 +96,23 @@ impl Apply<'_> {
     /// lock, its TTL is restarted; otherwise the request shares the entry's place in the queue.
     fn share_entry(&mut self, same_value: &FairLockEntryRow, command: &v1::FairLockAcquire) -> QueueOutcome {
         let index = same_value.index;
+        // A retried command must not count as a renewal, even if the entry has been granted the lock since.
+        // It would shorten the lease that another request on this entry was promised.
+        if same_value.joined_request_ids.contains(&command.request_id) {
+            self.emit_lease(same_value);
+            return self.state.fair_lock_outcome(same_value);
+        }
         if same_value.granted_index > 0 {
             self.renew(same_value, command.ttl_ms, same_value.value.clone());
-            return QueueOutcome::AlreadyHeld { index };
+            let fencing_token = self.state.fencing_token(same_value.granted_index);
+            return QueueOutcome::AlreadyHeld { index, fencing_token };
         }
         if command.no_wait {
             return QueueOutcome::Busy;
         }
-        if same_value.joined_request_ids.contains(&command.request_id) {
-            self.emit_lease(same_value);
-            return QueueOutcome::Waiting { index };
-        }
         let mut row = FairLockEntryRow {
             request_count: same_value.request_count + 1,
-            ..same_value.clone()
+            ..next_lease(same_value, command.ttl_ms)
         };
         row.joined_request_ids
             .push(Bytes::copy_from_slice(&command.request_id));
@@ -151,10 +149,8 @@ impl Apply<'_> {
     fn renew(&mut self, old: &FairLockEntryRow, ttl_ms: u64, value: Option<Bytes>) {
         let row = FairLockEntryRow {
             value,
-            ttl_ms,
-            lease: old.lease + 1,
             request_count: old.request_count + u64::from(old.granted_index > 0),
-            ..old.clone()
+            ..next_lease(old, ttl_ms)
         };
         self.put_entry(row);
     }
@@ -292,5 +288,21 @@ impl Apply<'_> {
     fn fair_locks_changed(&mut self) {
         self.state.indexes.fair_locks = self.index;
         self.mark_dirty(WatchScope::FairLocks, Bytes::new());
+    }
+}
+
+/// Returns `entry` with a new lease, which makes an expiry of the current lease ineffective. The holder gets
+/// the requested TTL. A waiting entry gets the longer of the two TTLs, because earlier requests still rely on
+/// its current one. A TTL of 0 never expires, so it is the longest.
+fn next_lease(entry: &FairLockEntryRow, requested_ttl_ms: u64) -> FairLockEntryRow {
+    let ttl_ms = match (entry.ttl_ms, requested_ttl_ms) {
+        _ if entry.granted_index > 0 => requested_ttl_ms,
+        (0, _) | (_, 0) => 0,
+        (current, requested) => current.max(requested),
+    };
+    FairLockEntryRow {
+        ttl_ms,
+        lease: entry.lease + 1,
+        ..entry.clone()
     }
 }

@@ -48,8 +48,10 @@ impl Apply<'_> {
             return;
         }
         let create_index = old.map_or(self.index, KvRow::create_index);
+        let same_holder = old.filter(|old| old.session() == new.session);
         let row = KvRow::new(&KvFields {
             key,
+            acquire_index: same_holder.map_or(self.index, KvRow::acquire_index),
             create_index,
             modify_index: self.index,
             author: self.author,

@@ -8,6 +8,9 @@
 //!
 //! * Waiters are served in order. While a queue is not empty, a free lock is refused to all other sessions,
 //!   and only [`Apply::grant_next`] grants it, to the first waiter (test `acquire_cannot_bypass_the_queue`).
+//! * A session keeps its position as long as it has a waiter for the key. Each request has its own waiter, so
+//!   that it can time out on its own, but it takes the position of the session's other waiters (test
+//!   `retry_takes_over_the_position_of_its_session`).
 //! * No waiter is stranded. If a key has waiters, it is either locked or has a lock-delay row. Every command
 //!   that releases a lock or expires a lock-delay records the key in `released_keys` (test
 //!   `state_matches_the_reference_model`).
@@ -19,15 +22,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lictor_proto::SessionId;
 use lictor_proto::v1::{self, LockWaiterRow, QueueEntryRef};
-use lictor_proto::{ConsulIndex, SessionId};
 
 use super::Apply;
 use crate::composite_key::queue_entry_key;
-use crate::row::{Author, KvRow};
-use crate::{
-    ApplyError, Effect, KvWriteDetails, Outcome, QueueLease, QueueOutcome, Table, TableRow, WatchScope,
-};
+use crate::row::Author;
+use crate::{ApplyError, Effect, Outcome, QueueLease, QueueOutcome, Table, TableRow, WatchScope};
 
 impl Apply<'_> {
     /// Acquires a lock like [`Self::kv_lock`], or adds the session to the lock queue if the lock is not
@@ -46,7 +47,7 @@ impl Apply<'_> {
         }
         self.check_session(&lock.session)?;
         if self.kv_lock(&lock.key, &lock.value, lock.flags, &lock.session, lock.checked_at)? {
-            let details = self.grant_details(&lock.key);
+            let details = self.state.grant_details(&lock.key);
             self.emit(Effect::LockGranted {
                 request_id: command.request_id.clone(),
                 waiter_index: None,
@@ -54,10 +55,12 @@ impl Apply<'_> {
             });
             return Ok(Outcome::Explained(details));
         }
+        let position = self.state.kv.lock_waiters.position_of(&lock.key, &lock.session);
         // Copy the bytes, so that the row does not keep the whole log entry in memory.
         let row = Arc::new(LockWaiterRow {
             key: Bytes::copy_from_slice(&lock.key),
             index: self.index,
+            position: position.unwrap_or(self.index),
             session: lock.session.clone(),
             value: Bytes::copy_from_slice(&lock.value),
             flags: lock.flags,
@@ -134,7 +137,7 @@ impl Apply<'_> {
                     ..Author::from_proto(author)
                 });
                 self.take_lock(key, &row.value, row.flags, &row.session);
-                let details = self.grant_details(key);
+                let details = self.state.grant_details(key);
                 self.emit(Effect::LockGranted {
                     request_id: row.request_id.clone(),
                     waiter_index: Some(row.index),
@@ -144,18 +147,6 @@ impl Apply<'_> {
             }
         }
         self.author = releaser;
-    }
-
-    /// Returns the `ModifyIndex` and `LockIndex` of a key whose lock was just acquired, for the response to
-    /// the client.
-    fn grant_details(&self, key: &[u8]) -> KvWriteDetails {
-        let row = self.state.kv.rows.get(key);
-        KvWriteDetails {
-            done: true,
-            modify_index: row.map(|row| ConsulIndex(row.modify_index())),
-            lock_index: row.map(KvRow::lock_index),
-            refused: None,
-        }
     }
 
     fn remove_waiter(&mut self, row: &LockWaiterRow) {

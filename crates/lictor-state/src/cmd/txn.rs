@@ -189,6 +189,7 @@ fn row_from_op(op: &KvTxnOp) -> KvRow {
         value: &[],
         flags: op.flags,
         session: Some(&*op.session).filter(|session| !session.is_empty()),
+        acquire_index: 0,
         create_index: 0,
         modify_index: op.index,
         lock_index: 0,

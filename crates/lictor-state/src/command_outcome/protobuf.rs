@@ -109,6 +109,7 @@ fn result_from_message(message: TxnResultMessage) -> Option<TxnResult> {
                 value: &kv.value,
                 flags: kv.flags,
                 session: kv.session.as_deref(),
+                acquire_index: 0,
                 create_index: kv.create_index,
                 modify_index: kv.modify_index,
                 lock_index: kv.lock_index,
@@ -138,8 +139,8 @@ fn error_from_message(message: TxnErrorMessage) -> Option<TxnError> {
 
 fn queue_outcome_to_message(outcome: QueueOutcome) -> QueueOutcomeMessage {
     let (kind, index) = match outcome {
-        QueueOutcome::Granted { index } => (QueueOutcomeKind::Granted, index),
-        QueueOutcome::AlreadyHeld { index } => (QueueOutcomeKind::AlreadyHeld, index),
+        QueueOutcome::Granted { index, .. } => (QueueOutcomeKind::Granted, index),
+        QueueOutcome::AlreadyHeld { index, .. } => (QueueOutcomeKind::AlreadyHeld, index),
         QueueOutcome::Waiting { index } => (QueueOutcomeKind::Waiting, index),
         QueueOutcome::Busy => (QueueOutcomeKind::Busy, 0),
         QueueOutcome::Done => (QueueOutcomeKind::Done, 0),
@@ -147,15 +148,18 @@ fn queue_outcome_to_message(outcome: QueueOutcome) -> QueueOutcomeMessage {
         QueueOutcome::LockNotFound => (QueueOutcomeKind::LockNotFound, 0),
         QueueOutcome::ValueTaken => (QueueOutcomeKind::ValueTaken, 0),
     };
-    let kind = kind.into();
-    QueueOutcomeMessage { kind, index }
+    QueueOutcomeMessage {
+        kind: kind.into(),
+        index,
+        fencing_token: outcome.held().map_or(0, |(_, fencing_token)| fencing_token),
+    }
 }
 
 fn queue_outcome_from_message(message: QueueOutcomeMessage) -> Option<QueueOutcome> {
-    let index = message.index;
+    let (index, fencing_token) = (message.index, message.fencing_token);
     Some(match message.kind() {
-        QueueOutcomeKind::Granted => QueueOutcome::Granted { index },
-        QueueOutcomeKind::AlreadyHeld => QueueOutcome::AlreadyHeld { index },
+        QueueOutcomeKind::Granted => QueueOutcome::Granted { index, fencing_token },
+        QueueOutcomeKind::AlreadyHeld => QueueOutcome::AlreadyHeld { index, fencing_token },
         QueueOutcomeKind::Waiting => QueueOutcome::Waiting { index },
         QueueOutcomeKind::Busy => QueueOutcome::Busy,
         QueueOutcomeKind::Done => QueueOutcome::Done,
@@ -208,6 +212,7 @@ fn details_to_message(details: &KvWriteDetails) -> KvWriteDetailsMessage {
         done: details.done,
         modify_index: details.modify_index.map(|index| index.0),
         lock_index: details.lock_index,
+        fencing_token: details.fencing_token,
         refused,
     }
 }
@@ -228,6 +233,7 @@ fn details_from_message(message: KvWriteDetailsMessage) -> KvWriteDetails {
         done: message.done,
         modify_index: message.modify_index.map(ConsulIndex),
         lock_index: message.lock_index,
+        fencing_token: message.fencing_token,
         refused,
     }
 }
@@ -247,6 +253,7 @@ mod tests {
             value: b"v",
             flags: 7,
             session: Some("S"),
+            acquire_index: 0,
             create_index: 1,
             modify_index: 2,
             lock_index: 3,
@@ -274,6 +281,7 @@ mod tests {
                 value,
                 flags: u64::MAX,
                 session: Some(&"s".repeat(36)),
+                acquire_index: 0,
                 create_index: u64::MAX,
                 modify_index: u64::MAX,
                 lock_index: u64::MAX,
@@ -305,8 +313,14 @@ mod tests {
     #[test]
     fn queue_outcomes_round_trip() {
         let outcomes = [
-            QueueOutcome::Granted { index: 7 },
-            QueueOutcome::AlreadyHeld { index: 8 },
+            QueueOutcome::Granted {
+                index: 7,
+                fencing_token: 11,
+            },
+            QueueOutcome::AlreadyHeld {
+                index: 8,
+                fencing_token: 12,
+            },
             QueueOutcome::Waiting { index: 9 },
             QueueOutcome::Busy,
             QueueOutcome::Done,
@@ -328,6 +342,7 @@ mod tests {
             done: true,
             modify_index: Some(ConsulIndex(7)),
             lock_index: Some(2),
+            fencing_token: Some(6),
             refused: None,
         };
         let reasons = [

@@ -16,7 +16,10 @@ impl Model {
         if self.lock(lock)? {
             return Some(true);
         }
+        let mut waiters = self.lock_queues.get(&lock.key[..]).into_iter().flatten();
+        let earlier = waiters.find(|waiter| waiter.session == lock.session);
         let waiter = v1::LockWaiterRow {
+            position: earlier.map_or(self.index, |waiter| waiter.position),
             key: lock.key.clone(),
             index: self.index,
             session: lock.session.clone(),
@@ -48,7 +51,10 @@ impl Model {
             if is_held || self.delays.contains_key(&key) {
                 continue;
             }
-            let holder = queue[0].session.clone();
+            let Some(first) = queue.iter().min_by_key(|waiter| waiter.position) else {
+                continue;
+            };
+            let holder = first.session.clone();
             for waiter in queue.iter().filter(|waiter| waiter.session == holder) {
                 self.author = waiter.author.as_ref().map(|of| Author {
                     at_ms: released_at_ms,

@@ -56,7 +56,7 @@ struct Model {
     /// Maps (node, check ID) to (service ID, status).
     checks: BTreeMap<(String, String), (String, String)>,
     queries: BTreeMap<Vec<u8>, v1::PreparedQueryRow>,
-    /// Maps each key to its lock waiters, in queue order.
+    /// Maps each key to its lock waiters, in order of arrival.
     lock_queues: BTreeMap<Vec<u8>, Vec<v1::LockWaiterRow>>,
     table: u64,
     horizon: u64,

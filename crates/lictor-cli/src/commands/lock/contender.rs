@@ -54,6 +54,14 @@ impl Contender {
         }
     }
 
+    /// Returns the fencing token of the acquired lock. A semaphore has none, because its holders overlap.
+    pub(super) fn fencing_token(&self) -> Option<u64> {
+        match self {
+            Self::Mutex(mutex) => mutex.fencing_token,
+            Self::Semaphore(_) => None,
+        }
+    }
+
     /// Spawns a task that detects the loss of the lock.
     pub(super) fn watch(&self, client: Client, retries: u32) -> LossMonitor {
         match self {

@@ -15,6 +15,8 @@ pub(super) struct Mutex {
     client: Client,
     path: String,
     session: String,
+    /// The fencing token of the last acquisition. Consul returns none.
+    pub(super) fencing_token: Option<u64>,
 }
 
 impl Mutex {
@@ -23,6 +25,7 @@ impl Mutex {
             client,
             path: format!("kv/{key}"),
             session,
+            fencing_token: None,
         }
     }
 
@@ -31,6 +34,7 @@ impl Mutex {
             client,
             path: self.path.clone(),
             session: self.session.clone(),
+            fencing_token: self.fencing_token,
         }
     }
 
@@ -44,8 +48,9 @@ impl Mutex {
             let response = response.map_err(LockError::context("read lock"))?;
             let held = match parse_entry(&response)? {
                 Some(entry) if entry.flags != LOCK_FLAGS => return Err(LockError::KeyConflict),
-                Some(entry) if entry.session == self.session => return Ok(()),
-                entry => entry.is_some_and(|entry| !entry.session.is_empty()),
+                entry => {
+                    entry.is_some_and(|entry| !entry.session.is_empty() && entry.session != self.session)
+                }
             };
             if held {
                 index = response.index;
@@ -53,9 +58,12 @@ impl Mutex {
             }
             let request = ApiRequest::put(&self.path, "")
                 .with("acquire", &self.session)
-                .with("flags", LOCK_FLAGS.to_string());
+                .with("flags", LOCK_FLAGS.to_string())
+                .with("explain", "");
             let response = self.client.send(request).await;
-            if response.map_err(LockError::context("acquire lock"))?.is_true() {
+            let response = response.map_err(LockError::context("acquire lock"))?;
+            if response.is_true() {
+                self.fencing_token = response.fencing_token;
                 return Ok(());
             }
             // Either another client acquired the lock first, or a lock-delay is in effect.

@@ -16,7 +16,7 @@ use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result
 use crate::request::acl::{Access, Resource};
 use crate::request::context::{RequestContext, Verb};
 use crate::response::reply::Reply;
-use crate::routes::lock_queue;
+use crate::routes::lock_queue::{self, X_FENCING_TOKEN};
 use crate::routes::route_table::HandlerFuture;
 
 /// A lock acquisition timeout of this many seconds or more is treated as infinite and needs no timer.
@@ -139,9 +139,10 @@ pub(super) async fn enqueue(
         () = lock_queue::sleep_until(until) => return Ok(watch_closed()),
     };
     match lock_queue::wait_for_lock::<ModuleError>(ctx, attempt, until).await? {
-        Outcome::Queue(QueueOutcome::Granted { index } | QueueOutcome::AlreadyHeld { index }) => {
-            Ok(plain_text(index.to_string()))
-        }
+        Outcome::Queue(
+            QueueOutcome::Granted { index, fencing_token }
+            | QueueOutcome::AlreadyHeld { index, fencing_token },
+        ) => Ok(plain_text(index.to_string()).with_header(X_FENCING_TOKEN, fencing_token.into())),
         Outcome::Queue(QueueOutcome::Busy) => Ok(acquire_failed("failed to acquire lock\n")),
         _ => Ok(watch_closed()),
     }

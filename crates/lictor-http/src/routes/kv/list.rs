@@ -131,7 +131,7 @@ impl KvList {
         }
         push_row_with(out, row, !self.no_value);
         if self.is_explained {
-            write_diagnostics::push_author(out, row, state, &self.reader);
+            write_diagnostics::push_details(out, row, state, &self.reader);
         }
     }
 

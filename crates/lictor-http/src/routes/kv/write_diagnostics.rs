@@ -1,6 +1,6 @@
 //! The `?explain` extension of the KV API, also enabled by `X-Lictor-Explain`. For a write, response headers
 //! give the resulting indexes or the reason for the rejection. For a read, the body gives the key's last
-//! author.
+//! author and its holder's fencing token.
 
 use hyper::header::{HeaderName, HeaderValue};
 use lictor_acl::{Access as Level, Resource as Kind};
@@ -10,6 +10,7 @@ use lictor_state::{KvRow, KvWriteDetails, RefusalReason, State};
 use crate::request::acl::RequestAuthorizer;
 use crate::response::reply::Reply;
 use crate::routes::acl::format_time;
+use crate::routes::lock_queue::X_FENCING_TOKEN;
 use crate::wire::json;
 
 const X_MODIFY_INDEX: HeaderName = HeaderName::from_static("x-lictor-modify-index");
@@ -25,6 +26,9 @@ pub(super) fn reply(explained: &KvWriteDetails) -> Reply {
     if let Some(index) = explained.lock_index {
         reply = reply.with_header(X_LOCK_INDEX, HeaderValue::from(index));
     }
+    if let Some(token) = explained.fencing_token {
+        reply = reply.with_header(X_FENCING_TOKEN, HeaderValue::from(token));
+    }
     // The rejection reason can quote a session ID from the request, so omit the header if the text is not a
     // valid header value.
     if let Some(refused) = &explained.refused
@@ -35,11 +39,16 @@ pub(super) fn reply(explained: &KvWriteDetails) -> Reply {
     reply
 }
 
-/// Adds the author of the key's last write, if one was recorded, to the JSON object at the end of `out`.
-pub(super) fn push_author(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &RequestAuthorizer) {
-    let Some(author) = row.author() else { return };
+/// Adds the lock holder's fencing token and the author of the last write, if the key has them, to the JSON
+/// object at the end of `out`.
+pub(super) fn push_details(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &RequestAuthorizer) {
     // Remove the object's closing brace.
     out.pop();
+    if let Some(token) = state.kv_fencing_token(row) {
+        out.extend_from_slice(b",\"FencingToken\":");
+        json::push_u64(out, token);
+    }
+    let author = row.author().unwrap_or_default();
     if author.accessor != [0; 16] {
         out.extend_from_slice(b",\"ModifiedBy\":");
         json::push_str(out, &SessionId(author.accessor).to_text());
