@@ -14,6 +14,7 @@ use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as Pe
 use lictor_proto::v1::{BootstrapRecord, ServerRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 use lictor_raft::{LogStore, LogWriter as _, Status};
+use lictor_state::State;
 use uuid::Uuid;
 
 use crate::clock::{Clock, now};
@@ -62,6 +63,7 @@ impl BootstrapStore for NullStore {
 
 impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     /// Starts a simulated server whose clock runs at `percent` of the simulated time (100 means no drift).
+    /// `staged` is a snapshot that was staged before this start, as by [`Self::stage_snapshot`].
     ///
     /// # Errors
     ///
@@ -73,6 +75,7 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
         initial: InitialState,
         log: S,
         checkpoint: C,
+        staged: Option<([u8; 32], State)>,
     ) -> Result<Self, StartError> {
         let node = Node::with_clock(options, Clock::Simulated(now(), percent))?;
         let subsystems = node.subsystems();
@@ -82,6 +85,9 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
         subsystems
             .transport
             .spawn(run_waiter_reporter(Arc::downgrade(&subsystems.lock_queues)));
+        if let Some((digest, snapshot)) = staged {
+            subsystems.restorer.staging.cache(digest, snapshot);
+        }
         let mut stages = node.build_pipeline(initial, log, checkpoint)?;
         stages.raft.start();
         Ok(Self {
@@ -253,6 +259,11 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
         let mut rows = Vec::new();
         write_state(&state, members, &mut rows).ok()?;
         Some((snapshot_id, rows))
+    }
+
+    /// Provides the contents of the snapshot file that a `Restore` command with this checksum applies.
+    pub fn stage_snapshot(&self, digest: [u8; 32], snapshot: State) {
+        self.node.subsystems().restorer.staging.cache(digest, snapshot);
     }
 
     /// Reports that the Raft snapshot with this ID was sent successfully.

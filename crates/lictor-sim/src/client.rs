@@ -2,6 +2,7 @@
 //! transfers, locks, fair locks, blocking queries and ACL tokens.
 
 mod bank;
+mod contenders;
 mod fair_locks;
 mod locks;
 mod registers;
@@ -11,7 +12,7 @@ mod watchers;
 use lictor_raft::SplitMix;
 
 use crate::invariants::linearizability::Operation;
-use crate::invariants::{CheckResult, LockChecker, QueueChecker};
+use crate::invariants::{CheckResult, FencingChecker, LockChecker, QueueChecker};
 use crate::request::{Reply, Request};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -29,6 +30,7 @@ pub(crate) struct Histories {
     /// The most recent number assigned to a write. Each write stores a new number, so that a read identifies
     /// the write that it observed.
     pub(crate) last_value: u64,
+    pub(crate) fencing: FencingChecker,
 }
 
 /// The simulation state that a client can access.
@@ -48,6 +50,7 @@ pub(crate) enum Client {
     Registers(RegisterClient),
     Bank(BankClient),
     Locks(Box<locks::LockClient>),
+    Contender(Box<contenders::Contender>),
     Watcher(Box<watchers::WatchClient>),
     Queues(Box<fair_locks::FairLockClient>),
     Tokens,
@@ -65,12 +68,20 @@ impl Client {
         }
     }
 
+    /// Returns additional clients that make lock queues form: three for one KV lock, and two for the fair
+    /// locks.
+    pub(crate) fn contenders() -> impl Iterator<Item = Self> {
+        let kv = (0..3).map(|_| Self::Contender(Box::default()));
+        kv.chain((0..2).map(|_| Self::Queues(Box::default())))
+    }
+
     /// Returns the client's next request, or `None` if it is idle.
     pub(crate) fn next_request(&mut self, context: &mut ClientContext<'_>) -> Option<Request> {
         match self {
             Self::Registers(client) => Some(client.next_request(context)),
             Self::Bank(client) => Some(client.next_request(context)),
             Self::Locks(client) => client.next_request(context),
+            Self::Contender(client) => client.next_request(context),
             Self::Watcher(client) => Some(client.next_request(context)),
             Self::Queues(client) => client.next_request(context),
             Self::Tokens => tokens::next_request(context),
@@ -87,6 +98,7 @@ impl Client {
             Self::Registers(client) => client.on_reply(reply, context),
             Self::Bank(client) => client.on_reply(reply),
             Self::Locks(client) => client.on_reply(reply, context),
+            Self::Contender(client) => client.on_reply(reply, context),
             Self::Watcher(client) => client.on_reply(reply),
             Self::Queues(client) => client.on_reply(reply, context),
             Self::Tokens => Ok(()),

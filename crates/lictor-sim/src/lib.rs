@@ -17,7 +17,9 @@
 //! * Each term has at most one leader, logs match, and no lease overlaps with a later leader.
 //! * States are equal at equal indexes, and indexes never decrease.
 //! * A lock has at most one live holder and is not acquired during its lock-delay.
-//! * Lock queues are served in log order and cannot be bypassed.
+//! * Lock queues are served in log order and cannot be bypassed, and a retry keeps its position.
+//! * Fencing tokens increase from holder to holder, even across a snapshot restore.
+//! * The position and lease of a fair lock's queue entry cover every request that waits on it.
 //! * No session, lease or key expires early, and no session expires while it is renewed in time.
 //! * A healthy leader ends unrenewed sessions, lock-delays and key TTLs on time.
 //! * The total of the bank accounts is constant.

@@ -8,6 +8,9 @@ use lictor_raft::SplitMix;
 use crate::request::PeerMessage;
 use crate::server::Micros;
 
+/// Maximum length of a long delay.
+pub(crate) const LONG_DELAY_MAX: Micros = 4_000_000;
+
 /// The current network faults.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
@@ -19,6 +22,8 @@ pub(crate) struct Network {
     /// Packets per thousand that are delayed by up to `max_delay`.
     pub(crate) delayed_permille: u64,
     pub(crate) max_delay: Micros,
+    /// Packets and client requests per thousand that are delayed by up to [`LONG_DELAY_MAX`].
+    pub(crate) long_delayed_permille: u64,
 }
 
 impl Network {
@@ -38,6 +43,12 @@ impl Network {
         self.blocked.contains(&(from, to))
     }
 
+    /// Decides whether a packet or client request suffers a long delay, and returns that delay.
+    pub(crate) fn long_delay(&self, random: &mut SplitMix) -> Option<Micros> {
+        let is_delayed = self.long_delayed_permille > 0 && random.below(1000) < self.long_delayed_permille;
+        is_delayed.then(|| random.below(LONG_DELAY_MAX))
+    }
+
     /// Returns the delay of each delivered copy of a packet. RPCs are never duplicated: real connections
     /// deliver them at most once, and executing one twice would give a wrong response.
     pub(crate) fn delivery_delays(&self, body: &PeerMessage, random: &mut SplitMix) -> Vec<Micros> {
@@ -51,7 +62,7 @@ impl Network {
             let extra_delay = if random.below(1000) < self.delayed_permille {
                 random.below(self.max_delay.max(1))
             } else {
-                0
+                self.long_delay(random).unwrap_or(0)
             };
             times.push(80 + random.below(400) + extra_delay);
         }

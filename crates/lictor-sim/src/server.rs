@@ -11,6 +11,7 @@
 pub(crate) mod corruption;
 mod disk;
 pub(crate) mod request_handlers;
+mod restore;
 mod tasks;
 mod transport;
 mod volume;
@@ -146,6 +147,14 @@ pub struct RunStats {
     pub fair_lock_grants: u64,
     /// Number of times that the lock on a KV key was handed to a session waiting in its queue.
     pub queued_lock_grants: u64,
+    /// Number of lock requests that took the position of an earlier request with the same session or value.
+    pub lock_retries: u64,
+    /// Number of snapshot restores that were applied.
+    pub snapshot_restores: u64,
+    /// Number of periods in which messages were delayed by seconds.
+    pub long_delay_periods: u64,
+    /// Number of client requests that were delayed in those periods.
+    pub delayed_requests: u64,
     /// Number of keys deleted by TTL expiry.
     pub keys_expired: u64,
     /// Number of expired ACL tokens that were reaped.
@@ -179,6 +188,10 @@ impl RunStats {
         self.blocking_queries += other.blocking_queries;
         self.fair_lock_grants += other.fair_lock_grants;
         self.queued_lock_grants += other.queued_lock_grants;
+        self.lock_retries += other.lock_retries;
+        self.snapshot_restores += other.snapshot_restores;
+        self.long_delay_periods += other.long_delay_periods;
+        self.delayed_requests += other.delayed_requests;
         self.keys_expired += other.keys_expired;
         self.tokens_reaped += other.tokens_reaped;
     }
@@ -262,8 +275,10 @@ pub(crate) struct Process {
     is_poll_scheduled: bool,
     applied: LogIndex,
     /// The applied index, the KV table index and the index of one key prefix at the last check. None of them
-    /// may decrease.
+    /// may decrease, except that a snapshot restore lowers the last two.
     seen: [u64; 3],
+    /// The index of the last snapshot restore, as of the last check.
+    restored_index: u64,
 }
 
 /// Returns the cluster membership record of server `id`, whose build supports cluster versions (feature
@@ -396,6 +411,7 @@ impl SimServer {
             initial,
             log,
             self.checkpoint.clone(),
+            restore::staged(context.model),
         );
         let mut sim_node = sim_node.map_err(|error| start_failed(&error))?;
         configure(&mut sim_node, id, context.epoch);
@@ -409,6 +425,7 @@ impl SimServer {
             is_poll_scheduled: false,
             applied,
             seen: [0; 3],
+            restored_index: 0,
         });
         let pause = 200_000 + context.random.below(1_500_000);
         context.schedule(ServerEvent::Checkpoint, pause);
@@ -785,6 +802,10 @@ impl Process {
     /// Checks that the applied index and the `X-Consul-Index` values of KV reads never decrease while the
     /// process runs.
     fn check_monotonic_indexes(&mut self, id: u64, state: &State) -> CheckResult {
+        let restored_index = state.meta().restored_index;
+        if std::mem::replace(&mut self.restored_index, restored_index) < restored_index {
+            self.seen[1..].fill(0);
+        }
         let now = [
             state.applied().0.0,
             state.kv_table_index().0,

@@ -4,7 +4,9 @@ mod corruption;
 mod disk_space;
 mod faults;
 mod lifetimes;
+mod long_delays;
 mod recovery;
+mod snapshot_restore;
 mod stalls;
 
 use std::cmp::Reverse;
@@ -24,10 +26,12 @@ use crate::invariants::{
     CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel,
 };
 use crate::network::Network;
-use crate::request::{PeerMessage, Reply};
+use crate::request::{PeerMessage, Reply, Request};
 use crate::server::{Micros, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};
 use faults::Operator;
 use lifetimes::Lifetimes;
+use long_delays::ConnectionEvent;
+use snapshot_restore::{RESTORE_ONE_IN, tolerates_restore};
 
 const SECOND: Micros = 1_000_000;
 /// Time after which a client gives up on a request.
@@ -77,6 +81,10 @@ enum Event {
         client: usize,
         request_id: u64,
     },
+    /// A delayed event on the connection of a (client, request ID).
+    Connection(usize, u64, ConnectionEvent),
+    /// Saves or restores a snapshot.
+    SnapshotRestore,
     Fault,
     /// Runs the checkpoint threads, faults and checks of a run with finite disks.
     DiskTick,
@@ -187,7 +195,12 @@ impl World {
             .map(|server| (server.id, server))
             .collect();
         let numbered = 6 + usize::try_from(random.below(5)).unwrap_or(0);
-        let clients: Vec<_> = (0..numbered).map(Client::new).chain([Client::Tokens]).collect();
+        let mut clients: Vec<_> = (0..numbered).map(Client::new).chain([Client::Tokens]).collect();
+        let has_restore = random.below(RESTORE_ONE_IN) == 0;
+        if has_restore || random.below(3) == 0 {
+            clients.extend(Client::contenders());
+        }
+        clients.retain(|client| !has_restore || tolerates_restore(client));
         let mut world = Self {
             now: 0,
             epoch: tokio::time::Instant::now().into_std(),
@@ -224,6 +237,10 @@ impl World {
             world.schedule(at, Event::Client(client));
         }
         world.choose_disks();
+        if has_restore {
+            let at = SECOND + world.random.below(3 * SECOND);
+            world.schedule(at, Event::SnapshotRestore);
+        }
         world.schedule(2 * SECOND, Event::Fault);
         let first_stall = 2 * SECOND + world.random.below(6 * SECOND);
         world.schedule(first_stall, Event::Stall);
@@ -305,11 +322,15 @@ impl World {
             Event::Resume { id, incarnation } => self.resume(id, incarnation),
             Event::Client(client) => self.send_client_request(client),
             Event::ClientTimeout { client, request_id } => {
-                for server in self.servers.values_mut().filter(|server| !server.paused) {
-                    server.cancel_request(client, request_id);
+                if self.in_flight[client] == Some(request_id) {
+                    self.close_connection(client, request_id);
                 }
                 self.deliver_reply(client, request_id, &Reply::Unknown)
             }
+            Event::Connection(client, request_id, event) => {
+                self.handle_connection_event(client, request_id, event)
+            }
+            Event::SnapshotRestore => self.save_or_restore_snapshot(),
             Event::Fault => self.fault(),
             Event::DiskTick => self.tick_disks(),
             Event::PartitionFollower { .. } if self.healed => Ok(()),
@@ -508,6 +529,11 @@ impl World {
         };
         self.in_flight[client] = Some(request_id);
         self.schedule(CLIENT_TIMEOUT, Event::ClientTimeout { client, request_id });
+        self.send_or_delay_request(client, request_id, request)
+    }
+
+    /// Delivers a client's request to a random server.
+    fn deliver_request(&mut self, client: usize, request_id: u64, request: Request) -> CheckResult {
         let at = self.random.below(self.servers.len() as u64);
         let server = self.servers.values().nth(usize::try_from(at).unwrap_or(0));
         let Some((id, running, paused)) =

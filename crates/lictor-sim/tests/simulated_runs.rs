@@ -41,6 +41,9 @@ fn invariants_hold_under_faults() {
         && stats.blocking_queries > 5 * RUNS
         && stats.fair_lock_grants > RUNS
         && stats.queued_lock_grants > RUNS / 2
+        && stats.lock_retries > RUNS / 2
+        && stats.snapshot_restores > 0
+        && stats.delayed_requests > RUNS / 2
         && stats.keys_expired > RUNS
         && stats.tokens_reaped > RUNS
         && stats.requests_completed > 100 * RUNS;

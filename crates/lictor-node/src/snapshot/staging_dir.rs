@@ -137,8 +137,13 @@ impl StagingDir {
             );
         }
         let staged = self.persist(&upload)?;
-        *self.loaded.lock() = Some((staged.digest, state));
+        self.cache(staged.digest, state);
         Ok((staged, version))
+    }
+
+    /// Caches the contents of a snapshot file for the next [`Self::take`].
+    pub(crate) fn cache(&self, digest: SnapshotChecksum, state: State) {
+        *self.loaded.lock() = Some((digest, state));
     }
 
     /// Persists an upload under its checksum.

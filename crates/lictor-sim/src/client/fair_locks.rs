@@ -1,5 +1,8 @@
 //! The workload for fair locks, which are etcd-style FIFO locks with a TTL. A client queues for a lock,
 //! renews its TTL, and then releases the lock or stops renewing. Between locks, it writes keys with a TTL.
+//!
+//! Clients draw their values from a small set and choose a new TTL for each request, so that requests with
+//! different TTLs share queue entries. A request that fails is retried with the same value.
 
 use bytes::Bytes;
 use lictor_proto::Command;
@@ -7,18 +10,18 @@ use lictor_proto::v1::{FairLockAcquire, FairLockRelease, FairLockRenew, KvSet, K
 use lictor_state::{Outcome, QueueOutcome};
 
 use super::ClientContext;
-use crate::invariants::CheckResult;
+use crate::invariants::{Acquisition, CheckResult};
 use crate::request::{Reply, Request};
 
 const NAMES: u64 = 2;
+const VALUES: u64 = 2;
 const KEYS: u64 = 3;
 
 /// A simulated client that acquires fair locks (etcd-style FIFO locks with a TTL).
 #[derive(Debug, Default)]
 pub(crate) struct FairLockClient {
-    /// A random number that the client may send as the lock's value, so that the server recognizes its place
-    /// in the lock's queue on a retry. Zero until it is assigned.
-    number: u64,
+    /// The lock name and value of the last acquire request, if that request failed or timed out.
+    retry: Option<(Bytes, Option<Bytes>)>,
     held: Option<HeldLock>,
     pending: Option<(PendingFairLockRequest, u64)>,
     /// The client simulates a crash by sending no requests until this time.
@@ -35,7 +38,7 @@ struct HeldLock {
 
 #[derive(Debug)]
 enum PendingFairLockRequest {
-    Enter(Bytes, u64),
+    Enter(FairLockAcquire),
     Renew,
     Other,
 }
@@ -45,14 +48,10 @@ impl FairLockClient {
         if context.now_ms < self.silent_until {
             return None;
         }
-        if self.number == 0 {
-            self.number = context.random.next_u64() | 1;
-        }
         let (pending, command) = match (&self.held, context.random.below(100)) {
-            (None, 0..30) => (PendingFairLockRequest::Other, write_ttl_key(context)),
+            (None, 0..30) if self.retry.is_none() => (PendingFairLockRequest::Other, write_ttl_key(context)),
             (None, _) => self.enter(context),
             (Some(held), 0..35) => {
-                context.queues.on_release_requested(held.waiter);
                 let release = FairLockRelease {
                     name: held.name.clone(),
                     index: Some(held.waiter),
@@ -64,7 +63,6 @@ impl FairLockClient {
             (Some(held), 35..45) => {
                 // Simulate a client crash by no longer renewing the lock. Either the lock's TTL elapses, or
                 // the client resumes first and may reacquire the lock with a shorter TTL.
-                context.queues.on_lease_abandoned(held.waiter);
                 self.silent_until = context.now_ms + context.random.below(2 * held.ttl_ms);
                 self.held = None;
                 return None;
@@ -83,20 +81,21 @@ impl FairLockClient {
         Some(Request::Write(Box::new(command)))
     }
 
-    fn enter(&self, context: &mut ClientContext<'_>) -> (PendingFairLockRequest, Command) {
-        let name = Bytes::from(format!("fair/{}", context.random.below(NAMES)));
-        let ttl_ms = 500 + context.random.below(1500);
-        let value =
-            (context.random.below(2) == 0).then(|| Bytes::copy_from_slice(&self.number.to_be_bytes()));
+    fn enter(&mut self, context: &mut ClientContext<'_>) -> (PendingFairLockRequest, Command) {
+        let (name, value) = self.retry.take().unwrap_or_else(|| {
+            let name = format!("fair/{}", context.random.below(NAMES));
+            let value = Some(context.random.below(VALUES + 1)).filter(|number| *number < VALUES);
+            (name.into(), value.map(|number| number.to_string().into()))
+        });
         let enter = FairLockAcquire {
-            name: name.clone(),
+            name,
             value,
-            ttl_ms,
-            request_id: Bytes::copy_from_slice(&context.random.next_u64().to_be_bytes()),
+            ttl_ms: 500 + context.random.below(1500),
             no_wait: context.random.below(8) == 0,
+            ..FairLockAcquire::default()
         };
         (
-            PendingFairLockRequest::Enter(name, ttl_ms),
+            PendingFairLockRequest::Enter(enter.clone()),
             Command::FairLockAcquire(enter),
         )
     }
@@ -113,22 +112,26 @@ impl FairLockClient {
             _ => None,
         };
         match (pending, result) {
-            (
-                PendingFairLockRequest::Enter(name, ttl_ms),
-                Some(QueueOutcome::Granted { index } | QueueOutcome::AlreadyHeld { index }),
-            ) => {
+            (PendingFairLockRequest::Enter(enter), None) => self.retry = Some((enter.name, enter.value)),
+            (PendingFairLockRequest::Enter(enter), Some(result)) => {
+                let Some((index, token)) = result.held() else {
+                    return Ok(());
+                };
+                let acquisition = Acquisition {
+                    holder: index.to_string(),
+                    token: Some(token),
+                    sent_ms: sent,
+                    acknowledged_ms: context.now_ms,
+                };
+                context.histories.fencing.on_acquired(&enter.name, acquisition)?;
+                context.queues.leases.on_acknowledged(index)?;
                 self.held = Some(HeldLock {
-                    name,
+                    name: enter.name,
                     waiter: index,
-                    ttl_ms,
+                    ttl_ms: enter.ttl_ms,
                 });
             }
-            (PendingFairLockRequest::Renew, Some(QueueOutcome::Done)) => {
-                if let Some(held) = &self.held {
-                    context.queues.on_lease_renewed(held.waiter, held.ttl_ms, sent)?;
-                }
-            }
-            (PendingFairLockRequest::Renew, Some(_)) => self.held = None,
+            (PendingFairLockRequest::Renew, Some(result)) if result != QueueOutcome::Done => self.held = None,
             _ => {}
         }
         Ok(())

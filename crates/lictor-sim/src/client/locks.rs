@@ -10,11 +10,11 @@ use lictor_proto::{Command, SessionId};
 use lictor_state::{ApplyError, KvWriteDetails, Outcome};
 
 use super::ClientContext;
-use crate::invariants::CheckResult;
+use crate::invariants::{Acquisition, CheckResult};
 use crate::request::{Reply, Request};
 
 const KEYS: u64 = 3;
-const NODE: &str = "client";
+pub(super) const NODE: &str = "client";
 
 /// A client that acquires locks with a session.
 #[derive(Debug, Default)]
@@ -120,6 +120,7 @@ impl LockClient {
                     context
                         .locks
                         .on_lock_acknowledged(&key, session.id, context.now_ms)?;
+                    check_fencing_token(&key, session.id, reply, sent, context)?;
                     session.held_key = Some(key);
                 }
                 // Either the outcome of the lock request is unknown or the session no longer exists, so start
@@ -137,11 +138,35 @@ impl LockClient {
     }
 }
 
-fn write(command: Command) -> Request {
+/// Checks the fencing token in the `reply` to a successful lock request.
+pub(super) fn check_fencing_token(
+    key: &Bytes,
+    session: SessionId,
+    reply: &Reply,
+    sent_ms: u64,
+    context: &mut ClientContext<'_>,
+) -> CheckResult {
+    let token = match reply {
+        Reply::Done(outcome) => match &**outcome {
+            Outcome::Explained(details) => details.fencing_token,
+            _ => None,
+        },
+        _ => None,
+    };
+    let acquisition = Acquisition {
+        holder: session.to_string(),
+        token,
+        sent_ms,
+        acknowledged_ms: context.now_ms,
+    };
+    context.histories.fencing.on_acquired(key, acquisition)
+}
+
+pub(super) fn write(command: Command) -> Request {
     Request::Write(Box::new(command))
 }
 
-fn register() -> Request {
+pub(super) fn register() -> Request {
     let node = NodeRow {
         node: NODE.to_owned(),
         address: "127.0.0.1".to_owned(),
@@ -205,7 +230,7 @@ fn lock(session: &ClientSession, context: &mut ClientContext<'_>) -> (PendingLoc
     (PendingLockRequest::Lock(key), write(Command::KvLock(lock)))
 }
 
-fn unlock(key: &Bytes, id: SessionId) -> Request {
+pub(super) fn unlock(key: &Bytes, id: SessionId) -> Request {
     write(Command::KvUnlock(KvUnlock {
         key: key.clone(),
         session: id.to_string(),
@@ -213,7 +238,7 @@ fn unlock(key: &Bytes, id: SessionId) -> Request {
     }))
 }
 
-fn destroy(id: SessionId) -> Request {
+pub(super) fn destroy(id: SessionId) -> Request {
     let id = id.0.to_vec().into();
     write(Command::SessionDestroy(SessionDestroy { id, author: None }))
 }

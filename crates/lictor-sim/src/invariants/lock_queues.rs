@@ -1,6 +1,6 @@
 //! Checks fair locks (etcd-style FIFO locks with a TTL), lock queues (sessions waiting for a KV lock) and key
-//! TTLs. Waiters must be served in order, a fair lock must have one holder, and neither a key nor a fair
-//! lock's lease (its TTL period) may expire early.
+//! TTLs. Waiters must be served in order, a fair lock must have one holder, a session must keep its position
+//! while it has a waiter, and a key must not expire early.
 //!
 //! Times are in milliseconds on the simulator's drift-free clock. Server clocks drift by up to
 //! [`DRIFT_PERCENT`](super::locks::DRIFT_PERCENT).
@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use lictor_state::State;
 
+use super::fair_lock_leases::FairLeaseChecker;
 use super::locks::min_true_duration;
 use super::{CheckResult, InvariantViolation, ensure};
 
@@ -19,12 +21,7 @@ pub struct QueueChecker {
     /// For each lock name, its waiters by the Raft log index at which they were enqueued. The holder of a
     /// fair lock (etcd-style FIFO lock) stays in this map too.
     waiters: BTreeMap<Bytes, BTreeMap<u64, TrackedWaiter>>,
-    /// The TTL period (lease) that the server has acknowledged to each lock waiter, by the Raft log index at
-    /// which the waiter was enqueued.
-    leases: BTreeMap<u64, TrackedLease>,
-    /// For each KV lock with a queue, the Raft log index at which the lock was last handed to a waiter, and
-    /// that waiter's session.
-    last_grant: BTreeMap<Bytes, (u64, String)>,
+    pub(crate) leases: FairLeaseChecker,
     /// For each key with a TTL, the time at which the TTL was set and its duration.
     ttls: BTreeMap<Bytes, (u64, u64)>,
 }
@@ -34,17 +31,9 @@ struct TrackedWaiter {
     /// The session that waits for a KV lock. Empty for a fair lock (etcd-style FIFO lock), which uses no
     /// session.
     session: String,
+    /// The index since which the session has had a waiter in this queue without interruption.
+    waiting_since: u64,
     is_holder: bool,
-}
-
-#[derive(Debug, Default)]
-struct TrackedLease {
-    valid_until: u64,
-    /// Whether the client has requested to release the lock, after which the waiter may be removed before its
-    /// TTL elapses.
-    release_requested: bool,
-    /// The time at which the waiter was removed from its lock's queue.
-    removed_at: Option<u64>,
 }
 
 impl QueueChecker {
@@ -57,8 +46,15 @@ impl QueueChecker {
     pub fn on_enqueued(&mut self, name: &Bytes, waiter: u64, session: &str) -> CheckResult {
         let queue = self.waiters.entry(name.clone()).or_default();
         let last = queue.last_key_value().map(|(waiter, _)| *waiter);
-        let (session, is_holder) = (session.to_owned(), false);
-        queue.insert(waiter, TrackedWaiter { session, is_holder });
+        let earlier = queue
+            .values()
+            .find(|entry| !session.is_empty() && entry.session == session);
+        let entry = TrackedWaiter {
+            session: session.to_owned(),
+            waiting_since: earlier.map_or(waiter, |entry| entry.waiting_since),
+            is_holder: false,
+        };
+        queue.insert(waiter, entry);
         ensure(last.is_none_or(|last| last < waiter), || {
             format!("waiter {waiter} joined queue {name:?} ahead of waiter {last:?}")
         })
@@ -104,25 +100,24 @@ impl QueueChecker {
         })
     }
 
-    /// Records that the log entry at `index` granted a key's lock to a waiter.
+    /// Records that a key's lock was granted to a waiter.
     ///
     /// # Errors
     ///
-    /// Returns a violation if the waiter is not first in the queue, unless the same entry just granted the
-    /// lock to the same session.
-    pub fn on_lock_granted(&mut self, name: &Bytes, waiter: u64, index: u64) -> CheckResult {
+    /// Returns a violation unless the waiter's session has waited longest.
+    pub fn on_lock_granted(&mut self, name: &Bytes, waiter: u64) -> CheckResult {
         let queue = self.waiters.entry(name.clone()).or_default();
-        let first = queue.first_key_value().map(|(first, _)| *first);
-        let Some(session) = queue.get(&waiter).map(|entry| entry.session.clone()) else {
+        let first = queue.values().map(|entry| entry.waiting_since).min();
+        let Some(since) = queue.get(&waiter).map(|entry| entry.waiting_since) else {
             return Err(InvariantViolation(format!(
                 "lock {name:?} was granted to waiter {waiter}, which is not in its queue"
             )));
         };
-        let now = (index, session);
-        let is_same = self.last_grant.get(name) == Some(&now);
-        self.last_grant.insert(name.clone(), now);
-        ensure(first == Some(waiter) || is_same, || {
-            format!("lock {name:?} was granted to waiter {waiter} ahead of waiter {first:?}")
+        ensure(first == Some(since), || {
+            format!(
+                "lock {name:?} was granted to a session that has waited since index {since}, ahead of one \
+                 that has waited since {first:?}"
+            )
         })
     }
 
@@ -139,41 +134,22 @@ impl QueueChecker {
     }
 
     /// Records that a waiter was removed from its lock's queue.
-    ///
-    /// # Errors
-    ///
-    /// Returns a violation if the waiter's TTL has not elapsed and its client did not request a release.
-    pub fn on_waiter_removed(&mut self, waiter: u64, now: u64) -> CheckResult {
+    pub fn on_waiter_removed(&mut self, waiter: u64) {
         for queue in self.waiters.values_mut() {
             queue.remove(&waiter);
         }
-        let lease = self.leases.entry(waiter).or_default();
-        lease.removed_at.get_or_insert(now);
-        lease.check(waiter)
     }
 
-    /// Records that the server acknowledged a request, sent at `sent`, to renew a fair lock (etcd-style FIFO
-    /// lock) for `ttl_ms`.
-    ///
-    /// # Errors
-    ///
-    /// Returns a violation if the waiter has already been removed too early.
-    pub fn on_lease_renewed(&mut self, waiter: u64, ttl_ms: u64, sent: u64) -> CheckResult {
-        let lease = self.leases.entry(waiter).or_default();
-        lease.valid_until = lease.valid_until.max(sent + min_true_duration(ttl_ms));
-        lease.check(waiter)
-    }
-
-    /// Records that the client has stopped renewing its lock and no longer assumes that it holds it, so the
-    /// waiter may be removed at any time.
-    pub fn on_lease_abandoned(&mut self, waiter: u64) {
-        self.leases.entry(waiter).or_default().valid_until = 0;
-    }
-
-    /// Records that the client requested to release its fair lock (etcd-style FIFO lock), so the waiter may
-    /// be removed before its TTL elapses.
-    pub fn on_release_requested(&mut self, waiter: u64) {
-        self.leases.entry(waiter).or_default().release_requested = true;
+    /// Replaces the tracked queues and key TTLs with those of `state`, which a snapshot restore has produced.
+    pub(crate) fn on_restore(&mut self, state: &State) -> CheckResult {
+        self.leases.on_restore(state.meta().restored_index);
+        self.waiters.clear();
+        for entry in state.fair_lock_entries() {
+            self.on_enqueued(&entry.name, entry.index, "")?;
+        }
+        // An expiry that was proposed before the restore may apply to a restored key at any time.
+        self.ttls = state.kv_ttls().map(|row| (row.key.clone(), (0, 0))).collect();
+        Ok(())
     }
 
     /// Records that a key was written with a TTL.
@@ -192,20 +168,6 @@ impl QueueChecker {
         ensure(!early, || {
             format!("key {key:?} expired early at {now} ms; its TTL as (set at, duration) is {set:?}")
         })
-    }
-}
-
-impl TrackedLease {
-    fn check(&self, waiter: u64) -> CheckResult {
-        match self.removed_at {
-            Some(removed_at) if !self.release_requested && removed_at < self.valid_until => {
-                Err(InvariantViolation(format!(
-                    "waiter {waiter} was removed at {removed_at} ms, but its lease is valid until {} ms",
-                    self.valid_until
-                )))
-            }
-            _ => Ok(()),
-        }
     }
 }
 
@@ -250,7 +212,7 @@ mod tests {
         queues.on_fair_lock_granted(&name(), 5).unwrap();
 
         assert!(queues.on_fair_lock_granted(&name(), 6).is_err());
-        queues.on_waiter_removed(5, 0).unwrap();
+        queues.on_waiter_removed(5);
         assert_eq!(queues.on_fair_lock_granted(&name(), 6), Ok(()));
     }
 
@@ -258,19 +220,19 @@ mod tests {
     fn lock_queue_served_out_of_order_is_detected() {
         let waiters = [(5, "a"), (6, "b"), (7, "a"), (8, "c")];
 
-        assert!(queue_with(&waiters).on_lock_granted(&name(), 6, 20).is_err());
+        assert!(queue_with(&waiters).on_lock_granted(&name(), 6).is_err());
         let mut queues = queue_with(&waiters);
-        assert_eq!(queues.on_lock_granted(&name(), 5, 20), Ok(()));
-        assert_eq!(queues.on_waiter_removed(5, 0), Ok(()));
+        assert_eq!(queues.on_lock_granted(&name(), 5), Ok(()));
+        queues.on_waiter_removed(5);
         assert_eq!(
-            queues.on_lock_granted(&name(), 7, 20),
+            queues.on_lock_granted(&name(), 7),
             Ok(()),
             "waiters of the same session may be granted together"
         );
-        queues.on_waiter_removed(7, 0).unwrap();
-        assert!(queues.on_lock_granted(&name(), 8, 21).is_err());
+        queues.on_waiter_removed(7);
+        assert!(queues.on_lock_granted(&name(), 8).is_err());
         assert!(
-            queues.on_lock_granted(&name(), 5, 22).is_err(),
+            queues.on_lock_granted(&name(), 5).is_err(),
             "a waiter that has left cannot be granted the lock"
         );
     }
@@ -280,32 +242,19 @@ mod tests {
         let mut queues = queue_with(&[(5, "a")]);
         assert!(queues.check_queue_empty(&name()).is_err());
 
-        queues.on_waiter_removed(5, 0).unwrap();
+        queues.on_waiter_removed(5);
 
         assert_eq!(queues.check_queue_empty(&name()), Ok(()));
     }
 
     #[test]
-    fn early_lease_expiry_is_detected_even_if_renewal_is_acknowledged_later() {
-        let remove_at = |removed_at| {
-            let mut queues = queue_with(&[(5, "")]);
-            queues.on_lease_renewed(5, 1050, 100).unwrap();
-            queues.on_waiter_removed(5, removed_at)
-        };
-        assert!(remove_at(1099).is_err());
-        assert_eq!(remove_at(1100), Ok(()));
-        let mut late = queue_with(&[(5, "")]);
-        late.on_waiter_removed(5, 500).unwrap();
-        assert!(late.on_lease_renewed(5, 1050, 100).is_err());
+    fn lost_position_of_a_retrying_session_is_detected() {
+        let mut queues = queue_with(&[(5, "a"), (6, "b"), (7, "a")]);
 
-        let mut shortened = queue_with(&[(5, "")]);
-        shortened.on_lease_renewed(5, 1050, 100).unwrap();
-        shortened.on_lease_abandoned(5);
-        assert_eq!(shortened.on_waiter_removed(5, 200), Ok(()));
-        let mut released = queue_with(&[(5, "")]);
-        released.on_lease_renewed(5, 1050, 100).unwrap();
-        released.on_release_requested(5);
-        assert_eq!(released.on_waiter_removed(5, 200), Ok(()));
+        queues.on_waiter_removed(5);
+
+        assert!(queues.on_lock_granted(&name(), 6).is_err());
+        assert_eq!(queues.on_lock_granted(&name(), 7), Ok(()));
     }
 
     #[test]

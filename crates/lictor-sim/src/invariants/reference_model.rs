@@ -8,9 +8,11 @@ use bytes::Bytes;
 use lictor_proto::v1::{AclDelete, KvLockEnqueue, acl_delete};
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
-use lictor_state::{Effect, Effects, State, snapshot};
+use lictor_state::{Effect, Effects, Outcome, QueueOutcome, State, snapshot};
 
-use super::{AclChecker, CheckResult, DurabilityChecker, InvariantViolation, RenewalChecker, ensure};
+use super::{
+    AclChecker, CheckResult, DurabilityChecker, InvariantViolation, LockChecker, RenewalChecker, ensure,
+};
 use crate::server::SimContext;
 
 /// Interval, in Raft log indexes, at which the servers' states are compared with the reference state.
@@ -27,6 +29,8 @@ pub struct ReferenceModel {
     pub(crate) acl: AclChecker,
     pub(crate) renewals: RenewalChecker,
     pub(crate) durability: DurabilityChecker,
+    /// The snapshot that this run has saved and may restore.
+    pub(crate) saved_snapshot: Option<State>,
 }
 
 impl Default for ReferenceModel {
@@ -39,6 +43,7 @@ impl Default for ReferenceModel {
             acl: AclChecker::default(),
             renewals: RenewalChecker::default(),
             durability: DurabilityChecker::default(),
+            saved_snapshot: None,
         }
     }
 }
@@ -89,6 +94,9 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
         let command = Command::from_entry_bytes(entry.data.clone()).ok().flatten();
         let command =
             command.ok_or_else(|| InvariantViolation(format!("log entry {index} is not a valid command")))?;
+        if matches!(command, Command::Restore(_)) {
+            return apply_restore(entry, context);
+        }
         let is_free = |state: &State, key: &[u8]| state.kv_get(key).is_none_or(|row| row.session().is_none());
         let was_free = match &command {
             Command::KvLock(lock) | Command::KvLockEnqueue(KvLockEnqueue { lock: Some(lock), .. }) => {
@@ -101,11 +109,11 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
             context.stats.tokens_reaped += u64::from(matches!(row, Some(acl_delete::Row::Token(_))));
         }
         expires_keys = matches!(command, Command::KvExpire(_));
-        if matches!(command, Command::Restore(_)) {
-            model.renewals.on_restore();
-        }
         model.acl.on_command(&command, context.now * 1000)?;
-        model.state.apply(index, term, &command, &mut effects);
+        let outcome = model.state.apply(index, term, &command, &mut effects);
+        context.stats.lock_retries += u64::from(is_lock_retry(&command, &outcome, &model.state));
+        let leases = &mut context.queues.leases;
+        leases.on_command(&command, &outcome, &effects.events, context.now / 1000)?;
         acquired = was_free.filter(|key| !is_free(&model.state, key));
     }
     if index.0.is_multiple_of(COMPARE_EVERY) {
@@ -116,7 +124,34 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
     }
     context.stats.entries += 1;
     check_lock_effects(&effects.events, acquired.as_ref(), context)?;
-    check_queue_effects(index.0, &effects, expires_keys, context)
+    check_queue_effects(&effects, expires_keys, context)
+}
+
+/// Replaces the reference state with the saved snapshot. A restore removes and revives sessions and locks
+/// without notifying their clients, so the checkers forget the promises that were made before it.
+fn apply_restore(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
+    let model = &mut *context.model;
+    let snapshot = model.saved_snapshot.clone().unwrap_or_default();
+    model.state = model.state.restored(snapshot, entry.index, entry.term);
+    model.renewals.on_restore();
+    context.stats.entries += 1;
+    context.stats.snapshot_restores += 1;
+    *context.locks = LockChecker::default();
+    context.queues.on_restore(&model.state)
+}
+
+/// Returns whether the last applied command made a request wait at the position of an earlier request.
+fn is_lock_retry(command: &Command, outcome: &Outcome, state: &State) -> bool {
+    let Outcome::Queue(QueueOutcome::Waiting { index }) = *outcome else {
+        return false;
+    };
+    let position = match command {
+        Command::KvLockEnqueue(KvLockEnqueue { lock: Some(lock), .. }) => state
+            .lock_waiter(&lock.key, index)
+            .map_or(index, |row| row.position),
+        _ => index,
+    };
+    position < state.consul_index(state.applied().0).0
 }
 
 /// Passes the effects of a Raft log entry on sessions and locks to the invariant checkers.
@@ -147,12 +182,7 @@ fn check_lock_effects(
 
 /// Passes the effects of a Raft log entry on fair locks (etcd-style FIFO locks with a TTL), KV lock queues
 /// and key TTLs to the queue checker.
-fn check_queue_effects(
-    index: u64,
-    effects: &Effects,
-    expires_keys: bool,
-    context: &mut SimContext<'_>,
-) -> CheckResult {
+fn check_queue_effects(effects: &Effects, expires_keys: bool, context: &mut SimContext<'_>) -> CheckResult {
     let now = context.now / 1000;
     let state = &context.model.state;
     for effect in &effects.events {
@@ -182,9 +212,9 @@ fn check_queue_effects(
                 }
                 context.stats.queued_lock_grants += 1;
                 context.locks.check_lock_delay(&key, now)?;
-                context.queues.on_lock_granted(&key, waiter, index)?;
+                context.queues.on_lock_granted(&key, waiter)?;
             }
-            Effect::QueueEntryRemoved { index } => context.queues.on_waiter_removed(*index, now)?,
+            Effect::QueueEntryRemoved { index } => context.queues.on_waiter_removed(*index),
             Effect::KvTtlSet { key, ttl_ms, .. } => context.queues.on_ttl_set(key, *ttl_ms, now),
             Effect::KvTtlRemoved { key, .. } if expires_keys => {
                 context.stats.keys_expired += 1;

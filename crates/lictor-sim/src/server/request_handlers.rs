@@ -90,6 +90,11 @@ async fn write(node: &Node, command: Command) -> Reply {
         Command::KvLockEnqueue(enter) => {
             wait_for_lock(node, LockRequest::Key(enter.lock.unwrap_or_default())).await
         }
+        // Request the fencing token, as `?explain` does.
+        Command::KvLock(_) => match node.propose_explained(command).await {
+            Ok(outcome) => done(outcome),
+            Err(error) => error_reply(&error),
+        },
         command => match node.propose(command).await {
             Ok(outcome) => done(outcome),
             Err(ProposeError::LockDelay(_)) => done(Outcome::Bool(false)),

@@ -36,6 +36,7 @@ impl World {
         let id = self.pick();
         self.restore(id)?;
         self.corrupt_storage(id)?;
+        self.toggle_long_delays();
         match self.random.below(100) {
             0..12 => self.isolate(id),
             12..24 => self.partition_one_way(),
