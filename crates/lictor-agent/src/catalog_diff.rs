@@ -129,7 +129,8 @@ impl DesiredState {
                 (None, _) => commands.push(deregister(node, "", id)),
                 (Some((check, deferred)), existing) => {
                     let service = self.services.get(&check.service_id).and_then(Option::as_deref);
-                    let overridden = service.is_some_and(|service| service.enable_tag_override);
+                    let overridden = service.is_some_and(|service| service.enable_tag_override)
+                        && !self.changed_services.contains(&check.service_id);
                     let differs =
                         |existing: &Arc<CheckRow>| check_differs(check, existing, *deferred, overridden);
                     if has_changed || existing.is_none_or(differs) {

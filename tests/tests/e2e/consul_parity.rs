@@ -274,9 +274,11 @@ fn agent_registration_replaces_overridable_tags() -> Result<()> {
     let server = Server::start()?;
 
     for tag in ["a", "b"] {
-        let service = json!({"Name": "web", "Tags": [tag], "EnableTagOverride": true});
+        let service =
+            json!({"Name": "web", "Tags": [tag], "EnableTagOverride": true, "Check": {"TTL": "1h"}});
         put(&server, "agent/service/register", &service)?;
         assert_eq!(get(&server, "catalog/services")?["web"], json!([tag]));
+        assert_eq!(get(&server, "health/checks/web")?[0]["ServiceTags"], json!([tag]));
     }
     Ok(())
 }
