@@ -681,9 +681,12 @@ impl SimServer {
             InvariantViolation(format!("failed to write the Raft log during a crash: {error}"))
         })?;
         for log_event in process.log_events.lock().drain(..) {
-            if let LogEvent::Entry(entry) = log_event {
-                self.entries.split_off(&entry.index);
-                self.entries.insert(entry.index, entry);
+            match log_event {
+                LogEvent::Reset => self.entries.clear(),
+                LogEvent::Entry(entry) => {
+                    self.entries.split_off(&entry.index);
+                    self.entries.insert(entry.index, entry);
+                }
             }
         }
         if power_loss {
