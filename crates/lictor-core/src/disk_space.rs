@@ -15,7 +15,7 @@ use lictor_raft::{DiskBudget, DiskStatus};
 const BASE_RESERVE_MAX_BYTES: u64 = 256 << 20;
 /// The most that one compaction of the checkpoint writes before it deletes its inputs.
 const REWRITE_MAX_BYTES: u64 = 512 << 20;
-const BALLAST_MAX_BYTES: u64 = 16 << 20;
+const BALLAST_MAX_BYTES: u64 = 32 << 20;
 /// Space that is never used for entries, so that votes can be persisted and files can be compacted.
 const FLOOR_MAX_BYTES: u64 = 2 << 20;
 /// Below this much spare space, the garbage that the Raft log's store normally tolerates is reclaimed early.
@@ -94,11 +94,11 @@ impl DiskUsage {
     /// Returns the size that the ballast file should have. The file is released as late as possible, because a
     /// program that is still filling the disk would take its space too.
     pub fn wanted_ballast_bytes(&self, status: DiskStatus) -> u64 {
-        let full_size = BALLAST_MAX_BYTES.min(self.base_reserve_bytes() / 2);
+        let full_size = BALLAST_MAX_BYTES.min(self.base_reserve_bytes());
         match status {
-            DiskStatus::Ok => full_size,
-            DiskStatus::NearlyFull | DiskStatus::Full if self.free_bytes < full_size => 0,
-            DiskStatus::NearlyFull | DiskStatus::Full => self.ballast_bytes,
+            _ if self.free_bytes < full_size / 2 => 0,
+            DiskStatus::Ok if self.available_bytes() >= 2 * full_size => full_size,
+            _ => self.ballast_bytes,
         }
     }
 
@@ -183,7 +183,7 @@ mod tests {
             (status, usage.wanted_ballast_bytes(status) / MIB)
         };
 
-        assert_eq!(wanted_mib(100), (DiskStatus::Ok, 16));
+        assert_eq!(wanted_mib(100), (DiskStatus::Ok, 32));
         assert_eq!(wanted_mib(20), (DiskStatus::NearlyFull, 16));
         assert_eq!(wanted_mib(0), (DiskStatus::NearlyFull, 0));
     }

@@ -367,7 +367,10 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         }
         // Reclaiming writes files first, and another program may have filled the disk since the last measurement.
         self.measure();
-        if self.usage.workspace_bytes() == 0 {
+        // RocksDB flushes the entries that are not compacted yet, after it has preallocated a WAL file of 9 MiB.
+        let live = self.unflushed.bytes as u64;
+        let needed = if live < 1 << 20 { live } else { live + (10 << 20) };
+        if self.usage.workspace_bytes() <= needed {
             return;
         }
         self.replica.disk.has_log_garbage.store(false, Ordering::Relaxed);

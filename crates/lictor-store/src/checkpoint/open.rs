@@ -15,7 +15,7 @@ use crate::version_check::VERSION;
 use crate::{MANIFEST_PREALLOCATION_BYTES, StoreError};
 
 /// The total size of the memtables. The node normally flushes before this limit, so RocksDB rarely flushes on
-/// its own. After the disk has been full, RocksDB resumes only once this much space is free.
+/// its own. After the disk has been full, RocksDB resumes only once half this much space is free.
 pub(super) const MEMTABLES_BYTES: usize = 32 << 20;
 /// The size of RocksDB's block cache. It is small because it only holds index blocks during startup; the
 /// checkpoint is not read afterwards.
@@ -123,7 +123,7 @@ fn options(memtables_bytes: usize) -> Options {
     options.set_paranoid_checks(true);
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
-    options.set_write_buffer_size(memtables_bytes);
+    options.set_write_buffer_size(memtables_bytes / 2);
     options.set_db_write_buffer_size(memtables_bytes);
     options.set_target_file_size_base(FILE_BYTES);
     options.set_skip_stats_update_on_db_open(true);
