@@ -6,7 +6,8 @@
 //! ```text
 //! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, with simulated threads and a simulated disk
 //!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way)
-//!                    ├─ faults: power loss, kills, pauses, slow disks, stalled apply, clock drift, lost machines
+//!                    ├─ faults: power loss, kills, pauses, slow disks, stalled apply, clock drift, lost machines,
+//!                    │          full disks, truncated and corrupt files, long delays, snapshot restores
 //!                    ├─ clients: registers, counters, transfers, locks, fair locks, key TTLs, blocking queries
 //!                    └─ checkers: after every step, and over all histories at the end
 //! ```
@@ -15,6 +16,7 @@
 //! and RocksDB, and the clock is tokio's paused clock. These invariants are checked after each step:
 //!
 //! * Each term has at most one leader, logs match, and no lease overlaps with a later leader.
+//! * No acknowledged write is lost.
 //! * States are equal at equal indexes, and indexes never decrease.
 //! * A lock has at most one live holder and is not acquired during its lock-delay.
 //! * Lock queues are served in log order and cannot be bypassed, and a retry keeps its position.
