@@ -378,19 +378,24 @@ impl LocalState {
         }
         self.sync
             .add_check(&id, existing.is_none_or(|existing| existing.row != check.row));
-        let service_id = check.row.service_id.clone();
-        if let Some(old) = self.checks.insert(id.clone(), check)
-            && old.row.service_id != service_id
-            && let Some(service) = self.services.get_mut(&old.row.service_id)
-        {
-            service.checks.remove(&id);
-        }
-        if let Some(service) = self.services.get_mut(&service_id) {
-            service.checks.insert(id.clone());
-        }
+        self.insert_check(&id, check);
         self.on_status_change(&id, now);
         self.drop_stale_timers();
         Ok(())
+    }
+
+    /// Stores a check and links it to its service. A replaced check is unlinked from its previous service.
+    fn insert_check(&mut self, id: &str, check: LocalCheck) {
+        let service_id = check.row.service_id.clone();
+        if let Some(old) = self.checks.insert(id.to_owned(), check)
+            && old.row.service_id != service_id
+            && let Some(service) = self.services.get_mut(&old.row.service_id)
+        {
+            service.checks.remove(id);
+        }
+        if let Some(service) = self.services.get_mut(&service_id) {
+            service.checks.insert(id.to_owned());
+        }
     }
 
     /// Removes a service and its checks. Returns the IDs of the removed checks.

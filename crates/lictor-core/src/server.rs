@@ -473,25 +473,8 @@ impl<R: LogReader> Server<R> {
         due.extend((needs_cleanup && is_verified).then_some(Command::Cleanup(Cleanup {})));
         let next = next.map(|next| Duration::from_millis(next.0));
         let is_due = needs_cleanup || next.is_some_and(|next| next <= self.now);
-        // Do not spin on a deadline that has already passed: work that is blocked on ReadIndex or on the
-        // apply stage resumes when their events arrive.
-        let later = |at: Duration| {
-            if at <= self.now {
-                self.now + RETRY_DELAY
-            } else {
-                at
-            }
-        };
-        let next = if is_verified && has_capacity {
-            next
-        } else {
-            next.map(later)
-        };
-        leader_state.next_deadline = next
-            .into_iter()
-            .chain(leader_state.next_autopilot_run.map(|(at, _)| later(at)))
-            .chain(self.acl.next_deadline().map(later))
-            .min();
+        self.schedule_leader_tasks(next, is_verified && has_capacity);
+        let leader_state = &mut self.leader_state;
         if !is_verified
             && leader_state.verify_request.is_none()
             && (is_autopilot_due || is_due && has_capacity)
@@ -509,6 +492,26 @@ impl<R: LogReader> Server<R> {
                 .cleanup_batches
                 .push_back((self.raft.status().last, rows));
         }
+    }
+
+    /// Sets the time at which the leader's background work runs again. `next` is the earliest expiry.
+    fn schedule_leader_tasks(&mut self, next: Option<Duration>, can_propose: bool) {
+        // Do not spin on a deadline that has already passed: work that is blocked on ReadIndex or on the
+        // apply stage resumes when their events arrive.
+        let later = |at: Duration| {
+            if at <= self.now {
+                self.now + RETRY_DELAY
+            } else {
+                at
+            }
+        };
+        let next = if can_propose { next } else { next.map(later) };
+        let leader_state = &mut self.leader_state;
+        leader_state.next_deadline = next
+            .into_iter()
+            .chain(leader_state.next_autopilot_run.map(|(at, _)| later(at)))
+            .chain(self.acl.next_deadline().map(later))
+            .min();
     }
 
     /// Proposes the command that an ACL check found to be due, if it can succeed.

@@ -33,6 +33,7 @@ use crate::pipeline::log::{LogWork, LogWorker};
 use crate::pipeline::raft::RaftThread;
 use crate::pipeline::stage::Stage;
 use crate::pipeline::standby_raft_thread::Standby;
+use crate::published_state::Replica;
 use crate::subsystem_wiring::Subsystems;
 
 /// The state from which a node starts.
@@ -118,12 +119,7 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
             members: membership.members().clone(),
         };
         let (tick, replica) = (Duration::from_millis(raft.tick_ms), &subsystems.replica);
-        raft.acked_positions = read_watermark.acknowledged();
-        raft.log_watermark = read_watermark.synced();
-        if let Some(was_applied) = read_watermark.at_startup() {
-            replica.raft_status.allow_stale_reads_from(was_applied.index);
-            raft.known_applied = was_applied;
-        }
+        restore_read_watermark(&read_watermark, &mut raft, replica);
         let (mut core, writer) = lictor_raft::open(log, raft, &mark)?;
         // Persist a loss of entries before the log is written, because a later term in the log would hide it.
         read_watermark.update_acknowledged(core.acked_positions(), replica.me);
@@ -211,6 +207,16 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
             spawn("raft", raft)?,
             spawn("raft", standby)?,
         ])
+    }
+}
+
+/// Passes the log positions that were recorded before the restart to Raft and to the check for stale reads.
+fn restore_read_watermark(read_watermark: &ReadWatermark, raft: &mut lictor_raft::Config, replica: &Replica) {
+    raft.acked_positions = read_watermark.acknowledged();
+    raft.log_watermark = read_watermark.synced();
+    if let Some(was_applied) = read_watermark.at_startup() {
+        replica.raft_status.allow_stale_reads_from(was_applied.index);
+        raft.known_applied = was_applied;
     }
 }
 

@@ -228,26 +228,32 @@ impl World {
             verbose,
             random,
         };
-        for id in 1..=size {
-            let at = world.random.below(200_000);
-            world.schedule(at, Event::Start(id));
-        }
-        for client in 0..world.clients.len() {
-            let at = SECOND / 2 + world.random.below(SECOND);
-            world.schedule(at, Event::Client(client));
-        }
-        world.choose_disks();
-        if has_restore {
-            let at = SECOND + world.random.below(3 * SECOND);
-            world.schedule(at, Event::SnapshotRestore);
-        }
-        world.schedule(2 * SECOND, Event::Fault);
-        let first_stall = 2 * SECOND + world.random.below(6 * SECOND);
-        world.schedule(first_stall, Event::Stall);
-        world.schedule(SECOND, Event::Lifetimes);
-        world.schedule(SECOND, Event::Operate);
-        world.schedule(world.heals_at, Event::Heal);
+        world.schedule_initial_events(size, has_restore);
         world
+    }
+
+    /// Chooses the disks and schedules the first event of each of the `size` servers, each client and each
+    /// periodic activity.
+    fn schedule_initial_events(&mut self, size: u64, has_restore: bool) {
+        for id in 1..=size {
+            let at = self.random.below(200_000);
+            self.schedule(at, Event::Start(id));
+        }
+        for client in 0..self.clients.len() {
+            let at = SECOND / 2 + self.random.below(SECOND);
+            self.schedule(at, Event::Client(client));
+        }
+        self.choose_disks();
+        if has_restore {
+            let at = SECOND + self.random.below(3 * SECOND);
+            self.schedule(at, Event::SnapshotRestore);
+        }
+        self.schedule(2 * SECOND, Event::Fault);
+        let first_stall = 2 * SECOND + self.random.below(6 * SECOND);
+        self.schedule(first_stall, Event::Stall);
+        self.schedule(SECOND, Event::Lifetimes);
+        self.schedule(SECOND, Event::Operate);
+        self.schedule(self.heals_at, Event::Heal);
     }
 
     /// Processes events until the run ends, then runs the final checks. Returns the number of keys whose

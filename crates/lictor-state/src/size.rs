@@ -3,6 +3,7 @@
 
 use std::iter::Sum;
 
+use bytes::Bytes;
 use lictor_proto::Command;
 use lictor_proto::v1::{self, CatalogVerb, KvVerb, acl_set, txn_op};
 
@@ -106,7 +107,7 @@ impl State {
             Command::FairLockAcquire(acquire) => {
                 let (locks, name) = (&self.fair_locks, &acquire.name);
                 Growth {
-                    bytes: row_size_bytes(name.len() + acquire.value.as_ref().map_or(0, |value| value.len())),
+                    bytes: row_size_bytes(name.len() + acquire.value.as_ref().map_or(0, Bytes::len)),
                     is_new_data: locks.holder(name).is_none() && locks.idle.get(name).is_none(),
                 }
             }

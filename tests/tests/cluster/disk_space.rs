@@ -83,7 +83,7 @@ fn with_small_disks(
     Cluster::new(count, count)?.with_hcl(&hcl).run_test(|cluster| {
         for (number, disk) in disks.iter().enumerate() {
             cluster.launch_with(number, |options| {
-                options.data_dir = Some(disk.0.path().join("data"))
+                options.data_dir = Some(disk.0.path().join("data"));
             })?;
         }
         cluster.start()?;

@@ -51,6 +51,19 @@ fn as_root(target: &str) -> String {
     format!("{target}{separator}token=root")
 }
 
+/// Checks the row counts that `snapshot inspect` reports for a fixture.
+fn check_inspect_report(server: &Server, snapshot: &[u8]) -> Result<()> {
+    let inspected = server.temp_dir().join("fixture.snap");
+    fs::write(&inspected, snapshot)?;
+    let output = run_binary(&["snapshot", "inspect", &inspected.display().to_string()])?;
+    let report = String::from_utf8(output.stdout)?;
+    for row_count in [["KVTTL", "2"], ["LockWait", "1"], ["Tombstone", "2"]] {
+        let is_listed = |line: &str| line.split_whitespace().take(2).eq(row_count);
+        ensure!(report.lines().any(is_listed), "{report}");
+    }
+    Ok(())
+}
+
 /// Restores a fixture, compares the responses with the recorded ones, and checks that the locks, queues and
 /// timers in it work.
 fn restore_and_check(server: &Server, (snapshot, responses): (&[u8], &str)) -> Result<()> {
@@ -114,14 +127,7 @@ fn restore_and_check(server: &Server, (snapshot, responses): (&[u8], &str)) -> R
         [200, 404]
     );
 
-    let inspected = server.temp_dir().join("fixture.snap");
-    fs::write(&inspected, snapshot)?;
-    let output = run_binary(&["snapshot", "inspect", &inspected.display().to_string()])?;
-    let report = String::from_utf8(output.stdout)?;
-    for row_count in [["KVTTL", "2"], ["LockWait", "1"], ["Tombstone", "2"]] {
-        let is_listed = |line: &str| line.split_whitespace().take(2).eq(row_count);
-        ensure!(report.lines().any(is_listed), "{report}");
-    }
+    check_inspect_report(server, snapshot)?;
     wait_until("the key with a TTL of 3 s to expire", TIMEOUT, || {
         Ok((get("/v1/kv/short-ttl")?.status == 404).then_some(()))
     })?;

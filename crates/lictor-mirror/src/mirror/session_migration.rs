@@ -80,7 +80,7 @@ impl Mirror {
             match self.send_adopt_request(json!({"Locks": batch})).await {
                 // The target rejects a batch whose keys have too much data in total, so retry it in halves.
                 Err(StepError::Permanent(_)) if batch.len() > 1 => {
-                    batches.extend(batch.chunks(batch.len().div_ceil(2)))
+                    batches.extend(batch.chunks(batch.len().div_ceil(2)));
                 }
                 result => result?,
             }

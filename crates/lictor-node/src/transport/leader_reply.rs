@@ -27,6 +27,10 @@ pub(crate) fn decode<R: Message + Default>(response: Bytes) -> Result<R, Propose
 }
 
 /// Returns the response message or the refusal in an envelope.
+#[expect(
+    clippy::result_large_err,
+    reason = "the refusal is moved out of an envelope of the same size"
+)]
 pub(crate) fn open<R: Message + Default>(reply: LeaderReply) -> Result<R, Refusal> {
     let malformed = || {
         new_refusal(

@@ -150,8 +150,8 @@ impl ReversionTracker {
             );
         }
         Self {
-            has_diverged,
             acked_positions,
+            has_diverged,
             ..Self::default()
         }
     }

@@ -91,7 +91,7 @@ impl Contender {
         match (step, outcome, reply) {
             (Step::Register, Some(_), _) => self.is_registered = true,
             (Step::Create(id), Some(Outcome::Bool(true)), _) => {
-                (self.session, self.renewed_at) = (Some(id), sent)
+                (self.session, self.renewed_at) = (Some(id), sent);
             }
             (Step::Renew, _, Reply::Renewed(true)) => self.renewed_at = sent,
             (Step::Acquire(id), Some(Outcome::Explained(details)), _) if details.done => {
