@@ -110,12 +110,19 @@ impl DiskUsage {
             DiskStatus::NearlyFull | DiskStatus::Full => 0,
         };
         let useful = self.state_bytes.max(TRAILING_MIN_BYTES);
+        // Even a nearly full leader retains some entries, or a follower that misses one would need a snapshot,
+        // and then another for the entries written meanwhile.
+        let lagging_min =
+            TRAILING_MIN_BYTES.min(self.available_bytes().saturating_sub(self.floor_bytes()) / 8);
         DiskBudget {
             status,
             // Each entry is written twice: to the log and to the checkpoint.
             append_bytes: self.available_bytes().saturating_sub(self.floor_bytes()) / 2,
             trailing_bytes: useful.min(affordable / 2),
-            lagging_bytes: useful.saturating_mul(LAGGING_FACTOR).min(affordable),
+            lagging_bytes: useful
+                .saturating_mul(LAGGING_FACTOR)
+                .min(affordable)
+                .max(lagging_min),
         }
     }
 
@@ -158,7 +165,7 @@ mod tests {
         assert_eq!(retained_mib(usage(100_000, 90_000, 0)), (8, 32));
         assert_eq!(retained_mib(usage(100_000, 90_000, 500)), (500, 2000));
         assert_eq!(retained_mib(usage(100_000, 1156, 500)), (100, 200));
-        assert_eq!(retained_mib(usage(100_000, 700, 500)), (0, 0));
+        assert_eq!(retained_mib(usage(100_000, 700, 500)), (0, 8));
     }
 
     #[test]

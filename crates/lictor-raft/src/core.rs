@@ -23,8 +23,9 @@
 //!   `follower_read_waits_for_first_commit_of_new_leader`.
 //! * ReadIndex requests with equal contexts are treated as one. Contexts therefore include the Raft ID and
 //!   incarnation: `read_ids_do_not_collide_across_followers_and_restarts`.
-//! * A follower's next index can fall below its matched index (raft-rs #555). Replication recovers without a
-//!   workaround: `stale_rejection_while_probing_does_not_stop_replication`.
+//! * A follower's next index can fall below its matched index (raft-rs #555). Replication recovers by itself
+//!   (`stale_rejection_while_probing_does_not_stop_replication`), unless the leader then sends a snapshot:
+//!   `replication_resumes_after_a_snapshot_that_the_follower_does_not_need`.
 //! * Campaigning loads all unapplied entries (raft-rs #530). A member with a large backlog does not campaign:
 //!   `follower_with_apply_backlog_votes_but_does_not_campaign`.
 //! * A new leader may never leave joint consensus. The core calls [`Core::leave_joint`]:
@@ -416,11 +417,8 @@ impl<R: LogReader> Core<R> {
             }
             MessageType::MsgHeartbeatResponse => self.throttle_heartbeat_response(message.from),
             MessageType::MsgTimeoutNow => self.forms_quorum_alone() || !self.may_campaign(),
-            MessageType::MsgAppend => {
-                // The leader resends a dropped append, as if it had been lost.
-                let bytes = message.entries.iter().map(|entry| entry.data.len()).sum();
-                self.snapshots.is_installing() || !self.has_space_for(bytes)
-            }
+            // The leader resends a dropped append, as if it had been lost.
+            MessageType::MsgAppend => self.snapshots.is_installing() || !self.trim_to_budget(&mut message),
             _ => false,
         } || self.is_late_response(&message);
         if drop {
@@ -436,6 +434,10 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgAppend => {
                 self.step(message);
                 self.apply_commit_hint();
+            }
+            MessageType::MsgAppendResponse => {
+                self.step(message);
+                self.end_redundant_snapshot(from);
             }
             _ => self.step(message),
         }

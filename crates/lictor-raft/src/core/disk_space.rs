@@ -128,6 +128,24 @@ impl<R: LogReader> Core<R> {
         bytes == 0 || (pending + bytes) as u64 <= self.disk.append_bytes
     }
 
+    /// Removes the entries of `append` that exceed the budget, because the leader would otherwise resend the
+    /// same oversized batch forever. Returns `false` if not even the first entry fits.
+    pub(super) fn trim_to_budget(&self, append: &mut Message) -> bool {
+        if self.has_space_for(append.entries.iter().map(|entry| entry.data.len()).sum()) {
+            return true;
+        }
+        let (log, mut bytes) = (&self.raw.raft.raft_log, 0);
+        let fitting = append.entries.iter().take_while(|entry| {
+            if !log.match_term(entry.index, entry.term) {
+                bytes += entry.data.len();
+            }
+            self.has_space_for(bytes)
+        });
+        let count = fitting.count();
+        append.entries.truncate(count);
+        count > 0
+    }
+
     /// Encodes a heartbeat response, with this member's status as its attachment.
     pub(super) fn encode_heartbeat_response(&self, response: &Message) -> PeerMessage {
         PeerMessage::with_attachment(response, &[self.disk.status.code()])

@@ -63,7 +63,8 @@ impl<R: LogReader> Core<R> {
     }
 
     /// Returns the best target for a leadership transfer: among the recently active voters with the best
-    /// disk status, the one with the highest matched index.
+    /// disk status, the one with the highest matched index. A voter that needs a Raft snapshot does not qualify,
+    /// because the transfer would time out, and proposals are rejected until then.
     ///
     /// Returns `None` if there is no such voter, or if this member is not the leader.
     pub fn best_successor(&self) -> Option<RaftId> {
@@ -73,7 +74,9 @@ impl<R: LogReader> Core<R> {
         let members = self.members();
         let remains_voter = |id: RaftId| members.voters().any(|voter| voter == id);
         let peers = self.peers().into_iter();
-        let candidates = peers.filter(|peer| peer.recent_active && remains_voter(peer.id));
+        let candidates = peers.filter(|peer| {
+            peer.recent_active && remains_voter(peer.id) && !self.snapshots.is_outgoing_to(peer.id)
+        });
         candidates
             .max_by_key(|peer| (Reverse(peer.disk), peer.matched, peer.id))
             .map(|peer| peer.id)

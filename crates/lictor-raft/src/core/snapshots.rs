@@ -67,6 +67,11 @@ impl SnapshotTransfers {
         matches!(self.incoming, Some(IncomingSnapshot::ResettingLog { .. }))
     }
 
+    /// Returns whether a snapshot is being prepared for, or sent to, follower `id`.
+    pub(super) fn is_outgoing_to(&self, id: RaftId) -> bool {
+        self.outgoing.contains_key(&id.0)
+    }
+
     /// Returns the lowest index of any outgoing snapshot. The receiver needs all entries after that index.
     pub(super) fn lowest_outgoing_index(&self) -> Option<LogIndex> {
         let indexes = self.outgoing.values().filter_map(|outgoing| match outgoing {
@@ -150,6 +155,20 @@ impl<R: LogReader> Core<R> {
                 SnapshotStatus::Failure
             };
             self.raw.report_snapshot(to.0, status);
+        }
+    }
+
+    /// Resumes replication to a follower that already has the entries of its pending snapshot. raft-rs does so
+    /// only if the follower's response raises its matched index.
+    pub(super) fn end_redundant_snapshot(&mut self, follower: u64) {
+        let is_leader = self.is_leader();
+        let raft = &mut self.raw.raft;
+        if let Some(progress) = raft.mut_prs().get_mut(follower).filter(|_| is_leader)
+            && progress.state == ProgressState::Snapshot
+            && progress.matched >= progress.pending_snapshot
+        {
+            progress.become_probe();
+            raft.send_append(follower);
         }
     }
 

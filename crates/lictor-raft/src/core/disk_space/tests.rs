@@ -88,3 +88,68 @@ fn nearly_full_disk_compacts_the_entries_retained_for_a_follower() {
     let status = cluster.node(1).core.status();
     assert_eq!(status.first.0, status.applied.0 + 1);
 }
+
+#[test]
+fn follower_accepts_the_part_of_an_append_that_fits() {
+    let mut cluster = TestCluster::with_leader(3);
+    let budget = DiskBudget {
+        status: DiskStatus::NearlyFull,
+        append_bytes: 40,
+        ..DiskBudget::UNLIMITED
+    };
+    cluster.input(3, Input::DiskMeasured(budget));
+
+    cluster.propose(1, 0..30);
+    cluster.ticks(100);
+
+    assert_eq!(cluster.node(1).core.peers()[1].lag_entries, 0);
+}
+
+#[test]
+fn replication_resumes_after_a_snapshot_that_the_follower_does_not_need() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.propose(1, 0..30);
+    cluster.ticks(5);
+    cluster.flush(1);
+    measure(&mut cluster, 1, DiskStatus::NearlyFull);
+    // A stale rejection moves the follower's next index into the compacted part of the log.
+    cluster.input(1, Input::Unreachable(RaftId(2)));
+    let mut rejection = Message {
+        from: 2,
+        to: 1,
+        term: cluster.node(1).core.status().term.0,
+        index: cluster.node(1).core.peers()[0].matched.0,
+        reject: true,
+        reject_hint: 3,
+        log_term: 2,
+        ..Message::default()
+    };
+    rejection.set_msg_type(MessageType::MsgAppendResponse);
+    cluster.input(1, Input::Peer(PeerMessage::from_raft(&rejection)));
+    cluster.ticks(10);
+    assert!(!cluster.sent(MessageType::MsgSnapshot).is_empty());
+
+    cluster.propose(1, 30..31);
+    cluster.ticks(10);
+
+    assert_eq!(cluster.node(1).core.peers()[0].lag_entries, 0);
+}
+
+#[test]
+fn follower_that_needs_a_snapshot_is_not_preferred_for_its_disk() {
+    let mut cluster = TestCluster::with_leader(3);
+    cluster.isolated.insert(3);
+    cluster.propose(1, 0..30);
+    cluster.ticks(5);
+    cluster.flush(1);
+    measure(&mut cluster, 1, DiskStatus::NearlyFull);
+    measure(&mut cluster, 2, DiskStatus::NearlyFull);
+    cluster.node(1).stall_snapshots = true;
+
+    cluster.isolated.clear();
+
+    for _ in 0..20 {
+        cluster.ticks(1);
+        assert_ne!(cluster.node(1).core.best_successor(), Some(RaftId(3)));
+    }
+}
