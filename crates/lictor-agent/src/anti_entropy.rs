@@ -161,16 +161,23 @@ async fn sync_changes(shared: &Shared, with_self: bool) -> Result<(), ProposeErr
         (pending, desired)
     };
     let result: Result<(), ProposeError> = async {
-        if with_self {
-            sync_self(shared).await?;
-        }
+        // A rejected command, unlike an unavailable leader, must not hold back the rest of the batch.
+        let unless_unavailable = |result| match classify(&result) {
+            BatchResult::Unavailable => result.map(Ok),
+            BatchResult::Synced | BatchResult::Rejected => Ok(result),
+        };
+        let own = unless_unavailable(if with_self {
+            sync_self(shared).await
+        } else {
+            Ok(())
+        })?;
         // Read the catalog after the local services and checks. An older catalog view might lack a recently
         // committed row, which would then not be updated or deregistered.
         let self_entries = shared.self_entries();
         let commands = catalog_diff::interruptions(&pending, &self_entries.node, &shared.node.view());
-        propose_all(shared, commands).await?;
+        let interrupted = unless_unavailable(propose_all(shared, commands).await)?;
         let commands = desired.commands(&self_entries, &shared.node.view());
-        propose_all(shared, commands).await
+        propose_all(shared, commands).await.and(interrupted).and(own)
     }
     .await;
     let summary = classify(&result);

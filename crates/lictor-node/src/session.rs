@@ -133,14 +133,18 @@ impl Sessions {
     }
 
     /// Waits until this server has applied the release of all locks of a destroyed session. Returns `false` if
-    /// it applies no entry for [`RPC_HOLD_TIMEOUT`].
+    /// it applies no entry for [`RPC_HOLD_TIMEOUT`], or if the state is replaced, which may revive the session.
     pub(crate) async fn wait_for_lock_release(&self, id: SessionId) -> bool {
+        let replaced_at = self.replica.view().replaced_at();
         loop {
             let next = {
                 let view = self.replica.view();
                 // A lagging follower may not have applied the session's destruction yet.
                 if view.session(id).is_none() && !view.is_releasing_locks(id) {
                     return true;
+                }
+                if view.replaced_at() != replaced_at {
+                    return false;
                 }
                 LogIndex(view.applied().0.0 + 1)
             };

@@ -25,8 +25,6 @@ impl State {
             | Command::Adopt(_)
             | Command::Restore(_) => false,
             Command::Txn(txn) if txn.ops.iter().any(sets_key) => false,
-            // A release never creates its key, but must get the usual response if the key is missing.
-            Command::KvUnlock(_) => is_small,
             _ => is_small && !growth.is_new_data,
         }
     }

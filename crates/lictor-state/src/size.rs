@@ -9,7 +9,12 @@ use lictor_proto::v1::{self, CatalogVerb, KvVerb, acl_set, txn_op};
 
 use crate::State;
 use crate::indexed_table::{IndexedTable, Keyed};
+use crate::kv_and_catalog_tables::CRITICAL;
 use crate::row::row_size_bytes;
+
+/// The longest output with which the failure of an existing check counts as no growth. The failure must not be
+/// rejected, because it invalidates sessions. The limit covers the default `check_output_max_size`.
+const FAILURE_OUTPUT_MAX_BYTES: usize = 8192;
 
 /// The estimated effect of a command on [`State::size_bytes`]. Rows that the command removes are not
 /// subtracted, because the command may fail.
@@ -88,7 +93,7 @@ impl State {
                 self.key_growth(&set.key, &set.value)
             }
             Command::KvLock(lock) => self.lock_growth(&lock.key, &lock.value),
-            Command::KvUnlock(unlock) => self.key_growth(&unlock.key, &unlock.value),
+            Command::KvUnlock(unlock) => self.release_growth(&unlock.key, &unlock.value),
             Command::KvLockEnqueue(v1::KvLockEnqueue { lock: Some(lock), .. }) => Growth {
                 // A waiter has its own copy of the key and the value.
                 bytes: row_size_bytes(lock.key.len() + lock.value.len()),
@@ -104,13 +109,8 @@ impl State {
                 is_new_data: false,
                 ..self.sessions.growth(create.session.as_ref())
             },
-            Command::FairLockAcquire(acquire) => {
-                let (locks, name) = (&self.fair_locks, &acquire.name);
-                Growth {
-                    bytes: row_size_bytes(name.len() + acquire.value.as_ref().map_or(0, Bytes::len)),
-                    is_new_data: locks.holder(name).is_none() && locks.idle.get(name).is_none(),
-                }
-            }
+            Command::FairLockAcquire(acquire) => self.fair_acquire_growth(acquire),
+            Command::FairLockRenew(renew) => self.fair_renew_growth(renew),
             Command::Register(register) => {
                 let catalog = &self.catalog;
                 let checks = register
@@ -146,7 +146,6 @@ impl State {
             | Command::Restore(_)
             | Command::ComputeStateHash(_)
             | Command::PreparedQueryDelete(_)
-            | Command::FairLockRenew(_)
             | Command::FairLockRelease(_)
             | Command::EvictQueueEntries(_)
             | Command::ReapFairLocks(_)
@@ -176,6 +175,40 @@ impl State {
         }
     }
 
+    /// A release never creates its key.
+    fn release_growth(&self, key: &[u8], value: &[u8]) -> Growth {
+        let growth = self.key_growth(key, value);
+        if growth.is_new_data {
+            Growth::default()
+        } else {
+            growth
+        }
+    }
+
+    fn fair_acquire_growth(&self, acquire: &v1::FairLockAcquire) -> Growth {
+        let (locks, name, value) = (&self.fair_locks, &acquire.name, acquire.value.as_deref());
+        // A request with the value of an existing entry renews that entry.
+        if value.is_some_and(|value| locks.by_value(name, value).is_some()) {
+            return Growth::default();
+        }
+        Growth {
+            bytes: row_size_bytes(name.len() + value.map_or(0, <[u8]>::len)),
+            is_new_data: locks.holder(name).is_none() && locks.idle.get(name).is_none(),
+        }
+    }
+
+    /// A renewal by index may replace the entry's value.
+    fn fair_renew_growth(&self, renew: &v1::FairLockRenew) -> Growth {
+        let len = |value: &Option<Bytes>| value.as_deref().map_or(0, <[u8]>::len);
+        let entry = renew
+            .index
+            .and_then(|index| self.fair_lock_entry(&renew.name, index));
+        Growth {
+            bytes: entry.map_or(0, |entry| len(&renew.value).saturating_sub(len(&entry.value))) as u64,
+            is_new_data: false,
+        }
+    }
+
     /// Includes the name and tags that the check copies from its service, which is either stored already or
     /// `registered` by the same command.
     fn check_growth(&self, check: &v1::CheckRow, registered: Option<&v1::ServiceRow>) -> Growth {
@@ -184,6 +217,13 @@ impl State {
                 .map(|service| &**service)
         };
         let mut row = check.clone();
+        if check.status == CRITICAL
+            && check.output.len() <= FAILURE_OUTPUT_MAX_BYTES
+            && let Some(old) = self.check(&check.node, &check.check_id)
+        {
+            row.status.clone_from(&old.status);
+            row.output.clone_from(&old.output);
+        }
         if let Some(service) = registered
             .filter(|service| service.id == check.service_id)
             .or_else(stored)
@@ -198,7 +238,8 @@ impl State {
         let writes = |verb| matches!(verb, CatalogVerb::Set | CatalogVerb::Cas);
         match op {
             txn_op::Op::Kv(op) => match op.verb() {
-                KvVerb::Set | KvVerb::Cas | KvVerb::Unlock => self.key_growth(&op.key, &op.value),
+                KvVerb::Set | KvVerb::Cas => self.key_growth(&op.key, &op.value),
+                KvVerb::Unlock => self.release_growth(&op.key, &op.value),
                 KvVerb::Lock => self.lock_growth(&op.key, &op.value),
                 _ => Growth::default(),
             },

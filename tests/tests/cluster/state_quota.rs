@@ -184,3 +184,45 @@ fn locks_and_deletes_work_at_the_quota() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn check_failures_renewals_and_releases_work_beyond_the_reserve() -> Result<()> {
+    let server = Server::start_with(ServerOptions {
+        hcl: "limits { state_quota_bytes = 100000 }".to_owned(),
+        ..ServerOptions::default()
+    })?;
+    let check = json!({"ID": "alive", "Name": "alive", "TTL": "600s", "Status": "passing"});
+    server.put("/v1/agent/check/register", check.to_string())?;
+    let session = server.create_session(r#"{"NodeChecks":["alive"]}"#)?;
+    let fair_lock = |method: &str, query: &str| {
+        server
+            .client()
+            .request(method, &format!("/mod/v2/lock/fair?ttl=600&{query}"), &[], b"")
+    };
+    let index = fair_lock("POST", "value=holder")?.text();
+    fill(&server, "data", 1000)?;
+    // Use up the reserve.
+    let is_full = (0..100).any(|_| server.create_session("{}").is_err());
+    assert!(is_full);
+
+    assert_eq!(fair_lock("POST", "value=holder")?.status, 200);
+    let enlarged = fair_lock("PUT", &format!("index={index}&value={}", "v".repeat(5000)))?.text();
+    assert!(enlarged.contains(QUOTA_ERROR), "{enlarged}");
+    assert!(
+        server
+            .put(&format!("/v1/kv/missing?release={session}"), "")?
+            .is_false()
+    );
+    let failure = json!({"Status": "critical", "Output": "x".repeat(10_000)});
+    assert_eq!(
+        server
+            .put("/v1/agent/check/update/alive", failure.to_string())?
+            .status,
+        200
+    );
+    assert_eq!(
+        server.get(&format!("/v1/session/info/{session}"))?.json()?,
+        json!([])
+    );
+    Ok(())
+}

@@ -67,7 +67,13 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
         }
         match find() {
             Some(row) => ctx.authorize(Resource::Session(&row.node), Access::Write)?,
-            None => id = None,
+            None => {
+                ctx.authz().authorize_no_op()?;
+                // The session may have ended already, with locks that are still being released.
+                if let Some(id) = id.take() {
+                    wait_for_lock_release(&ctx, id).await?;
+                }
+            }
         }
     }
     let Some(id) = id else {
@@ -79,12 +85,19 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
         author: None,
     });
     let are_locks_released = apply(&ctx, ctx.with_author(command)).await?;
-    if !are_locks_released && !ctx.api.node.wait_for_lock_release(id).await {
-        return Err(ApiError::internal(
-            "session was destroyed, but timed out waiting for the release of its locks; retry to wait again",
-        ));
+    if !are_locks_released {
+        wait_for_lock_release(&ctx, id).await?;
     }
     Ok(Reply::bool(true))
+}
+
+async fn wait_for_lock_release(ctx: &RequestContext, id: SessionId) -> Result<(), ApiError> {
+    if ctx.api.node.wait_for_lock_release(id).await {
+        return Ok(());
+    }
+    Err(ApiError::internal(
+        "session was destroyed, but timed out waiting for the release of its locks; retry to wait again",
+    ))
 }
 
 /// Handles `PUT /v1/session/renew/:id`.

@@ -11,7 +11,7 @@ use lictor_raft::{DiskBudget, DiskStatus, Input};
 use lictor_telemetry::MetricsEncoder;
 use parking_lot::Mutex;
 
-use super::Replica;
+use crate::published_state::Replica;
 
 /// Raft is notified when a limit has changed by this fraction, so that a measurement rarely wakes its thread.
 const NOTIFY_FRACTION: u64 = 8;
