@@ -134,8 +134,11 @@ async fn no_op_updates_and_registrations_propose_nothing() {
     let node = node();
     let agent = agent(&node, Config::default()).await;
     let web = || service(json!({"Name": "web", "Check": {"TTL": "60s", "Status": "passing"}}));
-    agent.register_service(web(), false).await.unwrap();
-    wait_until(&node, |state| status(state, "service:web").is_some()).await;
+    // The full sync at startup may write a new registration too. It has ended once a second batch is synced.
+    for definition in [service(json!({"Name": "first"})), web()] {
+        agent.register_service(definition, false).await.unwrap();
+        agent.wait_for_sync(None).await;
+    }
     let before = node.status().applied;
 
     for _ in 0..100 {

@@ -353,6 +353,7 @@ fn unsupported_format_is_rejected() {
         .db
         .put_cf(&column, b"", meta.encode_to_vec())
         .unwrap();
+    harness.store.db.flush_cf(&column).unwrap();
     drop(column);
     drop(harness.store);
 
