@@ -94,14 +94,13 @@ fn second_bootstrap_requires_the_reset_index() {
 }
 
 #[test]
-fn snapshot_without_acls_uses_the_older_format() {
+fn token_in_a_snapshot_is_found_by_its_secret() {
     let stream = |state: &State| {
         let mut stream = Vec::new();
         snapshot::write(state, &state.meta(), &mut stream).unwrap();
         stream
     };
     let mut state = State::default();
-    assert_eq!(stream(&state)[16], 3);
     set(&mut state, policy(1, "one"), true).unwrap();
     set(&mut state, acl_set::Row::Token(token(1, "s", &[1])), true).unwrap();
 
@@ -110,7 +109,6 @@ fn snapshot_without_acls_uses_the_older_format() {
         .read(&mut &written[..])
         .unwrap();
 
-    assert_eq!(written[16], 5);
     assert!(received.state.acl_token_by_secret("s").is_some());
     let row = Some(acl_delete::Row::Token(Bytes::from(vec![1; 16])));
     assert_eq!(

@@ -298,7 +298,10 @@ fn deleting_data_frees_space_on_a_disk_that_another_program_filled() -> Result<(
                 &random_value()?
             )?);
         }
+        // Pause the server, or it could release its ballast file in time for the fill to take that space too.
+        server.pause()?;
         disks[0].fill(0)?;
+        server.signal(Signal::CONT)?;
         await_writes(server, false)?;
 
         for part in 0..3 {

@@ -395,7 +395,9 @@ fn compaction_resumes_after_a_restart() {
             harness.store.flush().unwrap();
         }
     }
-    let harness = Harness::open(dir.path());
+    let mut harness = Harness::open(dir.path());
+
+    harness.store.conserve_space(false).unwrap();
 
     let deadline = Instant::now() + Duration::from_secs(60);
     let flushed_files = || {
