@@ -161,23 +161,26 @@ fn leader_that_lags_behind_its_learner_serves_no_stale_reads() -> Result<()> {
     })
 }
 
-/// A new server must catch up with one Raft snapshot, even if more than 1 GiB is written while it installs
-/// that snapshot. The test stalls the installation to simulate a large state.
+/// A new server must catch up with one Raft snapshot, even if three times the size of the state is written
+/// while it installs that snapshot. The test stalls the installation to simulate a much larger state.
 #[test]
 fn server_added_under_heavy_writes_needs_only_one_snapshot() -> Result<()> {
     const SNAPSHOT_FETCHED_LOG: &str = "received Raft snapshot";
+    const STATE_VALUES: usize = 64;
     with_stalls(voter_and_learner()?, |shim, cluster| {
         shim.set("checkpoint", true)?;
         cluster.launch(0)?;
         cluster.await_ready()?;
+        for n in 0..STATE_VALUES {
+            let response = cluster.server(0).put(&format!("/v1/kv/state/{n}"), large_value(n))?;
+            ensure!(response.is_true(), "{}", response.text());
+        }
         cluster.launch_with(1, |options| options.env = shim.env())?;
         await_log_text(cluster, 1, SNAPSHOT_FETCHED_LOG)?;
         let (leader, new) = (cluster.server(0), cluster.server(1));
 
-        // Rewrite the same value to grow the Raft log without changing the state. The last values differ, so
-        // that the state checkpoint is flushed and the log can be compacted.
-        for n in 0..2250 {
-            write(leader, &large_value(n.max(2150)))?;
+        for n in 0..3 * STATE_VALUES {
+            write(leader, &large_value(n))?;
         }
         write(leader, "last")?;
         shim.set("checkpoint", false)?;

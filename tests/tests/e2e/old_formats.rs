@@ -117,7 +117,8 @@ fn restore_and_check(server: &Server, (snapshot, responses): (&[u8], &str)) -> R
         server.delete(&as_root("/mod/v2/lock/fair?value=first"))?.status,
         200
     );
-    assert_eq!(get("/mod/v2/lock/fair")?.text(), "second");
+    // A restore keeps the holder but drops the waiter, whose request is gone.
+    assert_eq!(get("/mod/v2/lock/fair")?.text(), "");
     // An idle fair lock is known, unlike one that has never been used.
     assert_eq!(
         [
