@@ -12,13 +12,29 @@
 //! 3. Undo the code change, and check that the new seed passes.
 
 /// Each seed with its bug, the code change that reintroduces the bug, and the violation then reported.
-pub const REGRESSIONS: &[(u64, &str)] = &[(
-    1976,
-    "Bug: expiry timers fired only under a leader lease. After a failed leadership transfer, the leader \
-     has no lease for the rest of the term, so sessions stopped expiring. \
-     To reintroduce it: in `Server::run_leader_tasks` (crates/lictor-core/src/server.rs), replace \
-     `is_verified` with `self.lease.is_some_and(|until| millis < until)` in the call to `self.timers.due`. \
-     Violation: \"the cluster did not recover after the faults ended\", with 3 sessions and 2 waiters left \
-     on every server. \
-     Direct test: `expiry_without_lease_waits_for_read_index` in lictor-core.",
-)];
+pub const REGRESSIONS: &[(u64, &str)] = &[
+    (
+        361,
+        "Bug: a server whose log had lost its end voted for a leader that lacked committed entries. \
+         To reintroduce it: in `examine` (crates/lictor-raft/src/startup_recovery.rs), replace `watermark` with \
+         `LogWatermark::default()`. \
+         Violation: \"acknowledged writes were lost\". \
+         Direct test: `server_with_truncated_log_does_not_vote_until_it_is_repaired` in lictor-tests.",
+    ),
+    (
+        6,
+        "Bug: renewals waited for a stalled apply thread, but expiry did not. \
+         To reintroduce it: in `Sessions::renew_local` (crates/lictor-node/src/session.rs), wait for the default \
+         read even if the session was found. \
+         Violation: a session \"expired at 6763 ms, although it was renewed until 6863 ms\". \
+         Direct test: `renewals_do_not_wait_for_the_leaders_apply_thread` in lictor-tests.",
+    ),
+    (
+        4,
+        "Bug: a session that retried its request for a lock went to the end of the queue. \
+         To reintroduce it: in `kv_lock_enqueue` (crates/lictor-state/src/cmd/lock_queue.rs), set `position` to \
+         `None`. \
+         Violation: the lock was granted \"ahead of one that has waited since\" an earlier index. \
+         Direct test: `retry_through_another_server_takes_over_the_position_of_its_session` in lictor-tests.",
+    ),
+];

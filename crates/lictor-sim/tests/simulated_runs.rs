@@ -2,7 +2,7 @@
 
 use lictor_sim::{RunStats, regression_seeds, run};
 
-/// Number of seeds to run. Each takes about a second in an unoptimized build.
+/// Number of seeds to run. Each takes a few seconds in an unoptimized build.
 const RUNS: u64 = 30;
 
 fn run_seeds(seeds: impl Iterator<Item = u64>) -> RunStats {

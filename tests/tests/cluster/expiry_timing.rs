@@ -51,17 +51,41 @@ fn with_stallable(
 
 /// Stalls the apply thread of the server that has the shim, with a committed entry to apply.
 fn stall_apply(shim: &Shim, cluster: &Cluster, stalled: usize) -> Result<()> {
+    stall_apply_with_write(shim, cluster, stalled, "stall", TIMEOUT)
+}
+
+/// Calls `prepare` and then stalls the leader's apply thread. Repeats both if the stall's write is not committed
+/// in time: a background write can stall the thread first, and a request may wait for it before it is proposed.
+fn stall_leader_after<T>(shim: &Shim, cluster: &Cluster, prepare: impl Fn() -> Result<T>) -> Result<T> {
+    let mut attempt = 0;
+    wait_until("the leader's apply thread to stall", TIMEOUT, || {
+        attempt += 1;
+        shim.set("apply", false)?;
+        let prepared = prepare()?;
+        stall_apply_with_write(shim, cluster, 0, &format!("stall-{attempt}"), LIFETIME / 4)?;
+        Ok(Some(prepared))
+    })
+}
+
+fn stall_apply_with_write(
+    shim: &Shim,
+    cluster: &Cluster,
+    stalled: usize,
+    key: &str,
+    timeout: Duration,
+) -> Result<()> {
     shim.set("apply", true)?;
     // Use a transaction, because the Raft thread applies a write of a single key by itself.
-    let body = r#"[{"KV":{"Verb":"set","Key":"stall"}}]"#;
+    let body = json!([{"KV": {"Verb": "set", "Key": key}}]).to_string();
     let request = format!(
         "PUT /v1/txn HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {MANAGEMENT_TOKEN}\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
     let mut stream = cluster.server(0).client().connect()?;
     stream.write_all(request.as_bytes())?;
-    let read = |number| manage(cluster.server(number), "GET", "/v1/kv/stall?stale", &Value::Null);
-    wait_until("the other server to apply the write", TIMEOUT, || {
+    let target = format!("/v1/kv/{key}?stale");
+    let read = |number| manage(cluster.server(number), "GET", &target, &Value::Null);
+    wait_until("the other server to apply the write", timeout, || {
         read(1 - stalled).map(Some)
     })?;
     ensure!(read(stalled).is_err(), "the apply thread is not stalled");
@@ -104,9 +128,8 @@ fn renewals_do_not_wait_for_the_leaders_apply_thread() -> Result<()> {
         with_stallable(0, has_acls, |shim, cluster| {
             let agent = cluster.start_client_agent("web-1")?;
             let (leader, follower) = (cluster.server(0), cluster.server(1));
-            let session = create_session(leader, LIFETIME / 2)?;
 
-            stall_apply(shim, cluster, 0)?;
+            let session = stall_leader_after(shim, cluster, || create_session(leader, LIFETIME / 2))?;
             keep_renewing(&[leader, follower, &agent], MANAGEMENT_TOKEN, &session)?;
             shim.set("apply", false)?;
 
@@ -167,9 +190,10 @@ fn fair_lock_renewed_during_an_apply_stall_is_kept() -> Result<()> {
     with_stallable(0, true, |shim, cluster| {
         let leader = cluster.server(0);
         let target = |ttl: Duration| format!("/mod/v2/lock/l?value=a&ttl={}", ttl.as_secs());
-        manage(leader, "POST", &target(LIFETIME), &Value::Null)?;
 
-        stall_apply(shim, cluster, 0)?;
+        stall_leader_after(shim, cluster, || {
+            manage(leader, "POST", &target(LIFETIME), &Value::Null)
+        })?;
         thread::scope(|scope| {
             let renewal = scope.spawn(|| manage(leader, "PUT", &target(TIMEOUT), &Value::Null));
             thread::sleep(LIFETIME + Duration::from_secs(1));

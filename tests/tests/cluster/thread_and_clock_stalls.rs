@@ -172,7 +172,9 @@ fn server_added_under_heavy_writes_needs_only_one_snapshot() -> Result<()> {
         cluster.launch(0)?;
         cluster.await_ready()?;
         for n in 0..STATE_VALUES {
-            let response = cluster.server(0).put(&format!("/v1/kv/state/{n}"), large_value(n))?;
+            let response = cluster
+                .server(0)
+                .put(&format!("/v1/kv/state/{n}"), large_value(n))?;
             ensure!(response.is_true(), "{}", response.text());
         }
         cluster.launch_with(1, |options| options.env = shim.env())?;
