@@ -60,10 +60,12 @@ fn stall_leader_after<T>(shim: &Shim, cluster: &Cluster, prepare: impl Fn() -> R
     let mut attempt = 0;
     wait_until("the leader's apply thread to stall", TIMEOUT, || {
         attempt += 1;
-        shim.set("apply", false)?;
         let prepared = prepare()?;
-        stall_apply_with_write(shim, cluster, 0, &format!("stall-{attempt}"), LIFETIME / 4)?;
-        Ok(Some(prepared))
+        let stalled = stall_apply_with_write(shim, cluster, 0, &format!("stall-{attempt}"), LIFETIME / 4);
+        if stalled.is_err() {
+            shim.set("apply", false)?;
+        }
+        stalled.map(|()| Some(prepared))
     })
 }
 

@@ -65,14 +65,13 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
         if find().is_none() {
             ctx.read_barrier(Consistency::Default).await?;
         }
-        match find() {
-            Some(row) => ctx.authorize(Resource::Session(&row.node), Access::Write)?,
-            None => {
-                ctx.authz().authorize_no_op()?;
-                // The session may have ended already, with locks that are still being released.
-                if let Some(id) = id.take() {
-                    wait_for_lock_release(&ctx, id).await?;
-                }
+        if let Some(row) = find() {
+            ctx.authorize(Resource::Session(&row.node), Access::Write)?;
+        } else {
+            ctx.authz().authorize_no_op()?;
+            // The session may have ended already, with locks that are still being released.
+            if let Some(id) = id.take() {
+                wait_for_lock_release(&ctx, id).await?;
             }
         }
     }
