@@ -136,7 +136,11 @@ fn await_short_of_space(server: &Server, count: usize) -> Result<u16> {
 }
 
 fn await_writes(server: &Server, are_accepted: bool) -> Result<()> {
-    wait_until("writes to start or stop", TIMEOUT, || {
+    await_writes_within(server, are_accepted, TIMEOUT)
+}
+
+fn await_writes_within(server: &Server, are_accepted: bool, timeout: Duration) -> Result<()> {
+    wait_until("writes to start or stop", timeout, || {
         Ok((put(&mut server.client(), "probe", b"v")? == are_accepted).then_some(()))
     })
 }
@@ -298,11 +302,14 @@ fn deleting_data_frees_space_on_a_disk_that_another_program_filled() -> Result<(
                 &random_value()?
             )?);
         }
-        // Pause the server, or it could release its ballast file in time for the fill to take that space too.
-        server.pause()?;
-        disks[0].fill(0)?;
-        server.signal(Signal::CONT)?;
-        await_writes(server, false)?;
+        // Repeat the fill if it coincided with a compaction, which returns its preallocated space afterwards.
+        wait_until("the fill to stop writes", TIMEOUT, || {
+            // Pause the server, or it could release its ballast file in time for the fill to take that space too.
+            server.pause()?;
+            disks[0].fill(0)?;
+            server.signal(Signal::CONT)?;
+            await_writes_within(server, false, Duration::from_secs(5)).map(Some)
+        })?;
 
         for part in 0..3 {
             await_ok(server, "DELETE", &format!("/v1/kv/data/{part}/?recurse"))?;
