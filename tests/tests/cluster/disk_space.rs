@@ -136,11 +136,7 @@ fn await_short_of_space(server: &Server, count: usize) -> Result<u16> {
 }
 
 fn await_writes(server: &Server, are_accepted: bool) -> Result<()> {
-    await_writes_within(server, are_accepted, TIMEOUT)
-}
-
-fn await_writes_within(server: &Server, are_accepted: bool, timeout: Duration) -> Result<()> {
-    wait_until("writes to start or stop", timeout, || {
+    wait_until("writes to start or stop", TIMEOUT, || {
         Ok((put(&mut server.client(), "probe", b"v")? == are_accepted).then_some(()))
     })
 }
@@ -302,14 +298,16 @@ fn deleting_data_frees_space_on_a_disk_that_another_program_filled() -> Result<(
                 &random_value()?
             )?);
         }
-        // Repeat the fill if it coincided with a compaction, which returns its preallocated space afterwards.
-        wait_until("the fill to stop writes", TIMEOUT, || {
-            // Pause the server, or it could release its ballast file in time for the fill to take that space too.
-            server.pause()?;
-            disks[0].fill(0)?;
-            server.signal(Signal::CONT)?;
-            await_writes_within(server, false, Duration::from_secs(5)).map(Some)
-        })?;
+        // Fill the disk while the server is stopped. If the fill interrupts a flush, RocksDB's recovery can use up
+        // the ballast file's space; `docs/guarantees.md` lists that limit.
+        server.signal(Signal::TERM)?;
+        let server = cluster.server_mut(0);
+        server.await_exit()?;
+        disks[0].fill(0)?;
+        server.relaunch()?;
+        server.await_ready()?;
+        let server = &*server;
+        await_writes(server, false)?;
 
         for part in 0..3 {
             await_ok(server, "DELETE", &format!("/v1/kv/data/{part}/?recurse"))?;
