@@ -200,6 +200,23 @@ impl TestCluster {
         }
     }
 
+    /// Passes leader 1 an outdated append rejection from member 2, at that member's matched index.
+    pub(super) fn deliver_stale_rejection(&mut self) {
+        let leader = &self.node(1).core;
+        let mut rejection = Message {
+            from: 2,
+            to: 1,
+            term: leader.status().term.0,
+            index: leader.peers()[0].matched.0,
+            reject: true,
+            reject_hint: 3,
+            log_term: 2,
+            ..Message::default()
+        };
+        rejection.set_msg_type(MessageType::MsgAppendResponse);
+        self.input(1, Input::Peer(PeerMessage::from_raft(&rejection)));
+    }
+
     fn execute(&mut self, id: u64, output: Output) {
         let node = self.nodes.get_mut(&id).unwrap();
         match output {

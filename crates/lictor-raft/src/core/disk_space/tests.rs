@@ -114,18 +114,7 @@ fn replication_resumes_after_a_snapshot_that_the_follower_does_not_need() {
     measure(&mut cluster, 1, DiskStatus::NearlyFull);
     // A stale rejection moves the follower's next index into the compacted part of the log.
     cluster.input(1, Input::Unreachable(RaftId(2)));
-    let mut rejection = Message {
-        from: 2,
-        to: 1,
-        term: cluster.node(1).core.status().term.0,
-        index: cluster.node(1).core.peers()[0].matched.0,
-        reject: true,
-        reject_hint: 3,
-        log_term: 2,
-        ..Message::default()
-    };
-    rejection.set_msg_type(MessageType::MsgAppendResponse);
-    cluster.input(1, Input::Peer(PeerMessage::from_raft(&rejection)));
+    cluster.deliver_stale_rejection();
     cluster.ticks(10);
     assert!(!cluster.sent(MessageType::MsgSnapshot).is_empty());
 

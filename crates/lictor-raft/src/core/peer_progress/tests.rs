@@ -1,10 +1,10 @@
 use lictor_proto::{LogIndex, RaftId};
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::MessageType;
 
 use crate::core::test_cluster::{StateView, TestCluster, config};
 use crate::{
-    Config, Input, LogPosition, MemberChange, Membership, MonoTime, PeerMessage, ProposalId, ReadId,
-    RejectReason, ReplicationState, SimDisk, StateMetadata,
+    Config, Input, LogPosition, MemberChange, Membership, MonoTime, ProposalId, ReadId, RejectReason,
+    ReplicationState, SimDisk, StateMetadata,
 };
 
 fn change_members(cluster: &mut TestCluster, leader: u64, id: u64, changes: &[MemberChange]) {
@@ -276,23 +276,10 @@ fn stale_rejection_while_probing_does_not_stop_replication() {
     let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..30);
     cluster.ticks(5);
-    let term = cluster.node(1).core.status().term.0;
     let matched = cluster.node(1).core.peers()[0].matched;
     cluster.input(1, Input::Unreachable(RaftId(2)));
     assert_eq!(cluster.node(1).core.peers()[0].state, ReplicationState::Probing);
-    let mut rejection = Message {
-        from: 2,
-        to: 1,
-        term,
-        index: matched.0,
-        reject: true,
-        reject_hint: 3,
-        log_term: 2,
-        ..Message::default()
-    };
-    rejection.set_msg_type(MessageType::MsgAppendResponse);
-
-    cluster.input(1, Input::Peer(PeerMessage::from_raft(&rejection)));
+    cluster.deliver_stale_rejection();
     assert!(
         cluster.node(1).core.peers()[0].next <= matched,
         "expected raft-rs #555 to move the next index back; the bug may have been fixed upstream"
