@@ -27,6 +27,7 @@ mod crash_history;
 mod fake_s3;
 mod server;
 mod skip;
+mod small_disk;
 mod wait;
 mod write_workload;
 
@@ -39,5 +40,6 @@ pub use server::{
     NodeConfig, Server, ServerOptions, binary, consul_binary, free_port, is_consul, run_binary,
 };
 pub use skip::skip;
+pub use small_disk::SmallDisk;
 pub use wait::wait_until;
 pub use write_workload::{Load, WriteHistory};

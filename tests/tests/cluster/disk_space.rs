@@ -7,12 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Response, Server, binary, skip, wait_until};
+use lictor_tests::{Client, Cluster, Response, Server, SmallDisk, binary, skip, wait_until};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::Signal;
-use tempfile::TempDir;
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
@@ -22,25 +20,11 @@ const VALUE_BYTES: usize = 400_000;
 const REWRITES: usize = DISK_BYTES * 3 / 2 / VALUE_BYTES;
 
 /// A small tmpfs mount.
-struct Disk(TempDir);
+struct Disk(SmallDisk);
 
 impl Disk {
-    /// Mounts the file system. Returns `None` if mounting is not permitted.
-    fn mount(bytes: usize) -> Result<Option<Self>> {
-        let dir = tempfile::tempdir()?;
-        let options = std::ffi::CString::new(format!("size={bytes}"))?;
-        let mounted = mount(
-            "tmpfs",
-            dir.path(),
-            "tmpfs",
-            MountFlags::empty(),
-            Some(options.as_c_str()),
-        );
-        Ok(mounted.is_ok().then_some(Self(dir)))
-    }
-
     fn foreign_file(&self) -> PathBuf {
-        self.0.path().join("foreign")
+        self.0.path("foreign")
     }
 
     /// Takes all free space except `left_bytes`, as another program might.
@@ -48,16 +32,9 @@ impl Disk {
         let file = File::create(self.foreign_file())?;
         // The server's own files may grow between the two calls.
         wait_until("the disk to be filled", TIMEOUT, || {
-            let bytes = free_bytes(self.0.path())? - left_bytes;
+            let bytes = free_bytes(&self.0.path(""))? - left_bytes;
             Ok(Some(fallocate(&file, FallocateFlags::empty(), 0, bytes)?))
         })
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        // The directory cannot be removed while it is a mount point.
-        let _ = unmount(self.0.path(), UnmountFlags::DETACH);
     }
 }
 
@@ -75,7 +52,9 @@ fn with_small_disks(
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
-    let disks: Option<Vec<Disk>> = (0..count).map(|_| Disk::mount(bytes)).collect::<Result<_>>()?;
+    let disks: Option<Vec<Disk>> = (0..count)
+        .map(|_| Ok(SmallDisk::mount(bytes)?.map(Disk)))
+        .collect::<Result<_>>()?;
     let Some(disks) = disks else {
         return skip("needs root to mount a file system");
     };
@@ -83,7 +62,7 @@ fn with_small_disks(
     Cluster::new(count, count)?.with_hcl(&hcl).run_test(|cluster| {
         for (number, disk) in disks.iter().enumerate() {
             cluster.launch_with(number, |options| {
-                options.data_dir = Some(disk.0.path().join("data"));
+                options.data_dir = Some(disk.0.path("data"));
             })?;
         }
         cluster.start()?;

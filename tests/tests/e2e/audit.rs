@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, skip, wait_until};
+use lictor_tests::{Server, ServerOptions, SmallDisk, skip, wait_until};
 use serde_json::{Value, json};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
-use crate::disk_full::{SmallDisk, fill_disk};
+use crate::disk_full::fill_disk;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const VALUE: &str = "a-value-of-somebody";

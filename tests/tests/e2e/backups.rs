@@ -8,11 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{FakeS3, Server, binary, free_port, skip, wait_until};
+use lictor_tests::{FakeS3, Server, SmallDisk, binary, free_port, skip, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::data_dir::read_files;
-use crate::disk_full::{SmallDisk, fill_disk};
+use crate::disk_full::fill_disk;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

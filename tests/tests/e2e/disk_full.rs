@@ -4,48 +4,14 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Client, Server, ServerOptions, skip, wait_until};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
-use tempfile::TempDir;
+use lictor_tests::{Client, Server, ServerOptions, SmallDisk, skip, wait_until};
 
 const DISK_BYTES: usize = 768 << 20;
 const VALUE_BYTES: usize = 100_000;
-
-/// A small tmpfs mount.
-pub(crate) struct SmallDisk {
-    dir: TempDir,
-}
-
-impl SmallDisk {
-    /// Mounts a file system of `bytes` bytes. Returns `None` if mounting is not permitted.
-    pub(crate) fn mount(bytes: usize) -> Result<Option<Self>> {
-        let dir = tempfile::tempdir()?;
-        let options = std::ffi::CString::new(format!("size={bytes}"))?;
-        let mounted = mount(
-            "tmpfs",
-            dir.path(),
-            "tmpfs",
-            MountFlags::empty(),
-            Some(options.as_c_str()),
-        );
-        Ok(mounted.is_ok().then_some(Self { dir }))
-    }
-
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // The directory cannot be removed while it is a mount point.
-        let _ = unmount(self.dir.path(), UnmountFlags::DETACH);
-    }
-}
 
 /// Fills the file system with a file at `path`, leaving `free_bytes` free.
 pub(crate) fn fill_disk(path: &Path, free_bytes: u64) -> Result<()> {
