@@ -725,6 +725,7 @@ CASES = {
     "services-all-hidden": ("deny", [*token('node "x" { policy = "read" }'), CHECKED, GET("catalog/node-services/x", token=1)]),
     "renew-with-unknown-token": ("deny", [PUT("session/renew/@S1", token=1)]),
     "role-policy-text": ("deny", [PUT("acl/role", {"Name": "r1", "Policies": [{"ID": NODE_IDS[0]}]})]),
+    "token-errors-order": ("deny", [PUT("acl/token", {"Policies": [{"Name": "p1"}], "Roles": [{"Name": "r1"}]})]),
     "txn-errors-order": ("deny", [PUT("txn", [kv("set"), kv("get-tree", "")], token=0)]),
 }
 

@@ -386,6 +386,38 @@ fn acl_errors_match_consul() -> Result<()> {
 }
 
 #[test]
+fn first_of_several_acl_errors_matches_consul() -> Result<()> {
+    let mut server = AclServer::start()?;
+    let mut body = json!({"Name": "n", "AccessorID": "x", "Roles": [{"Name": "r"}], "Policies": [{"Name": "p"}],
+        "ServiceIdentities": [{"ServiceName": ""}]});
+
+    for (kind, text, faulty_field) in [
+        (
+            "token",
+            "Invalid Token: AccessorID - not a valid UUID",
+            "AccessorID",
+        ),
+        ("token", "No such ACL role with name \"r\"", "Roles"),
+        ("token", "No such ACL policy with name \"p\"", ""),
+        ("role", "No such ACL policy with name \"p\"", ""),
+    ] {
+        let mut fields = body.as_object().cloned().unwrap_or_default();
+        if kind == "token" {
+            fields.remove("Name");
+        }
+        let response = server.request(
+            MANAGEMENT_TOKEN,
+            "PUT",
+            &format!("/v1/acl/{kind}"),
+            &json!(fields).to_string(),
+        )?;
+        assert_eq!((response.status, &*response.text()), (500, text), "{kind}");
+        body.as_object_mut().and_then(|body| body.remove(faulty_field));
+    }
+    Ok(())
+}
+
+#[test]
 fn acl_filtering_is_reported_as_in_consul() -> Result<()> {
     let mut server = AclServer::start()?;
     let (token, _) = server.create_token("x", r#"node "x" { policy = "read" }"#)?;

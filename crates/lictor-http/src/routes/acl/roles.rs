@@ -138,23 +138,24 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
             "Invalid Role: invalid Name. Only alphanumeric characters, '-' and '_' are allowed".to_owned(),
         );
     }
-    attachments.check(OBJECT_KIND)?;
     let view = ctx.api.node.view();
     let is_new = is_create(&ctx, id.as_ref(), |id| view.acl_role(id).is_some());
     if let Some(id) = id.as_ref().filter(|id| !is_new && view.acl_role(id).is_none()) {
         return reject(format!("cannot find role {}", format_id(id)));
     }
+    // An unknown policy ID is rejected when the command is applied, with Consul's text for roles.
+    let policies = resolve(
+        &attachments.policies,
+        "policy",
+        |id| Some(Bytes::copy_from_slice(id)),
+        |name| Some(&view.acl_policy_by_name(name)?.id),
+    )?;
+    attachments.check(OBJECT_KIND)?;
     let row = AclRoleRow {
         id: id.clone().unwrap_or_else(new_id),
         name,
         description,
-        // An unknown policy ID is rejected when the command is applied, with Consul's text for roles.
-        policies: resolve(
-            &attachments.policies,
-            "policy",
-            |id| Some(Bytes::copy_from_slice(id)),
-            |name| Some(&view.acl_policy_by_name(name)?.id),
-        )?,
+        policies,
         service_identities: attachments.services,
         node_identities: attachments.nodes,
         templates: attachments.templated_policies,

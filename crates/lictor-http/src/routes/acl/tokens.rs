@@ -399,12 +399,12 @@ impl TokenRequest {
         if !self.secret.is_empty() && self.secret != old.secret {
             return Err(ApiError::internal("Changing a token's SecretID is not permitted"));
         }
-        if !self.auth_method.is_empty() && self.auth_method != old.auth_method {
-            let text = format!("Cannot change AuthMethod of {}", format_id(&old.accessor));
-            return Err(ApiError::internal(text));
-        }
         if self.local != old.local {
             let text = format!("Cannot toggle local mode of {}", format_id(&old.accessor));
+            return Err(ApiError::internal(text));
+        }
+        if !self.auth_method.is_empty() && self.auth_method != old.auth_method {
+            let text = format!("Cannot change AuthMethod of {}", format_id(&old.accessor));
             return Err(ApiError::internal(text));
         }
         let is_same = || match &*self.expiration_time {
@@ -431,7 +431,6 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         ));
     }
     authorize_write(&ctx)?;
-    request.attachments.check(OBJECT_KIND)?;
     // Only a login may set `AuthMethod`. The exception is `?create`, which imports a token that a login
     // created in another cluster.
     if id.is_none() && !request.auth_method.is_empty() && !ctx.query().has("create") {
@@ -445,23 +444,25 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         old.ok_or_else(|| ApiError::internal(format!("Cannot find token {:?}", format_id(id))))
     });
     let old = old.transpose()?;
+    // The order of these steps decides which of several errors is reported. It is the same as in Consul.
+    let row = request.row(old.map(|old| &**old))?;
+    let roles = resolve(
+        &request.attachments.roles,
+        "role",
+        |id| Some(view.acl_role(id)?.id.clone()),
+        |name| Some(&view.acl_role_by_name(name)?.id),
+    )?;
+    let policies = resolve(
+        &request.attachments.policies,
+        "policy",
+        |id| Some(view.acl_policy(id)?.id.clone()),
+        |name| Some(&view.acl_policy_by_name(name)?.id),
+    )?;
+    request.attachments.check(OBJECT_KIND)?;
     let row = AclTokenRow {
-        description: request.description.clone(),
-        policies: resolve(
-            &request.attachments.policies,
-            "policy",
-            |id| Some(view.acl_policy(id)?.id.clone()),
-            |name| Some(&view.acl_policy_by_name(name)?.id),
-        )?,
-        roles: resolve(
-            &request.attachments.roles,
-            "role",
-            |id| Some(view.acl_role(id)?.id.clone()),
-            |name| Some(&view.acl_role_by_name(name)?.id),
-        )?,
-        ..request.row(old.map(|old| &**old))?
-    };
-    let row = AclTokenRow {
+        description: request.description,
+        policies,
+        roles,
         service_identities: request.attachments.services,
         node_identities: request.attachments.nodes,
         templates: request.attachments.templated_policies,
