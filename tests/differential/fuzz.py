@@ -188,8 +188,6 @@ def mask_known_differences(op, value, name=""):
             ignored += tuple(k for k in ("Checks", "ServiceTags", "Datacenters") if not value.get(k))
         if "CheckID" in value and value["Node"] == "n1":  # Consul's catalog keeps the old values unless another field changes.
             ignored += ("Interval", "Timeout", "ModifyIndex")
-        if op["path"] == "agent/checks":  # Consul returns the tags that the service had when the check was registered.
-            ignored += ("ServiceTags",)
         if value.get("Node") == "n1" and "Service" in value:  # Consul's agent rewrites unchanged services.
             meta = {"Meta": value["Service"]["Meta"] or None} if "agent-empty-meta" in AVOIDED else {}
             value = {**value, "Service": {**value["Service"], "ModifyIndex": 0, **meta}}
@@ -688,6 +686,8 @@ PROFILES = {  # name: (server configuration, weight of each kind of step)
 def register(node="x", **extra): return PUT("catalog/register", {"Node": node, "Address": "192.0.2.1", **extra})
 def check(**extra): return {"CheckID": "c1", "Name": "c", "Status": "passing", **extra}
 def kv(verb, key="@P/a", **extra): return {"KV": {"Verb": verb, "Key": key, **extra}}
+def agent_service(tag, **extra): return PUT("agent/service/register", {"Name": "web", "Tags": [tag], **extra})
+def agent_check(**extra): return PUT("agent/check/register", {"Name": "c1", "ServiceID": "web", "TTL": "1h", **extra})
 def session(n, **extra): return PUT("session/create", {"LockDelay": "0s", **extra}, save=f"@S{n}")
 def token(rules): return [PUT("acl/policy", {"Name": "p1", "Rules": rules}, save="@L1"),
                           PUT("acl/token", {"AccessorID": accessor(1), "SecretID": secret(1), "Policies": [{"Name": "p1"}]})]
@@ -696,10 +696,14 @@ def token(rules): return [PUT("acl/policy", {"Name": "p1", "Rules": rules}, save
 WEB = {"ID": "s1", "Service": "web"}
 OWN_SERVICE = 'service "web" { policy = "write" }'
 CHECKED = register(Service=WEB, Check=check(ServiceID="s1"))
+RETAGGED = [agent_service("a"), agent_check(), agent_service("b"), PUT("agent/check/pass/c1")]
 CASES = {
     "destroy-missing-session": ("deny", [session(1), PUT("session/destroy/@S1"), PUT("session/destroy/@S1")]),
     "register-unchanged-node": ("deny", [register(), register()]),
     "tag-override": ("open", [PUT("agent/service/register", {"Name": "web", "Tags": [tag], "EnableTagOverride": True}) for tag in "ab"], [GET("catalog/services")]),
+    "check-tags/unchanged": ("open", [*RETAGGED, agent_service("a", Check={"CheckID": "c1", "Name": "c1", "TTL": "1h"})]),
+    "check-tags/other-status": ("open", [*RETAGGED, agent_service("a"), agent_check(Status="passing"), agent_check(Status="warning")]),
+    "check-tags/override": ("open", [agent_service("a"), agent_check(), agent_service("b", EnableTagOverride=True), agent_check()]),
     "unknown-is-denied/agent": ("deny", [*token(OWN_SERVICE), PUT("agent/check/pass/service:web", token=1)]),
     "unknown-is-denied/catalog": ("deny", [*token(OWN_SERVICE), register(), PUT("catalog/deregister", {"Node": "x", "ServiceID": "s1"}, token=1)]),
     "node-meta-index/services": ("open", [CHECKED, register(NodeMeta={"m": "1"})], [GET("catalog/services?node-meta=m:1")]),

@@ -9,7 +9,7 @@ use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::State;
 use prost::Message as _;
 
-use crate::local_state::LocalState;
+use crate::local_state::{LocalState, align_unset_durations};
 use crate::service_definition::Health;
 use crate::sync_queue::PendingSync;
 
@@ -34,6 +34,8 @@ pub(crate) struct DesiredState {
     /// The IDs that are written without a comparison with the catalog.
     changed_services: BTreeSet<String>,
     changed_checks: BTreeSet<String>,
+    /// Whether a check is rewritten only because its copy of the service's tags is outdated.
+    repairs_check_tags: bool,
 }
 
 impl DesiredState {
@@ -71,7 +73,10 @@ impl DesiredState {
     /// Returns the desired state of the whole node, including the removal of rows that exist only in the
     /// catalog.
     pub(crate) fn for_node(local: &LocalState, self_entries: &SelfEntries, state: &State) -> Self {
-        let mut desired = Self::default();
+        let mut desired = Self {
+            repairs_check_tags: true,
+            ..Self::default()
+        };
         let node = self_entries.node.node.as_str();
         desired.services.extend(
             state
@@ -129,10 +134,13 @@ impl DesiredState {
                 (None, _) => commands.push(deregister(node, "", id)),
                 (Some((check, deferred)), existing) => {
                     let service = self.services.get(&check.service_id).and_then(Option::as_deref);
-                    let overridden = service.is_some_and(|service| service.enable_tag_override)
-                        && !self.changed_services.contains(&check.service_id);
-                    let differs =
-                        |existing: &Arc<CheckRow>| check_differs(check, existing, *deferred, overridden);
+                    let tags = service
+                        .filter(|service| self.repairs_check_tags && !service.enable_tag_override)
+                        .map(|service| &service.tags);
+                    let differs = |existing: &Arc<CheckRow>| {
+                        check_differs(check, existing, *deferred)
+                            || tags.is_some_and(|tags| *tags != existing.service_tags)
+                    };
                     if has_changed || existing.is_none_or(differs) {
                         by_service
                             .entry(&check.service_id)
@@ -203,7 +211,7 @@ pub(crate) fn self_registration(self_entries: &SelfEntries, state: &State) -> Ve
         .filter(|check| {
             state
                 .check(&self_entries.node.node, &check.check_id)
-                .is_none_or(|existing| check_differs(check, existing, false, false))
+                .is_none_or(|existing| check_differs(check, existing, false))
         })
         .map(|check| (**check).clone())
         .collect();
@@ -281,20 +289,14 @@ fn changed_service(service: &ServiceRow, state: &State) -> Option<ServiceRow> {
     Some(desired)
 }
 
-fn check_differs(
-    desired: &CheckRow,
-    existing: &CheckRow,
-    output_is_deferred: bool,
-    tags_are_overridden: bool,
-) -> bool {
+fn check_differs(desired: &CheckRow, existing: &CheckRow, output_is_deferred: bool) -> bool {
     let mut desired = desired.clone();
     (desired.create_index, desired.modify_index) = (existing.create_index, existing.modify_index);
     // The catalog derives these fields from its own copy of the service.
     desired.service_name.clone_from(&existing.service_name);
     desired.service_tags_empty = existing.service_tags_empty;
-    if tags_are_overridden {
-        desired.service_tags.clone_from(&existing.service_tags);
-    }
+    desired.service_tags.clone_from(&existing.service_tags);
+    align_unset_durations(&mut desired, existing);
     if output_is_deferred {
         desired.output.clone_from(&existing.output);
     }

@@ -123,6 +123,20 @@ pub(crate) struct LocalCheck {
     scheduled: ScheduledTimers,
 }
 
+/// Gives the unset durations of `row` the spelling that they have in `other`. The spelling depends on whether
+/// a check was registered alone or inside its service, and is no reason to write the check.
+pub(crate) fn align_unset_durations(row: &mut CheckRow, other: &CheckRow) {
+    let is_unset = |duration: &str| matches!(duration, "" | "0s");
+    for (own, other) in [
+        (&mut row.interval, &other.interval),
+        (&mut row.timeout, &other.timeout),
+    ] {
+        if is_unset(own) && is_unset(other) {
+            own.clone_from(other);
+        }
+    }
+}
+
 /// Tracks which of a check's timers are in the timer heap, so that each kind is scheduled at most once.
 #[derive(Debug, Clone, Copy, Default)]
 struct ScheduledTimers {
@@ -240,7 +254,8 @@ impl LocalState {
         found.map_or((None, ""), |(source, token)| (Some(source), &token.0))
     }
 
-    /// Registers or replaces a service. Ignores the checks embedded in `definition`.
+    /// Registers or replaces a service. Ignores the checks embedded in `definition`. As in Consul, existing
+    /// checks keep the name and tags that the service had when they were registered.
     ///
     /// # Errors
     ///
@@ -261,12 +276,6 @@ impl LocalState {
         let existing = self.services.remove(&id);
         let has_changed = existing.as_ref().is_none_or(|existing| existing.row != row);
         let checks = existing.map(|existing| existing.checks).unwrap_or_default();
-        for check in &checks {
-            if let Some(check) = self.checks.get_mut(check) {
-                // As in Consul, a check keeps the name that its service had when the check was registered.
-                Arc::make_mut(&mut check.row).service_tags.clone_from(&row.tags);
-            }
-        }
         self.sync.add_service(&id, has_changed);
         let service = LocalService {
             row,
@@ -376,8 +385,10 @@ impl LocalState {
         if existing.is_none() {
             self.sync.note_recovery(&id, None);
         }
-        self.sync
-            .add_check(&id, existing.is_none_or(|existing| existing.row != check.row));
+        self.sync.add_check(
+            &id,
+            existing.is_none_or(|existing| check.must_overwrite(existing)),
+        );
         self.insert_check(&id, check);
         self.on_status_change(&id, now);
         self.drop_stale_timers();
@@ -705,6 +716,20 @@ impl LocalState {
 }
 
 impl LocalCheck {
+    /// Returns whether this registration, which replaces `existing`, is written to the catalog without a
+    /// comparison. Each write also copies the service's current tags into the check, so the rule is Consul's:
+    /// a check that is registered alone is compared before it inherits its previous status and output.
+    fn must_overwrite(&self, existing: &Self) -> bool {
+        let mut row = (*self.row).clone();
+        align_unset_durations(&mut row, &existing.row);
+        if self.definition.is_alone {
+            let requested = self.definition.status.unwrap_or(Health::Critical);
+            requested.as_str().clone_into(&mut row.status);
+            row.output.clear();
+        }
+        row != *existing.row
+    }
+
     pub(crate) fn health(&self) -> Health {
         self.health
     }

@@ -283,6 +283,50 @@ fn agent_registration_replaces_overridable_tags() -> Result<()> {
     Ok(())
 }
 
+/// The catalog copies a service's tags into a check only when the agent writes that check.
+#[test]
+fn service_tags_of_a_check_change_when_the_check_is_written() -> Result<()> {
+    let server = Server::start()?;
+    let service = |tag: &str| {
+        let body = json!({"Name": "web", "Tags": [tag], "EnableTagOverride": true});
+        ("service/register", body)
+    };
+    let with_check = |tag: &str| {
+        let (path, mut body) = service(tag);
+        body["Check"] = json!({"CheckID": "c", "Name": "c", "TTL": "1h"});
+        (path, body)
+    };
+    let check = |status: &str| {
+        let body = json!({"Name": "c", "ServiceID": "web", "TTL": "1h", "Status": status});
+        ("check/register", body)
+    };
+
+    for (step, ((path, body), in_agent, in_catalog)) in [
+        (with_check("a"), "a", "a"),
+        (service("b"), "a", "a"),
+        (("check/pass/c", json!(null)), "a", "b"),
+        // The agent's copy of the check does not change in the next two steps.
+        (with_check("a"), "a", "b"),
+        (check("passing"), "a", "b"),
+        (check("warning"), "a", "a"),
+        (service("c"), "a", "a"),
+        (check("passing"), "c", "c"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        put(&server, &format!("agent/{path}"), &body)?;
+        let local = &get(&server, "agent/checks")?["c"];
+        let synced = &get(&server, "health/checks/web")?[0];
+        assert_eq!(
+            (&local["ServiceTags"], &synced["ServiceTags"]),
+            (&json!([in_agent]), &json!([in_catalog])),
+            "step {step}"
+        );
+    }
+    Ok(())
+}
+
 #[test]
 fn agent_registration_distinguishes_empty_from_missing_meta() -> Result<()> {
     let server = Server::start()?;

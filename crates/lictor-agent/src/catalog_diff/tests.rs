@@ -295,3 +295,18 @@ fn external_tag_changes_are_reverted() {
 
     assert!(catalog.state.service("n1", "a").unwrap().tags.is_empty());
 }
+
+#[test]
+fn full_sync_repairs_the_service_tags_of_checks() {
+    let mut catalog = Catalog::default();
+    let mut local = local();
+    catalog.reconcile(&local);
+    let mut tagged = service("a");
+    tagged.tags = vec!["new".into()];
+    local.put_service(&tagged, Source::Api).unwrap();
+
+    catalog.reconcile(&local);
+
+    assert_eq!(catalog.state.check("n1", "of-a").unwrap().service_tags, ["new"]);
+    assert_eq!(catalog.reconcile(&local), 0);
+}
