@@ -181,7 +181,8 @@ async fn sync_changes(shared: &Shared, with_self: bool) -> Result<(), ProposeErr
     }
     .await;
     let summary = classify(&result);
-    let batch = shared.local.lock().sync.finish_batch(summary);
+    let has_unsynced_tags = |id: &str| desired.has_unsynced_tags(id, &shared.node.view());
+    let batch = shared.local.lock().sync.finish_batch(summary, has_unsynced_tags);
     shared.sync_progress.send_modify(|progress| {
         progress.failures += u64::from(result.is_err());
         if summary != BatchResult::Unavailable {

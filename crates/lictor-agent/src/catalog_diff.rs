@@ -111,6 +111,16 @@ impl DesiredState {
         desired
     }
 
+    /// Returns whether the service `id` is in the catalog with other tags than the desired ones.
+    pub(crate) fn has_unsynced_tags(&self, id: &str, state: &State) -> bool {
+        let service = self.services.get(id).and_then(Option::as_deref);
+        service.is_some_and(|service| {
+            state
+                .service(&service.node, id)
+                .is_some_and(|row| row.tags != service.tags)
+        })
+    }
+
     /// Returns the commands that bring the catalog to the desired state. They can be applied in any order.
     pub(crate) fn commands(&self, self_entries: &SelfEntries, state: &State) -> Vec<Command> {
         let node = self_entries.node.node.as_str();

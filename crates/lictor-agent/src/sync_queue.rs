@@ -109,13 +109,25 @@ impl SyncQueue {
     }
 
     /// Records the result of the batch in flight, and returns its number.
-    pub(crate) fn finish_batch(&mut self, result: BatchResult) -> u64 {
+    ///
+    /// After a rejection, a comparison with the catalog finds the rejected rows again. It ignores overridable
+    /// tags, so a service for which `has_unsynced_tags` returns `true` is still written without a comparison.
+    pub(crate) fn finish_batch(
+        &mut self,
+        result: BatchResult,
+        has_unsynced_tags: impl Fn(&str) -> bool,
+    ) -> u64 {
         self.result = result;
         self.unconfirmed.interrupted.clear();
         match result {
             BatchResult::Synced => self.unconfirmed = PendingSync::default(),
             // Do not rewrite the rows that were synced at every retry.
-            BatchResult::Rejected => self.unconfirmed.changed_checks.clear(),
+            BatchResult::Rejected => {
+                self.unconfirmed.changed_checks.clear();
+                self.unconfirmed
+                    .changed_services
+                    .retain(|id| has_unsynced_tags(id));
+            }
             BatchResult::Unavailable => self.pending.interrupted.clear(),
         }
         self.batch
@@ -146,11 +158,11 @@ mod tests {
 
         queue.start_batch();
         assert_eq!(queue.batch_for(Some("c")), Some(1));
-        queue.finish_batch(BatchResult::Unavailable);
+        queue.finish_batch(BatchResult::Unavailable, |_| false);
         assert_eq!(queue.batch_for(None), Some(2));
 
         assert!(queue.start_batch().changed_checks.contains("c"));
-        assert_eq!(queue.finish_batch(BatchResult::Synced), 2);
+        assert_eq!(queue.finish_batch(BatchResult::Synced, |_| false), 2);
         assert_eq!(queue.batch_for(None), None);
     }
 
@@ -160,7 +172,7 @@ mod tests {
         queue.add_check("c", true);
         queue.note_recovery("c", None);
         assert!(queue.start_batch().interrupted.contains_key("c"));
-        queue.finish_batch(BatchResult::Unavailable);
+        queue.finish_batch(BatchResult::Unavailable, |_| false);
 
         queue.add_check("c", true);
         queue.note_recovery("c", None);

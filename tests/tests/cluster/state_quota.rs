@@ -226,3 +226,35 @@ fn check_failures_renewals_and_releases_work_beyond_the_reserve() -> Result<()> 
     );
     Ok(())
 }
+
+#[test]
+fn rejected_service_does_not_make_the_agent_rewrite_other_services() -> Result<()> {
+    const SERVICES: u64 = 20;
+    let cluster = Cluster::new(1, 1)?.with_hcl("limits { state_quota_bytes = 200000 }");
+    cluster.run_test(|cluster| {
+        cluster.start()?;
+        let server = cluster.server(0);
+        let register = |name: &str, tag_bytes: usize| {
+            let service = json!({"Name": name, "Tags": ["t".repeat(tag_bytes)]});
+            server.put("/v1/agent/service/register", service.to_string())?;
+            server.get(&format!("/v1/catalog/service/{name}"))
+        };
+        ensure!(
+            register("large", 300_000)?.text() == "[]",
+            "the quota must reject the service"
+        );
+        let before = register("first", 1)?.index()?;
+
+        let mut after = before;
+        for number in 0..SERVICES {
+            after = register(&format!("small-{number}"), 1)?.index()?;
+        }
+
+        let entries = after - before;
+        ensure!(
+            (SERVICES..2 * SERVICES).contains(&entries),
+            "{SERVICES} registrations took {entries} log entries"
+        );
+        Ok(())
+    })
+}

@@ -6,6 +6,7 @@ use lictor_state::{Effects, Outcome};
 use super::*;
 use crate::local_state::{ScriptPolicy, Source};
 use crate::service_definition::{CheckDefinition, CheckKind, Health, OUTPUT_MAX_BYTES, ServiceDefinition};
+use crate::sync_queue::BatchResult;
 
 /// An in-memory catalog that applies the computed commands.
 #[derive(Default)]
@@ -309,4 +310,34 @@ fn full_sync_repairs_the_service_tags_of_checks() {
 
     assert_eq!(catalog.state.check("n1", "of-a").unwrap().service_tags, ["new"]);
     assert_eq!(catalog.reconcile(&local), 0);
+}
+
+#[test]
+fn only_the_rejected_registration_is_retried() {
+    let mut catalog = Catalog::default();
+    let mut local = local();
+    catalog.reconcile(&local);
+    for id in ["a", "b"] {
+        let mut tagged = service(id);
+        (tagged.tags, tagged.enable_tag_override) = (vec!["old".into()], true);
+        local.put_service(&tagged, Source::Api).unwrap();
+        catalog.apply(vec![register(
+            &self_entries().node,
+            Some(tagged.to_row("n1")),
+            Vec::new(),
+        )]);
+        tagged.tags = vec!["new".into()];
+        local.put_service(&tagged, Source::Api).unwrap();
+    }
+    let desired = DesiredState::for_pending(&local.sync.start_batch(), &local);
+    let mut commands = desired.commands(&self_entries(), &catalog.state);
+    let rejected = commands.remove(1);
+    catalog.apply(commands);
+
+    local.sync.finish_batch(BatchResult::Rejected, |id| {
+        desired.has_unsynced_tags(id, &catalog.state)
+    });
+
+    let retry = DesiredState::for_pending(&local.sync.start_batch(), &local);
+    assert_eq!(retry.commands(&self_entries(), &catalog.state), [rejected]);
 }
