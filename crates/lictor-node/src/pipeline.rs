@@ -121,6 +121,9 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         let (tick, replica) = (Duration::from_millis(raft.tick_ms), &subsystems.replica);
         restore_read_watermark(&read_watermark, &mut raft, replica);
         let (mut core, writer) = lictor_raft::open(log, raft, &mark)?;
+        core.set_read_error_handler(|error| {
+            abort_on_failure::log_failed("failed to read the Raft log", error)
+        });
         // Persist a loss of entries before the log is written, because a later term in the log would hide it.
         read_watermark.update_acknowledged(core.acked_positions(), replica.me);
         read_watermark.persist_acknowledged();

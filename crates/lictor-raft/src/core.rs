@@ -72,7 +72,7 @@ use raft::{INVALID_ID, RawNode, StateRole};
 
 use crate::log::raft_rs_storage::LogView;
 use crate::{
-    Config, HardState, Input, LogPosition, LogReader, Membership, MonoTime, Output, PeerMessage,
+    Config, HardState, Input, LogError, LogPosition, LogReader, Membership, MonoTime, Output, PeerMessage,
     RecoveredLog, RoleChange, StateMetadata, Status, message, slog_bridge,
 };
 use apply::ApplyProgress;
@@ -205,12 +205,18 @@ impl<R: LogReader> Core<R> {
         })
     }
 
+    /// Sets the function that ends the process if the log cannot be read. raft-rs cannot handle such an error,
+    /// and would panic.
+    pub fn set_read_error_handler(&mut self, handler: fn(&LogError) -> !) {
+        self.raw.mut_store().read_error_handler = Some(handler);
+    }
+
     /// Processes one input and appends the resulting actions to `out`. The caller must perform them in order.
     ///
     /// # Panics
     ///
-    /// Panics if a Raft invariant is violated or the log cannot be read, because continuing could make
-    /// members diverge.
+    /// Panics if a Raft invariant is violated, because continuing could make members diverge. Also panics if
+    /// the log cannot be read and [`Self::set_read_error_handler`] was not called.
     pub fn handle(&mut self, input: Input, now: MonoTime, out: &mut Vec<Output>) {
         self.now = self.now.max(now);
         match input {

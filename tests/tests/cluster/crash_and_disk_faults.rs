@@ -407,6 +407,82 @@ fn server_exits_on_fsync_failure_and_recovers() -> Result<()> {
     })
 }
 
+/// C source of an `LD_PRELOAD` library that makes large reads of the Raft log's SST files fail. The small reads
+/// that open those files still succeed.
+const READ_FAULT_SHIM: &str = r#"
+#include <string.h>
+
+static ssize_t act(int fd, void *buffer, size_t size, off64_t at) {
+    char link[64], path[4096] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
+    if (size > 50000 && is_on("fails") && readlink(link, path, sizeof path - 1) > 0
+        && strstr(path, "/raft/") && strstr(path, ".sst")) {
+        errno = EMFILE;
+        return -1;
+    }
+    ssize_t (*real)(int, void *, size_t, off64_t) = dlsym(RTLD_NEXT, "pread64");
+    return real(fd, buffer, size, at);
+}
+
+ssize_t pread(int fd, void *buffer, size_t size, off_t at) { return act(fd, buffer, size, at); }
+ssize_t pread64(int fd, void *buffer, size_t size, off64_t at) { return act(fd, buffer, size, at); }
+"#;
+
+/// A read error that does not indicate corruption stops the leader with a message that names the cause.
+#[test]
+fn server_exits_without_a_panic_if_its_log_cannot_be_read() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let Some(disk) = Shim::compile(READ_FAULT_SHIM)? else {
+        return skip("needs a C compiler");
+    };
+    with_custom_first_server(
+        |options| options.env = disk.env(),
+        |cluster| {
+            set_first_server_leadership(cluster, true)?;
+            cluster.server_mut(2).kill()?;
+            // The values must stay large after compression.
+            let value: Vec<u8> = (0..25_000_u32)
+                .flat_map(|n| n.wrapping_mul(0x9e37_79b9).to_le_bytes())
+                .collect();
+            for number in 0..10 {
+                ensure!(
+                    cluster
+                        .server(0)
+                        .put(&format!("/v1/kv/{number}"), &value)?
+                        .is_true()
+                );
+            }
+            // The restart moves the entries from memory to an SST file.
+            cluster.server_mut(0).crash_and_restart()?;
+            wait_until("a new leader to be elected", TIMEOUT, || {
+                Ok(cluster
+                    .server(0)
+                    .put("/v1/kv/after", "v")?
+                    .is_true()
+                    .then_some(()))
+            })?;
+
+            disk.set("fails", true)?;
+            cluster.server_mut(1).kill()?;
+            // Only server 0 can win the election, and it must then read the entries that server 2 lacks.
+            cluster.server_mut(2).relaunch()?;
+
+            cluster.server_mut(0).await_exit()?;
+            let log = cluster.server(0).log();
+            ensure!(!log.contains("panic"), "the server panicked");
+            ensure!(log.contains("failed to read the Raft log") && log.contains("Too many open files"));
+            disk.set("fails", false)?;
+            cluster.server_mut(0).relaunch()?;
+            cluster.server_mut(1).relaunch()?;
+            cluster.await_ready()?;
+            ensure!(cluster.server(2).get("/v1/kv/9?raw")?.body == value);
+            Ok(())
+        },
+    )
+}
+
 /// Opens and abandons 100,000 blocking queries in batches over a Unix socket. They must not leak file
 /// descriptors or memory.
 #[test]

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use lictor_raft::{Input, LogPosition, LogTask, LogWatermark, LogWriter};
 
-use crate::pipeline::abort_on_failure::fatal;
+use crate::pipeline::abort_on_failure::log_failed;
 use crate::pipeline::stage::Worker;
 use crate::published_state::Replica;
 use crate::transport::Transport;
@@ -56,7 +56,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
                     // Resetting discards the whole Raft log, so any pending compaction is obsolete.
                     compact_to = None;
                     if let Err(error) = self.writer.reset(to) {
-                        fatal("failed to reset the Raft log", &error);
+                        log_failed("failed to reset the Raft log", &error);
                     }
                     self.replica.disk.has_log_garbage.store(true, Ordering::Relaxed);
                 }
@@ -65,7 +65,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
         self.append(&mut tasks);
         if let Some(to) = compact_to {
             if let Err(error) = self.writer.compact(to) {
-                fatal("failed to compact the Raft log", &error);
+                log_failed("failed to compact the Raft log", &error);
             }
             self.replica.disk.has_log_garbage.store(true, Ordering::Relaxed);
         }
@@ -80,7 +80,7 @@ impl<W: LogWriter> LogWorker<W> {
         let from = Instant::now();
         if let Err(error) = self.writer.append(tasks) {
             // Never retry: after a failed fsync, the contents of the file on disk are unknown.
-            fatal("failed to write the Raft log", &error);
+            log_failed("failed to write the Raft log", &error);
         }
         self.record_metrics(tasks, from);
         // Measure before notifying Raft, which then no longer counts these entries against its disk budget.

@@ -9,7 +9,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::cache::EntryCache;
-use super::{EntryKind, HardState, LogEntry, LogPosition, LogReader};
+use super::{EntryKind, HardState, LogEntry, LogError, LogPosition, LogReader};
 
 /// The approximate size that raft-rs counts for an entry in addition to its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 16;
@@ -17,6 +17,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 16;
 /// The Raft log as raft-rs sees it, including entries that are not yet persisted. Owned by [`crate::Core`].
 pub(crate) struct LogView<R> {
     reader: R,
+    /// See [`crate::Core::set_read_error_handler`].
+    pub(crate) read_error_handler: Option<fn(&LogError) -> !>,
     cache: EntryCache,
     truncated: LogPosition,
     last: LogPosition,
@@ -43,6 +45,7 @@ impl<R: LogReader> LogView<R> {
         let (offered, requested) = (RefCell::default(), RefCell::default());
         Self {
             reader,
+            read_error_handler: None,
             cache,
             truncated,
             last,
@@ -114,6 +117,13 @@ impl<R: LogReader> LogView<R> {
         })
     }
 
+    fn storage_error(&self, error: LogError) -> Error {
+        if let Some(handler) = self.read_error_handler {
+            handler(&error);
+        }
+        Error::Store(StorageError::Other(Box::new(error)))
+    }
+
     fn read(&self, low: u64, high: u64, max_bytes: u64) -> raft::Result<Vec<Entry>> {
         let mut remaining_bytes = max_bytes;
         let mut found = Vec::new();
@@ -123,7 +133,7 @@ impl<R: LogReader> LogView<R> {
             let stored = self
                 .reader
                 .entries(LogIndex(low), LogIndex(stored_to), max_bytes)
-                .map_err(storage_error)?;
+                .map_err(|error| self.storage_error(error))?;
             found.reserve(stored.len());
             for entry in &stored {
                 remaining_bytes = remaining_bytes.saturating_sub(size_of_entry(entry));
@@ -194,7 +204,7 @@ impl<R: LogReader> Storage for LogView<R> {
         self.reader
             .term(LogIndex(index))
             .map(|term| term.0)
-            .map_err(storage_error)
+            .map_err(|error| self.storage_error(error))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -214,10 +224,6 @@ impl<R: LogReader> Storage for LogView<R> {
         self.requested.borrow_mut().insert(to);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
-}
-
-fn storage_error(error: super::LogError) -> Error {
-    Error::Store(StorageError::Other(Box::new(error)))
 }
 
 fn size_of_entry(entry: &LogEntry) -> u64 {
