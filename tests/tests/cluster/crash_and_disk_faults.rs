@@ -8,10 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Bank, Cluster, Load, skip, wait_until};
-use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use lictor_tests::{Bank, Cluster, Load, SmallDisk, skip, wait_until};
 use rustix::process::Signal;
-use tempfile::TempDir;
 
 use crate::fault_injection_shim::Shim;
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
@@ -159,49 +157,20 @@ fn newest_log(dir: &Path) -> Result<PathBuf> {
         .1)
 }
 
-/// A small tmpfs mount.
-struct SmallDisk(TempDir);
-
-impl SmallDisk {
-    /// Mounts the file system. Returns `None` if mounting is not permitted.
-    fn mount() -> Result<Option<Self>> {
-        let dir = tempfile::tempdir()?;
-        let mounted = mount(
-            "tmpfs",
-            dir.path(),
-            "tmpfs",
-            MountFlags::empty(),
-            Some(c"size=384m"),
-        );
-        Ok(mounted.is_ok().then_some(Self(dir)))
-    }
-
-    /// Uses up all free space.
-    fn fill(&self) -> Result<()> {
-        let mut file = File::create(self.0.path().join("ballast"))?;
-        for size in [1 << 20, 4096, 1] {
-            let block = vec![0; size];
-            loop {
-                match file.write_all(&block) {
-                    Ok(()) => {}
-                    Err(error) if error.kind() == ErrorKind::StorageFull => break,
-                    Err(error) => return Err(error.into()),
-                }
+/// Writes to the file `path` until its file system is full.
+fn fill_disk(path: &Path) -> Result<()> {
+    let mut file = File::create(path)?;
+    for size in [1 << 20, 4096, 1] {
+        let block = vec![0; size];
+        loop {
+            match file.write_all(&block) {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::StorageFull => break,
+                Err(error) => return Err(error.into()),
             }
         }
-        Ok(())
     }
-
-    fn free(&self) -> Result<()> {
-        Ok(fs::remove_file(self.0.path().join("ballast"))?)
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // The directory cannot be removed while it is a mount point.
-        let _ = unmount(self.0.path(), UnmountFlags::DETACH);
-    }
+    Ok(())
 }
 
 /// Runs a test on three servers, launching server 0 with customized options.
@@ -262,10 +231,10 @@ fn full_disk_on_one_server_does_not_block_the_cluster() -> Result<()> {
         return skip("this test is specific to Lictor servers");
     }
     for is_leader in [false, true] {
-        let Some(disk) = SmallDisk::mount()? else {
+        let Some(disk) = SmallDisk::mount(384 << 20)? else {
             return skip("needs root to mount a file system");
         };
-        let dir = disk.0.path().join("data");
+        let dir = disk.path("data");
         with_custom_first_server(
             |options| options.data_dir = Some(dir),
             |cluster| {
@@ -273,12 +242,12 @@ fn full_disk_on_one_server_does_not_block_the_cluster() -> Result<()> {
                 let load = Load::start("full", &cluster.http_addrs(&[1, 2]));
                 load.await_more(30)?;
 
-                disk.fill()?;
+                fill_disk(&disk.path("foreign"))?;
                 // Writes through the other servers must still be acknowledged, after a leader change if
                 // necessary.
                 load.await_more(100)?;
 
-                disk.free()?;
+                fs::remove_file(disk.path("foreign"))?;
                 ensure!(
                     !cluster.server_mut(0).has_exited()?,
                     "the server exited when its disk was full"
