@@ -3,7 +3,7 @@
 use std::thread;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Response, Server, run_binary, wait_until};
+use lictor_tests::{Cluster, Response, Server, run_binary, wait_until};
 
 use crate::{TIMEOUT, with_cluster};
 
@@ -206,6 +206,30 @@ fn token_of_a_transaction_is_read_from_the_key() -> Result<()> {
         );
         ensure!(server.get("/v1/kv/l")?.entry()?.get("FencingToken").is_none());
         ensure_increasing(&[first, second])
+    })
+}
+
+#[test]
+fn page_on_an_allowed_origin_can_request_and_read_the_token() -> Result<()> {
+    Cluster::new(1, 1)?.with_hcl(r#"cors = "*""#).run_test(|cluster| {
+        cluster.start()?;
+        let server = cluster.server(0);
+
+        let response = server.put(&format!("/v1/kv/l?acquire={}&explain", new_session(server)?), "v")?;
+
+        token(&response)?;
+        for (list, name) in [
+            ("Access-Control-Allow-Headers", "x-lictor-explain"),
+            ("Access-Control-Expose-Headers", HEADER),
+            ("Access-Control-Expose-Headers", "X-Lictor-Modify-Index"),
+        ] {
+            let names = response.header(list).unwrap_or_default();
+            ensure!(
+                names.split(", ").any(|listed| listed == name),
+                "{list} lacks {name}: {names}"
+            );
+        }
+        Ok(())
     })
 }
 

@@ -9,11 +9,15 @@ use std::sync::Arc;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-const HEADERS: HeaderValue =
-    HeaderValue::from_static("accept, content-type, x-consul-token, authorization, if-none-match");
-/// Response headers that scripts on other origins may read. They need these to make blocking queries.
-const EXPOSED: HeaderValue =
-    HeaderValue::from_static("X-Consul-Index, X-Consul-KnownLeader, X-Consul-LastContact, X-Etcd-Index");
+const HEADERS: HeaderValue = HeaderValue::from_static(
+    "accept, content-type, x-consul-token, authorization, if-none-match, x-lictor-explain",
+);
+/// Response headers that scripts on other origins may read. They need these for blocking queries and for
+/// Lictor's extensions.
+const EXPOSED: HeaderValue = HeaderValue::from_static(
+    "X-Consul-Index, X-Consul-KnownLeader, X-Consul-LastContact, X-Etcd-Index, X-Lictor-Fencing-Token, \
+     X-Lictor-Full, X-Lictor-Lock-Index, X-Lictor-Modify-Index, X-Lictor-Next, X-Lictor-Reason, X-Lictor-Refused",
+);
 /// How long a browser may cache a preflight response.
 const MAX_AGE_SECONDS: HeaderValue = HeaderValue::from_static("600");
 
