@@ -178,6 +178,57 @@ fn adopt_raises_tokens_after_restore_into_another_cluster() -> Result<()> {
     })
 }
 
+/// Follows the runbook for permanent quorum loss.
+#[test]
+fn adopt_raises_tokens_after_recovery_from_quorum_loss() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let survivor = cluster.others(leader)[0];
+        let (one, two) = (
+            new_session(cluster.server(survivor))?,
+            new_session(cluster.server(survivor))?,
+        );
+        acquire(cluster.server(survivor), &one)?;
+        cluster.await_convergence(&[0, 1, 2])?;
+        cluster.server_mut(survivor).kill()?;
+        for number in 0..100 {
+            ensure!(
+                cluster
+                    .server(leader)
+                    .put("/v1/kv/other", number.to_string())?
+                    .is_true()
+            );
+        }
+        release(cluster.server(leader), &one)?;
+        let highest = acquire(cluster.server(leader), &two)?;
+        for number in cluster.others(survivor) {
+            cluster.server_mut(number).kill()?;
+        }
+        let server = cluster.server_mut(survivor);
+        let dir = server.data_dir().display().to_string();
+
+        let report = String::from_utf8(run_binary(&["recover", "-dry-run", &dir])?.stdout)?;
+        let last_entry = report
+            .split_once("log ends with entry ")
+            .and_then(|(_, rest)| rest.split(' ').next());
+        let last_index: u64 = last_entry.with_context(|| report.clone())?.parse()?;
+        ensure!(run_binary(&["recover", &dir])?.status.success());
+        server.relaunch()?;
+        server.await_ready()?;
+        ensure!(
+            acquire(server, &one)? < highest,
+            "the recovered cluster must start out behind"
+        );
+        let body = format!(r#"{{"IndexAbove":{}}}"#, last_index + 1_000_000_000);
+        ensure!(server.put("/v1/operator/adopt", body)?.is_true());
+
+        let recovered = acquire(server, &one)?;
+        server.crash_and_restart()?;
+        release(server, &one)?;
+        ensure_increasing(&[highest, recovered, acquire(server, &two)?])
+    })
+}
+
 #[test]
 fn token_of_a_transaction_is_read_from_the_key() -> Result<()> {
     with_cluster(1, |cluster| {
