@@ -5,16 +5,11 @@ use lictor_proto::v1::{KvVerb, TxnOp, txn_op};
 
 use crate::State;
 
-/// The most that an essential command may add to the state, such as a longer output of a health check.
-const ESSENTIAL_GROWTH_MAX_BYTES: u64 = 4096;
-
 impl State {
     /// Returns whether `command` may use the reserve of a nearly full disk. Essential commands remove data, or
     /// keep existing locks and health checks working. Commands that add nothing, which includes those that the
     /// leader proposes itself, are essential unless they are listed here.
     pub fn is_essential(&self, command: &Command) -> bool {
-        let growth = self.growth(command);
-        let is_small = growth.bytes <= ESSENTIAL_GROWTH_MAX_BYTES;
         match command {
             // Overwriting a value adds nothing to the state, but the old value stays on disk for a while.
             Command::KvSet(_)
@@ -25,7 +20,7 @@ impl State {
             | Command::Adopt(_)
             | Command::Restore(_) => false,
             Command::Txn(txn) if txn.ops.iter().any(sets_key) => false,
-            _ => is_small && !growth.is_new_data,
+            _ => self.growth(command).may_use_reserve(),
         }
     }
 }

@@ -15,6 +15,8 @@ use crate::row::row_size_bytes;
 /// The longest output with which the failure of an existing check counts as no growth. The failure must not be
 /// rejected, because it invalidates sessions. The limit covers the default `check_output_max_size`.
 const FAILURE_OUTPUT_MAX_BYTES: usize = 8192;
+/// The most that a command may add to the state from a reserve, such as a longer output of a health check.
+const RESERVE_COMMAND_MAX_BYTES: u64 = 4096;
 
 /// The estimated effect of a command on [`State::size_bytes`]. Rows that the command removes are not
 /// subtracted, because the command may fail.
@@ -25,6 +27,14 @@ pub struct Growth {
     /// Whether the command creates a key, a lock, or a catalog, query or ACL object. Updates, sessions and
     /// waiters for existing locks do not count as new data.
     pub is_new_data: bool,
+}
+
+impl Growth {
+    /// Returns whether this is a small update of existing data, which may use the reserve of the state quota or
+    /// of a nearly full disk.
+    pub fn may_use_reserve(self) -> bool {
+        !self.is_new_data && self.bytes <= RESERVE_COMMAND_MAX_BYTES
+    }
 }
 
 impl Sum for Growth {

@@ -13,8 +13,6 @@ use lictor_telemetry::{Counter, MetricsEncoder};
 
 /// The reserve above the quota, in percent of the quota. It keeps existing locks and health checks working.
 const RESERVE_PERCENT: u64 = 10;
-/// The most that one command may take from the reserve.
-const RESERVE_COMMAND_MAX_BYTES: u64 = 4096;
 /// The leader logs a warning when the state reaches this percentage of the quota.
 const WARN_PERCENT: u64 = 80;
 /// The warning is repeated only after the state has fallen below this percentage.
@@ -78,8 +76,7 @@ impl StateQuota {
             in_flight_bytes: &self.in_flight_bytes,
             bytes: growth.bytes,
         };
-        let may_use_reserve = !growth.is_new_data && growth.bytes <= RESERVE_COMMAND_MAX_BYTES;
-        let allowed = if may_use_reserve {
+        let allowed = if growth.may_use_reserve() {
             with_reserve(limit)
         } else {
             limit
