@@ -2,7 +2,7 @@
 //! 1.14.11, and the tests also pass with `$LICTOR_BIN` set to that version.
 
 use anyhow::{Result, anyhow, ensure};
-use lictor_tests::{Response, Server};
+use lictor_tests::{Response, Server, ServerOptions};
 use serde_json::{Value, json};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
@@ -286,7 +286,11 @@ fn agent_registration_replaces_overridable_tags() -> Result<()> {
 /// The catalog copies a service's tags into a check only when the agent writes that check.
 #[test]
 fn service_tags_of_a_check_change_when_the_check_is_written() -> Result<()> {
-    let server = Server::start()?;
+    // With a data directory, Consul restores a TTL check's saved status first, and so does not write the warning.
+    let server = Server::start_with(ServerOptions {
+        dev: true,
+        ..ServerOptions::default()
+    })?;
     let service = |tag: &str| {
         let body = json!({"Name": "web", "Tags": [tag], "EnableTagOverride": true});
         ("service/register", body)
