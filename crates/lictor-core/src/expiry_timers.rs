@@ -58,7 +58,7 @@ impl Timers {
         // Drop the old timers after the mutex is released.
         drop(self.with_keys(|old| std::mem::replace(old, keys)));
         // Read the time under the mutex, so that no acknowledged renewal is later.
-        self.with(|manager| manager.restart(now(), InitialTimers::from_state(state)));
+        self.with(|manager| *manager = SessionManager::new(now(), InitialTimers::from_state(state)));
     }
 
     /// Updates the timers from the effects of applied log entries. The effects must be in log order and
@@ -168,8 +168,11 @@ fn take_due(
         && rows < CLEANUP_ROWS_MAX
         && let Some(id) = manager.expired_sessions(now, 1).pop()
     {
-        let id = id.0.to_vec().into();
-        let destroy = Command::SessionDestroy(SessionDestroy { id, author: None });
+        let destroy = Command::SessionDestroy(SessionDestroy {
+            id: id.0.to_vec().into(),
+            author: None,
+            restored_index: Some(manager.restored_index()),
+        });
         rows += (context.estimate_cleanup_rows)(&destroy);
         due.push(destroy);
     }

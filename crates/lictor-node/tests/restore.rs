@@ -234,7 +234,7 @@ async fn restore_rearms_session_ttls_and_lock_delays() {
     let destroy = |id: SessionId| {
         Command::SessionDestroy(SessionDestroy {
             id: id.0.to_vec().into(),
-            author: None,
+            ..SessionDestroy::default()
         })
     };
     node.propose(destroy(held)).await.unwrap();

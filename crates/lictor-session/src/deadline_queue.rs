@@ -37,11 +37,6 @@ impl<K: Clone + Ord + Hash, V> DeadlineQueue<K, V> {
         self.by_key.get_mut(key).map(|(_, value)| value)
     }
 
-    /// Returns all items in the order of their deadlines.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.due.iter().filter_map(|(_, key)| Some((key, self.get(key)?)))
-    }
-
     /// Inserts an item that is due at `at`, replacing any item with the same key.
     pub(crate) fn insert(&mut self, key: K, at: MonoTime, value: V) {
         if let Some((old_deadline, _)) = self.by_key.insert(key.clone(), (at, value)) {

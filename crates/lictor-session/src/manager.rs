@@ -24,6 +24,8 @@ pub struct InitialTimers {
     /// The highest client-visible index at which the last holder or waiter left a fair lock (FIFO lock with a
     /// TTL). Such unused locks are deleted after a delay.
     pub empty_queue: Option<ConsulIndex>,
+    /// The index of the last snapshot restore, or 0.
+    pub restored_index: u64,
 }
 
 /// Tracks expiry deadlines on the leader.
@@ -36,6 +38,7 @@ pub struct SessionManager {
     tombstones: ExpiryBuckets,
     queues: QueueLeases,
     empty_queues: ExpiryBuckets,
+    restored_index: u64,
 }
 
 /// A view of the time left, at one instant, until sessions and held fair locks (FIFO locks with a TTL)
@@ -79,14 +82,14 @@ impl SessionManager {
             tombstones,
             queues: QueueLeases::from_leases(now, initial.queues),
             empty_queues,
+            restored_index: initial.restored_index,
         }
     }
 
-    /// Restarts all timers after the state was replaced. A session whose expiry has been proposed stays
-    /// expired, because that entry follows the replacement in the log.
-    pub fn restart(&mut self, now: MonoTime, initial: InitialTimers) {
-        let old = std::mem::replace(self, Self::new(now, initial));
-        self.sessions.inherit_expiries(&old.sessions, now);
+    /// Returns the index of the last snapshot restore before these timers started, or 0. Session expiries must
+    /// carry it, so that they cannot end a session that a later restore has given a new TTL.
+    pub fn restored_index(&self) -> u64 {
+        self.restored_index
     }
 
     /// Starts the TTL timer of a new session. Does nothing for a TTL of 0.

@@ -110,16 +110,6 @@ impl SessionTimers {
         }
     }
 
-    /// Marks the sessions that are expiring in `old` as expiring here too.
-    pub(crate) fn inherit_expiries(&mut self, old: &Self, now: MonoTime) {
-        for (id, _) in old.by_id.iter().filter(|(_, session)| session.expiring) {
-            if let Some(mut session) = self.by_id.remove(id) {
-                (session.deadline, session.expiring) = (now, true);
-                self.by_id.insert(*id, now.plus_ms(PROPOSAL_RETRY_MS), session);
-            }
-        }
-    }
-
     pub(crate) fn record_activity(&mut self, now: MonoTime) {
         self.stall.record_poll(self.by_id.next_deadline(), now);
     }

@@ -151,26 +151,6 @@ fn session_cannot_be_renewed_once_expiry_is_proposed() {
 }
 
 #[test]
-fn proposed_expiry_survives_a_restore() {
-    let mut manager = leader();
-    manager.on_session_created(id(1), TTL, at(0));
-    manager.on_session_created(id(2), TTL, at(1_000));
-    assert_eq!(manager.expired_sessions(at(20_000), BATCH), [id(1)]);
-
-    let restored = InitialTimers {
-        sessions: vec![(id(1), TTL.into()), (id(2), TTL.into())],
-        ..InitialTimers::default()
-    };
-    manager.restart(at(20_100), restored);
-
-    assert_eq!(manager.renew(id(1), at(20_200)), RenewOutcome::Expiring);
-    assert_eq!(
-        run(&mut manager, 20_200, 60_000),
-        [(id(1), 22_100), (id(2), 40_100)]
-    );
-}
-
-#[test]
 fn renewals_take_precedence_after_a_stall() {
     let mut manager = leader();
     manager.on_session_created(id(1), TTL, at(0));
@@ -372,7 +352,7 @@ fn timers_of_a_loaded_state_run_in_full() {
         }),
         Command::SessionDestroy(v1::SessionDestroy {
             id: id.0.to_vec().into(),
-            author: None,
+            ..v1::SessionDestroy::default()
         }),
         Command::KvSetTtl(v1::KvSetTtl {
             set: Some(v1::KvSet {

@@ -30,6 +30,7 @@ impl InitialTimers {
                 .chain(state.lock_waiters().map(|row| QueueLease::from_waiter(row)))
                 .collect(),
             empty_queue: state.newest_idle_fair_lock(),
+            restored_index: state.meta().restored_index,
         }
     }
 }

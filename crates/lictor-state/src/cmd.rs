@@ -106,7 +106,7 @@ impl<'a> Apply<'a> {
                 Some(session) => self.session_create(session),
                 None => Err(ApplyError::MissingSession),
             },
-            Command::SessionDestroy(destroy) => Ok(self.session_destroy(&destroy.id)),
+            Command::SessionDestroy(destroy) => Ok(self.session_destroy(destroy)),
             Command::SessionTtlMinSet(set) => {
                 self.state.session_ttl_min_ms = set.ms;
                 Ok(true)

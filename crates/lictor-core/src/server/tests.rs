@@ -303,6 +303,38 @@ fn expiry_without_lease_waits_for_read_index() {
     assert_eq!(pair.count("SessionsExpired(1)"), 1);
 }
 
+/// The leader proposes an expiry, but a restore precedes it in the log and revives the session.
+#[test]
+fn expiry_from_before_a_restore_does_not_end_the_restored_session() {
+    let (id, snapshot) = (SessionId([0; 16]), state(1));
+    let mut pair = Pair::elected(1, hold_nothing);
+    pair.should_hold = hold_apply;
+    let apply_expiry = |pair: &mut Pair| {
+        let Some(Action::Raft(Output::Apply(mut entries))) = pair.held.pop() else {
+            panic!("the leader should have committed an expiry");
+        };
+        let command = Command::from_entry_bytes(entries.pop().unwrap().data)
+            .unwrap()
+            .unwrap();
+        let index = LogIndex(pair.state.applied().0.0 + 1);
+        pair.state
+            .apply(index, Term(2), &command, &mut Effects::default());
+    };
+    pair.advance(2200);
+
+    // The session is gone when the restore is applied, so the leader no longer knows about its expiry.
+    pair.leader().timers.with(|timers| timers.on_session_removed(id));
+    pair.state = pair.state.restored(snapshot, LogIndex(10), Term(2));
+    let now = MonoTime::from_elapsed(pair.now);
+    pair.leader().timers.restart(&pair.state, || now);
+    apply_expiry(&mut pair);
+    assert!(pair.state.session(id).is_some());
+
+    pair.advance(2200);
+    apply_expiry(&mut pair);
+    assert!(pair.state.session(id).is_none());
+}
+
 #[test]
 fn mass_expiry_is_paced_by_apply() {
     let mut pair = Pair::elected(2048, hold_nothing);

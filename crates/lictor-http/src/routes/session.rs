@@ -81,7 +81,7 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
     };
     let command = Command::SessionDestroy(v1::SessionDestroy {
         id: bytes::Bytes::copy_from_slice(&id.0),
-        author: None,
+        ..v1::SessionDestroy::default()
     });
     let are_locks_released = apply(&ctx, ctx.with_author(command)).await?;
     if !are_locks_released {

@@ -358,6 +358,10 @@ pub struct SessionDestroy {
     /// The ACL token and time to record on the released keys. Absent if the session expired.
     #[prost(message, optional, tag = "2")]
     pub author: ::core::option::Option<Author>,
+    /// Set if the session expired: the index of the last snapshot restore that the leader had applied, or 0. The
+    /// command has no effect after a later restore, because a restore restarts the session's TTL.
+    #[prost(uint64, optional, tag = "3")]
+    pub restored_index: ::core::option::Option<u64>,
 }
 /// Continues the work that was too large for an earlier entry: releasing the locks of invalidated sessions, and
 /// removing reaped tombstones. Has no effect if no such work remains.

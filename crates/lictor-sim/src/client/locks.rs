@@ -240,5 +240,8 @@ pub(super) fn unlock(key: &Bytes, id: SessionId) -> Request {
 
 pub(super) fn destroy(id: SessionId) -> Request {
     let id = id.0.to_vec().into();
-    write(Command::SessionDestroy(SessionDestroy { id, author: None }))
+    write(Command::SessionDestroy(SessionDestroy {
+        id,
+        ..SessionDestroy::default()
+    }))
 }

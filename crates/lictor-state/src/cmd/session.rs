@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
-use lictor_proto::v1::{InvalidatedSessionRow, SessionRow};
+use lictor_proto::v1::{InvalidatedSessionRow, SessionDestroy, SessionRow};
 
 use super::Apply;
 use super::lock::effective_delay_ms;
@@ -63,8 +63,16 @@ impl Apply<'_> {
     }
 
     /// Destroys a session, if it exists. Returns `false` if some of its locks remain to be released.
-    pub(super) fn session_destroy(&mut self, id: &[u8]) -> bool {
-        SessionId::from_slice(id).is_none_or(|id| {
+    ///
+    /// An expiry that the leader proposed before it applied the last restore has no effect.
+    pub(super) fn session_destroy(&mut self, command: &SessionDestroy) -> bool {
+        if command
+            .restored_index
+            .is_some_and(|index| index != self.state.restored_at)
+        {
+            return true;
+        }
+        SessionId::from_slice(&command.id).is_none_or(|id| {
             self.invalidate_session(id);
             !self.state.is_releasing_locks(id)
         })

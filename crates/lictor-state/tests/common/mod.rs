@@ -279,7 +279,7 @@ pub(crate) fn destroy(session: &str) -> Command {
     let id = SessionId::parse(session).expect("session ID should be a valid UUID");
     Command::SessionDestroy(v1::SessionDestroy {
         id: Bytes::copy_from_slice(&id.0),
-        author: None,
+        ..v1::SessionDestroy::default()
     })
 }
 
