@@ -122,7 +122,8 @@ impl<R: LogReader> Core<R> {
     }
 
     /// Returns whether entries with payloads of `bytes` in total fit the budget. A new leader's no-op always
-    /// does, because reads and session renewals depend on it.
+    /// does, because reads and session renewals depend on it. The entries before the no-op are not exempt, because
+    /// their size is unbounded.
     pub(super) fn has_space_for(&self, bytes: usize) -> bool {
         let pending: usize = self.pending_writes.iter().map(|write| write.bytes).sum();
         bytes == 0 || (pending + bytes) as u64 <= self.disk.append_bytes

@@ -75,6 +75,30 @@ fn members_with_full_disks_commit_a_no_op_and_nothing_else() {
 }
 
 #[test]
+fn no_op_behind_an_entry_that_full_disks_lack_is_committed_when_space_is_freed() {
+    let mut cluster = TestCluster::with_leader(3);
+    measure(&mut cluster, 2, DiskStatus::Full);
+    measure(&mut cluster, 3, DiskStatus::Full);
+    let before = cluster.node(1).core.status();
+    cluster.propose(1, 0..1);
+    cluster.ticks(10);
+    // The leader loses its quorum and steps down. It is elected again, because member 2 stays unreachable and
+    // member 3 has a shorter log.
+    cluster.isolated.extend([2, 3]);
+    cluster.tick_until(|cluster| cluster.leader().is_none());
+    cluster.isolated.remove(&3);
+    cluster.tick_until(|cluster| cluster.leader() == Some(1));
+
+    cluster.ticks(200);
+    let status = cluster.node(1).core.status();
+    assert!(status.is_leader && status.term > before.term);
+    assert_eq!(status.commit, before.commit);
+
+    measure(&mut cluster, 3, DiskStatus::NearlyFull);
+    cluster.tick_until(|cluster| cluster.node(1).core.status().commit == status.last);
+}
+
+#[test]
 fn nearly_full_disk_compacts_the_entries_retained_for_a_follower() {
     let mut cluster = TestCluster::with_leader(3);
     cluster.node(3).stall_disk = true;
