@@ -37,4 +37,13 @@ pub const REGRESSIONS: &[(u64, &str)] = &[
          Violation: the lock was granted \"ahead of one that has waited since\" an earlier index. \
          Direct test: `retry_through_another_server_takes_over_the_position_of_its_session` in lictor-tests.",
     ),
+    (
+        3409,
+        "Bug: a Raft snapshot did not mark the state as replaced, so blocking queries and cached tokens missed a \
+         restore that it included. \
+         To reintroduce it: in `ApplyWorker::process` (crates/lictor-node/src/pipeline/apply.rs), remove the call \
+         to `installed`. \
+         Violation: a key TTL \"is overdue\", because the checker does not see that the timers were restarted. \
+         Direct test: `blocking_query_returns_when_a_raft_snapshot_includes_a_restore` in lictor-tests.",
+    ),
 ];

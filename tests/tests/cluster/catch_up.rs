@@ -139,6 +139,45 @@ fn server_paused_during_three_restores_catches_up() -> Result<()> {
     })
 }
 
+/// A restore lowers indexes, so a blocking query must return even if its server learns of the restore only
+/// through a Raft snapshot.
+#[test]
+fn blocking_query_returns_when_a_raft_snapshot_includes_a_restore() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let (behind, other) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+        ensure!(cluster.server(leader).put("/v1/kv/k", "saved")?.is_true());
+        let snapshot = cluster.server(leader).get("/v1/snapshot")?.body;
+        ensure!(cluster.server(leader).put("/v1/kv/k", "newer")?.is_true());
+        let index = cluster.server(behind).get("/v1/kv/k")?.index()?;
+        cluster.server_mut(behind).kill()?;
+        // A follower compacts its log up to a restore in the background. Repeat the restore to give it time.
+        for _ in 0..3 {
+            let mut client = cluster.server(other).client().with_timeout(TIMEOUT);
+            let response = client.put("/v1/snapshot", &snapshot)?;
+            ensure!(response.status == 200, "{} {}", response.status, response.text());
+        }
+        cluster.server(other).pause()?;
+        cluster.server_mut(leader).kill()?;
+        cluster.server_mut(behind).relaunch()?;
+        wait_until("the server to serve stale reads", TIMEOUT, || {
+            let response = cluster.server(behind).get("/v1/kv/k?stale");
+            Ok(response.ok().filter(|response| response.status == 200))
+        })?;
+        let mut client = cluster.server(behind).client().with_timeout(TIMEOUT);
+        let query = std::thread::spawn(move || client.get(&format!("/v1/kv/k?stale&wait=10m&index={index}")));
+        cluster.server(behind).await_blocking_queries(1)?;
+
+        cluster.server(other).signal(Signal::CONT)?;
+
+        let response = query
+            .join()
+            .map_err(|_| anyhow!("the client thread panicked"))??;
+        ensure!(response.value()? == b"saved", "{}", response.text());
+        Ok(())
+    })
+}
+
 /// A paused follower must catch up without an election, even if the Raft log entries that it missed exceed
 /// the limit on bytes in flight to one follower.
 #[test]

@@ -201,7 +201,10 @@ impl ApplyWorker {
                     self.membership = Arc::new(*membership);
                     // Raft is notified only once the checkpoint has persisted the snapshot.
                     (self.consumed, self.reported) = (position.index, position.index);
-                    self.install(*state, InstallSource::RaftSnapshot(position));
+                    self.install(
+                        state.installed(position.index),
+                        InstallSource::RaftSnapshot(position),
+                    );
                     self.end_quarantine();
                 }
                 ApplyWork::Pause(sender) => {
