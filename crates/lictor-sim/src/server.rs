@@ -27,7 +27,10 @@ use lictor_node::{
 };
 use lictor_proto::v1::{NodeRow, Register, ServerRow, ServiceRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
-use lictor_raft::{Config, EntryKind, LogEntry, LogPosition, MemLog, SimDisk, SplitMix, Status};
+use lictor_raft::{
+    Config, EntryKind, LogEntry, LogPosition, LogReader as _, LogStore as _, MemLog, SimDisk, SplitMix,
+    Status,
+};
 use lictor_state::State;
 
 use crate::invariants::{
@@ -261,7 +264,6 @@ struct Backup {
     last: LogPosition,
     disk: SimDisk,
     checkpoint: SimCheckpoint,
-    entries: BTreeMap<LogIndex, LogEntry>,
 }
 
 /// A running server process.
@@ -400,6 +402,7 @@ impl SimServer {
         };
         initial.read_watermark = self.watermark.after_restart();
         let applied = initial.state.applied().0;
+        self.reload_entries();
         let log_events = LogEvents::default();
         let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
         let transport = Arc::new(SimTransport::new(self.incarnation, self.max_version));
@@ -430,6 +433,19 @@ impl SimServer {
         let pause = 200_000 + context.random.below(1_500_000);
         context.schedule(ServerEvent::Checkpoint, pause);
         self.after_step(context)
+    }
+
+    /// Makes the simulator's copy of the log match the entries that are left on the disk, which a power
+    /// loss, a corruption or a stale image may have changed.
+    fn reload_entries(&mut self) {
+        let Ok(log) = MemLog::open(&self.disk) else { return };
+        let (log, reader, _) = log.split();
+        let (low, high) = (
+            LogIndex(log.truncated.index.0 + 1),
+            LogIndex(log.last.index.0 + 1),
+        );
+        let entries = reader.entries(low, high, u64::MAX).unwrap_or_default();
+        self.entries = entries.into_iter().map(|entry| (entry.index, entry)).collect();
     }
 
     /// Handles one event in this server.
@@ -606,7 +622,6 @@ impl SimServer {
             self.backup = Some(Backup {
                 disk: self.disk.image(),
                 checkpoint: self.checkpoint.image(),
-                entries: self.entries.clone(),
                 last: LogPosition {
                     index: status.last,
                     term: status.term,
@@ -623,7 +638,6 @@ impl SimServer {
             Backup {
                 disk: self.disk,
                 checkpoint: self.checkpoint,
-                entries: self.entries,
                 ..
             } = backup;
             self.watermark = ReadWatermark::default();
@@ -680,15 +694,6 @@ impl SimServer {
         written.map_err(|error| {
             InvariantViolation(format!("failed to write the Raft log during a crash: {error}"))
         })?;
-        for log_event in process.log_events.lock().drain(..) {
-            match log_event {
-                LogEvent::Reset => self.entries.clear(),
-                LogEvent::Entry(entry) => {
-                    self.entries.split_off(&entry.index);
-                    self.entries.insert(entry.index, entry);
-                }
-            }
-        }
         if power_loss {
             self.disk.crash(context.random.next_u64());
         } else {

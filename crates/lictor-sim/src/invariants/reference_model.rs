@@ -67,7 +67,12 @@ impl ReferenceModel {
             })?;
             apply(entry, context)?;
         }
-        if let Some(entry) = entries.get(&applied) {
+        // A Raft snapshot replaces the state before the log is reset, so the log can still have a conflicting
+        // entry at its index. `DurabilityChecker` compares the snapshot's term with that of the committed entry.
+        if let Some(entry) = entries
+            .get(&applied)
+            .filter(|_| server_state.replaced_at() != applied)
+        {
             ensure(entry.term == term, || {
                 format!("server {server} applied an entry at index {applied} whose term differs from its log")
             })?;

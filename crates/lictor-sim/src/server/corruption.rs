@@ -1,8 +1,8 @@
 //! Corrupts the files of a simulated server, and feeds the durability checker.
 
 use lictor_node::ReadWatermark;
-use lictor_proto::{LogIndex, RaftId};
-use lictor_raft::{LogPosition, LogReader as _, LogStore as _, MemLog, SplitMix};
+use lictor_proto::RaftId;
+use lictor_raft::{LogPosition, SplitMix};
 
 use super::{SimContext, SimServer};
 use crate::invariants::{CheckResult, InvariantViolation};
@@ -52,7 +52,6 @@ impl SimServer {
         if corruption == Some(Corruption::Checkpoint) {
             return Ok(false);
         }
-        self.reload_entries();
         let started = self.start(context);
         let Some(process) = &self.process else {
             // A corrupt watermark file alone must not prevent a start.
@@ -69,18 +68,6 @@ impl SimServer {
             self.watermark = watermark;
         }
         started.map(|()| true)
-    }
-
-    /// Makes the simulator's copy of the log match the entries that are left on the disk.
-    fn reload_entries(&mut self) {
-        let Ok(log) = MemLog::open(&self.disk) else { return };
-        let (log, reader, _) = log.split();
-        let (low, high) = (
-            LogIndex(log.truncated.index.0 + 1),
-            LogIndex(log.last.index.0 + 1),
-        );
-        let entries = reader.entries(low, high, u64::MAX).unwrap_or_default();
-        self.entries = entries.into_iter().map(|entry| (entry.index, entry)).collect();
     }
 
     /// Passes the server's applied position and leadership to the durability checker.
