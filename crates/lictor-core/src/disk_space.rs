@@ -15,7 +15,8 @@ use lictor_raft::{DiskBudget, DiskStatus};
 const BASE_RESERVE_MAX_BYTES: u64 = 256 << 20;
 /// The most that one compaction of the checkpoint writes before it deletes its inputs.
 const REWRITE_MAX_BYTES: u64 = 512 << 20;
-const BALLAST_MAX_BYTES: u64 = 32 << 20;
+/// The ballast file covers the write buffers of both stores, which must be flushed before any space can be freed.
+const BALLAST_MAX_BYTES: u64 = 64 << 20;
 /// Space that is never used for entries, so that votes can be persisted and files can be compacted.
 const FLOOR_MAX_BYTES: u64 = 2 << 20;
 /// Below this much spare space, the garbage that the Raft log's store normally tolerates is reclaimed early.
@@ -45,10 +46,30 @@ pub struct DiskUsage {
 }
 
 impl DiskUsage {
+    /// Stands in for a disk that cannot be measured, and for a server without a disk.
+    pub const UNLIMITED: Self = Self {
+        total_bytes: u64::MAX,
+        free_bytes: u64::MAX,
+        ballast_bytes: 0,
+        checkpoint_bytes: 0,
+        state_bytes: 0,
+    };
+
     /// Returns the free space that a server wants to keep for essential writes, excluding the part that depends
     /// on the checkpoint.
     pub fn base_reserve_bytes(&self) -> u64 {
         BASE_RESERVE_MAX_BYTES.min(self.total_bytes / 8)
+    }
+
+    fn full_ballast_bytes(&self) -> u64 {
+        BALLAST_MAX_BYTES.min(self.base_reserve_bytes())
+    }
+
+    /// Returns the size of a store's write buffer on this disk, given its size on a large one. Buffers shrink
+    /// with the ballast file, so that they can still be flushed after another program has filled the disk.
+    pub fn buffer_bytes(&self, normal_bytes: usize) -> usize {
+        let scaled = normal_bytes as u64 * self.full_ballast_bytes() / BALLAST_MAX_BYTES;
+        usize::try_from(scaled).unwrap_or(normal_bytes)
     }
 
     fn floor_bytes(&self) -> u64 {
@@ -72,7 +93,7 @@ impl DiskUsage {
 
     /// Returns whether space is so low that the Raft log's garbage should be reclaimed after every compaction.
     pub fn is_scarce(&self) -> bool {
-        self.spare_bytes() < SCARCE_MAX_BYTES.min(self.total_bytes / 4)
+        self.spare_bytes() < SCARCE_MAX_BYTES.min(self.total_bytes / 2)
     }
 
     /// Returns the status, given the previous one. Returning to [`DiskStatus::Ok`] takes some spare space, so that
@@ -94,7 +115,7 @@ impl DiskUsage {
     /// Returns the size that the ballast file should have. The file is released as late as possible, because a
     /// program that is still filling the disk would take its space too.
     pub fn wanted_ballast_bytes(&self, status: DiskStatus) -> u64 {
-        let full_size = BALLAST_MAX_BYTES.min(self.base_reserve_bytes());
+        let full_size = self.full_ballast_bytes();
         match status {
             _ if self.free_bytes < full_size / 2 => 0,
             DiskStatus::Ok if self.available_bytes() >= 2 * full_size => full_size,
@@ -180,6 +201,12 @@ mod tests {
     }
 
     #[test]
+    fn write_buffers_shrink_with_the_ballast_file() {
+        assert_eq!(usage(100_000, 0, 0).buffer_bytes(8 << 20), 8 << 20);
+        assert_eq!(usage(128, 0, 0).buffer_bytes(8 << 20), 2 << 20);
+    }
+
+    #[test]
     fn ballast_is_released_only_when_free_space_runs_out() {
         let wanted_mib = |free_mib| {
             let usage = DiskUsage {
@@ -190,8 +217,8 @@ mod tests {
             (status, usage.wanted_ballast_bytes(status) / MIB)
         };
 
-        assert_eq!(wanted_mib(100), (DiskStatus::Ok, 32));
-        assert_eq!(wanted_mib(20), (DiskStatus::NearlyFull, 16));
+        assert_eq!(wanted_mib(100), (DiskStatus::Ok, 50));
+        assert_eq!(wanted_mib(30), (DiskStatus::NearlyFull, 16));
         assert_eq!(wanted_mib(0), (DiskStatus::NearlyFull, 0));
     }
 }

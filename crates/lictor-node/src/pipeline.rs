@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use lictor_core::{CheckpointStore, ClusterMembership, ReadWatermark, Server};
 use lictor_proto::v1::ServerRow;
-use lictor_raft::{LogPosition, LogReader as _, LogStore, StateMetadata};
+use lictor_raft::{LogPosition, LogStore, StateMetadata};
 use lictor_state::State;
 
 use crate::clock::now;
@@ -137,10 +137,7 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         replica.view.store(Arc::new(state.clone()));
         replica.raft_status.set_applied(index);
         let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));
-        let reader = core.log_reader();
-        let reclaim_log = Box::new(move || reader.reclaim_space());
-        let checkpoint_thread =
-            CheckpointThread::new(subsystems, Arc::clone(&checkpoint_inbox), checkpoint, reclaim_log);
+        let checkpoint_thread = CheckpointThread::new(subsystems, Arc::clone(&checkpoint_inbox), checkpoint);
         core.set_disk_budget(replica.measure_disk().1);
         let apply = ApplyWorker::new(
             subsystems,

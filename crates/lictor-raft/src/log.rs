@@ -166,16 +166,6 @@ pub trait LogReader: Clone + Send + 'static {
     fn stored_bytes(&self, _low: LogIndex, _high: LogIndex) -> u64 {
         0
     }
-
-    /// Returns the space of compacted entries to the file system now, if the store would otherwise do so
-    /// later. Blocks on disk I/O, but does not block the writer.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`LogError`] if the store's files cannot be written.
-    fn reclaim_space(&self) -> Result<(), LogError> {
-        Ok(())
-    }
 }
 
 /// Writes the log. Used on the log thread.
@@ -201,6 +191,16 @@ pub trait LogWriter: Send + 'static {
     ///
     /// Fails like [`Self::append`].
     fn reset(&mut self, to: LogPosition) -> Result<(), LogError>;
+
+    /// Returns the space of deleted entries to the file system now, if the store would otherwise do so later.
+    /// Skips any step whose temporary files would exceed `workspace_bytes`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LogError`] if the store's files cannot be written. The log remains usable.
+    fn reclaim_space(&mut self, _workspace_bytes: u64) -> Result<(), LogError> {
+        Ok(())
+    }
 }
 
 /// An open log store, which is split into a reader and a writer.

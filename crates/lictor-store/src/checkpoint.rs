@@ -126,7 +126,9 @@ impl StateStore {
         state: State,
     ) -> Result<(Self, OpenedState), StoreError> {
         let path = &directory_switch::resolve_and_clean_up(base_path)?;
-        if let Err(error) = DataVolume::containing(base_path).prepare_for_open() {
+        let volume = DataVolume::containing(base_path);
+        let memtables_bytes = volume.usage_or_unlimited().buffer_bytes(memtables_bytes);
+        if let Err(error) = volume.prepare_for_open() {
             tracing::warn!(%error, "failed to check the free disk space before opening the checkpoint");
         }
         let (db, existed) = open::open(path, memtables_bytes)?;

@@ -38,6 +38,19 @@ pub use error::StoreError;
 pub use quorum_recovery::{RecoverError, SurvivingServer};
 pub use read_watermark_file::WatermarkFile;
 
-/// The increment in which RocksDB preallocates its manifest file.
+/// Returns the options that both RocksDB databases start from.
 #[cfg(feature = "rocksdb")]
-const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
+fn base_options() -> rocksdb::Options {
+    // By default, RocksDB allocates up to 70 MB for a file before writing to it, however little it then writes.
+    // The `rocksdb` crate has no setter for this option.
+    let parsed = rocksdb::Options::default().get_options_from_string("allow_fallocate=false");
+    let mut options = parsed.unwrap_or_default();
+    options.create_if_missing(true);
+    options.set_paranoid_checks(true);
+    options.set_compression_type(rocksdb::DBCompressionType::Lz4);
+    options.set_max_background_jobs(2);
+    options.set_stats_dump_period_sec(0);
+    options.set_keep_log_file_num(2);
+    options.set_log_level(rocksdb::LogLevel::Warn);
+    options
+}

@@ -45,18 +45,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::DiskUsage;
 use lictor_proto::{LogIndex, Term};
 use lictor_raft::{
     DecodeError, EntryKind, LogEntry, LogError, LogPosition, LogReader, LogStore, LogTask, LogWriter,
     RecoveredLog, SyncMark,
 };
-use rocksdb::{
-    BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, LogLevel, Options, ReadOptions,
-    WriteBatch, WriteOptions,
-};
+use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
+use rocksdb::{BlockBasedOptions, Cache, DB, DBRecoveryMode, Options, ReadOptions, WriteBatch, WriteOptions};
 
-use crate::{MANIFEST_PREALLOCATION_BYTES, corruption};
+use crate::volume::DataVolume;
+use crate::{base_options, corruption};
 
 const GROUP: u32 = 0;
 /// The number of retired WAL files to keep for recycling.
@@ -73,7 +71,8 @@ const ENTRY_KEY_BYTES: usize = 12;
 /// all entries.
 const META_PREFIX: u8 = 0xff;
 
-/// Memory and preallocation settings for the log's database.
+/// Memory and preallocation settings for the log's database. The sizes of the memtable and the WAL files are
+/// reduced on a small disk.
 #[derive(Debug, Clone, Copy)]
 pub struct LogOptions {
     /// The size of the memtable, which buffers entries before they are flushed to an SST file. A WAL file
@@ -148,10 +147,16 @@ impl RocksLog {
     ///
     /// Fails like [`Self::open`].
     pub fn open_verified(path: &Path, options: LogOptions) -> Result<Self, LogError> {
+        let usage = DataVolume::containing(path).usage_or_unlimited();
+        let options = LogOptions {
+            write_buffer_bytes: usage.buffer_bytes(options.write_buffer_bytes),
+            preallocated_bytes: usage.buffer_bytes(options.preallocated_bytes),
+            ..options
+        };
         let db = DB::open(&database_options(options), path)
             .map_err(|error| log_error("failed to open the Raft log database", error))?;
         let recovered = recover(&db)?;
-        if has_free_space(path, 2 * WAL_FILES_PREALLOCATED * options.preallocated_bytes)? {
+        if usage.spare_bytes() >= (2 * WAL_FILES_PREALLOCATED * options.preallocated_bytes) as u64 {
             preallocate_wal_files(&db, options.preallocated_bytes)?;
         } else {
             tracing::warn!("not enough free disk space to preallocate Raft log files; writes will be slower");
@@ -271,20 +276,6 @@ fn open_and_check_end(
     ensure_no_lost_entries(path, &recovered, known_index)?;
     let db = Arc::new(db);
     Ok(RocksLog { db, recovered })
-}
-
-/// Returns whether `bytes` are free in addition to the disk reserve.
-fn has_free_space(path: &Path, bytes: usize) -> Result<bool, LogError> {
-    let found = rustix::fs::statvfs(path).map_err(|error| LogError::Io {
-        operation: "failed to determine the free disk space",
-        source: Box::new(error),
-    })?;
-    let usage = DiskUsage {
-        total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
-        free_bytes: found.f_bavail.saturating_mul(found.f_frsize),
-        ..DiskUsage::default()
-    };
-    Ok(usage.spare_bytes() >= bytes as u64)
 }
 
 /// Preallocates WAL files of `bytes` bytes each for RocksDB to recycle. Each flush retires one file, and the
@@ -407,18 +398,7 @@ impl LogReader for RocksReader {
     }
 
     fn stored_bytes(&self, low: LogIndex, high: LogIndex) -> u64 {
-        let (low, high) = (entry_key(low), entry_key(high));
-        let range = rocksdb::Range::new(&low, &high);
-        self.db.get_approximate_sizes(&[range]).iter().sum()
-    }
-
-    fn reclaim_space(&self) -> Result<(), LogError> {
-        // The range deletions must reach an SST file before a compaction can drop the entries that they cover.
-        self.db
-            .flush()
-            .map_err(|error| log_error("failed to flush the memtable", error))?;
-        self.db.compact_range(None::<&[u8]>, None::<&[u8]>);
-        Ok(())
+        flushed_bytes(&self.db, low, high)
     }
 }
 
@@ -433,6 +413,32 @@ impl LogWriter for RocksWriter {
 
     fn reset(&mut self, to: LogPosition) -> Result<(), LogError> {
         self.retry_while_disk_full(|writer| writer.try_reset(to))
+    }
+
+    fn reclaim_space(&mut self, workspace_bytes: u64) -> Result<(), LogError> {
+        let buffered = self.db.property_int_value(CUR_SIZE_ALL_MEM_TABLES);
+        let buffered =
+            buffered.map_err(|error| log_error("failed to read the size of the memtable", error))?;
+        if buffered.unwrap_or(0) > workspace_bytes {
+            return Ok(());
+        }
+        let live_bytes = || {
+            flushed_bytes(
+                &self.db,
+                LogIndex(self.truncated.index.0 + 1),
+                LogIndex(self.last.0 + 1),
+            )
+        };
+        let flushed_before = live_bytes();
+        // The range deletions must reach an SST file before a compaction can drop the entries that they cover.
+        let flushed = self.db.flush();
+        flushed.map_err(|error| log_error("failed to flush the memtable", error))?;
+        // The compaction copies all live entries, and the flush has used some of the workspace.
+        let live = live_bytes();
+        if live + live.saturating_sub(flushed_before) <= workspace_bytes {
+            self.db.compact_range(None::<&[u8]>, None::<&[u8]>);
+        }
+        Ok(())
     }
 }
 
@@ -542,10 +548,16 @@ impl RocksWriter {
     }
 }
 
+/// Estimates the size of the entries in `low..high` that are in SST files.
+fn flushed_bytes(db: &DB, low: LogIndex, high: LogIndex) -> u64 {
+    let (low, high) = (entry_key(low), entry_key(high));
+    db.get_approximate_sizes(&[rocksdb::Range::new(&low, &high)])
+        .iter()
+        .sum()
+}
+
 fn database_options(log: LogOptions) -> Options {
-    let mut options = Options::default();
-    options.create_if_missing(true);
-    options.set_paranoid_checks(true);
+    let mut options = base_options();
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_recycle_log_file_num(WAL_FILES_RECYCLED);
     // Record completed WAL files and their synced sizes in the manifest, so that a missing or truncated file
@@ -556,15 +568,7 @@ fn database_options(log: LogOptions) -> Options {
     // Only one thread writes at a time.
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_write_thread_adaptive_yield(false);
-    options.set_compression_type(DBCompressionType::Lz4);
-    options.set_max_background_jobs(2);
     options.set_max_open_files(64);
-    options.set_stats_dump_period_sec(0);
-    options.set_keep_log_file_num(2);
-    // The default preallocation of 4 MiB would use up the remaining space of a nearly full disk on every
-    // start.
-    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
-    options.set_log_level(LogLevel::Warn);
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(log.block_cache_bytes));
     // Bloom filters would only waste memory, because every key that is looked up exists.

@@ -27,6 +27,13 @@ impl DataVolume {
         }
     }
 
+    /// Measures the volume before a store is opened. A volume that cannot be measured counts as unlimited; the
+    /// running server reports the error.
+    pub(crate) fn usage_or_unlimited(&self) -> DiskUsage {
+        let usage = self.usage().ok().filter(|usage| usage.total_bytes > 0);
+        usage.unwrap_or(DiskUsage::UNLIMITED)
+    }
+
     /// Releases the ballast file if the disk is full, because RocksDB writes files when it opens a database.
     pub(crate) fn prepare_for_open(&self) -> io::Result<()> {
         let usage = self.usage()?;

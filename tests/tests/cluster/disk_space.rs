@@ -115,7 +115,11 @@ fn await_short_of_space(server: &Server, count: usize) -> Result<u16> {
 }
 
 fn await_writes(server: &Server, are_accepted: bool) -> Result<()> {
-    wait_until("writes to start or stop", TIMEOUT, || {
+    await_writes_within(server, are_accepted, TIMEOUT)
+}
+
+fn await_writes_within(server: &Server, are_accepted: bool, timeout: Duration) -> Result<()> {
+    wait_until("writes to start or stop", timeout, || {
         Ok((put(&mut server.client(), "probe", b"v")? == are_accepted).then_some(()))
     })
 }
@@ -171,7 +175,7 @@ fn writes_that_change_nothing_do_not_fill_the_disk() -> Result<()> {
 #[test]
 fn cluster_on_filled_disks_keeps_serving_essential_requests_after_a_restart() -> Result<()> {
     // The reserve of these disks is larger than the space that the servers can free by themselves.
-    with_small_disks(3, 3 * DISK_BYTES, |cluster, disks| {
+    with_small_disks(3, 4 * DISK_BYTES, |cluster, disks| {
         let server = cluster.server(0);
         let mut sessions = Vec::new();
         for (key, ttl) in [("released", "600s"), ("destroyed", "600s"), ("expired", "5s")] {
@@ -277,16 +281,16 @@ fn deleting_data_frees_space_on_a_disk_that_another_program_filled() -> Result<(
                 &random_value()?
             )?);
         }
-        // Fill the disk while the server is stopped. If the fill interrupts a flush, RocksDB's recovery can use up
-        // the ballast file's space; `docs/guarantees.md` lists that limit.
-        server.signal(Signal::TERM)?;
-        let server = cluster.server_mut(0);
-        server.await_exit()?;
-        disks[0].fill(0)?;
-        server.relaunch()?;
-        server.await_ready()?;
-        let server = &*server;
-        await_writes(server, false)?;
+        // The fill usually interrupts a flush. Repeat it if a compaction returned some space afterwards.
+        wait_until("the fill to stop writes", TIMEOUT, || {
+            // Pause the server, or it could release its ballast file in time for the fill to take that space too.
+            server.pause()?;
+            if disks[0].0.path("data/BALLAST").exists() {
+                disks[0].fill(0)?;
+            }
+            server.signal(Signal::CONT)?;
+            await_writes_within(server, false, Duration::from_secs(5)).map(Some)
+        })?;
 
         for part in 0..3 {
             await_ok(server, "DELETE", &format!("/v1/kv/data/{part}/?recurse"))?;

@@ -2,14 +2,13 @@
 //! [`CheckpointStore`].
 //!
 //! No request waits for this thread unless its mailbox is full, which blocks the apply stage. Each flush
-//! allows the log to be compacted. When disk space is short, this thread also makes both stores free their garbage.
+//! allows the log to be compacted. When disk space is short, this thread also makes the checkpoint free its garbage.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use lictor_core::{CheckpointError, CheckpointStore, DiskUsage, WriteSet};
-use lictor_raft::{DiskStatus, Input, LogError, LogPosition};
+use lictor_raft::{DiskStatus, Input, LogPosition};
 use lictor_state::{RowWrite, State, TableRow};
 
 use crate::clock::now;
@@ -39,9 +38,6 @@ const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// After reclaiming the checkpoint's space, the thread waits this many times as long before it does so again.
 const RECLAIM_PAUSE_FACTOR: u32 = 4;
-
-/// Calls [`lictor_raft::LogReader::reclaim_space`].
-pub(crate) type ReclaimLog = Box<dyn Fn() -> Result<(), LogError> + Send>;
 
 /// A work item for the checkpoint thread.
 #[expect(
@@ -95,7 +91,6 @@ pub(crate) struct CheckpointThread<C> {
     /// Rows not yet written to the checkpoint, and their size in bytes.
     buffered: Option<(WriteSet, usize)>,
     unflushed: Unflushed,
-    reclaim_log: ReclaimLog,
     /// The latest measurement of the disk, and the time of the next one.
     usage: DiskUsage,
     status: DiskStatus,
@@ -129,18 +124,12 @@ pub(super) fn weight(write: &RowWrite) -> usize {
 }
 
 impl<C: CheckpointStore> CheckpointThread<C> {
-    pub(crate) fn new(
-        subsystems: &Subsystems,
-        inbox: Arc<Mailbox<CheckpointWork>>,
-        checkpoint: C,
-        reclaim_log: ReclaimLog,
-    ) -> Self {
+    pub(crate) fn new(subsystems: &Subsystems, inbox: Arc<Mailbox<CheckpointWork>>, checkpoint: C) -> Self {
         let disk = &subsystems.replica.disk;
         if let Some(volume) = checkpoint.volume() {
             disk.set_volume(volume);
         }
         disk.set_checkpoint_bytes(checkpoint.size_bytes());
-        disk.has_log_garbage.store(true, Ordering::Relaxed);
         Self {
             replica: Arc::clone(&subsystems.replica),
             restorer: Arc::clone(&subsystems.restorer),
@@ -150,7 +139,6 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             checkpoint,
             buffered: None,
             unflushed: Unflushed::default(),
-            reclaim_log,
             usage: DiskUsage::default(),
             status: DiskStatus::Ok,
             measure_at: now(),
@@ -203,7 +191,6 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         if self.is_flush_due() {
             self.flush();
         }
-        self.reclaim_log_space();
         self.reclaim_checkpoint_space();
     }
 
@@ -297,7 +284,6 @@ impl<C: CheckpointStore> CheckpointThread<C> {
                     );
                     std::thread::sleep(DISK_FULL_RETRY_DELAY);
                     self.measure();
-                    self.reclaim_log_space();
                 }
                 Err(CheckpointError::Failed(error)) => fatal("failed to write the checkpoint", &error),
             }
@@ -358,27 +344,6 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         // A failure is retried at the next measurement.
         if let Err(error) = self.checkpoint.conserve_space(self.status != DiskStatus::Ok) {
             tracing::debug!(%error, "failed to change the compaction settings of the checkpoint");
-        }
-    }
-
-    fn reclaim_log_space(&mut self) {
-        if !self.usage.is_scarce() || !self.replica.disk.has_log_garbage.load(Ordering::Relaxed) {
-            return;
-        }
-        // Reclaiming writes files first, and another program may have filled the disk since the last measurement.
-        self.measure();
-        // RocksDB flushes the entries that are not compacted yet, after it has preallocated a WAL file of 9 MiB.
-        let live = self.unflushed.bytes as u64;
-        let needed = if live < 1 << 20 { live } else { live + (10 << 20) };
-        if self.usage.workspace_bytes() <= needed {
-            return;
-        }
-        self.replica.disk.has_log_garbage.store(false, Ordering::Relaxed);
-        if let Err(error) = (self.reclaim_log)() {
-            tracing::warn!(
-                ?error,
-                "failed to free the disk space of compacted Raft log entries"
-            );
         }
     }
 

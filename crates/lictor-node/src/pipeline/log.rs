@@ -2,7 +2,6 @@
 //! writer, and no other code syncs the log.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use lictor_raft::{Input, LogPosition, LogTask, LogWatermark, LogWriter};
@@ -58,7 +57,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
                     if let Err(error) = self.writer.reset(to) {
                         log_failed("failed to reset the Raft log", &error);
                     }
-                    self.replica.disk.has_log_garbage.store(true, Ordering::Relaxed);
+                    self.reclaim_space();
                 }
             }
         }
@@ -67,7 +66,7 @@ impl<W: LogWriter> Worker<LogWork> for LogWorker<W> {
             if let Err(error) = self.writer.compact(to) {
                 log_failed("failed to compact the Raft log", &error);
             }
-            self.replica.disk.has_log_garbage.store(true, Ordering::Relaxed);
+            self.reclaim_space();
         }
     }
 }
@@ -93,6 +92,21 @@ impl<W: LogWriter> LogWorker<W> {
         self.replica.notify(Input::Persisted(last));
         for message in tasks.drain(..).flat_map(|task| task.messages) {
             self.transport.send(message);
+        }
+    }
+
+    /// Frees the space of deleted entries if space is scarce. Appends wait meanwhile, so that they cannot fill the
+    /// disk faster than it is freed.
+    fn reclaim_space(&mut self) {
+        let (usage, _) = self.replica.measure_disk();
+        if !usage.is_scarce() {
+            return;
+        }
+        if let Err(error) = self.writer.reclaim_space(usage.workspace_bytes()) {
+            tracing::warn!(
+                ?error,
+                "failed to free the disk space of compacted Raft log entries"
+            );
         }
     }
 

@@ -3,7 +3,7 @@
 //! The checkpoint thread measures periodically. The log stage also measures as it appends, because the checkpoint
 //! thread can be busy for longer than writes take to fill a small disk. [`DiskUsage`] holds the policy.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use lictor_core::{DiskUsage, Volume};
@@ -27,8 +27,6 @@ pub(crate) struct DiskMonitor {
     checkpoint_bytes: AtomicU64,
     /// Number of bytes that may still be appended to the log before the next measurement.
     unmeasured_bytes_left: AtomicU64,
-    /// Whether the log may have been compacted since its space was last reclaimed.
-    pub(crate) has_log_garbage: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -126,11 +124,7 @@ impl Measurement {
             }
             _ => {}
         }
-        DiskUsage {
-            total_bytes: u64::MAX,
-            free_bytes: u64::MAX,
-            ..DiskUsage::default()
-        }
+        DiskUsage::UNLIMITED
     }
 
     fn adjust_ballast(&mut self, volume: &dyn Volume, usage: &mut DiskUsage, status: DiskStatus) {

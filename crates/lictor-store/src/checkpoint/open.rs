@@ -6,15 +6,14 @@ use std::path::Path;
 
 use lictor_state::Table;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DEFAULT_COLUMN_FAMILY_NAME,
-    ErrorKind, LogLevel, Options,
+    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DEFAULT_COLUMN_FAMILY_NAME, ErrorKind, Options,
 };
 
 use super::Db;
 use crate::version_check::VERSION;
-use crate::{MANIFEST_PREALLOCATION_BYTES, StoreError};
+use crate::{StoreError, base_options};
 
-/// The total size of the memtables. The node normally flushes before this limit, so RocksDB rarely flushes on
+/// The total size of the memtables on a large disk. The node normally flushes before this limit, so RocksDB rarely flushes on
 /// its own. After the disk has been full, RocksDB resumes only once half this much space is free.
 pub(super) const MEMTABLES_BYTES: usize = 32 << 20;
 /// The size of RocksDB's block cache. It is small because it only holds index blocks during startup; the
@@ -116,25 +115,15 @@ fn options(memtables_bytes: usize) -> Options {
     table.set_block_size(BLOCK_BYTES);
     table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     table.set_cache_index_and_filter_blocks(true);
-    let mut options = Options::default();
-    options.create_if_missing(true);
+    let mut options = base_options();
     options.create_missing_column_families(true);
     options.set_atomic_flush(true);
-    options.set_paranoid_checks(true);
     options.set_block_based_table_factory(&table);
-    options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(memtables_bytes / 2);
     options.set_db_write_buffer_size(memtables_bytes);
     options.set_target_file_size_base(FILE_BYTES);
     options.set_skip_stats_update_on_db_open(true);
-    options.set_max_background_jobs(2);
     options.set_max_open_files(256);
-    options.set_keep_log_file_num(2);
-    // The default preallocation of 4 MiB would use up the remaining space of a nearly full disk on every
-    // start.
-    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
-    options.set_log_level(LogLevel::Warn);
-    options.set_stats_dump_period_sec(0);
     options
 }
 

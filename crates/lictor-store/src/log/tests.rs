@@ -479,3 +479,45 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn reclaiming_space_drops_compacted_entries_only_if_the_workspace_suffices() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_, reader, mut writer) = RocksLog::open(directory.path(), LogOptions::default(), LogIndex(0))
+        .unwrap()
+        .split();
+    let file_bytes = |db: &DB| -> usize { db.live_files().unwrap().iter().map(|file| file.size).sum() };
+    writer.append(&[task(1..20_000, 1, true)]).unwrap();
+    writer.db.flush().unwrap();
+    let before = file_bytes(&writer.db);
+    writer.compact(LogPosition::new(19_000, 1)).unwrap();
+
+    writer.reclaim_space(0).unwrap();
+    assert_eq!(file_bytes(&writer.db), before);
+
+    writer.reclaim_space(64 << 20).unwrap();
+    assert!(file_bytes(&writer.db) < before / 10);
+    let kept = reader.entries(LogIndex(19_001), LogIndex(20_000), u64::MAX);
+    assert_eq!(kept.unwrap(), task(19_001..20_000, 1, true).entries);
+}
+
+#[test]
+fn rocksdb_does_not_preallocate_files() {
+    use std::os::unix::fs::MetadataExt as _;
+    let directory = tempfile::tempdir().unwrap();
+    let options = LogOptions {
+        preallocated_bytes: 0,
+        ..LogOptions::default()
+    };
+    let (_, _, mut writer) = RocksLog::open(directory.path(), options, LogIndex(0))
+        .unwrap()
+        .split();
+
+    writer.append(&[task(1..2, 1, true)]).unwrap();
+
+    let files = fs::read_dir(directory.path()).unwrap();
+    let allocated: u64 = files
+        .map(|file| file.unwrap().metadata().unwrap().blocks() * 512)
+        .sum();
+    assert!(allocated < 1 << 20, "{allocated} bytes are allocated");
+}
