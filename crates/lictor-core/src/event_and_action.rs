@@ -203,10 +203,11 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// Returns the error for a proposal that is rejected because the disk is nearly full. Proposals are
-    /// rejected before disk writes start to fail.
+    /// Returns the error for a proposal that is rejected for lack of disk space, on the leader or on a quorum.
+    /// Proposals are rejected before disk writes start to fail.
     pub fn disk_full() -> Self {
-        let text = "the disk of the data directory is nearly full; writes are rejected until space is freed";
+        let text =
+            "the disk of the data directory is full or nearly full; writes are rejected until space is freed";
         Self::Storage(text.to_owned())
     }
 }
