@@ -166,6 +166,7 @@ fn table_name(table: Table) -> &'static str {
     match table {
         Table::Kv => "KVS",
         Table::KvTomb | Table::KvTree => "Tombstone",
+        Table::KvMark => "DeletionMark",
         Table::Session => "Session",
         Table::InvalidatedSession => "InvalidatedSession",
         Table::LockDelay => "LockDelay",

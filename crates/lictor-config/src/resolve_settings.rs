@@ -343,6 +343,7 @@ fn limits(merged: &MergedConfig) -> Result<Limits> {
             .int("limits.state_quota_bytes")
             .map(|bytes| u64::try_from(bytes).unwrap_or(0)),
         session_ttl_min,
+        tombstone_ttl: or(merged.duration("tombstone_ttl")?, limits::TOMBSTONE_TTL),
         default_query_time: merged.duration("default_query_time")?,
         max_query_time: merged.duration("max_query_time")?,
         check_output_max_size: bytes("check_output_max_size")?,

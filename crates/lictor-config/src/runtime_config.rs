@@ -314,6 +314,8 @@ pub struct Limits {
     pub state_quota_bytes: Option<u64>,
     /// Minimum session TTL.
     pub session_ttl_min: Duration,
+    /// How long the tombstone of a deleted key is retained.
+    pub tombstone_ttl: Duration,
     /// Timeout of a blocking query that has no `wait` parameter.
     pub default_query_time: Duration,
     /// Maximum timeout of a blocking query.

@@ -289,6 +289,10 @@ pub(crate) const ROOT: &[Key] = &[
     key("tls", Object(TLS), ""),
     key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloadable(),
     key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloadable(),
+    key("tombstone_ttl", Duration,
+        "how long [change lists](extensions.md#change-lists) can report the deletion of a key; the leader's \
+         setting applies (Lictor extension)")
+        .default("15m"),
     key("ui", Bool, "serve the web UI; deprecated alias of `ui_config.enabled`").flag("ui", "").reloadable(),
     key("ui_config", Object(UI_CONFIG), ""),
     key("ui_content_path", Text, "URL path of the web UI; deprecated alias of `ui_config.content_path`").flag("ui-content-path", "PATH").reloadable(),

@@ -1,5 +1,8 @@
 //! The expiry timers for sessions, lock-delays, keys with a TTL, tombstones and lock queue entries.
 
+use std::sync::OnceLock;
+use std::time::Duration;
+
 use lictor_proto::limits::CLEANUP_ROWS_MAX;
 use lictor_proto::v1::{
     EvictQueueEntries, KvExpire, LockDelayExpire, ReapFairLocks, ReapTombstones, SessionDestroy,
@@ -32,6 +35,7 @@ const EVICTION_POLL_MS: u64 = 5;
 pub struct Timers {
     leader: Mutex<TimersInner>,
     keys: Mutex<KeyDeadlines>,
+    tombstone_ttl: OnceLock<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -41,10 +45,16 @@ struct TimersInner {
 }
 
 impl Timers {
+    /// Sets how long tombstones are retained, for timers that are started afterwards. Only the first call has an
+    /// effect.
+    pub fn set_tombstone_ttl(&self, ttl: Duration) {
+        self.tombstone_ttl.get_or_init(|| ttl);
+    }
+
     /// Starts the leader's timers for the sessions and lock queues in `state`, as [`crate::Action::ArmTimers`]
     /// requests. Does nothing if the leadership `epoch` has ended.
     pub fn arm(&self, epoch: LeadershipEpoch, state: &State, now: MonoTime) {
-        let manager = SessionManager::new(now, InitialTimers::from_state(state));
+        let manager = SessionManager::new(now, self.initial_timers(state));
         let mut inner = self.leader.lock();
         if inner.epoch == epoch {
             inner.manager = Some(manager);
@@ -58,7 +68,7 @@ impl Timers {
         // Drop the old timers after the mutex is released.
         drop(self.with_keys(|old| std::mem::replace(old, keys)));
         // Read the time under the mutex, so that no acknowledged renewal is later.
-        self.with(|manager| *manager = SessionManager::new(now(), InitialTimers::from_state(state)));
+        self.with(|manager| *manager = SessionManager::new(now(), self.initial_timers(state)));
     }
 
     /// Updates the timers from the effects of applied log entries. The effects must be in log order and
@@ -110,6 +120,13 @@ impl Timers {
             keys.next_deadline()
         });
         (due, next.into_iter().chain(next_key).min())
+    }
+
+    fn initial_timers(&self, state: &State) -> InitialTimers {
+        InitialTimers {
+            tombstone_ttl: self.tombstone_ttl.get().copied(),
+            ..InitialTimers::from_state(state)
+        }
     }
 
     fn due_in_manager(

@@ -346,6 +346,12 @@ impl Node {
         self.subsystems().proposer.set_session_ttl_min(min_ttl);
     }
 
+    /// Sets how long tombstones are retained while this server is the leader. Call it once, before the server
+    /// starts.
+    pub fn set_tombstone_ttl(&self, ttl: Duration) {
+        self.replica().timers.set_tombstone_ttl(ttl);
+    }
+
     /// Renews a session, forwarding to the leader if necessary. Returns `None` if the session does not exist.
     /// Renewals are not written to the Raft log.
     ///

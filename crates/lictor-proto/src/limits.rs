@@ -20,9 +20,9 @@ pub const ENTRY_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// into each of its checks. Without a limit, this cost would be the product of two sizes that the client
 /// chooses. The state machine enforces it too, so it must be the same on all servers.
 pub const COPIED_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Maximum number of locks of invalidated sessions that one Raft log entry releases, and of tombstones that
-/// it removes. `Cleanup` entries handle the rest, so that other writes are applied in between. It must be the
-/// same on all servers.
+/// Maximum number of locks of invalidated sessions that one Raft log entry releases, and of tombstones and
+/// deletion marks that it changes. `Cleanup` entries handle the rest, so that other writes are applied in between.
+/// It must be the same on all servers.
 pub const CLEANUP_ROWS_MAX: usize = 4096;
 /// A row counts against [`CLEANUP_ROWS_MAX`] once, and once more for each multiple of this many bytes in its
 /// key and value, because releasing a lock copies them.
@@ -42,9 +42,9 @@ pub const SESSION_TTL_MULTIPLIER: u32 = 2;
 pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Lock-delay of a session that does not specify one.
 pub const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
-/// How long the tombstone of a deleted key is retained before it may be reaped (Consul: `tombstone_ttl`).
+/// Default time for which the tombstone of a deleted key is retained before it may be reaped (`tombstone_ttl`).
 pub const TOMBSTONE_TTL: Duration = Duration::from_secs(15 * 60);
-/// Granularity of tombstone garbage collection. Tombstones that expire within the same interval are reaped by
+/// Coarsest granularity of tombstone garbage collection. Tombstones that expire within the same interval are reaped by
 /// one Raft log entry.
 pub const TOMBSTONE_BUCKET: Duration = Duration::from_secs(30);
 /// Timeout of a blocking query that has no `wait` parameter.

@@ -1,5 +1,7 @@
 //! [`SessionManager`], which holds the expiry timers that only the leader runs.
 
+use std::time::Duration;
+
 use lictor_proto::limits::{FAIR_LOCK_NAME_BUCKET, FAIR_LOCK_NAME_TTL, TOMBSTONE_BUCKET, TOMBSTONE_TTL};
 use lictor_proto::v1::QueueEntryRef;
 use lictor_proto::{ConsulIndex, MonoTime, RaftId, SessionId};
@@ -18,6 +20,8 @@ pub struct InitialTimers {
     pub sessions: Vec<(SessionId, SessionTtl)>,
     /// The highest index of any unreaped tombstone.
     pub tombstone: Option<ConsulIndex>,
+    /// How long tombstones are retained, or `None` for the default.
+    pub tombstone_ttl: Option<Duration>,
     /// The lease (TTL period) of every holder and waiter of a fair lock (FIFO lock with a TTL), and of every
     /// waiter for a KV lock.
     pub queues: Vec<QueueLease>,
@@ -68,7 +72,9 @@ impl SessionManager {
     /// Creates a manager with a timer for every item in `initial`. Each timer runs for its full duration from
     /// `now`, because the previous leader's deadlines are not replicated.
     pub fn new(now: MonoTime, initial: InitialTimers) -> Self {
-        let mut tombstones = ExpiryBuckets::new(TOMBSTONE_TTL, TOMBSTONE_BUCKET);
+        let ttl = initial.tombstone_ttl.unwrap_or(TOMBSTONE_TTL);
+        let bucket = (ttl / 30).clamp(Duration::from_millis(1), TOMBSTONE_BUCKET);
+        let mut tombstones = ExpiryBuckets::new(ttl, bucket);
         if let Some(index) = initial.tombstone {
             tombstones.add(index, now);
         }

@@ -24,6 +24,7 @@ impl InitialTimers {
         Self {
             sessions: state.sessions().filter_map(session).collect(),
             tombstone: unreaped.then_some(ConsulIndex(indexes.tombstones)),
+            tombstone_ttl: None,
             queues: state
                 .fair_lock_entries()
                 .map(|row| QueueLease::new(row))

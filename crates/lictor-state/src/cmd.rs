@@ -11,6 +11,7 @@ mod lock;
 mod lock_queue;
 mod prepared_query;
 mod session;
+mod tombstone_gc;
 mod txn;
 
 use std::collections::BTreeSet;
@@ -45,7 +46,7 @@ pub(crate) struct Apply<'a> {
     nodes_with_dirty_services: BTreeSet<String>,
     /// The keys of service instances to mark as changed at the end of the command, once per instance.
     dirty_instances: BTreeSet<Vec<u8>>,
-    /// How many more locks of invalidated sessions and tombstones this command may remove.
+    /// How many more locks of invalidated sessions, tombstones and deletion marks this command may change.
     cleanup_budget: usize,
 }
 

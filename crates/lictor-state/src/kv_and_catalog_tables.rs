@@ -28,6 +28,8 @@ pub(crate) struct KvTables {
     pub(crate) tombstones: Tree<IndexedKey>,
     /// Maps each recursively deleted prefix to the index of its deletion.
     pub(crate) prefix_tombstones: Tree<IndexedKey>,
+    /// The boundaries of the [deletion marks](crate::deletion_marks), which replace reaped tombstones.
+    pub(crate) marks: Tree<IndexedKey>,
     /// All key and prefix tombstones, keyed by (deletion index, kind, key) so that the oldest can be reaped
     /// with a range scan.
     pub(crate) reap_index: Tree<IndexedKey>,

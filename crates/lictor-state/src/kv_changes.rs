@@ -1,8 +1,9 @@
 //! Computes the KV changes since a given index, for change feeds and blocking queries.
 //!
 //! Deletions are derived from tombstones, which record a deleted key or a recursively deleted prefix.
-//! Tombstones are eventually reaped, and a snapshot restore replaces all rows. The changes since an index
-//! before either event are therefore unknown, and the caller must read all rows again.
+//! A reaped tombstone leaves only a [deletion mark](crate::deletion_marks), so the earlier changes to the keys
+//! that the mark covers are unknown. So are all changes before a snapshot restore. The caller must then read all
+//! rows again.
 
 use bytes::Bytes;
 use lictor_proto::ConsulIndex;
@@ -54,26 +55,25 @@ impl KvChange {
 }
 
 impl State {
-    /// Returns the index of the last change to `key`, including deletions. The result is never below the
-    /// highest index of a reaped tombstone, and is 0 if no change is known and no tombstone has been reaped.
+    /// Returns the index of the last change to `key`, including deletions, or 0 if there was none. For a missing
+    /// key, the result can be higher if a deletion mark covers the key.
     pub fn kv_key_change_index(&self, key: &[u8]) -> ConsulIndex {
-        let found = match self.kv.rows.get(key) {
+        ConsulIndex(match self.kv.rows.get(key) {
             Some(row) => row.modify_index(),
-            None => self.deletion_index(key),
-        };
-        ConsulIndex(found.max(self.indexes.tombstone_horizon))
+            None => self
+                .deletion_index(key)
+                .max(self.forgotten_index(KeySelector::Key(key))),
+        })
     }
 
-    /// Returns the index of the last change to any key under `prefix`, including deletions. The result is
-    /// never below the highest index of a reaped tombstone.
+    /// Returns the index of the last change to any key under `prefix`, including deletions. For a prefix without
+    /// keys, the result can be higher if a deletion mark overlaps the prefix.
     pub fn kv_prefix_change_index(&self, prefix: &[u8]) -> ConsulIndex {
         if prefix.is_empty() {
             return self.kv_table_index();
         }
-        ConsulIndex(
-            self.max_index_for_prefix(prefix)
-                .max(self.indexes.tombstone_horizon),
-        )
+        let forgotten = self.forgotten_index(KeySelector::Prefix(prefix));
+        ConsulIndex(self.max_index_for_prefix(prefix).max(forgotten))
     }
 
     /// Returns the index of the last change to the selected key or prefix.
@@ -84,12 +84,28 @@ impl State {
         }
     }
 
+    /// Returns whether [`Self::kv_changes`] can list the changes to the selected keys after index `since`. It
+    /// cannot if `since` is ahead of this state or precedes a snapshot restore, or if a selected key may have had
+    /// a newer tombstone that has been reaped.
+    pub fn kv_changes_are_known(&self, selectors: &[KeySelector<'_>], since: ConsulIndex) -> bool {
+        let is_known = |selector: &KeySelector<'_>| match *selector {
+            // A row or a tombstone is the last change to its key, so earlier deletions do not matter.
+            KeySelector::Key(key)
+                if self.kv.rows.get(key).is_some() || self.deletion_index(key) > since.0 =>
+            {
+                true
+            }
+            selector => self.forgotten_index(selector) <= since.0,
+        };
+        since.0 >= self.restored_at.max(1)
+            && since <= self.consul_index(self.applied().0)
+            && selectors.iter().all(is_known)
+    }
+
     /// Returns the changes to the selected keys after index `since`, oldest first. The selectors must not
-    /// overlap. Returns `None` if `since` is ahead of this state, or if reaped tombstones or a snapshot
-    /// restore make the changes unknown.
+    /// overlap. Returns `None` unless [`Self::kv_changes_are_known`].
     pub fn kv_changes(&self, selectors: &[KeySelector<'_>], since: ConsulIndex) -> Option<Vec<KvChange>> {
-        let oldest_known = self.indexes.tombstone_horizon.max(self.restored_at).max(1);
-        if since.0 < oldest_known || since > self.consul_index(self.applied().0) {
+        if !self.kv_changes_are_known(selectors, since) {
             return None;
         }
         let mut changes = Vec::new();
@@ -101,6 +117,15 @@ impl State {
         }
         changes.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
         Some(changes)
+    }
+
+    /// Returns the highest index at which a selected key may have been deleted without a remaining tombstone.
+    pub(crate) fn forgotten_index(&self, selector: KeySelector<'_>) -> u64 {
+        let mark = match selector {
+            KeySelector::Key(key) => self.kv.mark_at(key),
+            KeySelector::Prefix(prefix) => self.kv.mark_under(prefix),
+        };
+        mark.max(self.indexes.deletion_floor)
     }
 
     fn collect_key_changes(&self, key: &[u8], since: u64, changes: &mut Vec<KvChange>) {

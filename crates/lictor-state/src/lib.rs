@@ -40,6 +40,7 @@ mod cmd;
 mod command_cost;
 mod command_outcome;
 mod composite_key;
+mod deletion_marks;
 mod essential;
 mod fencing;
 mod indexed_table;
@@ -252,12 +253,12 @@ impl State {
     /// Returns the `X-Consul-Index` for a listing of `prefix`.
     ///
     /// This is the highest index among the rows and tombstones under the prefix, the recursive deletes of
-    /// shorter prefixes that cover it, and all reaped tombstones. It includes keys that a separator hides
-    /// from the listing. Shorter prefixes count so that a recursive delete wakes blocking queries on longer
-    /// prefixes. The empty prefix, and a prefix with no rows or tombstones, use the index of the whole KV
-    /// table.
+    /// shorter prefixes that cover it, and the marks that its reaped tombstones have left. It includes keys
+    /// that a separator hides from the listing. Shorter prefixes count so that a recursive delete wakes
+    /// blocking queries on longer prefixes. The empty prefix, and a prefix with no rows or tombstones, use the
+    /// index of the whole KV table.
     ///
-    /// The index never decreases: reaped tombstones still count through [`Self::tombstone_horizon`], a
+    /// The index never decreases: reaped tombstones still count through their deletion marks, a
     /// recursive delete leaves a newer tombstone for its prefix, and any later write under an unused prefix
     /// exceeds the current table index.
     pub fn kv_list_index(&self, prefix: &[u8]) -> ConsulIndex {
@@ -267,7 +268,7 @@ impl State {
         }
         match self.max_index_for_prefix(prefix) {
             0 => table,
-            found => ConsulIndex(found.max(self.indexes.tombstone_horizon)),
+            found => ConsulIndex(found.max(self.forgotten_index(KeySelector::Prefix(prefix)))),
         }
     }
 
@@ -314,8 +315,7 @@ impl State {
         at_least_one(self.indexes.kv.max(self.indexes.tombstones))
     }
 
-    /// Returns the highest index of any reaped tombstone. Deletions at or below this index are no longer
-    /// known.
+    /// Returns the index up to which tombstones have been reaped, or are being reaped.
     pub fn tombstone_horizon(&self) -> ConsulIndex {
         ConsulIndex(self.indexes.tombstone_horizon)
     }

@@ -30,6 +30,7 @@ pub struct Loader {
     kv: KvPartition,
     tombstones: Builder<IndexedKey>,
     prefix_tombstones: Builder<IndexedKey>,
+    marks: Builder<IndexedKey>,
     reap: Vec<IndexedKey>,
 }
 
@@ -126,6 +127,10 @@ impl Loader {
         self.prefix_tombstones.push(row).is_ok()
     }
 
+    pub(crate) fn add_mark(&mut self, row: IndexedKey) -> bool {
+        self.marks.push(row).is_ok()
+    }
+
     fn add_to_reap_index(&mut self, kind: TombstoneKind, row: &IndexedKey) {
         let key = reap_key(row.index(), kind, row.key());
         self.reap.push(IndexedKey::new(&key, row.index()));
@@ -141,6 +146,7 @@ impl Loader {
         state.kv.rows = self.kv.rows.finish();
         state.kv.tombstones = self.tombstones.finish();
         state.kv.prefix_tombstones = self.prefix_tombstones.finish();
+        state.kv.marks = self.marks.finish();
         state.kv.held = build_sorted_tree(self.kv.held);
         state.kv.reap_index = build_sorted_tree(self.reap);
         state.catalog.rebuild_indexes(&state.indexes);

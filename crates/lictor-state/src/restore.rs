@@ -100,6 +100,7 @@ impl State {
         let tables = [
             all.kv,
             all.tombstones,
+            all.deletion_floor,
             all.tombstone_horizon,
             all.sessions,
             all.nodes,
@@ -116,6 +117,7 @@ impl State {
             self.kv.rows.max_index_under(b""),
             self.kv.tombstones.max_index_under(b""),
             self.kv.prefix_tombstones.max_index_under(b""),
+            self.kv.marks.max_index_under(b""),
         ];
         let applied = self.applied.0.0.saturating_add(self.index_offset);
         tables.into_iter().chain(rows).fold(applied, u64::max)

@@ -157,6 +157,9 @@ tables! {
     QueueFree(IndexedKey): 11, "queue_free", fair_locks.idle, Loader::add_idle_fair_lock;
     /// The TTLs of KV entries.
     KvTtl(Arc<KvTtlRow>): 12, "kv_ttl", kv.ttls;
+    /// The boundaries of deletion marks: a key, and the highest index of a reaped tombstone from there up to
+    /// the next boundary.
+    KvMark(IndexedKey): 13, "kv_mark", kv.marks, Loader::add_mark;
     /// Prepared queries, keyed by ID.
     PreparedQuery(Arc<PreparedQueryRow>): 60, "prepared_query", queries;
     /// The waiters in KV lock queues.

@@ -71,6 +71,7 @@ impl State {
             kv.rows.size_bytes(),
             kv.tombstones.size_bytes(),
             kv.prefix_tombstones.size_bytes(),
+            kv.marks.size_bytes(),
             kv.reap_index.size_bytes(),
             kv.held.size_bytes(),
             kv.invalidated_sessions.size_bytes(),

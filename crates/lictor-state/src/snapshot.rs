@@ -32,7 +32,7 @@ pub use write::{measure, write};
 use crate::{LoadError, Table};
 
 /// The snapshot format that this build writes.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 /// The oldest snapshot format that this build reads. All formats since then have the same framing, and their
 /// rows still decode. The snapshots in `tests/fixtures` check this.
 const FORMAT_MIN: u32 = 3;

@@ -197,6 +197,7 @@ fn reaping_removes_only_tombstones_that_are_due() {
         .effects
         .writes
         .iter()
+        .filter(|write| write.table() != Table::KvMark)
         .map(|write| (write.table().name(), key_of(write)))
         .collect();
     assert_eq!(deleted, [("kv_tomb", bytes("a")), ("kv_tree", bytes("b/"))]);

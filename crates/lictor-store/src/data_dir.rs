@@ -32,7 +32,7 @@ use prost::Message as _;
 use crate::StoreError;
 
 /// The version of the data directory format that this build reads and writes.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 
 /// The identity assigned to a data directory when it is created. Only a repair changes the Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -510,7 +510,7 @@ mod tests {
     #[test]
     fn malformed_format_file_is_corruption() {
         let root = tempfile::tempdir().unwrap();
-        for text in ["", "format=2\n", "format=2\nnode_id=n\nraft_id=0\ncluster_id=c\n"] {
+        for text in ["", "format=3\n", "format=3\nnode_id=n\nraft_id=0\ncluster_id=c\n"] {
             fs::write(root.path().join("FORMAT"), text).unwrap();
 
             let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();

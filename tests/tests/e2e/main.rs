@@ -40,4 +40,5 @@ mod session_checks;
 mod sessions;
 mod snapshots;
 mod tls;
+mod tombstone_gc;
 mod txn;

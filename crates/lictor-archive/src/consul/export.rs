@@ -219,7 +219,8 @@ impl ConsulExport {
     }
 
     /// Returns the index of each deletion, by key. Tombstones of single keys and of recursively deleted
-    /// prefixes are merged, because Consul does not distinguish them.
+    /// prefixes are merged, because Consul does not distinguish them. Deletion marks are left out, because
+    /// Consul keeps no record of reaped tombstones.
     fn tombstones(&self) -> BTreeMap<Vec<u8>, u64> {
         let mut all = BTreeMap::new();
         let mut add = |tombstone: &IndexedKey| {

@@ -1033,8 +1033,11 @@ pub struct TableIndexes {
     pub services: u64,
     #[prost(uint64, tag = "6")]
     pub checks: u64,
-    /// The highest index of any reaped tombstone.
+    /// The index up to which any key may have been deleted without a tombstone or a deletion mark.
     #[prost(uint64, tag = "7")]
+    pub deletion_floor: u64,
+    /// The index up to which tombstones have been reaped, or are being reaped.
+    #[prost(uint64, tag = "8")]
     pub tombstone_horizon: u64,
     #[prost(uint64, tag = "60")]
     pub prepared_queries: u64,

@@ -54,6 +54,7 @@ impl Apply<'_> {
             nodes: index,
             services: index,
             checks: index,
+            deletion_floor: index,
             tombstone_horizon: index,
             prepared_queries: index,
             fair_locks: index,

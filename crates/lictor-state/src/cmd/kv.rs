@@ -1,12 +1,11 @@
-//! Commands that write and delete keys and reap tombstones.
+//! Commands that write and delete keys.
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
 
 use super::Apply;
-use crate::btree::{Row, Tree};
-use crate::command_cost::cleanup_rows_for;
-use crate::composite_key::{Key, TombstoneKind, reap_key, split_reap_key};
+use crate::btree::Tree;
+use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvFields, KvRow};
 use crate::{Dirty, Effect, Table, TableRow};
 
@@ -88,9 +87,9 @@ impl Apply<'_> {
 
     /// Deletes all keys under a prefix (Consul's `delete-tree` operation).
     ///
-    /// One tombstone for the whole prefix replaces all older tombstones under it. The empty prefix needs no
-    /// tombstone, because listing it returns the index of the whole KV table. Instead, all deletions up to
-    /// this index are marked as no longer known.
+    /// One tombstone for the whole prefix replaces all older tombstones and marks under it. The empty prefix
+    /// needs no tombstone, because listing it returns the index of the whole KV table. Instead, all
+    /// deletions up to this index are marked as no longer known.
     pub(super) fn kv_delete_tree(&mut self, prefix: &Bytes) {
         let before = self.state.kv.rows.clone();
         // The callback deliberately ignores the removed rows: with a million keys, reading each row would
@@ -104,9 +103,11 @@ impl Apply<'_> {
         self.clear_ttls_under(prefix);
         self.record_delete_prefix(Table::Kv, prefix);
         self.drop_tombstones_under(prefix);
+        self.drop_marks_under(prefix);
         if prefix.is_empty() {
             // Deleting all keys drops every tombstone and leaves no new one, so record that deletions up to
             // this index are no longer known.
+            self.state.indexes.deletion_floor = self.index;
             self.state.indexes.tombstone_horizon = self.index;
         } else {
             let tombstone = IndexedKey::new(prefix, self.index);
@@ -205,45 +206,6 @@ impl Apply<'_> {
         let effect = Effect::Tombstone { index: self.index };
         if self.effects.events.last() != Some(&effect) {
             self.emit(effect);
-        }
-    }
-
-    /// Reaps all key and prefix tombstones up to and including index `up_to`. Records their highest index as
-    /// the tombstone horizon, up to which deletions are no longer known. Tombstones beyond the budget of this
-    /// command stay until a `Cleanup` command removes them, and the horizon already covers them.
-    pub(super) fn reap_tombstones(&mut self, up_to: u64) {
-        let newest = self
-            .state
-            .kv
-            .reap_index
-            .floor(&Key::index(up_to.saturating_add(1)));
-        let horizon = newest.map_or(0, Row::index);
-        self.state.indexes.tombstone_horizon = self.state.indexes.tombstone_horizon.max(horizon);
-        let due = self
-            .state
-            .kv
-            .reap_index
-            .iter()
-            .take_while(|row| row.index() <= up_to);
-        let due: Vec<IndexedKey> = due.take(self.cleanup_budget).cloned().collect();
-        for row in &due {
-            if self.cleanup_budget == 0 {
-                break;
-            }
-            self.spend_cleanup_budget(cleanup_rows_for(row.key().len()));
-            self.state.kv.reap_index.remove(row.key());
-            let (kind, key) = split_reap_key(row.key());
-            let owned_key = Bytes::copy_from_slice(key);
-            match kind {
-                TombstoneKind::Key => {
-                    self.state.kv.tombstones.remove(key);
-                    self.record_delete(Table::KvTomb, owned_key);
-                }
-                TombstoneKind::Prefix => {
-                    self.state.kv.prefix_tombstones.remove(key);
-                    self.record_delete(Table::KvTree, owned_key);
-                }
-            }
         }
     }
 

@@ -50,7 +50,7 @@ fn stream_matches_the_documented_layout() {
     let stream = stream(&State::default());
 
     // The meta row contains only empty table indexes, so the frame is too short to compress.
-    let mut expected = b"LICTOR-SNAPSHOT\n\x05\0\0\0".to_vec();
+    let mut expected = b"LICTOR-SNAPSHOT\n\x06\0\0\0".to_vec();
     expected.extend_from_slice(b"\x03\0\0\0\x03\0\0\0\x02\x42\0");
     assert_eq!(stream[..expected.len()], expected);
     // The trailer holds a row count per table and the digest; each of the two fields has a tag and a length.

@@ -27,6 +27,17 @@ impl Harness {
             .apply(LogIndex(self.last_index), Term(1), command, &mut self.effects)
     }
 
+    /// Applies a command, and then `Cleanup` commands at the same index until none is needed.
+    pub(crate) fn apply_and_clean_up(&mut self, command: &Command) -> Outcome {
+        let outcome = self.apply(command);
+        while self.state.needs_cleanup() {
+            let cleanup = Command::Cleanup(v1::Cleanup {});
+            self.state
+                .apply(LogIndex(self.last_index), Term(1), &cleanup, &mut self.effects);
+        }
+        outcome
+    }
+
     /// Applies a command and returns its boolean outcome.
     pub(crate) fn apply_bool(&mut self, command: &Command) -> bool {
         match self.apply(command) {

@@ -56,7 +56,7 @@ proptest! {
         let (mut harness, mut model) = (Harness::default(), Model::default());
         let mut checkpoint = SimCheckpoint::default();
         for command in &commands {
-            let result = match harness.apply(command) {
+            let result = match harness.apply_and_clean_up(command) {
                 Outcome::Bool(result) => Some(result),
                 Outcome::Txn(outcome) => Some(outcome.errors.is_empty()),
                 outcome => {
@@ -88,7 +88,7 @@ proptest! {
             prop_assert_eq!(rows(&state), rows(&harness.state));
             let (mut reloaded, mut model) = (Harness { state, last_index: harness.last_index, ..Harness::default() }, model.clone());
             for command in &commands {
-                reloaded.apply(command);
+                reloaded.apply_and_clean_up(command);
                 model.apply(command);
                 assert_same_rows(&reloaded.state, &model)?;
                 prop_assert_eq!(reloaded.state.verify(), Ok(()), "derived indexes are inconsistent after {:?}", command);

@@ -12,6 +12,7 @@ mod common;
 mod large_state;
 mod lock_queue;
 mod strategies;
+mod tombstone_gc;
 mod watch_notifications;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +60,10 @@ struct Model {
     /// Maps each key to its lock waiters, in order of arrival.
     lock_queues: BTreeMap<Vec<u8>, Vec<v1::LockWaiterRow>>,
     table: u64,
-    horizon: u64,
+    /// The index of the last deletion of all keys.
+    floor: u64,
+    /// Every reaped tombstone: its key, whether that is a prefix, and its index.
+    reaped: Vec<(Vec<u8>, bool, u64)>,
     session_ttl_min_ms: u64,
 }
 
@@ -144,7 +148,7 @@ impl Model {
             self.tombstones.retain(|key, _| !key.starts_with(prefix));
             self.prefix_tombstones.retain(|key, _| !key.starts_with(prefix));
             if prefix.is_empty() {
-                self.horizon = self.index;
+                self.floor = self.index;
             } else {
                 self.prefix_tombstones.insert(prefix.to_vec(), self.index);
             }
@@ -386,10 +390,10 @@ impl Model {
     }
 
     fn reap(&mut self, up_to: u64) -> ModelOutcome {
-        for marks in [&mut self.tombstones, &mut self.prefix_tombstones] {
-            marks.retain(|_, index| {
+        for (tombstones, is_prefix) in [(&mut self.tombstones, false), (&mut self.prefix_tombstones, true)] {
+            tombstones.retain(|key, index| {
                 if *index <= up_to {
-                    self.horizon = self.horizon.max(*index);
+                    self.reaped.push((key.clone(), is_prefix, *index));
                 }
                 *index > up_to
             });
@@ -551,9 +555,13 @@ impl Model {
             .iter()
             .filter(|(key, _)| below(key) || prefix.starts_with(key));
         let found = rows.chain(tombstones).chain(marks.map(|(_, index)| *index)).max();
+        let reaped = self
+            .reaped
+            .iter()
+            .filter(|(key, is_prefix, _)| below(key) || *is_prefix && prefix.starts_with(key));
         match found.filter(|_| !prefix.is_empty()) {
             None => self.table.max(1),
-            Some(found) => found.max(self.horizon),
+            Some(found) => reaped.map(|row| row.2).fold(found.max(self.floor), u64::max),
         }
     }
 }

@@ -57,6 +57,7 @@ impl PendingServer {
         })?;
         node.configure_autopilot(autopilot(config));
         node.set_session_ttl_min(config.limits.session_ttl_min);
+        node.set_tombstone_ttl(config.limits.tombstone_ttl);
         node.set_state_quota(super::memory_limit::state_quota(config));
         raft_kv_demo::check(config, &node, backend.members())?;
         let bootstrap = Bootstrapper::new(

@@ -100,8 +100,7 @@ pub(crate) fn reply(
     reader: &RequestAuthorizer,
 ) -> Reply {
     let since = ConsulIndex(since);
-    // Query an empty set of keys, only to test whether the change history still reaches back to `since`.
-    if state.kv_changes(&[], since).is_none() {
+    if !state.kv_changes_are_known(spans, since) {
         let all = rows(state, spans, with_value, reader);
         return all.with_header(X_FULL, HeaderValue::from_static("true"));
     }
