@@ -346,7 +346,7 @@ def run_sequence(pair, ops, views=()):
     def watch(n, view, now):
         before, last[n] = last.get(n), now
         if before and before.index and now.index:
-            changed = before.body != now.body and not ("node-meta-index" in AVOIDED and re.match("(catalog/services|health/state).*node-meta", view["path"]))
+            changed = before.body != now.body
             STATS["changed views"] += changed
             if now.index < before.index or changed and now.index == before.index:
                 how = "decreased" if now.index < before.index else "did not change with the result"
