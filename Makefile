@@ -15,7 +15,7 @@
 # make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md;
 #                    needs Go, Python, Node and Maven
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
-# make bench         run the benchmark; CONSUL=/path/to/consul measures Consul in the same run
+# make bench         run the benchmark; CONSUL=/path/to/consul and ETCD=/path/to/etcd measure those in the same run
 #
 # make dist          build tarballs, Debian packages and container images; scripts/dist-test tests them
 # make ui            rebuild ui/dist; needs Node
@@ -134,7 +134,8 @@ hcl:
 
 bench: build
 	$(CARGO) build --release -p lictor-bench
-	$(CARGO_TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) $(ARGS)
+	$(CARGO_TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) \
+	    $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
 
 dist: build
 	LICTOR_BIN=$(BIN) scripts/dist $(ARGS)

@@ -39,7 +39,7 @@ impl Bench {
 
         let plain_server = match binary.product {
             Product::Lictor => Some(Server::start(binary, ServerMode::Durable, &self.dir)?),
-            Product::Consul => None,
+            Product::Consul | Product::Etcd => None,
         };
         for server in [&acl_server].into_iter().chain(&plain_server) {
             self.load(server, SMALL)?;

@@ -1,13 +1,15 @@
-//! Measures the handoff latency of a contended lock whose clients wait with blocking queries.
+//! Measures the handoff latency of a contended lock whose clients wait with blocking queries, or in the
+//! server's queue.
 //!
 //! `n` contenders compete for one key. The holder keeps the lock until all others watch the key, then
 //! releases it. The others wake and try to acquire the lock, and one succeeds. The latency runs from sending
 //! the release to receiving the successful acquire response. It includes the load from the failed attempts,
-//! but not the wait for those clients to block again.
+//! but not the wait for those clients to block again. With a queue, only the next holder wakes.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -29,16 +31,85 @@ struct Contention {
     latencies: RefCell<Vec<Duration>>,
 }
 
-/// Lets the sessions contend for one lock for the duration of `window`. Returns the latency of each handoff.
-pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration) -> Result<Vec<Duration>> {
+/// One client of a lock whose server queues the waiters.
+pub(crate) trait QueuedLock {
+    /// Waits until this client holds the lock.
+    async fn acquire(&mut self) -> Result<()>;
+    async fn release(&mut self) -> Result<()>;
+}
+
+/// One client of a KV lock that waits with `?queue`.
+pub(crate) struct KvQueuedLock {
+    connection: Connection,
+    acquire: Vec<u8>,
+    release: Vec<u8>,
+}
+
+impl KvQueuedLock {
+    pub(crate) async fn connect(addr: SocketAddr, key: &str, session: &str) -> Result<Self> {
+        let put = |query: String| request("PUT", &format!("/v1/kv/{key}?{query}"), session.as_bytes());
+        Ok(Self {
+            connection: Connection::open(addr).await?,
+            acquire: put(format!("acquire={session}&queue")),
+            release: put(format!("release={session}")),
+        })
+    }
+}
+
+impl QueuedLock for KvQueuedLock {
+    async fn acquire(&mut self) -> Result<()> {
+        let response = self.connection.round_trip(&self.acquire).await?;
+        ensure!(is_true(&response)?, "timed out waiting for the lock");
+        Ok(())
+    }
+
+    async fn release(&mut self) -> Result<()> {
+        let response = self.connection.round_trip(&self.release).await?;
+        ensure!(is_true(&response)?, "server rejected the lock release");
+        Ok(())
+    }
+}
+
+/// Lets the sessions contend for one lock with blocking queries for the duration of `window`. Returns the
+/// latency of each handoff.
+pub(crate) fn measure(addr: SocketAddr, sessions: &[String], window: Duration) -> Result<Vec<Duration>> {
+    run(sessions.len(), window, |n, contention| {
+        contend(addr, sessions[n].clone(), contention)
+    })
+}
+
+/// Like [`measure`], for clients that wait in the server's queue. `connect` receives a client's number and the
+/// name of the lock.
+pub(crate) fn measure_queued<L: QueuedLock, F: Future<Output = Result<L>> + 'static>(
+    contenders: usize,
+    window: Duration,
+    connect: impl Fn(usize, String) -> F,
+) -> Result<Vec<Duration>> {
+    run(contenders, window, |n, contention| {
+        let lock = connect(n, contention.key.clone());
+        async move {
+            let mut lock = lock.await?;
+            loop {
+                contention.watching.set(contention.watching.get() + 1);
+                lock.acquire().await?;
+                contention.watching.set(contention.watching.get() - 1);
+                contention.hold().await;
+                lock.release().await?;
+            }
+        }
+    })
+}
+
+fn run<F: Future<Output = Result<()>> + 'static>(
+    contenders: usize,
+    window: Duration,
+    contender: impl Fn(usize, Rc<Contention>) -> F,
+) -> Result<Vec<Duration>> {
     // Use a new key for each measurement, because the last holder of an earlier key may not have released it.
-    let key = format!(
-        "bench/handoff/{}",
-        sessions.first().context("no sessions to contend for the lock")?
-    );
+    static MEASUREMENTS: AtomicUsize = AtomicUsize::new(0);
     let contention = Rc::new(Contention {
-        key,
-        contenders: sessions.len(),
+        key: format!("bench/handoff/{}", MEASUREMENTS.fetch_add(1, Ordering::Relaxed)),
+        contenders,
         watching: Cell::new(0),
         released: Cell::new(None),
         latencies: RefCell::default(),
@@ -47,12 +118,12 @@ pub(crate) fn measure(addr: SocketAddr, sessions: Vec<String>, window: Duration)
         .enable_all()
         .build()?;
     LocalSet::new().block_on(&runtime, async {
-        let mut contenders = JoinSet::new();
-        for session in sessions {
-            contenders.spawn_local(contend(addr, session, Rc::clone(&contention)));
+        let mut tasks = JoinSet::new();
+        for n in 0..contenders {
+            tasks.spawn_local(contender(n, Rc::clone(&contention)));
         }
         tokio::select! {
-            Some(ended) = contenders.join_next() => ended?.and_then(|()| bail!("lock contender exited unexpectedly")),
+            Some(ended) = tasks.join_next() => ended?.and_then(|()| bail!("lock contender exited unexpectedly")),
             () = tokio::time::sleep(window) => Ok(()),
         }
     })?;
@@ -76,11 +147,7 @@ async fn contend(addr: SocketAddr, session: String, contention: Rc<Contention>) 
     let (acquire, release) = (verb("acquire"), verb("release"));
     loop {
         if is_true(&connection.round_trip(&acquire).await?)? {
-            if let Some(released) = contention.released.take() {
-                contention.latencies.borrow_mut().push(released.elapsed());
-            }
-            contention.wait_for_watchers().await;
-            contention.released.set(Some(Instant::now()));
+            contention.hold().await;
             ensure!(
                 is_true(&connection.round_trip(&release).await?)?,
                 "server rejected the lock release"
@@ -141,6 +208,15 @@ fn is_true(response: &Response<'_>) -> Result<bool> {
 }
 
 impl Contention {
+    /// Records the handoff that just ended, and returns when the holder should release the lock.
+    async fn hold(&self) {
+        if let Some(released) = self.released.take() {
+            self.latencies.borrow_mut().push(released.elapsed());
+        }
+        self.wait_for_watchers().await;
+        self.released.set(Some(Instant::now()));
+    }
+
     async fn wait_for_watchers(&self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -18,6 +18,7 @@ mod blocking_queries;
 mod client_scripts;
 mod cluster;
 mod disk_use;
+mod etcd;
 mod http_client;
 mod load_generator;
 mod lock_handoff;
@@ -56,6 +57,9 @@ struct Options {
     /// Path of a Consul binary to benchmark for comparison
     #[arg(long, env = "CONSUL_BIN")]
     consul: Option<PathBuf>,
+    /// Path of an etcd binary, the reference for the handoff-queue scenario
+    #[arg(long, env = "ETCD_BIN")]
+    etcd: Option<PathBuf>,
     /// Directory on the disk to measure, in which temporary data directories are created and removed
     #[arg(long, default_value = "bench-data")]
     dir: PathBuf,
@@ -94,7 +98,7 @@ fn run(options: Options) -> Result<()> {
     let mut out = std::io::stdout().lock();
     if options.list {
         for scenario in scenarios::SCENARIOS {
-            writeln!(out, "{:16} {}", scenario.id, scenario.title)?;
+            writeln!(out, "{:18} {}", scenario.id, scenario.title)?;
         }
         return Ok(());
     }
@@ -119,6 +123,7 @@ fn run(options: Options) -> Result<()> {
     );
     let mut phases = Bench {
         binaries,
+        etcd: options.etcd,
         dir: options.dir,
         rounds: options.rounds,
         load_options: LoadOptions {

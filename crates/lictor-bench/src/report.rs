@@ -27,7 +27,7 @@ impl Bench {
     fn write_goals(&self, out: &mut String) -> std::fmt::Result {
         writeln!(
             out,
-            "| scenario | metric | Lictor | Consul | ratio | goal | floor | result |"
+            "| scenario | metric | Lictor | reference | ratio | goal | floor | result |"
         )?;
         writeln!(out, "|---|---|---|---|---|---|---|---|")?;
         for scenario in SCENARIOS {
@@ -35,9 +35,10 @@ impl Bench {
                 continue;
             };
             let consul = self.sample(scenario.id, Product::Consul);
+            let reference = consul.or_else(|| self.sample(scenario.id, Product::Etcd));
             for &(metric, target) in scenario.targets {
                 let Some(value) = lictor.get(metric) else { continue };
-                let consul = consul.as_ref().and_then(|sample| sample.get(metric));
+                let reference = reference.as_ref().and_then(|sample| sample.get(metric));
                 let (goal, floor) = target.format(metric);
                 writeln!(
                     out,
@@ -45,9 +46,9 @@ impl Bench {
                     scenario.title,
                     metric.name(),
                     metric.format(value),
-                    consul.map_or_else(|| "-".to_owned(), |value| metric.format(value)),
-                    target.format_ratio(value, consul),
-                    target.evaluate(value, consul).map_or("-", Verdict::name),
+                    reference.map_or_else(|| "-".to_owned(), |value| metric.format(value)),
+                    target.format_ratio(value, reference),
+                    target.evaluate(value, reference).map_or("-", Verdict::name),
                 )?;
             }
         }
@@ -60,7 +61,7 @@ impl Bench {
             "\n| scenario | server | runs | metrics (medians) |\n|---|---|---|---|"
         )?;
         for scenario in SCENARIOS {
-            for product in [Product::Lictor, Product::Consul] {
+            for product in [Product::Lictor, Product::Consul, Product::Etcd] {
                 let Some(sample) = self.sample(scenario.id, product) else {
                     continue;
                 };

@@ -13,9 +13,10 @@ use crate::client_scripts::{
     Get, KeyRange, List, LockCycle, Mixed, Put, Register, Rng, Script, SessionCycle, TXN_OPS, Txn, session_id,
 };
 use crate::cluster::{Cluster, Fault};
+use crate::etcd::{Etcd, EtcdLock};
 use crate::http_client::{BlockingConnection, request};
 use crate::load_generator::{Endpoints, LoadOptions, run_load};
-use crate::lock_handoff;
+use crate::lock_handoff::{self, KvQueuedLock};
 use crate::metrics::{Metric, Sample, count_to_f64};
 use crate::scenarios::{Phase, SCENARIOS, Scenario};
 use crate::server_process::{Binary, Product, Server, ServerMode};
@@ -50,6 +51,8 @@ pub(crate) type Scripts = Vec<Box<dyn Script>>;
 /// The settings and results of a benchmark run.
 pub(crate) struct Bench {
     pub(crate) binaries: Vec<Binary>,
+    /// The etcd binary, if any.
+    pub(crate) etcd: Option<PathBuf>,
     /// Parent of the servers' data directories. It determines which disk is measured.
     pub(crate) dir: PathBuf,
     pub(crate) rounds: usize,
@@ -68,7 +71,7 @@ impl Bench {
             SCENARIOS.iter().any(|scenario| self.is_selected(scenario)),
             "--only matches no scenario; use --list to print the scenario IDs"
         );
-        for phase in [Phase::Small, Phase::Tree] {
+        for phase in [Phase::Small, Phase::Tree, Phase::ClientAgent] {
             self.run_alternating(phase)?;
         }
         for (phase, measure) in [
@@ -76,6 +79,7 @@ impl Bench {
                 Phase::Watch,
                 Self::run_watch_phase as fn(&mut Self, &Binary) -> Result<()>,
             ),
+            (Phase::LockQueue, Self::run_lock_queue_phase),
             (Phase::Million, Self::run_million_phase),
             (Phase::SessionDestroy, Self::run_session_destroy_phase),
             (Phase::Startup, Self::run_startup_phase),
@@ -146,27 +150,30 @@ impl Bench {
         let mut servers = BTreeMap::new();
         for binary in &self.binaries {
             let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
-            for keys in if phase == Phase::Small {
-                &[SMALL, LIST][..]
+            for keys in if phase == Phase::Tree {
+                &[TREE][..]
             } else {
-                &[TREE]
+                &[SMALL, LIST]
             } {
                 self.load(&server, *keys)?;
             }
-            servers.insert(binary.product, server);
+            let agent = (phase == Phase::ClientAgent).then(|| server.start_client_agent(&self.dir));
+            servers.insert(binary.product, (server, agent.transpose()?));
         }
         for round in 0..self.rounds {
             for scenario in &scenarios {
                 for binary in self.order(round) {
                     std::thread::sleep(PAUSE);
-                    let server = &servers[&binary.product];
-                    let sample = self.measure(scenario.id, server).with_context(|| {
-                        format!(
-                            "failed to run scenario {} on {}",
-                            scenario.id,
-                            binary.product.name()
-                        )
-                    })?;
+                    let (server, agent) = &servers[&binary.product];
+                    let sample = self
+                        .measure(scenario.id, server, agent.as_ref())
+                        .with_context(|| {
+                            format!(
+                                "failed to run scenario {} on {}",
+                                scenario.id,
+                                binary.product.name()
+                            )
+                        })?;
                     self.record(scenario.id, binary.product, sample);
                 }
             }
@@ -174,7 +181,10 @@ impl Bench {
         Ok(())
     }
 
-    fn measure(&self, id: &str, server: &Server) -> Result<Sample> {
+    /// Measures a scenario on `server`, or through its `agent`. The resource usage covers both processes.
+    fn measure(&self, id: &str, server: &Server, agent: Option<&Server>) -> Result<Sample> {
+        let servers = agent.into_iter().chain([server]).collect();
+        let (id, server) = (id.trim_start_matches("agent-"), agent.unwrap_or(server));
         let contenders = match id {
             "handoff-2" => 2,
             "handoff-100" => 100,
@@ -187,13 +197,19 @@ impl Bench {
                 } else {
                     1.0
                 };
-                return run_load(server, scripts(id, server)?, self.load_options, units);
+                let addrs = vec![server.http()];
+                return run_load(
+                    Endpoints { addrs, servers },
+                    scripts(id, server)?,
+                    self.load_options,
+                    units,
+                );
             }
         };
         let sessions = create_sessions(server, contenders)?;
         Ok(percentiles(lock_handoff::measure(
             server.http(),
-            sessions,
+            &sessions,
             self.load_options.window.unwrap_or_default(),
         )?))
     }
@@ -313,6 +329,30 @@ impl Bench {
                 Sample::of(Metric::Time, elapsed.as_secs_f64()),
             );
         }
+        Ok(())
+    }
+
+    /// Measures Lictor and then etcd. Consul has no lock queue.
+    fn run_lock_queue_phase(&mut self, binary: &Binary) -> Result<()> {
+        const CONTENDERS: usize = 100;
+        if binary.product != Product::Lictor {
+            return Ok(());
+        }
+        let window = self.load_options.window.unwrap_or_default();
+        let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
+        let (addr, sessions) = (server.http(), create_sessions(&server, CONTENDERS)?);
+        let latencies = lock_handoff::measure_queued(CONTENDERS, window, |n, key| {
+            let session = sessions[n].clone();
+            async move { KvQueuedLock::connect(addr, &key, &session).await }
+        })?;
+        self.record("handoff-queue", Product::Lictor, percentiles(latencies));
+        drop(server);
+        let Some(path) = &self.etcd else { return Ok(()) };
+        let etcd = Etcd::start(path, &self.dir)?;
+        let addr = etcd.addr();
+        let connect = |_, name: String| async move { EtcdLock::connect(addr, &name).await };
+        let latencies = lock_handoff::measure_queued(CONTENDERS, window, connect)?;
+        self.record("handoff-queue", Product::Etcd, percentiles(latencies));
         Ok(())
     }
 

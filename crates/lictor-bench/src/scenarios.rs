@@ -13,6 +13,10 @@ pub(crate) enum Phase {
     /// Scenarios on 100,000 keys under 1,000 prefixes. One Lictor and one Consul server keep running and are
     /// measured alternately.
     Tree,
+    /// Like [`Self::Small`], with all requests sent to a client agent of each server.
+    ClientAgent,
+    /// Scenarios on one server that queues the waiters of a lock. The reference is etcd instead of Consul.
+    LockQueue,
     /// Scenarios with 10,000 open blocking queries (watchers). Each measurement round starts new servers.
     Watch,
     /// Scenarios on one million keys. Each measurement round starts new servers.
@@ -183,6 +187,30 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         &[(P50, fraction(3.0, 2.0))],
     ),
     scenario(
+        "handoff-queue",
+        "lock handoff, 100 contenders with ?queue, against etcd's lock service",
+        Phase::LockQueue,
+        &[(P50, fraction(2.0, 1.0))],
+    ),
+    scenario(
+        "agent-put-64",
+        "through a client agent: durable PUT 100 B, 64 clients",
+        Phase::ClientAgent,
+        &[(Rate, times(5.0, 4.0))],
+    ),
+    scenario(
+        "agent-get-64",
+        "through a client agent: GET, 64 clients, 10 k keys",
+        Phase::ClientAgent,
+        &[(Rate, times(5.0, 4.0))],
+    ),
+    scenario(
+        "agent-handoff-100",
+        "through a client agent: lock handoff, 100 contenders",
+        Phase::ClientAgent,
+        &[(P50, fraction(5.0, 3.5))],
+    ),
+    scenario(
         "txn-64",
         "txn of 64 sets, 64 clients (CPU per key)",
         Phase::Small,
@@ -228,7 +256,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "watch-wake-all",
         "one PUT wakes 10,000 watchers of one key, time to the last response",
         Phase::Watch,
-        &[(Time, fraction(8.0, 5.0))],
+        &[(Time, fraction(5.0, 3.5))],
     ),
     scenario(
         "million-load",

@@ -42,6 +42,8 @@ const CLOCK_TICKS_PER_SECOND: f64 = 100.0;
 pub(crate) enum Product {
     Lictor,
     Consul,
+    /// Measured only in [`crate::scenarios::Phase::LockQueue`].
+    Etcd,
 }
 
 impl Product {
@@ -49,6 +51,7 @@ impl Product {
         match self {
             Self::Lictor => "Lictor",
             Self::Consul => "Consul",
+            Self::Etcd => "etcd",
         }
     }
 }
@@ -87,6 +90,8 @@ pub(crate) enum ServerMode {
     InitialMember,
     /// A durable server that joins an existing cluster.
     Joining,
+    /// A client agent, which forwards requests to a server.
+    ClientAgent,
 }
 
 /// A running server. Dropping it kills the process and removes its data.
@@ -131,10 +136,25 @@ impl Server {
 
     /// Starts a server and waits until it accepts writes and creates sessions.
     pub(crate) fn start(binary: &Binary, mode: ServerMode, parent: &Path) -> Result<Self> {
-        let mut server = Self::launch(binary, mode, parent)?;
-        server.wait_for_first_write()?;
-        server.wait_for_success("PUT", "/v1/session/create", b"{\"TTL\":\"10s\"}")?;
-        Ok(server)
+        Self::launch(binary, mode, parent)?.ready()
+    }
+
+    /// Starts a client agent of this server, and waits as [`Self::start`] does.
+    pub(crate) fn start_client_agent(&self, parent: &Path) -> Result<Self> {
+        Self::launch_at(
+            &self.binary,
+            ServerMode::ClientAgent,
+            parent,
+            Ports::free()?,
+            &[self.ports],
+        )?
+        .ready()
+    }
+
+    fn ready(mut self) -> Result<Self> {
+        self.wait_for_first_write()?;
+        self.wait_for_success("PUT", "/v1/session/create", b"{\"TTL\":\"10s\"}")?;
+        Ok(self)
     }
 
     pub(crate) fn product(&self) -> Product {
@@ -369,7 +389,7 @@ fn device(dir: &Path) -> Option<DeviceStats> {
     })
 }
 
-fn create_server_dir(parent: &Path, product: Product) -> Result<PathBuf> {
+pub(crate) fn create_server_dir(parent: &Path, product: Product) -> Result<PathBuf> {
     let parent = std::path::absolute(parent)?;
     fs::create_dir_all(&parent)
         .with_context(|| format!("failed to create directory {}", parent.display()))?;
@@ -470,6 +490,7 @@ fn spawn(binary: &Binary, mode: ServerMode, dir: &Path, config: &str) -> Result<
         ServerMode::WithAcls => command.args(["-server", "-bootstrap-expect=1", "-hcl", ACL_CONFIG]),
         ServerMode::InitialMember => command.args(["-server", "-bootstrap-expect=3"]),
         ServerMode::Joining => command.arg("-server"),
+        ServerMode::ClientAgent => &mut command,
     };
     if mode != ServerMode::Dev {
         command.arg("-data-dir").arg(dir.join("data"));
