@@ -95,7 +95,7 @@ pub struct Handle {
 ///
 /// Returns an error if a thread cannot be spawned.
 pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<Handle> {
-    let workers = Arc::new(Workers::start()?);
+    let workers = Arc::new(Workers::start(api.node.is_client())?);
     let conn_limiter = Arc::new(ConnLimiter::new(limits.connections_per_client));
     let Api {
         node,
@@ -111,7 +111,10 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         limits,
         route_table::labels(),
     )?);
-    let upstream = api.node.is_client().then(|| Upstream::new(&api));
+    let upstream = api.node.is_client().then(|| {
+        let _runtime = workers.enter();
+        Upstream::new(&api)
+    });
     let server = Arc::new(Server {
         api: Arc::clone(&api),
         upstream: upstream.map(Arc::new),
@@ -139,6 +142,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
             Arc::clone(&server),
             stage.subscribe(),
             tasks.clone(),
+            Arc::clone(&workers),
         ));
     }
     if let Some(access) = &api.options().acl {
@@ -171,6 +175,7 @@ async fn serve_tunnels(
     server: Arc<Server>,
     mut stage: watch::Receiver<ShutdownStage>,
     tasks: TaskTracker,
+    workers: Arc<Workers>,
 ) {
     loop {
         let tunnel = tokio::select! {
@@ -179,9 +184,8 @@ async fn serve_tunnels(
         };
         let Some(tunnel) = tunnel else { return };
         let (server, stage) = (Arc::clone(&server), stage.clone());
-        // Serve the client agent's connection on this runtime rather than on a worker thread, because its
-        // socket is registered with this runtime.
-        tasks.spawn(conn::serve_tunnel(tunnel, server, stage));
+        let serving = tasks.track_future(conn::serve_tunnel(tunnel, server, stage));
+        workers.spawn(move || serving);
     }
 }
 

@@ -3,11 +3,13 @@
 //! A slow reader applies backpressure to the writer, so a stream uses one chunk of memory on each side.
 
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
+use tokio::net::TcpStream;
 
 use crate::tcp_tls_stream::Stream;
 use crate::wire::{WriteBuf, length_prefix, read_frame};
@@ -76,6 +78,21 @@ pub struct RawStream {
 }
 
 impl RawStream {
+    /// Registers the socket with the current runtime, so that the runtime that accepted the connection no
+    /// longer has to relay its events.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no file descriptor is available. The stream remains usable.
+    pub fn move_to_current_runtime(&mut self) -> io::Result<()> {
+        let socket = match &mut self.stream {
+            Stream::Plain(socket) => socket,
+            Stream::Tls(tls, _) => tls.get_mut().0,
+        };
+        *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
+    }
+
     /// Waits until the peer has sent at least one byte, which shows that it accepted the stream. The byte is
     /// not consumed.
     ///

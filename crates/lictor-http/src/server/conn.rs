@@ -1,7 +1,7 @@
 //! Serves one connection with hyper, applying this server's limits and timeouts.
 
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -90,7 +90,14 @@ pub(crate) async fn serve_h2<S>(
 
 /// Serves HTTP/2 to a client agent over a tunnel, a connection that the agent opened on the server RPC port.
 pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: watch::Receiver<ShutdownStage>) {
-    let Tunnel { agent, stream, open } = tunnel;
+    let Tunnel {
+        agent,
+        mut stream,
+        open,
+    } = tunnel;
+    if let Err(error) = stream.move_to_current_runtime() {
+        tracing::debug!(%error, "failed to move a client agent's connection to its worker thread");
+    }
     let mut http2 = http2::Builder::new(TokioExecutor::new());
     http2
         .max_concurrent_streams(TUNNEL_STREAMS_MAX)
@@ -136,7 +143,8 @@ async fn h2<S>(
             if !is_agent && !tracker.has_capacity() {
                 tracker.wait_for_capacity().await;
             }
-            let response = request_dispatch::call(&server, request, &caller).await;
+            let (mut future, mut waker) = (request_dispatch::call(&server, request, &caller), None);
+            let response = poll_fn(|cx| poll_batched(&mut future, &mut waker, cx)).await;
             Ok::<_, Infallible>(tracker.track(response))
         }
     });
@@ -265,14 +273,7 @@ impl Future for H1ResponseFuture {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        let response = match &this.future {
-            ResponseFuture::Ready(_) | ResponseFuture::Forwarded(..) => Pin::new(&mut this.future).poll(cx),
-            ResponseFuture::Handler(..) | ResponseFuture::Audited(_) => {
-                let waker = cross_thread_wakeups::wrap(cx.waker(), &mut this.waker);
-                let waker = waker.as_ref().unwrap_or(cx.waker());
-                Pin::new(&mut this.future).poll(&mut Context::from_waker(waker))
-            }
-        };
+        let response = poll_batched(&mut this.future, &mut this.waker, cx);
         worker_threads::record_event(if response.is_ready() {
             WorkerEvent::Responded
         } else {
@@ -282,6 +283,22 @@ impl Future for H1ResponseFuture {
             this.progress.finish(is_open_ended(response));
         }
         response.map(Ok)
+    }
+}
+
+/// Polls a response future. A handler gets a waker that batches wake-ups from other threads, and `waker` keeps it
+/// for the next poll.
+fn poll_batched(
+    future: &mut ResponseFuture,
+    waker: &mut Option<Arc<BatchedWaker>>,
+    cx: &mut Context<'_>,
+) -> Poll<Response<Body>> {
+    match future {
+        ResponseFuture::Ready(_) | ResponseFuture::Forwarded(..) => Pin::new(future).poll(cx),
+        ResponseFuture::Handler(..) | ResponseFuture::Audited(_) => {
+            let waker = cross_thread_wakeups::wrap(cx.waker(), waker);
+            Pin::new(future).poll(&mut Context::from_waker(waker.as_ref().unwrap_or(cx.waker())))
+        }
     }
 }
 

@@ -20,7 +20,7 @@ use std::thread;
 use std::time::Instant;
 
 use lictor_node::BusyPoll;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Builder, EnterGuard, Handle};
 use tokio::sync::oneshot;
 
 use super::cross_thread_wakeups;
@@ -53,15 +53,22 @@ impl Drop for LoadGuard {
 }
 
 impl Workers {
-    /// Starts one worker per CPU.
+    /// Starts one worker per CPU, or a single one for a client agent. That worker also drives the agent's
+    /// upstream connections, because passing a request between threads costs more than forwarding it.
     ///
     /// # Errors
     ///
     /// Returns an error if a thread or its runtime cannot be created.
-    pub(crate) fn start() -> io::Result<Self> {
-        let count = thread::available_parallelism().map_or(1, NonZero::get);
+    pub(crate) fn start(is_client_agent: bool) -> io::Result<Self> {
+        let cpus = thread::available_parallelism().map_or(1, NonZero::get);
+        let count = if is_client_agent { 1 } else { cpus };
         let workers = (0..count).map(Worker::start).collect::<io::Result<_>>()?;
         Ok(Self { workers })
+    }
+
+    /// Makes the first worker's runtime the current one, until the guard is dropped.
+    pub(crate) fn enter(&self) -> EnterGuard<'_> {
+        self.workers[0].runtime.enter()
     }
 
     /// Spawns a task on the least loaded worker. `task` is called on that worker, so the sockets and timers
