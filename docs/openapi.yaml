@@ -190,6 +190,7 @@ paths:
           schema: {$ref: "#/components/schemas/Flag"}
         - $ref: "#/components/parameters/novalue"
         - $ref: "#/components/parameters/changed"
+        - $ref: "#/components/parameters/position"
         - $ref: "#/components/parameters/index"
         - $ref: "#/components/parameters/wait"
         - $ref: "#/components/parameters/stale"
@@ -208,6 +209,7 @@ paths:
             X-Consul-Results-Filtered-By-ACLs: {$ref: "#/components/headers/X-Consul-Results-Filtered-By-ACLs"}
             X-Lictor-Next: {$ref: "#/components/headers/X-Lictor-Next"}
             X-Lictor-Full: {$ref: "#/components/headers/X-Lictor-Full"}
+            X-Lictor-Position: {$ref: "#/components/headers/X-Lictor-Position"}
             X-Content-Type-Options:
               description: Sent with `raw`, so that a browser does not interpret the value.
               schema: {type: string, const: nosniff}
@@ -441,6 +443,7 @@ paths:
           example: [jobs/]
         - $ref: "#/components/parameters/novalue"
         - $ref: "#/components/parameters/changed"
+        - $ref: "#/components/parameters/position"
         - $ref: "#/components/parameters/index"
         - $ref: "#/components/parameters/wait"
         - $ref: "#/components/parameters/stale"
@@ -460,6 +463,7 @@ paths:
             X-Consul-Query-Backend: {$ref: "#/components/headers/X-Consul-Query-Backend"}
             X-Consul-Results-Filtered-By-ACLs: {$ref: "#/components/headers/X-Consul-Results-Filtered-By-ACLs"}
             X-Lictor-Full: {$ref: "#/components/headers/X-Lictor-Full"}
+            X-Lictor-Position: {$ref: "#/components/headers/X-Lictor-Position"}
           content:
             application/json:
               schema: {$ref: "#/components/schemas/KvEntriesOrChanges"}
@@ -1473,12 +1477,19 @@ components:
       in: query
       description: Blocks until the result has changed since this `X-Consul-Index`. 0 does not block.
       schema: {$ref: "#/components/schemas/Uint64"}
+    position:
+      name: position
+      in: query
+      description: |
+        Extension. Blocks like `index`, and takes precedence over it. The value is an `X-Lictor-Position` or an event ID. A
+        position from before a restore, a wipe or a recovery does not block. Any other value gets 400.
+      schema: {type: string}
     wait:
       name: wait
       in: query
       description: |
         The maximum time to block. The default is 5 minutes (`default_query_time`), which also applies to zero and negative
-        values. Longer values are capped at 10 minutes (`max_query_time`). A blocking query adds random jitter of up to 1/16.
+        values. Longer values are capped at 10 minutes (`max_query_time`). A blocking query can take up to 1/16 longer.
       schema: {$ref: "#/components/schemas/Duration"}
     stale:
       name: stale
@@ -1507,8 +1518,8 @@ components:
       name: Last-Event-ID
       in: header
       description: |
-        Extension. Resumes an event stream after this event ID, and takes precedence over `index`. A value that is not an
-        index gets 400. Other requests ignore the header.
+        Extension. Resumes an event stream after this event ID, and takes precedence over `position` and `index`. A value that is
+        neither an event ID nor an index gets 400. Other requests ignore the header.
       schema: {type: string}
     novalue:
       name: novalue
@@ -1520,10 +1531,10 @@ components:
       name: changed
       in: query
       description: |
-        Extension. Returns only the writes and deletes after `index`, in an order in which the client can replay them. If
-        `wait` expires, the result is `[]`.
+        Extension. Returns only the writes and deletes after `position` or `index`, in an order in which the client can replay
+        them. If `wait` expires, the result is `[]`.
 
-        Deletes are retained for 15 minutes. If the changes since `index` are no longer known, or `index` is absent, the
+        Deletes are retained for 15 minutes. If the changes are no longer known, or the request has neither parameter, the
         response has all current entries and `X-Lictor-Full: true`.
       allowEmptyValue: true
       schema: {$ref: "#/components/schemas/Flag"}
@@ -1601,6 +1612,9 @@ components:
     X-Lictor-Full:
       description: With `changed`, marks a complete list of entries. The client must replace its local copy with this list.
       schema: {type: boolean, const: true}
+    X-Lictor-Position:
+      description: With `changed` and from `/v1/kv-watch`, the opaque `position` for the next request.
+      schema: {type: string}
     X-Lictor-Modify-Index:
       description: With `explain`, the key's new `ModifyIndex`, for a later `cas`. For a delete, the index of the delete.
       schema: {$ref: "#/components/schemas/Uint64"}
@@ -1857,8 +1871,8 @@ components:
       description: Set by the server in a response. Ignored in a request.
     EventStream:
       description: |
-        Server-sent events. The first event has the current result, unless the client already has that index. Each change
-        produces another event. An event's `id` is its index, and its `data` is the JSON that a plain read would return.
+        Server-sent events. The first event has the current result, unless the client already has it. Each change
+        produces another event. An event's `id` is its position, and its `data` is the JSON that a plain read would return.
 
         | `event` | meaning |
         | --- | --- |
@@ -1871,7 +1885,7 @@ components:
         misses intermediate results but gets the latest one. A client that reads nothing for 60 seconds is disconnected. A
         server serves at most 10,000 streams.
       examples:
-        - "id: 14\nevent: missing\ndata: null\n\n"
+        - "id: 5f0c2a9e41d7b386-14\nevent: missing\ndata: null\n\n"
 
     # KV
 

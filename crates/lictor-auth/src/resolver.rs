@@ -32,8 +32,9 @@ pub struct TokenResolver {
     agent_tokens: Arc<lictor_agent::Tokens>,
     /// Cache of resolved tokens by secret. The map's hasher uses a random per-process key.
     token_cache: RwLock<HashMap<Secret, Arc<ResolvedToken>>>,
-    /// Cache of parsed policies by ID, each with the modify index at which it was parsed.
-    policy_cache: Mutex<HashMap<Bytes, (u64, Arc<Rules>)>>,
+    /// Cache of parsed policies by ID, each with the text from which it was parsed. The modify index does not
+    /// identify that text, because a snapshot restore can bring the same index with other rules.
+    policy_cache: Mutex<HashMap<Bytes, (String, Arc<Rules>)>>,
 }
 
 impl TokenResolver {
@@ -249,7 +250,7 @@ impl TokenResolver {
             }
             let mut cache = self.policy_cache.lock();
             let rules = match cache.get(&policy.id) {
-                Some((index, rules)) if *index == policy.modify_index => Arc::clone(rules),
+                Some((text, rules)) if *text == policy.rules => Arc::clone(rules),
                 _ => {
                     let rules = Rules::parse(&policy.rules).map_err(|reason| {
                         TokenError::InvalidPolicy(format!(
@@ -261,7 +262,7 @@ impl TokenResolver {
                     if cache.len() >= CACHE_MAX_ENTRIES {
                         cache.clear();
                     }
-                    cache.insert(policy.id.clone(), (policy.modify_index, Arc::clone(&rules)));
+                    cache.insert(policy.id.clone(), (policy.rules.clone(), Arc::clone(&rules)));
                     rules
                 }
             };

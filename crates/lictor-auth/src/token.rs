@@ -69,6 +69,13 @@ impl ResolvedToken {
         self.policies_index
     }
 
+    /// Returns [`State::replaced_at`] of the state from which the permissions were compiled, or 0 if they were
+    /// not compiled from the local state.
+    #[inline]
+    pub fn replaced_at(&self) -> LogIndex {
+        self.replaced_at
+    }
+
     /// Creates a resolved token for a server's token cache. It stays valid until the token or a policy in
     /// `state` changes.
     pub(crate) fn from_state(token: Option<Arc<AclTokenRow>>, authorizer: Authorizer, state: &State) -> Self {

@@ -16,6 +16,7 @@ pub(crate) mod metrics;
 pub(crate) mod network_coordinates;
 pub(crate) mod origin_check;
 pub(crate) mod path;
+pub(crate) mod position;
 pub(crate) mod query_string;
 pub(crate) mod rate_limit;
 pub(crate) mod response_cache;

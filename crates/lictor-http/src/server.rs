@@ -36,7 +36,7 @@ use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
 use crate::request::limits::Limits;
-use crate::routes::{event, route_table};
+use crate::routes::{blocking_query, event, route_table};
 
 /// A bound socket to serve the API on.
 pub enum Listener {
@@ -150,10 +150,16 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         api.node
             .enable_acl_tasks(lictor_node::AclConfig { initial_management });
     }
-    let (event_api, mut stage_rx) = (Arc::clone(&api), stage.subscribe());
+    let mut stage_rx = stage.subscribe();
     tasks.spawn(async move {
+        let background = async {
+            tokio::join!(
+                event::receive_events(&api),
+                blocking_query::wake_on_leader_loss(&api)
+            );
+        };
         tokio::select! {
-            () = event::receive_events(&event_api) => {}
+            () = background => {}
             // Stop at shutdown. `wait_for` fails only if the server's `Handle` was dropped, in which case the
             // task must also end.
             _ = stage_rx.wait_for(|stage| *stage != ShutdownStage::Serve) => {}

@@ -72,7 +72,7 @@ pub use node_identity::Identity;
 pub use peer_handler::PeerHandler;
 pub use pipeline::mem_checkpoint::MemCheckpoint;
 pub use pipeline::{InitialState, StartError};
-pub use published_state::Status;
+pub use published_state::{RPC_HOLD_TIMEOUT, Status};
 pub use read::{Consistency, ReadError, ReadMeta};
 pub use session::RenewalAuthorizer;
 pub use session::remaining_ttl::TTL_QUERY_MAX;

@@ -22,6 +22,7 @@ use lictor_state::{Outcome, State};
 use lictor_watch::Registry;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
+use uuid::Uuid;
 
 use crate::client_agent::server_connection::Upstream;
 use crate::clock::Clock;
@@ -55,6 +56,8 @@ struct Inner {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Connection to the servers. Set only on a client agent.
     upstream: OnceLock<Arc<Upstream>>,
+    /// Set on a server before its pipeline starts.
+    cluster_id: OnceLock<Uuid>,
 }
 
 /// Settings for creating a [`Node`].
@@ -91,6 +94,7 @@ impl Node {
             backlogs: OnceLock::new(),
             threads: Mutex::default(),
             upstream: OnceLock::new(),
+            cluster_id: OnceLock::new(),
         })))
     }
 
@@ -107,8 +111,9 @@ impl Node {
             identity,
             raft_id: me,
             limit_watches: 250_000,
-            staging_dir: std::env::temp_dir().join(format!("lictor-{}", uuid::Uuid::new_v4())),
+            staging_dir: std::env::temp_dir().join(format!("lictor-{}", Uuid::new_v4())),
         })?;
+        node.set_cluster_id(Uuid::new_v4());
         let initial = InitialState::bootstrap(Config::new(me, 1), [server]);
         node.start(initial, MemLog::default(), MemCheckpoint::default())?;
         Ok(node)
@@ -213,6 +218,16 @@ impl Node {
     /// Returns the name, node ID and addresses of this server.
     pub fn identity(&self) -> &Identity {
         &self.replica().identity
+    }
+
+    /// Records the ID of this server's cluster. Call it once, before [`Self::start`].
+    pub fn set_cluster_id(&self, id: Uuid) {
+        self.0.cluster_id.get_or_init(|| id);
+    }
+
+    /// Returns the ID of this server's cluster, or the nil UUID if it is not known.
+    pub fn cluster_id(&self) -> Uuid {
+        self.0.cluster_id.get().copied().unwrap_or_default()
     }
 
     /// Returns the registry in which blocking queries wait.

@@ -22,7 +22,7 @@ use crate::published_state::disk_monitor::DiskMonitor;
 use crate::published_state::raft_status::RaftStatus;
 
 /// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
-pub(crate) const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
+pub const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay before retrying a request that did not reach the leader, unless the leader changes first.
 pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// Maximum number of events queued for the Raft thread. Further Raft messages are dropped, and Raft

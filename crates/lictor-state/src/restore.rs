@@ -88,10 +88,16 @@ impl State {
     }
 
     /// Returns the log index at which a restore or Raft snapshot last replaced the entire state, or 0 if none
-    /// has since the process started. Blocking queries must return when this value changes, because indexes
-    /// may have gone backwards.
+    /// has since the process started. A cache must include this value in its keys, because a restored row
+    /// can have the index of an earlier row with other contents.
     pub fn replaced_at(&self) -> LogIndex {
         self.replaced_at
+    }
+
+    /// Returns the client-visible index of the last snapshot restore, or 0 if there was none. Unlike
+    /// [`Self::replaced_at`], it is the same on all servers and survives a restart.
+    pub fn restored_at(&self) -> u64 {
+        self.restored_at
     }
 
     /// Returns the highest client-visible index anywhere in the state.

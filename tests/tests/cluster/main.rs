@@ -37,6 +37,7 @@ mod state_quota;
 mod thread_and_clock_stalls;
 mod upgrade;
 mod wan_membership;
+mod watches;
 
 use std::io::Write as _;
 use std::time::Duration;

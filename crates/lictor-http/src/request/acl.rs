@@ -262,7 +262,12 @@ impl fmt::Debug for RequestAuthorizer {
             Ok(resolved) => {
                 let token = resolved.token();
                 let token = token.map(|token| (&token.accessor, token.modify_index));
-                write!(f, "{token:?} {}", resolved.policies_index())
+                write!(
+                    f,
+                    "{token:?} {} {}",
+                    resolved.policies_index(),
+                    resolved.replaced_at().0
+                )
             }
             Err(_) => f.write_str("unresolved"),
         }

@@ -3,11 +3,12 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use hyper::StatusCode;
 use lictor_agent::Agent;
-use lictor_node::{Node, Topic};
+use lictor_node::{Node, RPC_HOLD_TIMEOUT, Topic};
 use lictor_state::WatchScope;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -77,7 +78,7 @@ impl ApiState {
     }
 
     /// Watch topic that wakes background tasks at shutdown. It watches a node named `\0`, which cannot exist,
-    /// so it fires only when all watches do: at shutdown or on a snapshot restore.
+    /// so it fires only when all watches do: at shutdown, on a snapshot restore, or when the leader is lost.
     pub(crate) const SHUTDOWN_TOPIC: Topic<'static> = Topic::Row(WatchScope::Node, b"\0");
 
     /// Returns the current API options.
@@ -97,6 +98,13 @@ impl ApiState {
     /// Returns `true` if the server is shutting down and blocking queries must return immediately.
     pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
+    }
+
+    /// Returns the time for which requests may keep waiting here without further contact with a leader. It is
+    /// zero once the leader is considered lost.
+    pub(crate) fn time_until_leader_lost(&self) -> Duration {
+        let silence = Duration::from_millis(self.node.leader_contact().last_contact_ms);
+        RPC_HOLD_TIMEOUT.saturating_sub(silence)
     }
 
     /// Checks that there is capacity for another streamed response.

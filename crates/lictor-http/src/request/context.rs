@@ -10,14 +10,18 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_auth::now_ns;
 use lictor_node::{Consistency, ReadMeta};
+use lictor_state::State;
 use smallvec::SmallVec;
+use tokio::time::Instant;
 
 use crate::request::acl::{Access, Acl, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body::{self, UnreadBody};
 use crate::request::enterprise_params::{EnterpriseCheck, EnterpriseHeaders};
 use crate::request::form_body;
+use crate::request::kv_extensions::invalid_param;
 use crate::request::limits::Limits;
+use crate::request::position::{Cursor, Position};
 use crate::request::query_string::Query;
 use crate::request::response_cache::ResponseCacheKey;
 use crate::response::error::ApiError;
@@ -29,10 +33,6 @@ const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// Internal marker header. A server sets it on requests that a client agent has forwarded.
 const X_FROM_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-lictor-explain");
-
-/// Maximum time that a server-sent event stream stays idle before a heartbeat is sent. Heartbeats let both
-/// sides detect a dead connection.
-const HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// The HTTP methods that endpoints support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,8 +111,8 @@ impl ParsedHeaders {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReadOptions {
     pub(crate) consistency: Consistency,
-    /// The `?index` parameter. 0 means that the query does not block.
-    pub(crate) min_index: u64,
+    /// The `?position` parameter, or else `?index`.
+    pub(crate) cursor: Cursor,
     pub(crate) wait: Duration,
 }
 
@@ -127,16 +127,13 @@ impl ReadOptions {
     }
 }
 
-/// The mode in which a server-sent event stream calls a read handler. The stream calls the handler repeatedly
-/// to produce its events.
+/// The blocking query that a server-sent event stream runs through a read handler, in place of the one that
+/// the request's parameters describe.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum StreamRead {
-    /// The stream's first read, which does not block. Holds the blocking-query index that the client has
-    /// already seen.
-    Initial(u64),
-    /// A later read, which blocks until the result changes after this blocking-query index or the heartbeat
-    /// interval elapses.
-    NextChange(u64),
+pub(crate) struct StreamRead {
+    pub(crate) cursor: Cursor,
+    /// Zero for the stream's first read, which does not block.
+    pub(crate) wait: Duration,
 }
 
 /// The context of one request, passed to its handler.
@@ -147,8 +144,10 @@ pub(crate) struct RequestContext {
     pub(crate) verb: Verb,
     /// Whether the response to a write should explain its outcome (`?explain`).
     pub(crate) explain: bool,
-    /// The read mode if a server-sent event stream is calling the handler. `None` for an ordinary request.
-    stream_read: Option<StreamRead>,
+    /// The time at which the request arrived, from which `?wait` is counted.
+    pub(crate) arrived: Instant,
+    /// Set if a server-sent event stream is calling the handler. Boxed to keep ordinary requests small.
+    stream_read: Option<Box<StreamRead>>,
     parsed_headers: ParsedHeaders,
     /// Offset in `target` at which the path parameter ends and the query starts.
     query_at: u32,
@@ -186,6 +185,7 @@ impl RequestContext {
             route,
             verb,
             explain: verb != Verb::Get && is_explain_requested(Query::new(query), headers),
+            arrived: Instant::now(),
             stream_read: None,
             parsed_headers: ParsedHeaders::parse(headers),
             // Cannot overflow: the request head is at most 64 KiB.
@@ -222,7 +222,8 @@ impl RequestContext {
             route: self.route,
             verb: self.verb,
             explain: false,
-            stream_read: Some(stream_read),
+            arrived: Instant::now(),
+            stream_read: Some(Box::new(stream_read)),
             parsed_headers: self.parsed_headers,
             query_at: self.query_at,
             target: Arc::clone(&self.target),
@@ -234,23 +235,9 @@ impl RequestContext {
         }
     }
 
-    /// Returns `true` if a server-sent event stream is waiting for a change. If nothing changes, the handler
-    /// need not build a response body.
-    pub(crate) fn stream_awaits_change(&self) -> bool {
-        matches!(self.stream_read, Some(StreamRead::NextChange(_)))
-    }
-
-    /// Returns the last blocking-query index that the client of a server-sent event stream has seen, or
-    /// `None` for an ordinary request.
-    pub(crate) fn stream_index(&self) -> Option<u64> {
-        self.stream_read
-            .map(|(StreamRead::Initial(index) | StreamRead::NextChange(index))| index)
-    }
-
-    /// Returns the last blocking-query index that the client has seen, from its server-sent event stream or
-    /// from `?index`.
-    pub(crate) fn client_index(&self, options: ReadOptions) -> u64 {
-        self.stream_index().unwrap_or(options.min_index)
+    /// Returns `true` if a server-sent event stream is calling the handler.
+    pub(crate) fn is_stream(&self) -> bool {
+        self.stream_read.is_some()
     }
 
     /// Returns the decoded part of the path after the route's prefix, such as a key, ID or name.
@@ -272,15 +259,16 @@ impl RequestContext {
         (Arc::clone(&self.target), self.query_at)
     }
 
-    /// Returns the response cache key for this request at `index`. Requests with equal keys get identical
-    /// responses.
-    pub(crate) fn cache_key(&self, index: u64) -> ResponseCacheKey {
+    /// Returns the response cache key for this request's result in `state`, which has the given `index`.
+    /// Requests with equal keys get identical responses.
+    pub(crate) fn cache_key(&self, state: &State, index: u64, since: u64) -> ResponseCacheKey {
         ResponseCacheKey {
             route: self.route,
             target: Arc::clone(&self.target),
             format: self.body_format(),
             permissions: self.api.acl.is_enabled().then(|| format!("{:?}", self.authz)),
-            stream_index: self.stream_index(),
+            since,
+            replaced_at: state.replaced_at(),
             index,
         }
     }
@@ -342,7 +330,8 @@ impl RequestContext {
         let cached = self.read_meta.as_deref().copied();
         match cached.or_else(|| self.api.node.try_read(consistency)) {
             Some(meta) => Ok(meta),
-            None => Ok(self.api.node.read(consistency).await?),
+            // Box this large future, or every idle blocking query would reserve memory for it.
+            None => Ok(Box::pin(self.api.node.read(consistency)).await?),
         }
     }
 
@@ -397,10 +386,8 @@ impl RequestContext {
 
     /// Overrides `?index` and `?wait` if a server-sent event stream is calling the handler.
     fn apply_stream_options(&self, mut options: ReadOptions) -> ReadOptions {
-        match self.stream_read {
-            None => {}
-            Some(StreamRead::Initial(_)) => options.min_index = 0,
-            Some(StreamRead::NextChange(index)) => (options.min_index, options.wait) = (index, HEARTBEAT),
+        if let Some(read) = &self.stream_read {
+            (options.cursor, options.wait) = (read.cursor, read.wait);
         }
         options
     }
@@ -513,7 +500,7 @@ fn parse_blocking_options(
 ) -> Result<ReadOptions, ApiError> {
     let mut options = ReadOptions {
         consistency,
-        min_index: 0,
+        cursor: Cursor::default(),
         wait: limits.wait_default,
     };
     if let Some(wait) = query.non_empty("wait") {
@@ -525,8 +512,18 @@ fn parse_blocking_options(
         }
     }
     if let Some(index) = query.non_empty("index") {
-        options.min_index =
+        options.cursor.index =
             go_compat::parse_uint(index.as_bytes()).map_err(|_| ApiError::bad_request("Invalid index"))?;
+    }
+    if let Some(text) = query.non_empty("position") {
+        let invalid = || {
+            invalid_param(
+                "position",
+                text.as_bytes(),
+                "not an X-Lictor-Position or an event ID",
+            )
+        };
+        options.cursor = Position::parse(text.as_bytes()).ok_or_else(invalid)?.into();
     }
     Ok(options)
 }
@@ -680,9 +677,9 @@ mod tests {
             assert_eq!(parsed(query).unwrap_err(), "Invalid index", "{query}");
         }
         let options = parsed("index=7&wait=90m").unwrap();
-        assert_eq!((options.min_index, options.wait), (7, WAIT_MAX));
+        assert_eq!((options.cursor.index, options.wait), (7, WAIT_MAX));
         let options = parsed("index=&wait=").unwrap();
-        assert_eq!((options.min_index, options.wait), (0, WAIT_DEFAULT));
+        assert_eq!((options.cursor.index, options.wait), (0, WAIT_DEFAULT));
     }
 
     #[test]

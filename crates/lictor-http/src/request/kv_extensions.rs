@@ -34,7 +34,7 @@ pub(crate) struct KvExtensions<'a> {
     pub(crate) no_value: bool,
     /// `?count`: return only the number of entries.
     pub(crate) is_count: bool,
-    /// `?changed`: return the changes since `?index`, including deletes.
+    /// `?changed`: return the changes since `?position` or `?index`, including deletes.
     pub(crate) is_changed: bool,
     /// `?explain`: include the author of each KV entry (the ACL token and time of its last write).
     pub(crate) explain: bool,

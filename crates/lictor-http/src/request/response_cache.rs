@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use lictor_proto::LogIndex;
 use parking_lot::Mutex;
 
 use crate::response::reply::{BodyFormat, Reply};
@@ -25,8 +26,11 @@ pub(crate) struct ResponseCacheKey {
     /// Identifies the ACL token and its policies, so that tokens with different permissions do not share a
     /// response. `None` when ACLs are disabled.
     pub(crate) permissions: Option<String>,
-    /// For a server-sent event stream, the last blocking-query index that its client has seen.
-    pub(crate) stream_index: Option<u64>,
+    /// For a list of changes, the index after which they start. Otherwise 0.
+    pub(crate) since: u64,
+    /// Changes with every new history, in which `index` can repeat with another result, and when this server
+    /// replaces a state that failed the consistency check.
+    pub(crate) replaced_at: LogIndex,
     pub(crate) index: u64,
 }
 

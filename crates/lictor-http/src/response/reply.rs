@@ -289,7 +289,13 @@ impl Reply {
 
     /// Returns `true` if an additional header with this name has been set.
     pub(crate) fn has_header(&self, name: &HeaderName) -> bool {
-        self.extra.iter().any(|(set, _)| set == name)
+        self.extra_header(name).is_some()
+    }
+
+    /// Returns the value of an additional header.
+    pub(crate) fn extra_header(&self, name: &HeaderName) -> Option<&HeaderValue> {
+        let found = self.extra.iter().find(|(set, _)| set == name);
+        found.map(|(_, value)| value)
     }
 
     /// Returns the current body length in bytes, or `usize::MAX` for a streamed body.
@@ -505,12 +511,6 @@ mod tests {
                 Payload::Json(text) => Err(text),
                 other => panic!("expected a JSON body, got {other:?}"),
             }
-        }
-
-        /// Returns the value of an additional header.
-        pub(crate) fn extra_header(&self, header_name: &HeaderName) -> Option<&HeaderValue> {
-            let mut found = self.extra.iter().filter(|(name, _)| name == header_name);
-            found.next().map(|(_, value)| value)
         }
 
         /// Returns the complete JSON body as a string.

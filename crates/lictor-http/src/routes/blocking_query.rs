@@ -1,34 +1,44 @@
-//! Shared implementation of reads and blocking queries.
+//! The one implementation of reads and of waiting: blocking queries, `kv-watch`, `?changed` and event streams.
 //!
 //! ```text
-//! register ──> read the state ──> index newer than the client's? ──yes──> respond
+//! register ──> read the state ──> other history, or newer than the client's cursor? ──yes──> respond
 //!                   ^                          │ no
-//!                   └────── woken ────────── sleep ── timeout or shutdown ──> respond with the current state
+//!                   └────── woken ────────── sleep ── timeout ──> confirm the leader ──> respond
+//!                                              └──── leader lost ──> error
 //! ```
 //! A query registers its watch *before* it reads, so any change after the read wakes it. A sleeping query
 //! holds the request's parameters, one timer and one waiter, but none of hyper's buffers.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use lictor_node::{ReadMeta, Topic, Waiter};
-use lictor_proto::LogIndex;
-use lictor_state::{State, WatchScope};
+use hyper::header::HeaderValue;
+use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta, Topic, Waiter};
+use lictor_state::{Dirty, State};
 use lictor_telemetry::request_trace;
-use tokio::time::Sleep;
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep};
 
+use crate::request::api_state::ApiState;
 use crate::request::context::{ReadOptions, RequestContext};
+use crate::request::position::{Cursor, Position, X_POSITION};
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
+
+/// Minimum time that a query has at the end of its wait to confirm a known leader, so that a slow ReadIndex
+/// request is not reported as the lack of a leader.
+const CONFIRMATION_MIN: Duration = Duration::from_millis(500);
+/// Interval at which a server that has lost its leader checks whether it has one again.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A read query that can block: computes its `X-Consul-Index` and its response from one snapshot of the
 /// state.
 pub(crate) trait View {
-    /// Returns the `X-Consul-Index` of the response. The response may change only when this index changes.
+    /// Returns the `X-Consul-Index` of the response. Within one history, the response may change only when
+    /// this index changes.
     fn index(&self, state: &State) -> u64;
 
     /// Returns the index of the last change to the queried data, which can be more precise than
@@ -41,6 +51,17 @@ pub(crate) trait View {
     /// Renders the response, without the headers that [`read`] adds.
     fn render(&self, state: &Arc<State>) -> Reply;
 
+    /// Returns the kind of response that this query has.
+    fn kind(&self) -> ViewKind {
+        ViewKind::Consul
+    }
+
+    /// Renders the response for a client that has seen all changes up to the index `since`, which is 0 if it
+    /// has seen nothing of this history. Only [`ViewKind::Changes`] depends on `since`.
+    fn render_since(&self, state: &Arc<State>, _since: u64) -> Reply {
+        self.render(state)
+    }
+
     /// Renders a response whose body includes the read's metadata, such as the last contact with the leader,
     /// or returns `None` to use [`Self::render`]. Such a response is not shared between identical queries.
     fn render_for(&self, _state: &State, _read: ReadMeta) -> Option<Reply> {
@@ -52,6 +73,17 @@ pub(crate) trait View {
     fn is_missing(&self, _state: &State) -> bool {
         false
     }
+}
+
+/// The kind of response that a [`View`] has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ViewKind {
+    /// The current result, with Consul's headers and Consul's rules for `?index`.
+    Consul,
+    /// The current result and its position.
+    Rows,
+    /// The changes since the client's cursor, and the position that they lead to.
+    Changes,
 }
 
 /// A [`View`] built from two closures: one computes the `X-Consul-Index`, the other renders the response.
@@ -70,7 +102,8 @@ impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply> View for FnView<I, R> {
     }
 }
 
-/// Serves a read. If the client passed `?index`, first blocks until the result changes or the wait times out.
+/// Serves a read. If the client passed `?index` or `?position`, first blocks until the result changes or the
+/// wait times out.
 ///
 /// # Errors
 ///
@@ -85,185 +118,262 @@ pub(crate) async fn read(
     ctx.authz()
         .check_token()
         .map_err(ApiError::with_failed_read_headers)?;
-    if options.min_index == 0 {
+    if options.cursor.index == 0 {
         let state = ctx.api.node.view();
-        let index = view.index(&state);
         let reply = view
             .render_for(&state, meta)
             .unwrap_or_else(|| view.render(&state));
-        return Ok(reply.with_meta(QueryHeaders::new(index, meta)));
+        return Ok(with_headers(reply, ctx, view, &state, meta));
     }
-    wait(ctx, options, topics, view).await
+    block(ctx, &options, topics, view).await
 }
 
-async fn wait(
+/// Waits until the query must respond. As a separate future, it shares its memory with the read barrier's.
+async fn block(
     ctx: &RequestContext,
-    options: ReadOptions,
+    options: &ReadOptions,
     topics: &[Topic<'_>],
     view: &impl View,
 ) -> Result<Reply, ApiError> {
-    let api = &*ctx.api;
-    let mut waiter = api.node.watches().register(topics)?;
-    let mut deadline = None;
-    let mut timed_out = false;
-    let mut last_read = LastRead::default();
+    let mut wait = Wait::register(ctx, options.wait, topics)?;
+    let mut seen = Seen::new(options.cursor);
     loop {
-        {
-            let state = api.node.view();
-            let index = view.index(&state);
-            let woken = deadline.is_some();
-            // If the table changed after the client's `?index`, check whether the queried data itself
-            // changed. Skip that check for `?index=1`, which means that the client has not seen any data yet.
-            let newest = if index > options.min_index && options.min_index > 1 {
-                view.changed_at(&state)
-            } else {
-                index
-            };
-            let changed = last_read.changed(
-                options.min_index,
-                newest,
-                view.is_missing(&state),
-                state.replaced_at(),
-            );
-            if changed || timed_out || api.is_stopping() {
-                if !changed && ctx.stream_awaits_change() {
-                    return Ok(Reply::unchanged());
-                }
-                let read = api.node.leader_contact();
-                let reply = match view.render_for(&state, read) {
-                    Some(reply) => reply,
-                    // Identical queries that were woken at the same index share one rendered response.
-                    None if woken => api.response_cache.get_or_render(ctx.cache_key(index), || {
-                        ctx.authz().mark_if_filtered(view.render(&state))
-                    }),
-                    None => view.render(&state),
-                };
-                return Ok(reply.with_meta(QueryHeaders::new(index, read)));
-            }
+        if let Some(reply) = seen.respond(ctx, options.consistency, view, &wait) {
+            return Ok(reply);
         }
-        let sleep = deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(with_jitter(options.wait))));
-        let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
-        tokio::select! {
-            biased;
-            () = waiter.changed() => {}
-            () = sleep.as_mut() => timed_out = true,
+        wait.sleep(ctx, options.wait).await;
+        if options.consistency != Consistency::Stale {
+            // A server without a leader sees no changes, so its silence would mislead the client.
+            if ctx.api.time_until_leader_lost().is_zero() {
+                return Err(ReadError::NoLeader.into());
+            }
+            if wait.is_expired && ctx.api.node.try_read(options.consistency).is_none() {
+                // Box this future to keep a sleeping query small.
+                Box::pin(confirm_leader(ctx, options)).await?;
+            }
         }
         ctx.authz().refresh()?;
     }
 }
 
-/// The result of a blocking query's previous evaluation.
-#[derive(Debug, Default)]
-struct LastRead {
-    was_missing: bool,
-    replaced_at: Option<LogIndex>,
-}
-
-impl LastRead {
-    /// Records this evaluation, and returns whether the blocking query should respond now. `replaced_at` is
-    /// the log index at which the whole state was last replaced, for example by a snapshot restore.
-    fn changed(&mut self, min_index: u64, index: u64, is_missing: bool, replaced_at: LogIndex) -> bool {
-        let still_missing = std::mem::replace(&mut self.was_missing, is_missing) && is_missing;
-        // After a snapshot restore, the state's indexes may stay below the client's `?index` permanently, so
-        // respond without comparing them.
-        let was_replaced = self
-            .replaced_at
-            .replace(replaced_at)
-            .is_some_and(|before| before != replaced_at);
-        was_replaced || (index > min_index && !still_missing)
+/// Serves a blocking query on data of this agent that is outside the state store, such as user events.
+///
+/// `changed` signals changes of that data. `respond` returns `None` to keep waiting. It must return a response
+/// if its argument is `true`, which means that the wait is over.
+///
+/// # Errors
+///
+/// Fails if `respond` fails, the token becomes invalid, or too many blocking queries are already waiting.
+pub(crate) async fn read_local<T>(
+    ctx: &RequestContext,
+    duration: Duration,
+    mut changed: watch::Receiver<T>,
+    respond: impl Fn(bool) -> Result<Option<Reply>, ApiError>,
+) -> Result<Reply, ApiError> {
+    if let Some(reply) = respond(false)? {
+        return Ok(reply);
+    }
+    let mut wait = Wait::register(ctx, duration, &[ApiState::SHUTDOWN_TOPIC])?;
+    loop {
+        changed.mark_unchanged();
+        if let Some(reply) = respond(wait.is_over(ctx))? {
+            return Ok(reply);
+        }
+        tokio::select! {
+            Ok(()) = changed.changed() => {}
+            () = wait.sleep(ctx, duration) => {}
+        }
+        ctx.authz().refresh()?;
+        ctx.authz().prefetch().await;
     }
 }
 
-/// The deadline of a blocking query on data outside the state store, such as user events. It expires when
-/// `?wait` has elapsed or the server shuts down.
-pub(crate) struct WaitDeadline<'a> {
-    ctx: &'a RequestContext,
-    wait: Duration,
-    sleeping: Option<(Waiter, Pin<Box<Sleep>>)>,
+/// Wakes all waiting requests whenever this server loses its leader, so that none of them needs a timer of its
+/// own for that. Never returns.
+pub(crate) async fn wake_on_leader_loss(api: &ApiState) {
+    let mut was_lost = false;
+    loop {
+        let left = api.time_until_leader_lost();
+        if left.is_zero() && !was_lost {
+            api.node.watches().wake(&[Dirty::All]);
+        }
+        was_lost = left.is_zero();
+        tokio::time::sleep(if was_lost { LEADER_POLL_INTERVAL } else { left }).await;
+    }
+}
+
+/// Repeats the read barrier at the end of a wait, so that an unchanged result is known to be current.
+async fn confirm_leader(ctx: &RequestContext, options: &ReadOptions) -> Result<(), ApiError> {
+    let node = &ctx.api.node;
+    let mut timeout = ctx.api.time_until_leader_lost();
+    // The client of a stream has no deadline.
+    if !ctx.is_stream() {
+        let deadline = ctx.arrived + (options.wait + options.wait / 16).max(RPC_HOLD_TIMEOUT);
+        let minimum = node.leader().map_or(Duration::ZERO, |_| CONFIRMATION_MIN);
+        timeout = timeout.min(deadline.duration_since(Instant::now()).max(minimum));
+    }
+    let confirmed = tokio::time::timeout(timeout, node.read(options.consistency)).await;
+    confirmed.unwrap_or(Err(ReadError::NoLeader))?;
+    Ok(())
+}
+
+/// Returns whether the client gets positions, which Consul's API does not have.
+fn uses_positions(ctx: &RequestContext, view: &impl View) -> bool {
+    ctx.is_stream() || view.kind() != ViewKind::Consul
+}
+
+/// Adds the index, the leader status and possibly the position to a response that was rendered from `state`.
+fn with_headers(
+    reply: Reply,
+    ctx: &RequestContext,
+    view: &impl View,
+    state: &State,
+    meta: ReadMeta,
+) -> Reply {
+    let index = match view.kind() {
+        ViewKind::Consul => view.index(state),
+        // A client that sends this index back must not appear to have missed the restore.
+        ViewKind::Rows | ViewKind::Changes => view.index(state).max(state.restored_at()),
+    };
+    let reply = reply.with_meta(QueryHeaders::new(index, meta));
+    let position = uses_positions(ctx, view).then(|| Position::of(&ctx.api.node, state).to_string());
+    match position.and_then(|text| HeaderValue::try_from(text).ok()) {
+        Some(position) => reply.with_header(X_POSITION, position),
+        None => reply,
+    }
+}
+
+/// The version of the result that the client of a blocking query has.
+#[derive(Debug)]
+struct Seen {
+    /// The client's cursor. After the first evaluation, it always has a history.
+    cursor: Cursor,
+    /// Whether the queried object was missing at the previous evaluation.
+    was_missing: bool,
+}
+
+impl Seen {
+    fn new(cursor: Cursor) -> Self {
+        Self {
+            cursor,
+            was_missing: false,
+        }
+    }
+
+    /// Evaluates the query on the current state. Returns `None` if it should keep waiting.
+    fn respond(
+        &mut self,
+        ctx: &RequestContext,
+        consistency: Consistency,
+        view: &impl View,
+        wait: &Wait,
+    ) -> Option<Reply> {
+        let api = &*ctx.api;
+        let state = api.node.view();
+        let index = view.index(&state).max(1);
+        let is_foreign = self.is_foreign(ctx, consistency, view, &state, index);
+        let is_changed = is_foreign || self.is_outdated(view, &state, index);
+        if !is_changed && !wait.is_over(ctx) {
+            return None;
+        }
+        let meta = api.node.leader_contact();
+        let has_base = view.kind() == ViewKind::Changes && !is_foreign;
+        let since = if has_base { self.cursor.index } else { 0 };
+        let reply = if !is_changed && ctx.is_stream() {
+            Reply::unchanged()
+        } else if let Some(reply) = view.render_for(&state, meta) {
+            reply
+        } else if wait.timer.is_some() {
+            // Identical queries that were woken by the same change share one rendered response.
+            let render = || ctx.authz().mark_if_filtered(view.render_since(&state, since));
+            api.response_cache
+                .get_or_render(ctx.cache_key(&state, index, since), render)
+        } else {
+            view.render_since(&state, since)
+        };
+        Some(with_headers(reply, ctx, view, &state, meta))
+    }
+
+    /// Returns whether the client's result is from another history than `state`, so that their indexes cannot
+    /// be compared. For a bare index this is a guess, after which the cursor is tied to the current history.
+    fn is_foreign(
+        &mut self,
+        ctx: &RequestContext,
+        consistency: Consistency,
+        view: &impl View,
+        state: &State,
+        index: u64,
+    ) -> bool {
+        let now = Position::of(&ctx.api.node, state);
+        let is_ahead = self.cursor.index > now.index;
+        // After a read barrier, this server has every state of its history that a client can have seen.
+        let is_impossible = is_ahead && consistency != Consistency::Stale;
+        let predates_restore = self.cursor.index < state.restored_at();
+        match self.cursor.history.replace(now.history) {
+            Some(history) if history != now.history => true,
+            // On Consul's routes, a query may wait for an index that is ahead of the server.
+            Some(_) => is_impossible && uses_positions(ctx, view),
+            None if uses_positions(ctx, view) => predates_restore || is_ahead,
+            // Restored rows keep their indexes, so a client that has the current result also sends an index
+            // from before the restore. It must wait, or it would poll in a busy loop.
+            None => {
+                self.cursor.index != index && (predates_restore || is_impossible && state.restored_at() > 0)
+            }
+        }
+    }
+
+    /// Returns whether the result has changed since the client's index.
+    fn is_outdated(&mut self, view: &impl View, state: &State, index: u64) -> bool {
+        let is_missing = view.is_missing(state);
+        let stays_missing = std::mem::replace(&mut self.was_missing, is_missing) && is_missing;
+        let seen = self.cursor.index;
+        // If the table has changed, check whether the queried data itself has. `?index=1` means that the client
+        // has not seen any data yet.
+        index > seen && !stays_missing && (seen == 1 || view.changed_at(state) > seen)
+    }
+}
+
+/// The watch registration and the timer of one blocking query.
+struct Wait {
+    waiter: Waiter,
+    /// Started by the first call to [`Self::sleep`].
+    timer: Option<Pin<Box<Sleep>>>,
     is_expired: bool,
 }
 
-impl<'a> WaitDeadline<'a> {
-    /// Creates a deadline. The timer starts at the first call to [`Self::wait`].
-    pub(crate) fn new(ctx: &'a RequestContext, wait: Duration) -> Self {
-        Self {
-            ctx,
-            wait,
-            sleeping: None,
-            is_expired: false,
-        }
+impl Wait {
+    fn register(ctx: &RequestContext, duration: Duration, topics: &[Topic<'_>]) -> Result<Self, ApiError> {
+        Ok(Self {
+            waiter: ctx.api.node.watches().register(topics)?,
+            timer: None,
+            is_expired: duration.is_zero(),
+        })
     }
 
-    /// Returns whether the query must stop blocking and respond with the current data.
-    pub(crate) fn is_expired(&self) -> bool {
-        self.is_expired || self.ctx.api.is_stopping()
+    /// Returns whether the query must respond even without a change.
+    fn is_over(&self, ctx: &RequestContext) -> bool {
+        self.is_expired || ctx.api.is_stopping()
     }
 
-    /// Waits until [`Self::is_expired`] may have changed. This method is cancel safe: the timer keeps
-    /// running.
-    ///
-    /// # Errors
-    ///
-    /// Fails if too many blocking queries are already waiting.
-    pub(crate) async fn wait(&mut self) -> Result<(), ApiError> {
-        let api = &self.ctx.api;
-        let (waiter, sleep) = match &mut self.sleeping {
-            Some(sleeping) => sleeping,
-            sleeping => {
-                // Watch a catalog node name that cannot exist, so that only a shutdown or a snapshot restore
-                // wakes this watch.
-                let waiter = api
-                    .node
-                    .watches()
-                    .register(&[Topic::Row(WatchScope::Node, b"\0")])?;
-                sleeping.insert((waiter, Box::pin(tokio::time::sleep(with_jitter(self.wait)))))
-            }
-        };
-        if api.is_stopping() {
-            return Ok(());
-        }
+    /// Sleeps until the query is woken, or until `duration` after the arrival of its request. Cancel safe.
+    async fn sleep(&mut self, ctx: &RequestContext, duration: Duration) {
+        let start = || Box::pin(tokio::time::sleep_until(ctx.arrived + with_jitter(duration)));
+        let timer = self.timer.get_or_insert_with(start);
         let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
         tokio::select! {
-            () = waiter.changed() => {}
-            () = sleep.as_mut() => self.is_expired = true,
+            biased;
+            () = self.waiter.changed() => {}
+            () = timer.as_mut() => self.is_expired = true,
         }
-        Ok(())
     }
 }
 
-/// Adds up to `wait / 16` of random jitter, so that queries that started together do not time out together.
+/// Adds up to `wait / 32` of random jitter, so that queries that started together do not time out together.
+/// Clients allow for `wait / 16`, which leaves the other half to confirm the leader and to respond.
 fn with_jitter(wait: Duration) -> Duration {
     static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let random = SEED.hash_one(COUNT.fetch_add(1, Ordering::Relaxed));
-    let jitter_max_us = u64::try_from(wait.as_micros() / 16).unwrap_or(u64::MAX).max(1);
+    let jitter_max_us = u64::try_from(wait.as_micros() / 32).unwrap_or(u64::MAX).max(1);
     wait + Duration::from_micros(random % jitter_max_us)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn newer_index_ends_wait_unless_object_stays_missing() {
-        let state = LogIndex(0);
-        let mut last_read = LastRead::default();
-        assert!(!last_read.changed(5, 5, false, state));
-        assert!(last_read.changed(5, 6, false, state));
-        // The key is deleted, stays missing while the table's index advances, and then reappears.
-        assert!(last_read.changed(5, 7, true, state));
-        assert!(!last_read.changed(5, 8, true, state));
-        assert!(last_read.changed(5, 9, false, state));
-    }
-
-    /// A snapshot restore wakes every blocking query, even if the restored indexes are lower than the
-    /// client's.
-    #[test]
-    fn restore_ends_wait_even_with_lower_index() {
-        let mut last_read = LastRead::default();
-        assert!(!last_read.changed(100, 90, true, LogIndex(0)));
-
-        assert!(last_read.changed(100, 7, true, LogIndex(120)));
-        assert!(!last_read.changed(100, 7, true, LogIndex(120)));
-    }
 }

@@ -159,28 +159,22 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let query = ctx.query();
     ctx.authz().check_token()?;
     let name = query.text("name").unwrap_or_default();
-    let mut changed = ctx.api.agent.events().watch();
-    let mut deadline = blocking_query::WaitDeadline::new(&ctx, options.wait);
-    loop {
-        changed.borrow_and_update();
+    let respond = |is_over: bool| {
         let events = ctx.api.agent.events().list(&name);
         let index = events.last().map_or(1, Event::index);
-        let has_changed = options.min_index == 0 || options.min_index != index;
-        if has_changed || deadline.is_expired() {
-            let readable = events
-                .iter()
-                .filter(|event| ctx.authz().can_read(Resource::Event(&event.name)));
-            let response: Vec<_> = readable.map(EventResponse::from_event).collect();
-            let index_header = HeaderName::from_static("x-consul-index");
-            return Ok(Reply::json(&response).with_header(index_header, HeaderValue::from(index)));
+        if options.cursor.index != 0 && options.cursor.index == index && !is_over {
+            return Ok(None);
         }
-        tokio::select! {
-            _ = changed.changed() => {}
-            result = deadline.wait() => result?,
-        }
-        ctx.authz().refresh()?;
-        ctx.authz().prefetch().await;
-    }
+        let readable = events
+            .iter()
+            .filter(|event| ctx.authz().can_read(Resource::Event(&event.name)));
+        let response: Vec<_> = readable.map(EventResponse::from_event).collect();
+        let index_header = HeaderName::from_static("x-consul-index");
+        Ok(Some(
+            Reply::json(&response).with_header(index_header, HeaderValue::from(index)),
+        ))
+    };
+    blocking_query::read_local(&ctx, options.wait, ctx.api.agent.events().watch(), respond).await
 }
 
 /// Regular expressions that select the agents that receive an event. An empty expression matches every agent.

@@ -5,7 +5,7 @@
 //!                                        ^             │ no
 //!                                        └─ heartbeat ─┘
 //! ```
-//! An event's ID is the index of its result. A reconnecting client sends the last ID that it saw and receives
+//! An event's ID is the position of its result. A reconnecting client sends the last ID that it saw and receives
 //! later changes.
 //!
 //! The stream calls the endpoint's own handler in a loop, so it always sends the latest state and keeps no
@@ -13,6 +13,7 @@
 //! the write timeout.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -21,6 +22,7 @@ use tokio::time::timeout;
 
 use crate::request::context::{RequestContext, StreamRead};
 use crate::request::kv_extensions;
+use crate::request::position::{Cursor, Position, X_POSITION};
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, JsonBody, Reply};
@@ -30,6 +32,12 @@ use crate::routes::route_table::Route;
 /// Maximum number of body chunks queued for the connection.
 const CHUNKS_MAX: usize = 2;
 
+/// Maximum time that a stream stays idle before a heartbeat is sent. Heartbeats let both sides detect a dead
+/// connection.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Response header that makes nginx pass each event on at once, instead of buffering the response.
+const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const EVENT_STREAM: &str = "text/event-stream";
 
@@ -70,23 +78,17 @@ pub(crate) async fn serve(
         .streams
         .acquire()
         .inspect_err(|_| ctx.api.metrics.streams_refused.inc())?;
-    // Without `Last-Event-ID`, the stream starts after `?index`, like a blocking query.
-    let start_index = match last_id.as_ref().map(HeaderValue::as_bytes) {
+    // Without `Last-Event-ID`, the stream starts after `?position` or `?index`, like a blocking query.
+    let cursor = match last_id.as_ref().map(HeaderValue::as_bytes) {
         Some(id) if !id.is_empty() => parse_id(id)?,
-        _ => ctx.read_options()?.min_index,
+        _ => ctx.read_options()?.cursor,
     };
-    let applied_index = applied(&ctx);
-    let first = route
-        .handle(ctx.for_stream(StreamRead::Initial(start_index)))
-        .await?;
-    let Some(meta) = first.meta().filter(|_| first.is_completed_read()) else {
+    let wait = Duration::ZERO;
+    let first = route.handle(ctx.for_stream(StreamRead { cursor, wait })).await?;
+    let (Some(meta), Some(position)) = (first.meta(), position_of(&first)) else {
         return Ok(first);
     };
-    let Some(index) = meta.index else {
-        return Ok(first);
-    };
-    let is_full = first.has_header(&changes_since_index::X_FULL);
-    let text = first.into_json_body().ok_or_else(|| {
+    let first = Update::new(position, first).ok_or_else(|| {
         ApiError::bad_request("Invalid Accept: only JSON responses can be sent as text/event-stream\n")
     })?;
     let (chunks, body) = mpsc::channel(CHUNKS_MAX);
@@ -94,19 +96,60 @@ pub(crate) async fn serve(
         ctx,
         route,
         chunks,
-        position: StreamPosition::new(index, applied_index),
         _slot: slot,
     };
-    tokio::spawn(stream.run((start_index == 0 || start_index != index).then_some((text, is_full))));
+    tokio::spawn(async move {
+        // The stream has ended, so there is no client left to report an error to.
+        let _ = stream.run(cursor, first).await;
+    });
     let reply = Reply::stream(ChunkReceiver::new(body)).with_meta(meta);
     Ok(reply
         .with_header(header::CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM))
-        .with_header(header::CACHE_CONTROL, HeaderValue::from_static("no-store")))
+        .with_header(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))
+        .with_header(X_ACCEL_BUFFERING, HeaderValue::from_static("no")))
 }
 
-fn parse_id(id: &[u8]) -> Result<u64, ApiError> {
-    lictor_proto::go_compat::parse_uint(id)
-        .map_err(|_| kv_extensions::invalid_param("Last-Event-ID", id, "not a valid index"))
+/// Parses an event ID, or a bare index in its place.
+fn parse_id(id: &[u8]) -> Result<Cursor, ApiError> {
+    if let Some(position) = Position::parse(id) {
+        return Ok(position.into());
+    }
+    let index = lictor_proto::go_compat::parse_uint(id)
+        .map_err(|_| kv_extensions::invalid_param("Last-Event-ID", id, "not an event ID or an index"))?;
+    Ok(Cursor { history: None, index })
+}
+
+/// Returns the position of a handler's reply, or `None` if the read failed or cannot block.
+fn position_of(reply: &Reply) -> Option<Position> {
+    let is_success = reply.is_completed_read() || reply.is_unchanged();
+    let header = reply.extra_header(&X_POSITION).filter(|_| is_success)?;
+    Position::parse(header.as_bytes())
+}
+
+/// The result of one of a stream's reads.
+struct Update {
+    position: Position,
+    /// The data of the event, or `None` if the result has not changed.
+    data: Option<JsonBody>,
+    /// Whether the data is a complete list instead of a list of changes.
+    is_full: bool,
+}
+
+impl Update {
+    /// Returns `None` if the body of `reply` is not JSON.
+    fn new(position: Position, reply: Reply) -> Option<Self> {
+        let is_full = reply.has_header(&changes_since_index::X_FULL);
+        let data = if reply.is_unchanged() {
+            None
+        } else {
+            Some(reply.into_json_body()?)
+        };
+        Some(Self {
+            position,
+            data,
+            is_full,
+        })
+    }
 }
 
 /// An open event stream to one client.
@@ -114,100 +157,55 @@ struct EventStream {
     ctx: RequestContext,
     route: Route,
     chunks: mpsc::Sender<io::Result<Bytes>>,
-    position: StreamPosition,
     _slot: OwnedSemaphorePermit,
-}
-
-/// The blocking-query indexes that record which changes an event stream has already sent.
-#[derive(Debug, Clone, Copy)]
-struct StreamPosition {
-    /// The blocking-query index of the last event sent, which is also that event's ID.
-    last_sent: u64,
-    /// The index up to which the client has received all changes. It advances even while the watched keys do
-    /// not change; otherwise it would fall behind the retained tombstones, and all keys would have to be
-    /// resent.
-    synced_through: u64,
-}
-
-impl StreamPosition {
-    fn new(last_sent: u64, applied: u64) -> Self {
-        let synced_through = last_sent.max(applied);
-        Self {
-            last_sent,
-            synced_through,
-        }
-    }
-}
-
-/// Returns the index of the last change applied to the state. Any read that starts later includes all changes
-/// up to it.
-fn applied(ctx: &RequestContext) -> u64 {
-    let state = ctx.api.node.view();
-    state.consul_index(state.applied().0).0
 }
 
 /// Error returned when the client of an event stream has disconnected or stopped reading.
 struct ClientGone;
 
 impl EventStream {
-    async fn run(mut self, first: Option<(JsonBody, bool)>) {
-        // The stream has ended, so there is no client left to report an error to.
-        let _ = self.send_events(first).await;
-    }
-
-    async fn send_events(&mut self, first: Option<(JsonBody, bool)>) -> Result<(), ClientGone> {
-        match first {
-            Some((text, is_full)) => self.send_event(self.position.last_sent, text, is_full).await?,
-            // Send a heartbeat, so that the client sees immediately that the stream is open.
-            None => self.send(Bytes::from_static(b":\n\n")).await?,
-        }
-        while !self.ctx.api.is_stopping() {
-            let now = applied(&self.ctx);
-            let since = if self.ctx.query().has("changed") {
-                self.position.synced_through
-            } else {
-                self.position.last_sent
-            };
+    /// Sends `update`, which follows `cursor`, and then all later updates.
+    async fn run(&self, mut cursor: Cursor, mut update: Update) -> Result<(), ClientGone> {
+        loop {
+            // The cursor advances without events too, or it would fall behind the retained tombstones. It must
+            // not go back, which a stale read on a lagging server could make it do.
+            if update.data.is_some() || update.position.index >= cursor.index {
+                cursor = update.position.into();
+            }
+            match update.data {
+                Some(data) => self.send_event(update.position, data, update.is_full).await?,
+                None => self.send(Bytes::from_static(b":\n\n")).await?,
+            }
+            if self.ctx.api.is_stopping() {
+                return Ok(());
+            }
+            let wait = HEARTBEAT_INTERVAL;
             let read = self
                 .route
-                .handle(self.ctx.for_stream(StreamRead::NextChange(since)));
+                .handle(self.ctx.for_stream(StreamRead { cursor, wait }));
             let result = tokio::select! {
                 result = read => result,
                 () = self.chunks.closed() => return Err(ClientGone),
             };
-            self.position.synced_through = self.position.synced_through.max(now);
-            let reply = result.unwrap_or_else(ApiError::into_reply);
-            if reply.is_unchanged() {
-                self.send(Bytes::from_static(b":\n\n")).await?;
-                continue;
-            }
-            let now = reply
-                .meta()
-                .filter(|_| reply.is_completed_read())
-                .and_then(|meta| meta.index);
-            let is_full = reply.has_header(&changes_since_index::X_FULL);
-            let (Some(now), Some(text)) = (now, reply.into_json_body()) else {
+            let next = result
+                .ok()
+                .and_then(|reply| Update::new(position_of(&reply)?, reply));
+            let Some(next) = next else {
                 // Send an error event without details and end the stream. The client reconnects, and that
                 // request fails with the ordinary HTTP error.
                 return self
                     .send(Bytes::from_static(b"event: error\ndata: null\n\n"))
                     .await;
             };
-            if now == self.position.last_sent {
-                self.send(Bytes::from_static(b":\n\n")).await?;
-            } else {
-                self.send_event(now, text, is_full).await?;
-                self.position = StreamPosition::new(now, self.position.synced_through);
-            }
+            update = next;
         }
-        Ok(())
     }
 
     /// Sends one event. `is_full` marks a complete list sent instead of a list of changes; the client must
     /// then discard its local copy.
-    async fn send_event(&self, index: u64, text: JsonBody, is_full: bool) -> Result<(), ClientGone> {
+    async fn send_event(&self, id: Position, text: JsonBody, is_full: bool) -> Result<(), ClientGone> {
         let event = if is_full { "event: full\n" } else { "" };
-        let head = format!("id: {index}\n{event}");
+        let head = format!("id: {id}\n{event}");
         match text {
             JsonBody::Empty => {
                 self.send(format!("{head}event: missing\ndata: null\n\n").into())

@@ -20,7 +20,7 @@ use crate::request::kv_extensions::{self, KvExtensions};
 use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
-use crate::routes::blocking_query::{self, View};
+use crate::routes::blocking_query::{self, View, ViewKind};
 use crate::routes::lock_queue;
 use crate::routes::route_table::HandlerFuture;
 use crate::wire::kv_json::{push_row, push_row_with, row_len_bound};
@@ -46,7 +46,7 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
     let planned = context::read_options(query, parsed_headers, &api.limits).and_then(|options| {
         // Use a placeholder authorizer for now. The token is resolved further down, once it is certain that
         // the read can be served without waiting.
-        let view = plan(key, query, options.min_index, RequestAuthorizer::default())?;
+        let view = plan(key, query, RequestAuthorizer::default())?;
         context::check_datacenter(query, api)?;
         Ok((options, view))
     });
@@ -54,7 +54,9 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
         Ok(planned) => planned,
         Err(error) => return Some(error.into_reply()),
     };
-    if options.min_index != 0 || view.extensions.is_some() && kv_extensions::is_expensive_read(query) {
+    let needs_handler =
+        |extensions: &KvExtensions<'_>| extensions.is_changed || kv_extensions::is_expensive_read(query);
+    if options.cursor.index != 0 || view.extensions.as_deref().is_some_and(needs_handler) {
         return None;
     }
     let read_meta = api.node.try_read(options.consistency)?;
@@ -87,12 +89,17 @@ pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
 /// Handles the KV reads that [`read_now`] cannot serve, such as blocking queries.
 pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
-    let view = plan(
-        ctx.param(),
-        ctx.query(),
-        ctx.client_index(options),
-        ctx.authz().clone(),
-    )?;
+    let view = plan(ctx.param(), ctx.query(), ctx.authz().clone())?;
+    if ctx.is_stream()
+        && view
+            .extensions
+            .as_ref()
+            .is_some_and(|extensions| extensions.is_export)
+    {
+        return Err(ApiError::bad_request(
+            "Conflicting parameters: ?export cannot be sent as text/event-stream; use ?recurse\n",
+        ));
+    }
     ctx.check_datacenter()?;
     ctx.authorize(view.resource(), Access::Read)?;
     let topic = match view.mode {
@@ -108,8 +115,6 @@ struct KvView<'a> {
     mode: ReadMode<'a>,
     /// Lictor's extensions to the KV API. Boxed because they are rarely used.
     extensions: Option<Box<KvExtensions<'a>>>,
-    /// The last blocking-query index that the client has seen. `?changed` returns the changes after it.
-    since: u64,
     reader: RequestAuthorizer,
 }
 
@@ -120,12 +125,7 @@ enum ReadMode<'a> {
     Keys { separator: Cow<'a, [u8]> },
 }
 
-fn plan<'a>(
-    key: &'a [u8],
-    query: Query<'a>,
-    since: u64,
-    reader: RequestAuthorizer,
-) -> Result<KvView<'a>, ApiError> {
+fn plan<'a>(key: &'a [u8], query: Query<'a>, reader: RequestAuthorizer) -> Result<KvView<'a>, ApiError> {
     let extensions = KvExtensions::parse(query)?;
     let mode = if query.has("keys") {
         let separator = query.get("separator").filter(|s| !s.is_empty());
@@ -148,7 +148,6 @@ fn plan<'a>(
         key,
         mode,
         extensions,
-        since,
         reader,
     })
 }
@@ -213,19 +212,25 @@ impl View for KvView<'_> {
         matches!(self.mode, ReadMode::Single { .. }) && state.kv_get(self.key).is_none()
     }
 
+    fn kind(&self) -> ViewKind {
+        match &self.extensions {
+            Some(extensions) if extensions.is_changed => ViewKind::Changes,
+            _ => ViewKind::Consul,
+        }
+    }
+
     fn render(&self, state: &Arc<State>) -> Reply {
+        self.render_since(state, 0)
+    }
+
+    fn render_since(&self, state: &Arc<State>, since: u64) -> Reply {
         let reply = match &self.extensions {
-            Some(extensions) => self.render_with_extensions(state, extensions),
+            Some(extensions) => self.render_with_extensions(state, extensions, since),
             None => self.render_plain(state),
         };
         reply.with_cache_key(|| {
-            let changes_query = self
-                .extensions
-                .as_ref()
-                .filter(|extensions| extensions.is_changed);
-            let since = changes_query.map(|_| self.since);
-            let cache_key = (self.key, &self.mode, &self.extensions, since, &self.reader);
-            format!("{cache_key:?} {:?}", state.applied())
+            let query = (self.key, &self.mode, &self.extensions, since, &self.reader);
+            format!("{query:?} {:?} {:?}", state.applied(), state.replaced_at())
         })
     }
 }
@@ -253,7 +258,7 @@ impl KvView<'_> {
         }
     }
 
-    fn render_with_extensions(&self, state: &Arc<State>, extensions: &KvExtensions<'_>) -> Reply {
+    fn render_with_extensions(&self, state: &Arc<State>, extensions: &KvExtensions<'_>, since: u64) -> Reply {
         match &self.mode {
             // `?raw` returns only the value's bytes, so there is no JSON object to which `?explain` could add
             // the key's author.
@@ -272,7 +277,7 @@ impl KvView<'_> {
             },
             ReadMode::Recurse if extensions.is_changed => {
                 let spans = [KeySelector::Prefix(self.key)];
-                changes_since_index::reply(state, &spans, self.since, !extensions.no_value, &self.reader)
+                changes_since_index::reply(state, &spans, since, !extensions.no_value, &self.reader)
             }
             ReadMode::Recurse if extensions.is_export => export::reply(state, self.key, self.reader.clone()),
             _ if extensions.is_count => self.list().count(state),
@@ -541,8 +546,7 @@ mod tests {
     #[test]
     fn keys_overrides_recurse_and_separator_overrides_misspelling() {
         let separator =
-            |raw: &'static str| match plan(b"p", Query::new(raw.as_bytes()), 0, RequestAuthorizer::default())
-            {
+            |raw: &'static str| match plan(b"p", Query::new(raw.as_bytes()), RequestAuthorizer::default()) {
                 Ok(KvView {
                     mode: ReadMode::Keys { separator },
                     ..
@@ -557,9 +561,9 @@ mod tests {
 
     #[test]
     fn only_lists_allow_empty_key() {
-        assert!(plan(b"", Query::new(b"keys"), 0, RequestAuthorizer::default()).is_ok());
-        assert!(plan(b"", Query::new(b"recurse"), 0, RequestAuthorizer::default()).is_ok());
-        let error = plan(b"", Query::new(b"raw"), 0, RequestAuthorizer::default())
+        assert!(plan(b"", Query::new(b"keys"), RequestAuthorizer::default()).is_ok());
+        assert!(plan(b"", Query::new(b"recurse"), RequestAuthorizer::default()).is_ok());
+        let error = plan(b"", Query::new(b"raw"), RequestAuthorizer::default())
             .err()
             .unwrap();
         assert_eq!(error.text(), "Missing key name");
@@ -567,9 +571,8 @@ mod tests {
 
     #[test]
     fn list_options_are_rejected_for_other_reads() {
-        let is_rejected = |raw: &'static str| {
-            plan(b"k", Query::new(raw.as_bytes()), 0, RequestAuthorizer::default()).is_err()
-        };
+        let is_rejected =
+            |raw: &'static str| plan(b"k", Query::new(raw.as_bytes()), RequestAuthorizer::default()).is_err();
 
         for raw in [
             "limit=1",

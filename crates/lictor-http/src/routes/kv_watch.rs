@@ -13,13 +13,13 @@ use crate::request::context::RequestContext;
 use crate::request::kv_extensions::KvExtensions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking_query::{self, View};
+use crate::routes::blocking_query::{self, View, ViewKind};
 
 /// Maximum number of keys and prefixes in one query.
 const SPANS_MAX: usize = 64;
 
-/// Handles `GET /v1/kv-watch`. `?key` and `?prefix` may be repeated; `?index`, `?wait`, `?changed` and
-/// `?novalue` work as for a KV list.
+/// Handles `GET /v1/kv-watch`. `?key` and `?prefix` may be repeated; `?position`, `?index`, `?wait`,
+/// `?changed` and `?novalue` work as for a KV list.
 pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let extras = KvExtensions::parse(ctx.query())?.unwrap_or_default();
@@ -40,7 +40,11 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let topics: Vec<_> = topics.collect();
     let view = WatchView {
         spans: &spans,
-        since: extras.is_changed.then(|| ctx.client_index(options)),
+        kind: if extras.is_changed {
+            ViewKind::Changes
+        } else {
+            ViewKind::Rows
+        },
         with_value: !extras.no_value,
         reader: ctx.authz().clone(),
     };
@@ -98,8 +102,7 @@ fn disjoint<'a>(targets: &'a [WatchTarget<'_>]) -> Vec<KeySelector<'a>> {
 
 struct WatchView<'a> {
     spans: &'a [KeySelector<'a>],
-    /// If set, the response contains only the changes after this index.
-    since: Option<u64>,
+    kind: ViewKind,
     with_value: bool,
     reader: RequestAuthorizer,
 }
@@ -112,12 +115,19 @@ impl View for WatchView<'_> {
         changed.max().unwrap_or_default().max(1)
     }
 
+    fn kind(&self) -> ViewKind {
+        self.kind
+    }
+
     fn render(&self, state: &Arc<State>) -> Reply {
-        match self.since {
-            Some(since) => {
-                changes_since_index::reply(state, self.spans, since, self.with_value, &self.reader)
-            }
-            None => changes_since_index::rows(state, self.spans, self.with_value, &self.reader),
+        self.render_since(state, 0)
+    }
+
+    fn render_since(&self, state: &Arc<State>, since: u64) -> Reply {
+        if self.kind == ViewKind::Changes {
+            changes_since_index::reply(state, self.spans, since, self.with_value, &self.reader)
+        } else {
+            changes_since_index::rows(state, self.spans, self.with_value, &self.reader)
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::response::error::ApiError;
 pub(super) const X_FENCING_TOKEN: HeaderName = HeaderName::from_static("x-lictor-fencing-token");
 
 /// Waits for the outcome of a lock attempt. The request leaves the lock queue if the deadline `until` passes
-/// or the token loses write permission.
+/// or the token loses write permission. It fails if this server loses its leader.
 pub(super) async fn wait_for_lock<E>(
     ctx: &RequestContext,
     mut attempt: LockAttempt,
@@ -44,6 +44,12 @@ where
         if ctx.api.is_stopping() {
             attempt.detach();
             return Err(ProposeError::Stopping.into());
+        }
+        // This server would never learn of a grant. The entry stays, so that a retry through another server can
+        // take it over, and the lock may therefore still be granted.
+        if ctx.api.time_until_leader_lost().is_zero() {
+            attempt.detach();
+            return Err(ProposeError::OutcomeUnknown.into());
         }
         let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
         tokio::select! {

@@ -304,7 +304,7 @@ fn poll_batched(
 
 /// Returns `true` if the request might be a blocking query or might wait in a queue for a lock.
 pub(crate) fn is_potentially_blocking(uri: &Uri) -> bool {
-    const NAMES: [&str; 4] = ["index=", "wait=", "hash=", "queue"];
+    const NAMES: [&str; 5] = ["index=", "position=", "wait=", "hash=", "queue"];
     let mut fields = uri.query().unwrap_or_default().split('&');
     uri.path().starts_with("/mod/") || fields.any(|field| NAMES.iter().any(|name| field.starts_with(name)))
 }

@@ -188,12 +188,16 @@ async fn event_stream_sends_initial_state_and_changes_and_resumes() {
     writer.put("/v1/kv/b", "no matter").await;
     writer.put("/v1/kv/a", "1").await;
     let first = event(&mut one).await;
-    let index = writer.get("/v1/kv/a").await.index();
     let row = writer.get("/v1/kv/a").await;
-    assert_eq!(first, format!("id: {index}\ndata: {}", row.text()));
+    let (id, data) = first
+        .strip_prefix("id: ")
+        .unwrap()
+        .split_once("\ndata: ")
+        .unwrap();
+    assert_eq!(data, row.text());
 
     drop(one);
-    let mut again = stream(&server, "/v1/kv/a", &format!("Last-Event-ID: {index}\r\n")).await;
+    let mut again = stream(&server, "/v1/kv/a", &format!("Last-Event-ID: {id}\r\n")).await;
     wait_for_blocked(&server, 1).await;
     writer.put("/v1/kv/a", "2").await;
     let second = event(&mut again).await;

@@ -125,8 +125,9 @@ impl PendingServer {
                 bail!("cannot bootstrap or join a cluster because the server RPC port is not open")
             }
         };
+        let cluster = Uuid::parse_str(formed.cluster_id()).context("cluster ID is not a valid UUID")?;
+        self.node.set_cluster_id(cluster);
         if let Some(peers) = &self.peers {
-            let cluster = Uuid::parse_str(formed.cluster_id()).context("cluster ID is not a valid UUID")?;
             peers.set_cluster(ClusterId(cluster));
             let (node, bootstrap, join_addresses) = (self.node.clone(), self.bootstrap, self.join_addresses);
             tokio::spawn(async move { node.run_rejoin_loop(&bootstrap, &join_addresses).await });

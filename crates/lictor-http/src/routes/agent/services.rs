@@ -11,7 +11,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::routes::blocking_query::WaitDeadline;
+use crate::routes::blocking_query;
 use crate::routes::catalog_acl;
 use crate::wire::agent_json::AgentService;
 
@@ -39,10 +39,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.wait_options()?;
     let id = ctx.param_text();
     let hash = ctx.query().non_empty("hash");
-    let mut changed = ctx.api.agent.watch_services();
-    let mut deadline = WaitDeadline::new(&ctx, options.wait);
-    loop {
-        changed.borrow_and_update();
+    let respond = |is_over: bool| {
         let row = ctx
             .api
             .agent
@@ -50,22 +47,17 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
             .ok_or_else(|| ApiError::not_found(format!("unknown service ID: {id}")))?;
         ctx.authorize(Resource::Service(&row.service), Access::Read)?;
         let content = lictor_agent::content_hash(&row);
-        if hash.as_deref() != Some(content.as_str()) || deadline.is_expired() {
-            let response =
-                AgentService::from_row(&row, &ctx.api.node.identity().datacenter).with_hash(&content);
-            let reply = Reply::json(&response);
-            return Ok(match HeaderValue::from_str(&content) {
-                Ok(value) => reply.with_header(X_CONTENT_HASH, value),
-                Err(_) => reply,
-            });
+        if hash.as_deref() == Some(content.as_str()) && !is_over {
+            return Ok(None);
         }
-        tokio::select! {
-            _ = changed.changed() => {}
-            result = deadline.wait() => result?,
-        }
-        ctx.authz().refresh()?;
-        ctx.authz().prefetch().await;
-    }
+        let response = AgentService::from_row(&row, &ctx.api.node.identity().datacenter).with_hash(&content);
+        let reply = Reply::json(&response);
+        Ok(Some(match HeaderValue::from_str(&content) {
+            Ok(value) => reply.with_header(X_CONTENT_HASH, value),
+            Err(_) => reply,
+        }))
+    };
+    blocking_query::read_local(&ctx, options.wait, ctx.api.agent.watch_services(), respond).await
 }
 
 /// Handles `PUT /v1/agent/service/register`.
