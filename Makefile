@@ -12,6 +12,8 @@
 # make coverage      measure the line coverage of the Rust and conformance tests
 # make openapi       test a server against docs/openapi.yaml with schemathesis; needs Python
 # make differential  send random requests to Consul 1.14 and Lictor and compare the responses; needs Go
+# make differential-fixed
+#                    the same with fixed requests, at a server and through a client agent, as in CI
 # make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md;
 #                    needs Go, Python, Node and Maven
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
@@ -44,7 +46,7 @@ OTHER_TESTS := $(filter-out cluster,$(sort $(basename $(notdir $(wildcard $(TEST
     $(patsubst %/main.rs,%,$(wildcard $(TEST_DIRS:=/*/main.rs)))))))
 
 .PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
-    dist ui proto deps
+    differential-fixed dist ui proto deps
 .DEFAULT_GOAL := build
 
 deps:
@@ -123,6 +125,9 @@ openapi: $(if $(LICTOR_BIN),,build)
 differential: $(if $(LICTOR_BIN),,build)
 	tests/peers/install.sh consul $(CACHE)/peers
 	BIN=$(TEST_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/fuzz.py $(ARGS)
+
+differential-fixed: $(if $(LICTOR_BIN),,build)
+	@scripts/differential-fixed $(TEST_BIN) $(CACHE)/peers
 
 clients: build
 	LICTOR_BIN=$(BIN) tests/clients/run --docs $(CLIENTS)

@@ -2,7 +2,7 @@
 """Differential fuzzer: sends the same random sequences of valid operations to Consul 1.14 and Lictor, compares the responses,
 and shrinks each sequence that reveals a difference.
 
-    BIN=lictor CONSUL=consul fuzz.py [--seed 1] [--runs 20] [--steps 60] [--seconds 180] [--only PROFILE,...] [--port 30000]
+    BIN=lictor CONSUL=consul fuzz.py [--seed 1] [--runs 20] [--steps 60] [--seconds 180] [--only PROFILE,...] [--port 30000] [--agent]
 
 After each step, the fuzzer compares the status, the body and the X-Consul-Results-Filtered-By-ACLs header. After each write, it also
 compares a dump of the state and several random read queries, called views. IDs are replaced by their placeholders in the sequence,
@@ -21,6 +21,7 @@ from urllib.parse import quote
 
 ROOT_TOKEN = "c0ffee00-1111-4222-8333-444444444444"
 NO_SESSION = "00000000-dead-4000-8000-000000000000"
+OWN_NODES = ("n1", "s1")  # The nodes of the running agents; see `Server`.
 NODE_IDS = ["11111111-1111-4111-8111-11111111111%d" % i for i in range(3)]
 ACL = 'acl {\nenabled = true\n%s\ntokens {\ninitial_management = "' + ROOT_TOKEN + '"\nagent = "' + ROOT_TOKEN + '"\n}\n}'
 CONFIGS = {"open": "", "deny": ACL % 'default_policy = "deny"', "allow": ACL % 'default_policy = "allow"',
@@ -71,15 +72,27 @@ class Connection:
 
 
 class Server:
-    def __init__(self, binary, port, config):
+    """Node n1, which receives all requests. It is a server, or with `through_agent` a client agent of server s1."""
+
+    def __init__(self, binary, port, config, through_agent):
         self.binary, self.port, self.root_token = binary, port, None if config == "open" else ROOT_TOKEN
-        self.directory = tempfile.mkdtemp()
+        self.directory, self.processes = tempfile.mkdtemp(), []
+        if through_agent:
+            self.launch("s1", 8, port + 3, CONFIGS[config], "-dev")
+            # Without caching, the agent's own endpoints see an ACL update at once, as a server's do.
+            acl = CONFIGS[config].replace("tokens {", 'token_ttl = "1ns"\npolicy_ttl = "1ns"\nrole_ttl = "1ns"\ntokens {')
+            self.launch("n1", 9, port, acl, "-data-dir", os.path.join(self.directory, "n1"),
+                        "-retry-join", f"127.0.0.1:{port + 4}", "-retry-interval", "200ms")
+        else:
+            self.launch("n1", 9, port, CONFIGS[config], "-dev")
+
+    def launch(self, name, id_digit, port, config, *args):
         hcl = f"ports {{\ndns = -1\ngrpc = -1\ngrpc_tls = -1\nserf_wan = -1\nserf_lan = {port + 1}\nserver = {port + 2}\n}}\n"
         hcl += 'connect {\nenabled = false\n}\npeering {\nenabled = false\n}\ncheck_update_interval = "0s"\ndisable_coordinates = true\n'
-        self.process = subprocess.Popen(
-            [binary, "agent", "-dev", "-bind", "127.0.0.1", "-client", "127.0.0.1", "-node", "n1", "-http-port", str(port), "-log-level", "error",
-             "-node-id", "99999999-9999-4999-8999-999999999999", "-hcl", hcl + CONFIGS[config]],
-            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={**os.environ, "TMPDIR": self.directory})
+        self.processes.append(subprocess.Popen(
+            [self.binary, "agent", *args, "-bind", "127.0.0.1", "-client", "127.0.0.1", "-node", name, "-http-port", str(port),
+             "-log-level", "error", "-node-id", f"99999999-9999-4999-8999-99999999999{id_digit}", "-hcl", hcl + config],
+            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={**os.environ, "TMPDIR": self.directory}))
 
     def wait(self):
         for _ in range(300):
@@ -93,8 +106,9 @@ class Server:
         raise RuntimeError(f"{self.binary} did not become ready within 60 s")
 
     def stop(self):
-        self.process.kill()
-        self.process.wait()
+        for process in self.processes:
+            process.kill()
+            process.wait()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def request(self, method, path, body=b""):
@@ -119,7 +133,7 @@ class Server:
         for row in rows("query"):
             self.request("DELETE", "query/" + row["ID"])
         for row in rows("catalog/nodes"):
-            if row["Node"] != "n1":
+            if row["Node"] not in OWN_NODES:
                 self.request("PUT", "catalog/deregister", to_json({"Node": row["Node"]}).encode())
         for many, one in (("tokens", "token"), ("roles", "role"), ("policies", "policy")) if self.root_token else ():
             for row in rows("acl/" + many):
@@ -159,7 +173,7 @@ class Server:
         """Replaces IDs with placeholders and indexes with step numbers, and removes built-in rows."""
         if isinstance(value, dict):
             if name == "Node" and built_in(value):
-                return "n1"
+                return value["Node"]
             return {k: self.normalize(v, step, floor, k) for k, v in value.items()}
         if isinstance(value, list):
             return [self.normalize(v, step, floor) for v in value if not built_in(v)]
@@ -174,7 +188,7 @@ class Server:
 
 def built_in(row):
     return isinstance(row, dict) and (
-        row.get("Node") == "n1" and (row.get("CheckID") == "serfHealth" or "Meta" in row) or row.get("SecretID") in (ROOT_TOKEN, "anonymous")
+        row.get("Node") in OWN_NODES and (row.get("CheckID") == "serfHealth" or "Meta" in row) or row.get("SecretID") in (ROOT_TOKEN, "anonymous")
         or "Hash" in row and str(row.get("ID")).startswith("00000000-0000"))
 
 
@@ -209,6 +223,7 @@ def mask_known_differences(op, value, name=""):
             value.sort(key=lambda v: to_json([v["Node"], v["Service"]["ID"]]))
         return value
     if isinstance(value, str) and len(value) >= 8:
+        value = value.replace("rpc error making call: ", "")  # Consul's client agent adds this prefix to a server's error.
         # Consul 1.20.6 words errors for the anonymous token differently: tests/conformance/acl/golden/auth/anonymous.json.
         value = value.replace("token with AccessorID '00000000-0000-0000-0000-000000000002'", "anonymous token")
         value = value.replace(". The anonymous token is used implicitly when a request does not specify a token.", "")
@@ -734,6 +749,10 @@ CASES = {
 }
 
 
+# Consul's client agent leaves outdated service tags in this case's check, unlike its server. Lictor's agent behaves like a server.
+SERVER_ONLY_CASES = {"check-tags/other-status"}
+
+
 def count_late_invalidations(server):
     """Fails a check 100 times and counts how often its session still exists after the response. This is a race, so it is not in CASES."""
     server.clear("")
@@ -754,6 +773,7 @@ def main():
     for name, default in dict(seed=1, runs=20, steps=60, seconds=180, shrink=10, port=30000, only="", avoid="").items():
         parser.add_argument("--" + name, type=type(default), default=default)
     parser.add_argument("--all", action="store_true")
+    parser.add_argument("--agent", action="store_true")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
     profiles = {name: p for name, p in PROFILES.items() if not args.only or name in args.only.split(",")}
@@ -764,14 +784,14 @@ def main():
         print(f"FAIL {name}: {error}" if error else f"ok {name}", flush=True)
 
     for config in CONFIGS:
-        cases = {name: case[1:] for name, case in CASES.items() if case[0] == config}
+        cases = {name: case[1:] for name, case in CASES.items() if case[0] == config and not (args.agent and name in SERVER_ONLY_CASES)}
         selected = {name: weights for name, (wanted, weights) in profiles.items() if wanted == config}
         if not cases and not selected:
             continue
         pair = []
         try:
             for name, port in ("CONSUL", args.port), ("BIN", args.port + 10):
-                pair.append(Server(os.environ[name], port, config))
+                pair.append(Server(os.environ[name], port, config, args.agent))
             for server in pair:
                 server.wait()
             AVOIDED.clear()
@@ -787,10 +807,12 @@ def main():
             for name, weights in selected.items():
                 end, kinds = time.time() + args.seconds / len(profiles), set()
                 for seed in range(args.seed, args.seed + args.runs):
-                    if time.time() > end:
+                    if args.seconds and time.time() > end:
                         break
                     # A restore in Consul refreshes the service name and tags stored in each check, and discards lock-delays.
                     unsupported = {"service-retagged", "service-renamed", "running-lock-delay"} if "snapshot" in name else set()
+                    if args.agent and "agent" in weights:
+                        unsupported.add("service-retagged")  # See SERVER_ONLY_CASES.
                     ops, views = Generator(f"{name} {seed}", weights, config != "open", avoid | unsupported).sequence(args.steps)
                     if "snapshot" in name:
                         third = args.steps // 3
