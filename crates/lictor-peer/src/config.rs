@@ -11,8 +11,34 @@ use crate::security::Security;
 
 /// The ID of a cluster, generated at bootstrap. Servers of different clusters can communicate only through
 /// [`Peers::call_wan`](crate::Peers::call_wan).
+///
+/// A recovery from quorum loss changes the ID, which shuts out the lost servers. The new ID records its origin,
+/// so that client agents can follow: the upper 80 bits are kept, the next 16 count recoveries from a random
+/// start, and the lowest 32 are random.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub Uuid);
+
+impl ClusterId {
+    /// Returns a new ID for a cluster that is recovered from this one.
+    #[must_use]
+    pub fn after_recovery(self) -> Self {
+        let mut bytes = self.0.into_bytes();
+        bytes[10..12].copy_from_slice(&self.generation().wrapping_add(1).to_be_bytes());
+        bytes[12..].copy_from_slice(&Uuid::new_v4().as_bytes()[12..]);
+        Self(Uuid::from_bytes(bytes))
+    }
+
+    /// Returns whether this cluster has the same origin as `earlier`, and has been recovered more often.
+    pub fn is_recovered_from(self, earlier: Self) -> bool {
+        let recoveries = self.generation().wrapping_sub(earlier.generation());
+        self.0.as_bytes()[..10] == earlier.0.as_bytes()[..10] && (1..u16::MAX / 2).contains(&recoveries)
+    }
+
+    fn generation(self) -> u16 {
+        let bytes = self.0.as_bytes();
+        u16::from_be_bytes([bytes[10], bytes[11]])
+    }
+}
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -148,6 +174,25 @@ impl Default for Limits {
             ping_timeout: Duration::from_secs(3),
             drain_timeout: Duration::from_secs(2),
             backoff: (Duration::from_millis(10), Duration::from_secs(1)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovered_cluster_descends_only_from_its_predecessors() {
+        // The second ID makes the count of recoveries wrap around.
+        for original in [Uuid::new_v4(), Uuid::max()].map(ClusterId) {
+            let once = original.after_recovery();
+            let twice = once.after_recovery();
+
+            assert!(once.is_recovered_from(original) && twice.is_recovered_from(original));
+            assert!(!original.is_recovered_from(once) && !once.is_recovered_from(once));
+            assert!(!original.after_recovery().is_recovered_from(once));
+            assert!(!twice.is_recovered_from(ClusterId(Uuid::new_v4())));
         }
     }
 }

@@ -320,6 +320,26 @@ impl Peers {
             .await
     }
 
+    /// Returns the cluster ID of the server at `address`, even if it differs from this node's. Returns `None` if
+    /// the handshake fails or that server has not joined a cluster.
+    pub async fn cluster_at(&self, address: &str, deadline: Instant) -> Option<ClusterId> {
+        let local = &self.0.local;
+        // Every cluster accepts the handshake of a node that has not joined one.
+        let unjoined = LocalPeer {
+            identity: local.identity.clone(),
+            cluster: RwLock::new(None),
+            security: local.security.clone(),
+            limits: local.limits.clone(),
+            handler: Arc::clone(&local.handler),
+        };
+        let dialed = dial(&unjoined, address, StreamKind::OneShotRpc, None);
+        let (_, remote) = tokio::time::timeout_at(deadline.into(), dialed)
+            .await
+            .ok()?
+            .ok()?;
+        remote.cluster
+    }
+
     /// Like [`call_address`](Self::call_address), but for a server of any datacenter and cluster. The remote
     /// [`Handler`] sees the caller's origin and decides which RPCs to allow.
     ///

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use lictor_cli::RecoverArgs;
+use lictor_peer::ClusterId;
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
 use lictor_store::{DataDir, SurvivingServer};
@@ -90,7 +91,7 @@ fn recover_from(dirs: &[DataDir], args: &RecoverArgs, out: &mut dyn Write) -> an
         return Ok(());
     }
     newest
-        .force_new_cluster(&Uuid::new_v4().to_string())
+        .force_new_cluster(&new_cluster_id(newest)?)
         .context("quorum recovery did not complete; run `lictor recover` again")?;
     writeln!(
         out,
@@ -100,6 +101,12 @@ fn recover_from(dirs: &[DataDir], args: &RecoverArgs, out: &mut dyn Write) -> an
         newest.server.name
     )?;
     Ok(())
+}
+
+/// Returns the ID of the recovered cluster. Client agents recognize it as the successor of their cluster.
+fn new_cluster_id(survivor: &SurvivingServer<'_>) -> anyhow::Result<String> {
+    let old = Uuid::parse_str(&survivor.cluster_id).context("cluster ID is not a valid UUID")?;
+    Ok(ClusterId(old).after_recovery().to_string())
 }
 
 /// Prints which writes and sessions are or may be lost if the cluster is recovered from `newest`, the server
@@ -187,7 +194,7 @@ pub(crate) fn recover_from_peers_json(dir: &DataDir) -> anyhow::Result<()> {
         );
     }
     survivor
-        .force_new_cluster(&Uuid::new_v4().to_string())
+        .force_new_cluster(&new_cluster_id(&survivor)?)
         .with_context(|| path.display().to_string())?;
     fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))?;
     tracing::warn!(

@@ -296,7 +296,7 @@ fn mass_disconnects_do_not_interrupt_other_clients() -> Result<()> {
 }
 
 #[test]
-fn coalesced_query_survives_disconnect_of_first_client() -> Result<()> {
+fn query_survives_disconnect_of_a_client_with_the_same_query() -> Result<()> {
     with_cluster(1, |cluster| {
         let agent = cluster.start_client_agent("web-1")?;
         ensure!(agent.put("/v1/kv/k", "0")?.is_true());

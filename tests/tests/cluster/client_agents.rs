@@ -3,10 +3,9 @@
 
 use std::io::Write as _;
 use std::net::Shutdown;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, Response, Server, exchange, wait_until};
+use lictor_tests::{Response, Server, exchange, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -238,46 +237,17 @@ fn client_agent_services_stay_in_catalog_until_it_leaves() -> Result<()> {
     })
 }
 
-/// Returns the total number of blocking queries on all servers.
-fn blocking_query_count(cluster: &Cluster) -> Result<u64> {
-    let mut count = 0;
-    for number in cluster.all() {
-        let metrics = cluster.server(number).get("/v1/agent/metrics")?.json()?;
-        let gauges = metrics["Gauges"].as_array().cloned().unwrap_or_default();
-        let gauge = gauges.iter().find(|gauge| {
-            gauge["Name"]
-                .as_str()
-                .is_some_and(|name| name.ends_with(".watches.waiting"))
-        });
-        count += gauge
-            .and_then(|gauge| gauge["Value"].as_u64())
-            .unwrap_or_default();
-    }
-    Ok(count)
-}
-
 #[test]
-fn identical_blocking_queries_are_coalesced() -> Result<()> {
+fn one_write_wakes_all_identical_blocking_queries() -> Result<()> {
     with_cluster(1, |cluster| {
         let agent = cluster.start_client_agent("web-1")?;
         ensure!(agent.put("/v1/kv/k", "0")?.is_true());
         let index = agent.get("/v1/kv/k")?.index()?;
-        let before = blocking_query_count(cluster)?;
 
         let queries: Vec<_> = (0..30)
             .map(|_| agent.spawn_get(format!("/v1/kv/k?index={index}&wait=60s")))
             .collect();
-        agent.await_open_connections(30)?;
-        wait_until(
-            "the blocking query to reach the server",
-            Duration::from_secs(10),
-            || Ok((blocking_query_count(cluster)? > before).then_some(())),
-        )?;
-        ensure!(
-            blocking_query_count(cluster)? == before + 1,
-            "expected one more blocking query: {before} before, {} after",
-            blocking_query_count(cluster)?
-        );
+        cluster.server(0).await_blocking_queries(30)?;
 
         ensure!(agent.put("/v1/kv/k", "1")?.is_true());
         for watcher in queries {

@@ -8,6 +8,7 @@ mod bootstrap;
 mod catch_up;
 mod check_sync;
 mod client_agent_acl;
+mod client_agent_faults;
 mod client_agent_isolation;
 mod client_agents;
 mod corruption;

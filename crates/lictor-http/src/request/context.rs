@@ -32,6 +32,8 @@ use lictor_proto::{Command, go_compat};
 const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// Internal marker header. A server sets it on requests that a client agent has forwarded.
 const X_FROM_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
+/// The time in milliseconds that a request has spent at a client agent, including earlier attempts.
+pub(crate) const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms");
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-lictor-explain");
 
 /// The HTTP methods that endpoints support.
@@ -90,6 +92,8 @@ pub(crate) struct ParsedHeaders {
     pub(crate) bad_cache_control: bool,
     /// Whether a `Content-Type` header is present.
     pub(crate) content_type: bool,
+    /// The value of [`X_WAITED_MS`], or 0.
+    waited_ms: u32,
 }
 
 impl ParsedHeaders {
@@ -103,6 +107,10 @@ impl ParsedHeaders {
                 .get(header::CACHE_CONTROL)
                 .is_some_and(|v| !is_valid_cache_control(v.as_bytes())),
             content_type: headers.contains_key(header::CONTENT_TYPE),
+            waited_ms: headers
+                .get(X_WAITED_MS)
+                .and_then(|v| v.to_str().ok()?.parse().ok())
+                .unwrap_or(0),
         }
     }
 }
@@ -384,10 +392,17 @@ impl RequestContext {
         Ok(self.apply_stream_options(options))
     }
 
-    /// Overrides `?index` and `?wait` if a server-sent event stream is calling the handler.
+    /// Returns the time that the request has spent at a client agent. It counts against the request's wait.
+    pub(crate) fn waited(&self) -> Duration {
+        Duration::from_millis(self.parsed_headers.waited_ms.into())
+    }
+
+    /// Overrides `?index` and `?wait` if a server-sent event stream is calling the handler. Otherwise deducts
+    /// [`Self::waited`] from the wait.
     fn apply_stream_options(&self, mut options: ReadOptions) -> ReadOptions {
-        if let Some(read) = &self.stream_read {
-            (options.cursor, options.wait) = (read.cursor, read.wait);
+        match &self.stream_read {
+            Some(read) => (options.cursor, options.wait) = (read.cursor, read.wait),
+            None => options.wait = options.wait.saturating_sub(self.waited()),
         }
         options
     }
@@ -528,7 +543,8 @@ fn parse_blocking_options(
     Ok(options)
 }
 
-fn consistency(query: Query<'_>) -> Result<Consistency, ApiError> {
+/// Parses the consistency mode of a request.
+pub(crate) fn consistency(query: Query<'_>) -> Result<Consistency, ApiError> {
     let mut stale = query.has("stale");
     let consistent = query.has("consistent");
     if let Some(max_stale) = query.non_empty("max_stale") {

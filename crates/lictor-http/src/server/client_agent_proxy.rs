@@ -5,22 +5,23 @@
 //! ```text
 //! request ──agent-local?──yes──> local handlers (`routes`)
 //!              │ no
-//!              ├─ write ──────────> server   sent at most once; if the response is lost, the outcome is unknown
-//!              ├─ read ───────────> server   if the response is lost, retried on another server
-//!              └─ blocking query ──> coalesced with identical queries ──> server
+//!              ├─ write ──> server   sent at most once; if the response is lost, the outcome is unknown
+//!              └─ read ───> server   retried if the response is lost or the agent switches servers
 //! ```
 //!
-//! Identical blocking queries share one upstream request while it is in flight. A query that joins late may
-//! therefore get a result that is stale by the transit time of the response. `?consistent` queries are never
-//! coalesced.
+//! Every request has its own upstream request, so a response is never older than its request.
+//! A request that is sent late or again carries the time that has already passed, and the server deducts it
+//! from `?wait`. Writes and event streams stay with their server for as long as it is reachable, even if the
+//! agent switches to another one.
 //!
 //! API clients do not block each other; see [`ConnPool`]. When an API client disconnects, its request is
 //! cancelled on the server too.
 
 mod connection_pool;
+mod event_stream_body;
 mod forwarded_request;
 mod http2_exchange;
-mod singleflight;
+mod read_deadline;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,10 +36,11 @@ use hyper::{Response, StatusCode, Version};
 use lictor_node::Node;
 use lictor_proto::RaftId;
 
-use self::connection_pool::{ConnPool, RequestClass};
+use self::connection_pool::{ConnPool, RequestClass, StreamPermit};
+use self::event_stream_body::EventStreamBody;
 use self::forwarded_request::ForwardedRead;
 use self::http2_exchange::{UpstreamBody, WriteError};
-use self::singleflight::InFlightReads;
+use self::read_deadline::ReadDeadline;
 use super::conn;
 use super::timeouts::RequestProgress;
 use crate::request::api_state::ApiState;
@@ -54,9 +56,6 @@ use crate::routes::event_stream;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay between two attempts to forward a request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long a forwarded request may still wait for its response from the previous server after the client
-/// agent has switched to another one.
-const OLD_SERVER_GRACE: Duration = Duration::from_millis(500);
 /// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
 /// counts as a disconnect only after a forwarded write has been pending for this long.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
@@ -69,17 +68,16 @@ const SMALL_MAX_BYTES: u64 = 64 * 1024;
 pub(crate) struct Upstream {
     node: Node,
     pool: Arc<ConnPool>,
-    in_flight: InFlightReads,
 }
 
 /// The final error of a forwarded request.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 enum ForwardError {
     /// The maximum number of forwarded requests is already in flight.
     Busy,
     /// This agent is shutting down.
     Stopping,
-    Failed(Arc<str>),
+    Failed(String),
 }
 
 impl From<ForwardError> for ApiError {
@@ -92,7 +90,7 @@ impl From<ForwardError> for ApiError {
             ForwardError::Stopping => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down")
             }
-            ForwardError::Failed(reason) => Self::internal(reason.to_string()),
+            ForwardError::Failed(reason) => Self::internal(reason),
         }
     }
 }
@@ -117,7 +115,6 @@ impl Upstream {
         Self {
             pool: Arc::new(ConnPool::new(api.node.clone(), Arc::clone(&api.metrics))),
             node: api.node.clone(),
-            in_flight: InFlightReads::default(),
         }
     }
 
@@ -139,9 +136,9 @@ impl Upstream {
         }
     }
 
-    /// Forwards a request to the upstream server and returns the response. Writes, coalesced reads and other
-    /// reads each get their own boxed future. This keeps the future of a blocking query small, because
-    /// thousands of blocking queries can be open at once.
+    /// Forwards a request to the upstream server and returns the response. Writes and reads each get their
+    /// own boxed future. This keeps the future of a blocking query small, because thousands of blocking
+    /// queries can be open at once.
     pub(crate) fn forward(
         self: &Arc<Self>,
         api: &Arc<ApiState>,
@@ -158,22 +155,11 @@ impl Upstream {
                 client_response(&api, response)
             });
         }
-        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-        let is_blocking = query.non_empty("index").is_some() || query.non_empty("hash").is_some();
-        // Server-sent event streams cannot share an upstream request, because their response never completes.
-        let can_coalesce =
-            is_blocking && !query.has("consistent") && !event_stream::is_requested(&parts.headers);
         let request = ForwardedRead::new(&parts);
         drop((parts, body));
-        if can_coalesce {
-            return Box::pin(async move {
-                let response = this.read_coalesced(request).await;
-                client_response(&api, response.map_err(ApiError::from))
-            });
-        }
         Box::pin(async move {
             let response = this.read(class, &request).await;
-            client_response(&api, response.map(box_body).map_err(ApiError::from))
+            client_response(&api, response.map_err(ApiError::from))
         })
     }
 
@@ -220,23 +206,17 @@ impl Upstream {
         mut body: ForwardedRequestBody,
     ) -> Result<Response<Body>, ForwardError> {
         let request = forwarded_request::write_request(parts);
-        let deadline = Instant::now() + RETRY_TIMEOUT;
+        let arrived = Instant::now();
+        let deadline = arrived + RETRY_TIMEOUT;
         loop {
             let conn_error = match self.pool.acquire(class, deadline).await {
                 Err(AttemptError::Busy) => return Err(ForwardError::Busy),
                 Err(AttemptError::Connection(conn_error)) => conn_error,
                 Ok(permit) => {
                     let server = permit.server();
-                    let server_changed = async {
-                        self.node.upstream_changed(server).await;
-                        tokio::time::sleep(OLD_SERVER_GRACE).await;
-                    };
-                    let response = tokio::select! {
-                        biased;
-                        response = permit.send_write(request.clone(), &mut body) => response,
-                        () = server_changed => return Err(unknown_outcome("lost connection to the server")),
-                    };
-                    match response {
+                    let request = forwarded_request::with_time_waited(request.clone(), arrived.elapsed());
+                    // If the server becomes unreachable, the pool closes the connection and the write fails.
+                    match permit.send_write(request, &mut body).await {
                         Ok(response) => return Ok(box_body(response)),
                         Err(WriteError::NoResponse(reason)) => return Err(unknown_outcome(&reason)),
                         Err(WriteError::NotSent(error)) => ConnectionError {
@@ -250,45 +230,72 @@ impl Upstream {
         }
     }
 
-    /// Sends a read, retrying until a server responds or the retry timeout expires.
+    /// Sends a read, and retries it until a server responds or its [`ReadDeadline`] passes.
     async fn read(
         &self,
         class: RequestClass,
         request: &ForwardedRead,
-    ) -> Result<Response<UpstreamBody>, ForwardError> {
-        let started = Instant::now();
-        let retry = match self.try_read(class, request, started + RETRY_TIMEOUT).await {
-            Ok(response) => return Ok(response),
-            // Box the retry path, so that it does not enlarge the future of every blocking query.
-            Err(failure) => Box::pin(self.retry_read(class, request, started, failure)),
+    ) -> Result<Response<Body>, ForwardError> {
+        let arrived = Instant::now();
+        // The usual read needs no timer: its server responds within the RPC hold timeout, or else misses
+        // heartbeats and is replaced.
+        if class != RequestClass::Blocking
+            && let Some(permit) = self.pool.try_acquire(class)
+        {
+            match self.try_read(permit, request, Duration::ZERO).await {
+                Ok(response) => return Ok(box_body(response)),
+                Err(conn_error) => self.before_retry(conn_error, arrived + RETRY_TIMEOUT).await?,
+            }
+        }
+        // Box this path, so that it does not enlarge the future of the usual read.
+        Box::pin(self.read_until_deadline(class, request, arrived)).await
+    }
+
+    async fn read_until_deadline(
+        &self,
+        class: RequestClass,
+        request: &ForwardedRead,
+        arrived: Instant,
+    ) -> Result<Response<Body>, ForwardError> {
+        let deadline = ReadDeadline::new(request.query(), arrived);
+        let response = tokio::select! {
+            biased;
+            response = self.retry_read(class, request, arrived) => response?,
+            reason = deadline.passed(&self.node) => return Err(ForwardError::Failed(reason.to_owned())),
         };
-        retry.await
+        if !event_stream::is_event_stream(response.headers()) {
+            return Ok(box_body(response));
+        }
+        let node = self.node.clone();
+        let end = Box::pin(async move { deadline.leader_lost(&node).await });
+        Ok(response.map(|body| Body::Forwarded(EventStreamBody::new(body, end).boxed_unsync())))
     }
 
     async fn retry_read(
         &self,
         class: RequestClass,
         request: &ForwardedRead,
-        mut started: Instant,
-        mut failure: AttemptError,
+        arrived: Instant,
     ) -> Result<Response<UpstreamBody>, ForwardError> {
-        let mut deadline = started + RETRY_TIMEOUT;
+        let mut give_up = arrived + RETRY_TIMEOUT;
         loop {
-            let conn_error = match failure {
-                AttemptError::Busy => return Err(ForwardError::Busy),
-                AttemptError::Connection(conn_error) => conn_error,
+            let conn_error = match self.pool.acquire(class, give_up).await {
+                Err(AttemptError::Busy) => return Err(ForwardError::Busy),
+                Err(AttemptError::Connection(conn_error)) => conn_error,
+                Ok(permit) => {
+                    let sent = Instant::now();
+                    let conn_error = match self.try_read(permit, request, sent - arrived).await {
+                        Ok(response) => return Ok(response),
+                        Err(conn_error) => conn_error,
+                    };
+                    if class == RequestClass::Blocking && sent.elapsed() > RETRY_DELAY {
+                        // The time that the query spent blocking on a server was not spent looking for one.
+                        give_up = Instant::now() + RETRY_TIMEOUT;
+                    }
+                    conn_error
+                }
             };
-            if conn_error.server.is_some() && started.elapsed() > RETRY_DELAY {
-                // The failed attempt reached a server and waited there, probably as a blocking query. Restart
-                // the retry timeout so that the wait does not count against it.
-                deadline = Instant::now() + RETRY_TIMEOUT;
-            }
-            self.before_retry(conn_error, deadline).await?;
-            started = Instant::now();
-            failure = match self.try_read(class, request, deadline).await {
-                Ok(response) => return Ok(response),
-                Err(failure) => failure,
-            };
+            self.before_retry(conn_error, give_up).await?;
         }
     }
 
@@ -301,40 +308,32 @@ impl Upstream {
         }
         let no_known_servers = conn_error.server.is_none() && self.node.known_servers().is_empty();
         if no_known_servers || Instant::now() >= deadline {
-            return Err(ForwardError::Failed(conn_error.reason.into()));
+            return Err(ForwardError::Failed(conn_error.reason));
         }
         tokio::time::sleep(RETRY_DELAY).await;
         Ok(())
     }
 
+    /// Sends a read once. `waited` is the time since it arrived at this agent. The attempt fails if the agent
+    /// switches servers, because the previous server is then unreachable or cut off from the leader.
     async fn try_read(
         &self,
-        class: RequestClass,
+        permit: StreamPermit,
         request: &ForwardedRead,
-        deadline: Instant,
-    ) -> Result<Response<UpstreamBody>, AttemptError> {
-        let permit = self.pool.acquire(class, deadline).await?;
+        waited: Duration,
+    ) -> Result<Response<UpstreamBody>, ConnectionError> {
         let server = permit.server();
-        let conn_error = |error: h2::Error| {
-            AttemptError::Connection(ConnectionError {
-                reason: error.to_string(),
-                server: Some(server),
-            })
+        let conn_error = |reason| ConnectionError {
+            reason,
+            server: Some(server),
         };
-        let response = permit.send_read(request.to_request()).map_err(conn_error)?;
-        if class == RequestClass::Blocking {
-            // A blocking query need not detect that the agent has switched servers. The pool closes the
-            // query's connection shortly after a switch. The request then fails and is retried.
-            return response.await.map_err(conn_error);
-        }
-        let server_changed = Box::pin(self.node.upstream_changed(server));
+        let response = permit
+            .send_read(forwarded_request::with_time_waited(request.to_request(), waited))
+            .map_err(|error| conn_error(error.to_string()))?;
         tokio::select! {
             biased;
-            response = response => response.map_err(conn_error),
-            () = server_changed => Err(AttemptError::Connection(ConnectionError {
-                reason: "lost connection to the server".to_owned(),
-                server: Some(server),
-            })),
+            response = response => response.map_err(|error| conn_error(error.to_string())),
+            () = self.node.upstream_changed(server) => Err(conn_error("lost connection to the server".to_owned())),
         }
     }
 }
@@ -382,5 +381,5 @@ fn client_response(api: &ApiState, response: Result<Response<Body>, ApiError>) -
 }
 
 fn unknown_outcome(reason: &str) -> ForwardError {
-    ForwardError::Failed(format!("rpc error making call: {reason}; the outcome is unknown").into())
+    ForwardError::Failed(format!("rpc error making call: {reason}; the outcome is unknown"))
 }

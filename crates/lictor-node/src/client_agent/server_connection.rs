@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use lictor_core::{ProposeError, address};
 use lictor_peer::{
     AdmitError, BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError,
@@ -38,8 +39,13 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Number of consecutive failed heartbeats after which the agent switches to another server.
 const MISSED_HEARTBEATS_MAX: u32 = 2;
 /// Number of consecutive heartbeats that the upstream server fails to relay to the leader, after which the
-/// agent switches to another server.
+/// agent looks for a server that has a leader.
 const UNRELAYED_HEARTBEATS_MAX: u32 = 3;
+/// How long after the last heartbeat that reached the leader the agent considers the leader lost. The actual
+/// loss follows that heartbeat by half an interval on average.
+const LEADER_CONTACT_TIMEOUT: Duration = RPC_HOLD_TIMEOUT.saturating_add(Duration::from_millis(500));
+/// How long the agent waits for one address to respond before it also tries the next.
+const PROBE_STAGGER: Duration = Duration::from_millis(200);
 /// Delay after all known servers have been tried without success.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between warnings that no server was found.
@@ -96,6 +102,11 @@ pub(crate) struct Upstream {
     current: watch::Sender<Option<RaftId>>,
     /// Whether the last attempt to connect to each known server failed.
     is_isolated: watch::Sender<bool>,
+    /// The time at which the last heartbeat that reached the leader was sent.
+    leader_contact: watch::Sender<Instant>,
+    /// Whether `leader_contact` is older than [`LEADER_CONTACT_TIMEOUT`]. Thousands of requests wait on this
+    /// channel, so it is notified only when its value changes.
+    is_leader_lost: watch::Sender<bool>,
     /// Signal that makes this client agent fail over to another upstream server.
     failover: Notify,
     local_node: Mutex<LocalNode>,
@@ -109,6 +120,18 @@ struct LocalNode {
     state: State,
     node_index: u64,
     replaced_at: Option<u64>,
+    /// Whether the copy predates a recovery from quorum loss, which can lose writes and reuse their indexes.
+    predates_recovery: bool,
+}
+
+/// A server that has responded to a heartbeat and can become the upstream server.
+struct Candidate {
+    server: RaftId,
+    address: String,
+    cluster: ClusterId,
+    /// The time at which the heartbeat was sent.
+    sent: Instant,
+    reply: AgentHeartbeatReply,
 }
 
 /// Deduplicates the user events that servers deliver in heartbeat responses.
@@ -194,6 +217,8 @@ impl Upstream {
             servers: Mutex::default(),
             current: watch::Sender::new(None),
             is_isolated: watch::Sender::new(false),
+            leader_contact: watch::Sender::new(Instant::now()),
+            is_leader_lost: watch::Sender::new(false),
             failover: Notify::new(),
             local_node: Mutex::default(),
             events: Mutex::default(),
@@ -206,6 +231,7 @@ impl Upstream {
         let mut has_left = self.has_left.subscribe();
         tokio::select! {
             () = self.run() => {}
+            () = self.track_leader_contact() => {}
             // The wait fails only if the sender was dropped together with the `Node`.
             _ = has_left.wait_for(|has_left| *has_left) => {}
         }
@@ -245,6 +271,35 @@ impl Upstream {
             .await;
     }
 
+    /// Waits until none of this client agent's heartbeats has reached the leader for
+    /// [`LEADER_CONTACT_TIMEOUT`].
+    pub(crate) async fn leader_contact_lost(&self) {
+        // The wait fails only if the sender was dropped together with the `Node`.
+        let _ = self.is_leader_lost.subscribe().wait_for(|is_lost| *is_lost).await;
+    }
+
+    /// Returns the age of the last heartbeat that reached the leader.
+    pub(crate) fn since_leader_contact(&self) -> Duration {
+        self.leader_contact.borrow().elapsed()
+    }
+
+    /// Keeps `is_leader_lost` up to date. Never returns.
+    async fn track_leader_contact(&self) {
+        let mut contacts = self.leader_contact.subscribe();
+        loop {
+            let expiry = *contacts.borrow_and_update() + LEADER_CONTACT_TIMEOUT;
+            self.is_leader_lost.send_if_modified(std::mem::take);
+            if tokio::time::timeout_at(expiry.into(), contacts.changed())
+                .await
+                .is_err()
+            {
+                self.is_leader_lost.send_replace(true);
+                // The wait cannot fail, because `self` owns the sender.
+                let _ = contacts.changed().await;
+            }
+        }
+    }
+
     /// Opens a tunnel to the HTTP API of the upstream server, and returns it with that server's Raft ID.
     /// Waits if the agent currently has no upstream server. Fails without waiting if the agent has never
     /// known a server.
@@ -259,11 +314,11 @@ impl Upstream {
         let found = found.ok().and_then(Result::ok).and_then(|server| *server);
         let unknown = || NotSentReason::Unreachable("No known Consul servers".to_owned());
         let server = found.ok_or_else(unknown)?;
-        match self
-            .peers
-            .open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[])
-            .await
-        {
+        let opened = tokio::select! {
+            opened = self.peers.open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[]) => opened,
+            () = self.server_changed(server) => return Err(NotSentReason::Timeout),
+        };
+        match opened {
             Ok(stream) => {
                 let mut stream = stream.into_raw();
                 // A server closes the stream if this agent is over its stream limit, so wait for its first
@@ -363,18 +418,24 @@ impl Upstream {
         // Start at a position in the server list that depends on this agent's ID, to spread agents across
         // servers.
         let mut offset = usize::try_from(self.peers.identity().raft_id.0 % 64).unwrap_or_default();
+        let mut replacement = None;
         while !self.replica.raft_status.is_stopping() {
-            let found = self.connect(offset).await;
+            let found = match replacement.take() {
+                Some(candidate) => Ok(candidate),
+                None => self.find_server(offset, None).await,
+            };
             offset = offset.wrapping_add(1);
             match found {
-                Ok(server) => {
+                Ok(candidate) => {
+                    let server = self.connect(candidate).await;
                     tracing::info!(
                         server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
                         server_id = %server,
                         "connected to upstream server"
                     );
                     last_warning = None;
-                    let reason = self.send_heartbeats(server).await;
+                    let reason;
+                    (reason, replacement) = self.send_heartbeats(server, offset).await;
                     tracing::warn!(
                         server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
                         server_id = %server,
@@ -398,8 +459,9 @@ impl Upstream {
         }
     }
 
-    /// Tries each known address in turn and returns the first server that belongs to a cluster.
-    async fn connect(&self, offset: usize) -> Result<RaftId, String> {
+    /// Tries the known addresses, and returns the first server that responds as a member of this agent's
+    /// cluster. A replacement for the server `instead_of` must also have a leader.
+    async fn find_server(&self, offset: usize, instead_of: Option<RaftId>) -> Result<Candidate, String> {
         let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
         for contact in self.contacts.lock().iter() {
             if !addresses.contains(contact) {
@@ -409,65 +471,147 @@ impl Upstream {
         let mut reason = "no server address is known; specify one with -retry-join".to_owned();
         let count = addresses.len().max(1);
         addresses.rotate_left(offset % count);
-        for at in addresses {
-            let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
-            let request =
-                self.peers
-                    .call_address(&at, rpc_kind::AGENT_HEARTBEAT, self.encode_heartbeat(), deadline);
-            match request.await {
-                Ok((remote, body)) => {
-                    let reply = AgentHeartbeatReply::decode(body).unwrap_or_default();
-                    if let Ok(cluster) = Uuid::parse_str(&reply.cluster_id) {
-                        self.peers.set_cluster(ClusterId(cluster));
-                        let server = remote.identity.raft_id;
-                        self.peers.set_rpc_only_address(server, &at);
-                        self.handle_heartbeat_reply(reply).await;
-                        self.is_isolated.send_replace(false);
-                        self.current.send_replace(Some(server));
-                        return Ok(server);
-                    }
-                    reason = format!("{at}: server is not a member of a cluster yet");
-                }
-                Err(error) => reason = format!("{at}: {error}"),
+        let is_suitable = |found: &Candidate| {
+            self.peers
+                .cluster()
+                .is_none_or(|cluster| cluster == found.cluster)
+                && instead_of.is_none_or(|old| found.server != old && found.reply.leader_notified)
+        };
+        let (mut addresses, mut probes) = (addresses.into_iter(), FuturesUnordered::new());
+        loop {
+            // Overlap the attempts. Otherwise a few silent addresses would cost the agent its sessions.
+            probes.extend(addresses.next().map(|at| self.probe(at)));
+            match tokio::time::timeout(PROBE_STAGGER, probes.next()).await {
+                Ok(Some(Ok(found))) if is_suitable(&found) => return Ok(found),
+                Ok(Some(Err(error))) => reason = error,
+                Ok(None) => return Err(reason),
+                Ok(Some(Ok(_))) | Err(_) => {}
             }
         }
-        Err(reason)
     }
 
-    /// Sends heartbeats to `server` until it fails or a failover is requested. Returns the reason.
-    async fn send_heartbeats(&self, server: RaftId) -> &'static str {
-        let (mut misses, mut unrelayed) = (0, 0);
-        while misses < MISSED_HEARTBEATS_MAX && unrelayed < UNRELAYED_HEARTBEATS_MAX {
-            let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
-            let request = self.peers.call(
-                server,
+    /// Sends one heartbeat to `address` over a new connection.
+    async fn probe(&self, address: String) -> Result<Candidate, String> {
+        let sent = Instant::now();
+        let deadline = sent + HEARTBEAT_TIMEOUT;
+        let send = || {
+            self.peers.call_address(
+                &address,
                 rpc_kind::AGENT_HEARTBEAT,
                 self.encode_heartbeat(),
                 deadline,
-            );
-            let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
-                misses = 0;
-                unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
-                self.handle_heartbeat_reply(reply).await;
-                HEARTBEAT_INTERVAL
-            } else {
-                misses += 1;
-                RETRY_PAUSE
-            };
-            let is_only_server = self.servers.lock().len() <= 1;
-            tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = self.failover.notified() => {
-                    if !is_only_server || misses > 0 {
-                        return "a request to the upstream server failed";
+            )
+        };
+        let mut response = send().await;
+        if matches!(response, Err(RpcError::NotSent(NotSentReason::Rejected(_))))
+            && self.follow_recovery(&address, deadline).await
+        {
+            response = send().await;
+        }
+        let (remote, body) = response.map_err(|error| format!("{address}: {error}"))?;
+        let reply = AgentHeartbeatReply::decode(body).unwrap_or_default();
+        let cluster = Uuid::parse_str(&reply.cluster_id)
+            .map_err(|_| format!("{address}: server is not a member of a cluster yet"))?;
+        Ok(Candidate {
+            server: remote.identity.raft_id,
+            address,
+            cluster: ClusterId(cluster),
+            sent,
+            reply,
+        })
+    }
+
+    /// Adopts the cluster ID of the server at `address` if that cluster was recovered from this agent's.
+    /// Returns whether it did. The servers of the old cluster reject the agent from then on.
+    async fn follow_recovery(&self, address: &str, deadline: Instant) -> bool {
+        let theirs = self.peers.cluster_at(address, deadline).await;
+        let Some((theirs, ours)) = theirs.zip(self.peers.cluster()) else {
+            return false;
+        };
+        if !theirs.is_recovered_from(ours) {
+            return false;
+        }
+        tracing::info!(old_cluster = %ours, new_cluster = %theirs, "joining the cluster that was recovered from this agent's");
+        self.peers.set_cluster(theirs);
+        let mut local_node = self.local_node.lock();
+        local_node.predates_recovery = true;
+        // No node has this index, so the next response includes the catalog rows.
+        local_node.node_index = u64::MAX;
+        true
+    }
+
+    /// Makes `candidate` the upstream server.
+    async fn connect(&self, candidate: Candidate) -> RaftId {
+        if self.peers.cluster().is_none() {
+            self.peers.set_cluster(candidate.cluster);
+        }
+        self.peers
+            .set_rpc_only_address(candidate.server, &candidate.address);
+        self.handle_heartbeat_reply(candidate.reply, candidate.sent).await;
+        // Discard a pending failover request, which concerns the previous server.
+        let _ = self.failover.notified().now_or_never();
+        self.is_isolated.send_replace(false);
+        self.current.send_replace(Some(candidate.server));
+        candidate.server
+    }
+
+    /// Sends heartbeats to `server` until it fails, a failover is requested, or a better server is found.
+    /// Returns the reason, and the better server.
+    ///
+    /// A server that has no leader is kept until another one has: it still serves stale reads, and during an
+    /// election no server is better.
+    async fn send_heartbeats(&self, server: RaftId, offset: usize) -> (&'static str, Option<Candidate>) {
+        let (mut misses, mut unrelayed) = (0, 0);
+        let (cluster, suspect) = (self.peers.cluster(), Notify::new());
+        let heartbeats = async {
+            // The cluster changes if the search finds a recovered one, to which this server does not belong.
+            while misses < MISSED_HEARTBEATS_MAX && self.peers.cluster() == cluster {
+                let sent = Instant::now();
+                let deadline = sent + HEARTBEAT_TIMEOUT;
+                let request = self.peers.call(
+                    server,
+                    rpc_kind::AGENT_HEARTBEAT,
+                    self.encode_heartbeat(),
+                    deadline,
+                );
+                let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
+                    misses = 0;
+                    unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
+                    self.handle_heartbeat_reply(reply, sent).await;
+                    HEARTBEAT_INTERVAL
+                } else {
+                    misses += 1;
+                    RETRY_PAUSE
+                };
+                // A heartbeat also fails, but at once, while the connection is still being established.
+                let has_timed_out = misses > 0 && sent.elapsed() >= HEARTBEAT_INTERVAL;
+                if has_timed_out || unrelayed >= UNRELAYED_HEARTBEATS_MAX {
+                    unrelayed = 0;
+                    suspect.notify_one();
+                }
+                let is_only_server = self.servers.lock().len() <= 1;
+                tokio::select! {
+                    () = tokio::time::sleep(pause) => {}
+                    () = self.failover.notified() => {
+                        if !is_only_server || misses > 0 {
+                            return "a request to the upstream server failed";
+                        }
                     }
                 }
             }
-        }
-        if misses >= MISSED_HEARTBEATS_MAX {
             "the server did not respond to heartbeats"
-        } else {
-            "the server failed to relay heartbeats to the leader"
+        };
+        let search = async {
+            loop {
+                suspect.notified().await;
+                if let Ok(candidate) = self.find_server(offset, Some(server)).await {
+                    return candidate;
+                }
+            }
+        };
+        tokio::select! {
+            reason = heartbeats => (reason, None),
+            candidate = search => ("heartbeats reach the leader only through another server", Some(candidate)),
         }
     }
 
@@ -501,8 +645,15 @@ impl Upstream {
         }
     }
 
-    /// Processes a heartbeat response.
-    async fn handle_heartbeat_reply(&self, mut reply: AgentHeartbeatReply) {
+    /// Processes the response to the heartbeat that was sent at `sent`.
+    async fn handle_heartbeat_reply(&self, mut reply: AgentHeartbeatReply, sent: Instant) {
+        if Uuid::parse_str(&reply.cluster_id).ok().map(ClusterId) != self.peers.cluster() {
+            // The agent has moved to a recovered cluster since it sent the heartbeat.
+            return;
+        }
+        if reply.leader_notified {
+            self.leader_contact.send_replace(sent);
+        }
         self.update_keys(std::mem::take(&mut reply.keys)).await;
         let received = std::mem::take(&mut reply.events);
         for event in self.events.lock().filter_unseen(received, Instant::now()) {
@@ -518,6 +669,8 @@ impl Upstream {
             .replaced_at
             .replace(reply.replaced_at)
             .is_some_and(|before| before < reply.replaced_at);
+        let was_recovered = reply.rows.is_some() && std::mem::take(&mut local_node.predates_recovery);
+        let was_replaced = was_replaced || was_recovered;
         // Ignore catalog rows that are older than the local copy: they come from a lagging server and would
         // hide recent registrations.
         if let Some(rows) = reply.rows

@@ -1,6 +1,7 @@
 //! The part of the [`Node`] API that concerns client agents.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use lictor_core::ProposeError;
 use lictor_peer::{Handler, NotSentReason, Peers, RawStream};
@@ -78,6 +79,23 @@ impl Node {
     pub async fn servers_unreachable(&self) {
         match self.0.upstream.get() {
             Some(upstream) => upstream.isolated().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Returns the age of this client agent's last heartbeat that reached the leader. Returns zero on a server.
+    pub fn since_leader_contact(&self) -> Duration {
+        self.0
+            .upstream
+            .get()
+            .map_or(Duration::ZERO, |upstream| upstream.since_leader_contact())
+    }
+
+    /// Waits until this client agent's heartbeats have not reached the leader for about seven seconds, whether
+    /// for lack of a leader or of a server. Returns immediately while that is so. Never returns on a server.
+    pub async fn leader_contact_lost(&self) {
+        match self.0.upstream.get() {
+            Some(upstream) => upstream.leader_contact_lost().await,
             None => std::future::pending().await,
         }
     }

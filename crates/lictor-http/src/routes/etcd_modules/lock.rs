@@ -125,7 +125,8 @@ pub(super) async fn enqueue(
         Some(Err(_)) => return Err(EtcdError::new(EtcdErrorCode::TimeoutNotANumber, CAUSE).into()),
     };
     let bounded = timeout.filter(|seconds| (1..TIMEOUT_MAX_SECONDS).contains(seconds));
-    let until = bounded.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let until =
+        bounded.map(|seconds| Instant::now() + Duration::from_secs(seconds).saturating_sub(ctx.waited()));
     let request = LockRequest::Fair(FairLockAcquire {
         name,
         value,

@@ -25,12 +25,17 @@ use parking_lot::Mutex;
 use tokio::runtime;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{AttemptError, ConnectionError, OLD_SERVER_GRACE};
+use super::{AttemptError, ConnectionError};
 use crate::request::metrics::Metrics;
 use crate::server::conn::TUNNEL_STREAMS_MAX;
 
 /// Ping interval for connections in use, and also the ping timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// Ping interval for a server that the agent has left. Such a server has probably failed, but its requests
+/// are abandoned only once a ping confirms that.
+const FORMER_SERVER_PING_INTERVAL: Duration = Duration::from_millis(500);
+/// Ping timeout for a server that the agent has left.
+const FORMER_SERVER_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A class of forwarded requests with similar size and duration. Each class has its own connections to the
 /// server, so that small requests do not wait behind large or blocking ones.
@@ -209,7 +214,8 @@ impl ConnPool {
         })
     }
 
-    fn try_acquire(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
+    /// Acquires a permit if an open connection to the upstream server has capacity.
+    pub(super) fn try_acquire(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
         let (server, key_generation) = (self.node.upstream_server()?, self.node.key_generation());
         let mut conns = self.classes[class as usize].conns.lock();
         let is_closed = |conn: &PooledConn| conn.usage.is_closed.load(Ordering::Acquire);
@@ -303,17 +309,9 @@ async fn connect(
     let (in_use, closing) = (Arc::clone(&usage), close_token.clone());
     tokio::spawn(async move {
         let pings = connection.ping_pong();
-        let server_changed = async {
-            // When the agent switches servers, close the connections that carry blocking queries. The queries
-            // are then retried on the new server. Other connections stay open, because their responses may
-            // still arrive.
-            node.upstream_changed(server).await;
-            tokio::time::sleep(OLD_SERVER_GRACE).await;
-        };
         let cause = tokio::select! {
             ended = connection => ended.err().map_or_else(|| "connection closed".to_owned(), |error| error.to_string()),
-            () = ping_failure(pings, &in_use) => "ping timeout".to_owned(),
-            () = server_changed, if class == RequestClass::Blocking => "agent switched to another server".to_owned(),
+            () = ping_failure(pings, &in_use, &node, server) => "ping timeout".to_owned(),
             () = stopping.cancelled(), if class == RequestClass::Blocking => "agent is shutting down".to_owned(),
             () = closing.cancelled() => "connection is no longer needed".to_owned(),
         };
@@ -331,18 +329,29 @@ async fn connect(
 }
 
 /// Completes when a ping fails or times out. Idle connections are not pinged.
-async fn ping_failure(pings: Option<PingPong>, in_use: &ConnUsage) {
+async fn ping_failure(pings: Option<PingPong>, in_use: &ConnUsage, node: &Node, server: RaftId) {
     let Some(mut pings) = pings else {
         return std::future::pending().await;
     };
+    // Sleeps for `PING_INTERVAL`, but for at most `shorter` once the agent has left the server.
+    let sleep = |shorter| {
+        tokio::time::timeout(PING_INTERVAL, async move {
+            node.upstream_changed(server).await;
+            tokio::time::sleep(shorter).await;
+        })
+    };
     loop {
-        tokio::time::sleep(PING_INTERVAL).await;
+        // Both results mean that the time has passed.
+        let _ = sleep(FORMER_SERVER_PING_INTERVAL).await;
         if in_use.open() == 0 {
             continue;
         }
-        let pong = tokio::time::timeout(PING_INTERVAL, pings.ping(Ping::opaque())).await;
-        if !matches!(pong, Ok(Ok(_))) {
-            return;
+        tokio::select! {
+            biased;
+            pong = pings.ping(Ping::opaque()) => if pong.is_err() {
+                return;
+            },
+            _ = sleep(FORMER_SERVER_PING_TIMEOUT) => return,
         }
     }
 }

@@ -1,17 +1,17 @@
-//! Builds the requests that a client agent sends upstream. Reads are stored in a form that can be retried and
-//! compared for coalescing.
+//! Builds the requests that a client agent sends upstream. Reads are stored in a form that can be retried.
 
-use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, Uri, Version};
 
+use crate::request::context::X_WAITED_MS;
 use crate::request::enterprise_params::{X_NAMESPACE, X_PARTITION};
+use crate::request::query_string::Query;
 
-/// The headers that are forwarded with a read. Two reads are identical if these, the path and the query are
-/// equal.
+/// The headers that are forwarded with a read.
 const READ_HEADERS: [HeaderName; 8] = [
     HeaderName::from_static("x-consul-token"),
     header::AUTHORIZATION,
@@ -37,8 +37,8 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     header::ORIGIN,
 ];
 
-/// A read request that can be retried and coalesced.
-#[derive(Debug, PartialEq, Eq, Hash)]
+/// A read request that can be retried.
+#[derive(Debug)]
 pub(super) struct ForwardedRead {
     target: Box<str>,
     /// Header values, each with the index of its name in [`READ_HEADERS`].
@@ -48,19 +48,24 @@ pub(super) struct ForwardedRead {
 impl ForwardedRead {
     /// Copies the path, query and forwarded headers of a request. Keeping hyper's parsed request instead
     /// would hold the connection's read buffer in memory for the whole blocking query.
-    pub(super) fn new(parts: &Parts) -> Arc<Self> {
+    pub(super) fn new(parts: &Parts) -> Self {
         let headers = (0_u8..).zip(READ_HEADERS).filter_map(|(index, name)| {
             let value = parts.headers.get(&name)?;
             Some((index, value.as_bytes().into()))
         });
-        Arc::new(Self {
+        Self {
             target: parts
                 .uri
                 .path_and_query()
                 .map_or("/", PathAndQuery::as_str)
                 .into(),
             headers: headers.collect(),
-        })
+        }
+    }
+
+    pub(super) fn query(&self) -> Query<'_> {
+        let (_, query) = self.target.split_once('?').unwrap_or_default();
+        Query::new(query.as_bytes())
     }
 
     pub(super) fn to_request(&self) -> Request<()> {
@@ -81,6 +86,14 @@ pub(super) fn write_request(parts: Parts) -> Request<()> {
         headers.remove(name);
     }
     build_request(parts.method, parts.uri.path_and_query().cloned(), headers)
+}
+
+/// Adds the time that a request has already spent at this agent, which the server deducts from its wait.
+pub(super) fn with_time_waited(mut request: Request<()>, waited: Duration) -> Request<()> {
+    if let millis @ 1.. = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) {
+        request.headers_mut().insert(X_WAITED_MS, millis.into());
+    }
+    request
 }
 
 fn build_request(method: Method, target: Option<PathAndQuery>, headers: HeaderMap) -> Request<()> {

@@ -101,8 +101,6 @@ async fn send_body(
 /// The body of an upstream response, streamed through the client agent.
 #[derive(Debug)]
 pub(super) struct UpstreamBody {
-    /// Bytes that have already been read from the stream and are yielded first.
-    prefix: Bytes,
     rest: RecvStream,
     /// Remaining length, if the server sent `Content-Length`.
     rest_len: Option<u64>,
@@ -115,16 +113,10 @@ impl UpstreamBody {
         let len = response.headers().get(CONTENT_LENGTH);
         let len = len.and_then(|len| len.to_str().ok()?.parse().ok());
         response.map(|rest| Self {
-            prefix: Bytes::new(),
             rest_len: if rest.is_end_stream() { Some(0) } else { len },
             rest,
             _permit: permit,
         })
-    }
-
-    /// Prepends bytes that were already read from this body.
-    pub(super) fn with_prefix(self, prefix: Bytes) -> Self {
-        Self { prefix, ..self }
     }
 }
 
@@ -136,9 +128,6 @@ impl Body for UpstreamBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if !self.prefix.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.prefix)))));
-        }
         let Some(data) = ready!(self.rest.poll_data(cx)) else {
             return Poll::Ready(None);
         };
@@ -150,16 +139,10 @@ impl Body for UpstreamBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.prefix.is_empty() && self.rest.is_end_stream()
+        self.rest.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let prefix = self.prefix.len() as u64;
-        let mut hint = SizeHint::new();
-        match self.rest_len {
-            Some(rest) => hint.set_exact(prefix + rest),
-            None => hint.set_lower(prefix),
-        }
-        hint
+        self.rest_len.map_or_else(SizeHint::new, SizeHint::with_exact)
     }
 }
