@@ -7,7 +7,8 @@
 #
 # make upgrade       build the commit in tests/upgrade-baseline-commit and run mixed-version clusters
 # make sim           simulate clusters under faults: SEEDS=1000 seeds from FROM=1, or one SEED=7 with a trace
-# make soak          run mixed load for SOAK_SECONDS=600, then UPGRADES=3 rolling restarts
+# make soak          run mixed load for SOAK_SECONDS=600, UPGRADES=3 rolling restarts, and random faults with history
+#                    checking for ROBUSTNESS_SECONDS=3600
 # make fuzz          run each fuzz target for FUZZ_SECONDS=600, or only those in TARGETS
 # make coverage      measure the line coverage of the Rust and conformance tests
 # make openapi       test a server against docs/openapi.yaml with schemathesis; needs Python
@@ -111,6 +112,7 @@ sim: deps
 soak: build
 	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test soak -- --nocapture
 	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test cluster an_upgrade_of -- --nocapture
+	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test robustness
 
 fuzz: deps
 	scripts/fuzz $(or $(FUZZ_SECONDS),600) $(TARGETS)

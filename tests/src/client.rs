@@ -296,7 +296,8 @@ impl<S: Read> Reader<'_, S> {
         while self.bytes.len() < count {
             self.fill_buffer()?;
         }
-        Ok(self.bytes.drain(..count).collect())
+        let rest = self.bytes.split_off(count);
+        Ok(std::mem::replace(&mut self.bytes, rest))
     }
 
     /// Consumes input through `delimiter` and returns the bytes before it.

@@ -1,13 +1,14 @@
 //! Harness for black-box tests: it runs the real binary and sends it raw HTTP.
 //!
 //! The harness depends on none of Lictor's crates, so it observes only behaviour that a user can observe. The
-//! tests are in `tests/`: `e2e` covers each feature on one server, `crash` kills a server under load, and
-//! `cluster` runs several servers.
+//! tests are in `tests/`: `e2e` covers each feature on one server, `crash` kills a server under load,
+//! `cluster` runs several servers, and `robustness` checks the history of a cluster under random faults.
 //!
 //! ```text
 //! Server ── process, ports and data directory; killed by PID on drop
 //!   └─ Client ── blocking HTTP/1.1 client that preserves header case
 //! Cluster ── several servers; waits for a leader and convergence, prints logs on failure
+//! Network ── a network namespace for each node, and a router that drops selected traffic
 //! Load ── write workers that check their acknowledged writes against the stored keys
 //! Bank ── clients that transfer money and check the total balance
 //! wait_until() ── polls a condition with a timeout, instead of sleeping
@@ -25,6 +26,8 @@ mod client;
 mod cluster;
 mod crash_history;
 mod fake_s3;
+mod network;
+mod rng;
 mod server;
 mod skip;
 mod small_disk;
@@ -36,6 +39,8 @@ pub use client::{Client, Response, exchange};
 pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
 pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};
 pub use fake_s3::FakeS3;
+pub use network::Network;
+pub use rng::Rng;
 pub use server::{
     NodeConfig, Server, ServerOptions, binary, consul_binary, free_port, is_consul, run_binary,
 };

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_tests::{Client, Effect, History, LockClaim, Row, Rows, Server, check_counter};
+use lictor_tests::{Client, Effect, History, LockClaim, Rng, Row, Rows, Server, check_counter};
 
 const WORKERS: usize = 6;
 /// Number of keys per worker. Kept small so that each key sees every kind of change.
@@ -26,22 +26,6 @@ const LOAD_MS: std::ops::Range<u64> = 20..300;
 const STARTUP_KILL_ONE_IN: u64 = 6;
 const COUNTER: &str = "/v1/kv/crash-shared/counter";
 const LOCK: &str = "/v1/kv/crash-shared/lock";
-
-/// A small xorshift64* generator, so that a seed reproduces the random choices.
-struct Rng(u64);
-
-impl Rng {
-    fn new(seed: u64) -> Self {
-        Self(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
-    }
-
-    fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) % bound
-    }
-}
 
 /// State shared by all workers.
 #[derive(Default)]

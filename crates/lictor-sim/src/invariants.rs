@@ -16,7 +16,7 @@ mod reference_model;
 pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
 pub(crate) use disk_space::{DiskChecker, Probe, check_disk_fits};
 pub use durability::DurabilityChecker;
-pub(crate) use fencing::{Acquisition, FencingChecker};
+pub use fencing::{Acquisition, FencingChecker};
 pub use lifetimes::{ExpiryChecker, RenewalChecker, Timer, TimerKind};
 pub use lock_queues::QueueChecker;
 pub use locks::LockChecker;

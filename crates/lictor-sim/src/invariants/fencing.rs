@@ -9,23 +9,29 @@ use super::{CheckResult, ensure};
 
 /// A successful request for a lock.
 #[derive(Debug, Clone)]
-pub(crate) struct Acquisition {
+pub struct Acquisition {
     /// The session that holds a KV lock, or the index of the entry that holds a fair lock.
-    pub(crate) holder: String,
+    pub holder: String,
     /// The fencing token in the response.
-    pub(crate) token: Option<u64>,
-    pub(crate) sent_ms: u64,
-    pub(crate) acknowledged_ms: u64,
+    pub token: Option<u64>,
+    /// The time at which the client sent the request.
+    pub sent_ms: u64,
+    /// The time at which the client received the response.
+    pub acknowledged_ms: u64,
 }
 
 /// The acquisitions that were acknowledged to clients, by lock name.
 #[derive(Debug, Default)]
-pub(crate) struct FencingChecker(BTreeMap<Bytes, Vec<Acquisition>>);
+pub struct FencingChecker(BTreeMap<Bytes, Vec<Acquisition>>);
 
 impl FencingChecker {
     /// Checks that an acquisition has a token that no other holder had, and that the token is not below that
     /// of any acquisition that completed before this one was requested.
-    pub(crate) fn on_acquired(&mut self, name: &Bytes, new: Acquisition) -> CheckResult {
+    ///
+    /// # Errors
+    ///
+    /// Returns a violation if the token is missing, reused or too low.
+    pub fn on_acquired(&mut self, name: &Bytes, new: Acquisition) -> CheckResult {
         ensure(new.token.is_some(), || {
             format!("lock {name:?} was acquired without a fencing token: {new:?}")
         })?;

@@ -1,0 +1,361 @@
+//! Injects faults. Each epoch has every kind of fault once, in random order and with random victims.
+
+use std::collections::BTreeMap;
+use std::io::{Write as _, stderr};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use lictor_sim::invariants::linearizability::Action;
+use lictor_tests::{Client, Cluster, Network, Rng, Server, ServerOptions, wait_until};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::epoch::{BALLAST, Epoch, empty_view, had_no_effect};
+use crate::history::{
+    AGENTS, CutOff, DELIVERY_TIME, ENDPOINTS, MS, Read, Restore, SECOND, SERVERS, Time, View, all_keys,
+};
+
+/// Timeout for the cluster to work again after a fault has ended.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+/// The duration of a fault that must outlast the time for which requests wait for a leader, and the allowances.
+const LONG_FAULT: Time = 10_500 * MS;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Fault {
+    KillServer,
+    KillAgent,
+    PauseServer,
+    PauseAgent,
+    /// Separates a server from the other servers, and sometimes from the client agents.
+    IsolateServer,
+    /// Drops the packets in some directions between any of the processes.
+    DropLinks,
+    LoseQuorum,
+    /// Restores an earlier snapshot of this cluster, sometimes while a server is down.
+    RestoreOwn,
+    /// Restores the snapshot of another cluster that has the same keys and indexes, but other values.
+    RestoreForeign,
+}
+
+pub(crate) const FAULTS: [Fault; 9] = [
+    Fault::KillServer,
+    Fault::KillAgent,
+    Fault::PauseServer,
+    Fault::PauseAgent,
+    Fault::IsolateServer,
+    Fault::DropLinks,
+    Fault::LoseQuorum,
+    Fault::RestoreOwn,
+    Fault::RestoreForeign,
+];
+
+struct Snapshot {
+    file: Vec<u8>,
+    view: View,
+}
+
+pub(crate) struct Injector<'a> {
+    pub(crate) epoch: &'a Epoch,
+    /// The servers and client agents, by endpoint number.
+    pub(crate) cluster: &'a mut Cluster,
+    pub(crate) network: &'a Network,
+    pub(crate) rng: Rng,
+}
+
+impl Injector<'_> {
+    pub(crate) fn run(&mut self) -> Result<()> {
+        retry("the first write", || Ok(self.epoch.write_all(0)))?;
+        retry("the large values to be written", || {
+            write_ballast(self.epoch, &mut self.epoch.client(0)).map(|()| true)
+        })?;
+        let mut snapshot = self.save()?;
+        let mut faults = FAULTS.to_vec();
+        while !faults.is_empty() {
+            let fault = faults.swap_remove(self.rng.pick(0..faults.len()));
+            self.inject(fault, &snapshot)
+                .with_context(|| format!("failed to inject {fault:?}"))?;
+            self.epoch.count(format!("{fault:?}"));
+            self.epoch
+                .is_quiet
+                .fetch_or(self.rng.below(2) == 0, Ordering::Relaxed);
+            self.await_recovery()
+                .with_context(|| format!("the cluster did not recover from {fault:?}"))?;
+            self.epoch.pace(DELIVERY_TIME + 700 * MS);
+            self.epoch.is_quiet.store(false, Ordering::Relaxed);
+            self.count_tombstone_gc();
+            if self.rng.below(5) == 0 {
+                snapshot = self.save()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn inject(&mut self, fault: Fault, snapshot: &Snapshot) -> Result<()> {
+        let leader = self.cluster.await_leader(&SERVERS.collect::<Vec<_>>())?;
+        let server = if self.rng.below(3) == 0 {
+            leader
+        } else {
+            self.rng.pick(SERVERS)
+        };
+        let others: Vec<_> = SERVERS.filter(|&other| other != server).collect();
+        let (agent, short) = (self.rng.pick(AGENTS), self.rng.below(3 * SECOND));
+        let epoch = self.epoch;
+        self.log(&format!("{fault:?}, with leader {leader}"))?;
+        let hold = |_: &mut Self| {
+            epoch.pace(short);
+            Ok(())
+        };
+        let cut_off = |endpoints| {
+            let start = epoch.now();
+            epoch.pace(LONG_FAULT);
+            let during = start..epoch.now();
+            epoch.history().cut_offs.push(CutOff { endpoints, during });
+            Ok(())
+        };
+        match fault {
+            Fault::KillServer => self.while_killed(&[server], hold),
+            Fault::KillAgent => self.while_killed(&[agent], hold),
+            Fault::PauseServer => self.pause(server, SECOND + short),
+            Fault::PauseAgent => self.pause(agent, short),
+            Fault::IsolateServer => {
+                let peers = if self.rng.below(2) == 0 {
+                    SERVERS
+                } else {
+                    ENDPOINTS
+                };
+                let peers = peers.filter(|&peer| peer != server);
+                let links: Vec<_> = peers.flat_map(|peer| [(server, peer), (peer, server)]).collect();
+                self.while_dropping(&links, |_| cut_off(vec![server]))
+            }
+            Fault::DropLinks => {
+                let all = ENDPOINTS.flat_map(|from| SERVERS.map(move |to| (from, to)));
+                let is_dropped = |&(from, to): &_| from != to && (from == server || self.rng.below(4) == 0);
+                let links: Vec<_> = all.filter(is_dropped).collect();
+                self.while_dropping(&links, hold)
+            }
+            Fault::LoseQuorum => self.while_killed(&others, |_| cut_off(AGENTS.chain([server]).collect())),
+            Fault::RestoreOwn => {
+                let killed = &others[..self.rng.pick(0..2)];
+                self.while_killed(killed, |this| this.restore(server, snapshot, false))
+            }
+            Fault::RestoreForeign => {
+                epoch.is_quiet.store(true, Ordering::Relaxed);
+                let foreign = self.foreign_snapshot()?;
+                // Some waits expire before the restore, so that any cache holds their responses.
+                epoch.pace(SECOND + short / 2);
+                self.restore(server, &foreign, true)
+            }
+        }
+    }
+
+    fn log(&self, text: &str) -> Result<()> {
+        Ok(writeln!(stderr(), "{:>10} {text}", self.epoch.now())?)
+    }
+
+    fn while_killed(
+        &mut self,
+        victims: &[usize],
+        during: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        victims
+            .iter()
+            .try_for_each(|&victim| self.cluster.server_mut(victim).kill())?;
+        self.log(&format!("  killed {victims:?}"))?;
+        during(self)?;
+        victims
+            .iter()
+            .try_for_each(|&victim| self.cluster.server_mut(victim).relaunch())
+    }
+
+    fn while_dropping(
+        &mut self,
+        links: &[(usize, usize)],
+        during: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        let (epoch, start) = (self.epoch, self.epoch.now());
+        let affects_agents = links.iter().any(|(from, _)| AGENTS.contains(from));
+        let delay_agents =
+            |until| affects_agents.then(|| epoch.agents_delayed_until.store(until, Ordering::Relaxed));
+        delay_agents(Time::MAX);
+        links
+            .iter()
+            .try_for_each(|&(from, to)| self.network.drop_rule("add", from, to))?;
+        self.log(&format!("  dropping {links:?}"))?;
+        during(self)?;
+        links
+            .iter()
+            .try_for_each(|&(from, to)| self.network.drop_rule("del", from, to))?;
+        // TCP doubles its retransmission timeout, so a connection can stay silent for as long again. After a long
+        // fault, the agent has closed the connection.
+        let end = epoch.now();
+        delay_agents(end + (end - start).min(LONG_FAULT / 2));
+        Ok(())
+    }
+
+    fn pause(&self, victim: usize, duration: Time) -> Result<()> {
+        self.cluster.server(victim).pause()?;
+        self.log(&format!("  paused {victim}"))?;
+        self.epoch.pace(duration);
+        self.cluster.server(victim).signal(Signal::CONT)
+    }
+
+    /// Waits until every endpoint accepts a write.
+    fn await_recovery(&mut self) -> Result<()> {
+        self.log("  ended")?;
+        for endpoint in ENDPOINTS {
+            ensure!(
+                !self.cluster.server_mut(endpoint).has_exited()?,
+                "process {endpoint} exited"
+            );
+            let mut client = self.epoch.client(endpoint);
+            retry(&format!("a write at endpoint {endpoint}"), || {
+                Ok(client.put("/v1/kv/recovered", "")?.is_true())
+            })?;
+        }
+        self.log("  recovered")
+    }
+
+    fn count_tombstone_gc(&self) {
+        let page = self.epoch.client(0).get("/v1/agent/metrics?format=prometheus");
+        let is_positive = |line: &str| line.contains("\"reap_tombstones\"") && !line.ends_with(" 0");
+        if page.is_ok_and(|page| page.text().lines().any(is_positive)) {
+            self.epoch.count("tombstone GC");
+        }
+    }
+
+    /// Saves a snapshot, which counts as a read of every key. A scratch server reveals its contents.
+    fn save(&mut self) -> Result<Snapshot> {
+        let (endpoint, sent) = (self.rng.pick(ENDPOINTS), self.epoch.now());
+        let file = wait_until("a snapshot to be saved", RECOVERY_TIMEOUT, || {
+            let response = self.epoch.client(endpoint).get("/v1/snapshot")?;
+            Ok((response.status == 200).then_some(response.body))
+        })?;
+        let received = self.epoch.now();
+        let scratch = scratch_server()?;
+        let response = scratch.put("/v1/snapshot", &file)?;
+        ensure!(
+            response.status == 200,
+            "failed to restore a saved snapshot: {}",
+            response.text()
+        );
+        let view = self.contents(&scratch)?;
+        let mut history = self.epoch.history();
+        history.reads.push(Read {
+            target: "/v1/snapshot".to_owned(),
+            endpoint,
+            // The download has no deadline.
+            wait: received - sent,
+            sent,
+            waiting_since: sent,
+            received,
+            view: view.clone(),
+            ..Read::default()
+        });
+        Ok(Snapshot { file, view })
+    }
+
+    fn contents(&self, server: &Server) -> Result<View> {
+        let response = server.get(&format!("/v1/kv/{}?recurse&stale", self.epoch.prefix))?;
+        self.epoch.apply(empty_view(all_keys()), &response.body, false)
+    }
+
+    /// Builds a cluster that writes other values at the indexes that this cluster's keys have now.
+    fn foreign_snapshot(&self) -> Result<Snapshot> {
+        let own = self.contents(self.cluster.server(0))?;
+        let mut writes = BTreeMap::<u64, Vec<_>>::new();
+        for (&key, row) in &own {
+            if let Some(row) = row {
+                writes
+                    .entry(row.index)
+                    .or_default()
+                    .push((key, Action::Write(self.epoch.new_value())));
+            }
+        }
+        let scratch = scratch_server()?;
+        let (mut client, mut last_index) = (scratch.client(), 0);
+        for (index, actions) in writes {
+            if last_index + 10 < index {
+                client.put("/v1/operator/adopt", json!({"IndexAbove": index - 5}).to_string())?;
+            }
+            while last_index + 1 < index {
+                let response = client.put("/v1/kv/padding?explain", self.epoch.new_value().to_string())?;
+                last_index = response
+                    .header("X-Lictor-Modify-Index")
+                    .context("a write has no index")?
+                    .parse()?;
+            }
+            client.put("/v1/txn", self.epoch.transaction(&actions))?;
+            last_index += 1;
+        }
+        write_ballast(self.epoch, &mut client)?;
+        let view = self.contents(&scratch)?;
+        for (own, foreign) in own
+            .values()
+            .zip(view.values())
+            .filter_map(|(own, foreign)| own.zip(*foreign))
+        {
+            self.epoch.history().colliding_indexes.insert(foreign.index);
+            if own.index == foreign.index {
+                self.epoch.count("colliding index");
+            }
+        }
+        let file = client.get("/v1/snapshot")?.body;
+        Ok(Snapshot { file, view })
+    }
+
+    /// Restores a snapshot through `server` or a client agent, and records every attempt.
+    fn restore(&mut self, server: usize, snapshot: &Snapshot, is_foreign: bool) -> Result<()> {
+        let endpoint = if self.rng.below(3) == 0 {
+            self.rng.pick(AGENTS)
+        } else {
+            server
+        };
+        retry("a snapshot to be restored", || {
+            // A restore with an unknown outcome weakens the checks for the rest of the epoch, so wait for a leader.
+            ensure!(self.epoch.client(endpoint).put("/v1/kv/recovered", "")?.is_true());
+            let sent = self.epoch.now();
+            let response = self.epoch.client(endpoint).put("/v1/snapshot", &snapshot.file);
+            let acknowledged = response
+                .as_ref()
+                .is_ok_and(|it| it.status == 200)
+                .then(|| self.epoch.now());
+            if !had_no_effect(&response) {
+                let mut history = self.epoch.history();
+                let during = sent..acknowledged.unwrap_or(Time::MAX);
+                history.restores.push(Restore { during, is_foreign });
+                for (&key, row) in &snapshot.view {
+                    let action = row.map_or(Action::Delete, |row| Action::Write(row.value));
+                    history.write(key, action, sent, acknowledged);
+                }
+            }
+            let outcome = response.map(|response| (response.status, response.text()));
+            self.log(&format!(
+                "  restore through {endpoint}, sent at {sent}: {outcome:?}"
+            ))?;
+            Ok(acknowledged.is_some())
+        })
+    }
+}
+
+fn retry(description: &str, mut attempt: impl FnMut() -> Result<bool>) -> Result<()> {
+    wait_until(description, RECOVERY_TIMEOUT, || Ok(attempt()?.then_some(())))
+}
+
+fn scratch_server() -> Result<Server> {
+    Server::start_with(ServerOptions {
+        dev: true,
+        ..ServerOptions::default()
+    })
+}
+
+fn write_ballast(epoch: &Epoch, client: &mut Client) -> Result<()> {
+    for number in 0..2 {
+        let response = client.put(
+            &format!("/v1/kv/{}{BALLAST}-{number}", epoch.prefix),
+            vec![b'x'; 400_000],
+        )?;
+        ensure!(response.is_true(), "{}", response.text());
+    }
+    Ok(())
+}

@@ -1,0 +1,259 @@
+//! Runs three servers and two client agents under random faults, records the clients' requests, and checks the
+//! history for linearizability, mutual exclusion, fencing and the guarantees of watches.
+//!
+//! ```text
+//! epoch ─┬─ clients, watchers ── requests ──┐
+//!        ├─ faults ── every kind once ──────┼──> history ──> checks
+//!        └─ probes ── health and stalls ────┘
+//! ```
+//!
+//! An epoch takes about a minute. Its history is then checked and dropped, and the next epoch uses the same
+//! cluster. `ROBUSTNESS_SECONDS` sets the duration (default 60; `make soak` runs for an hour). `ROBUSTNESS_SEED`
+//! repeats the random choices of a run, but not the timing. Times in reports are microseconds into the epoch.
+
+mod checks;
+mod clients;
+mod epoch;
+mod faults;
+mod history;
+mod watchers;
+
+use std::collections::BTreeMap;
+use std::io::{BufWriter, Write as _, stderr};
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use lictor_tests::{Cluster, Network, Rng, skip};
+
+use crate::checks::Violations;
+use crate::epoch::Epoch;
+use crate::faults::{FAULTS, Injector};
+use crate::history::{AGENTS, ENDPOINTS, Group, History, MS, SECOND, SERVERS};
+use crate::watchers::{FORMS, Watcher};
+
+/// Dead servers stay members, so that a quorum is always two of the three.
+const HCL: &str = r#"
+    autopilot { cleanup_dead_servers = false }
+    session_ttl_min = "1s"
+    tombstone_ttl = "1s"
+"#;
+
+/// The counted events that every run must have, apart from the faults and the forms of watch.
+const REQUIRED: [&str; 17] = [
+    "get",
+    "put",
+    "cas",
+    "delete",
+    "recursive delete",
+    "txn",
+    "list after own write",
+    "acquire",
+    "queued acquire",
+    "renew",
+    "watch ?default",
+    "watch ?consistent",
+    "watch ?stale",
+    "colliding index",
+    "tombstone GC",
+    "watcher notified of a cut-off",
+    "wait at a healthy endpoint",
+];
+
+#[test]
+fn guarantees_hold_under_random_faults() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let Some(network) = Network::new(u8::try_from(ENDPOINTS.len())?)? else {
+        return skip("needs root to create network namespaces");
+    };
+    let duration = Duration::from_secs(setting("ROBUSTNESS_SECONDS", 60)?);
+    let seed = setting(
+        "ROBUSTNESS_SEED",
+        SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
+    )?;
+    writeln!(stderr(), "ROBUSTNESS_SEED={seed}")?;
+    network.cluster(SERVERS.len())?.with_hcl(HCL).run_test(|cluster| {
+        for agent in AGENTS {
+            cluster.launch_with(agent, |options| options.client = true)?;
+        }
+        cluster.start()?;
+        let (started, mut rng, mut counts) = (Instant::now(), Rng::new(seed), BTreeMap::<String, u64>::new());
+        for number in 1.. {
+            writeln!(
+                stderr(),
+                "epoch {number} starts at Unix time {:.3?}",
+                SystemTime::now().duration_since(UNIX_EPOCH)?
+            )?;
+            let history = run_epoch(number, cluster, &network, &mut rng)?;
+            check(&history).with_context(|| format!("epoch {number} of ROBUSTNESS_SEED={seed} failed"))?;
+            for (kind, count) in history.counts {
+                *counts.entry(kind).or_default() += count;
+            }
+            // Stop at the end of the epoch that is nearest to the requested duration.
+            if started.elapsed() + Duration::from_secs(30) >= duration {
+                break;
+            }
+        }
+        writeln!(stderr(), "{counts:?}")?;
+        let forms = FORMS
+            .iter()
+            .flat_map(|&form| ENDPOINTS.map(move |endpoint| watchers::kind(form, endpoint)));
+        let required = forms
+            .chain(FAULTS.map(|fault| format!("{fault:?}")))
+            .chain(REQUIRED.map(str::to_owned));
+        let missing: Vec<_> = required.filter(|kind| !counts.contains_key(kind)).collect();
+        ensure!(missing.is_empty(), "the run had none of these: {missing:?}");
+        Ok(())
+    })
+}
+
+fn setting(name: &str, default: u64) -> Result<u64> {
+    let number = std::env::var(name).map_or(Ok(default), |text| text.parse());
+    number.with_context(|| format!("{name} must be a whole number"))
+}
+
+fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rng) -> Result<History> {
+    let epoch = &Epoch::new(number, cluster.http_addrs(&cluster.all()));
+    let mut new_rng = || Rng::new(rng.below(1 << 31));
+    thread::scope(|scope| {
+        for endpoint in ENDPOINTS {
+            scope.spawn(move || clients::probe_health(epoch, endpoint));
+            scope.spawn(move || clients::probe_stalls(epoch, endpoint));
+        }
+        let mut threads = Vec::new();
+        let hot = (Group::Hot, 400 * MS);
+        for (group, pause_max) in [
+            hot,
+            hot,
+            hot,
+            (Group::Warm, 3 * SECOND),
+            (Group::Cold, 20 * SECOND),
+        ] {
+            let rng = new_rng();
+            threads.push(scope.spawn(move || clients::write_and_read(epoch, rng, group, pause_max)));
+        }
+        for key in Group::WithBallast.keys() {
+            let (rng, lock_rng) = (new_rng(), new_rng());
+            threads.push(scope.spawn(move || clients::list_own_write(epoch, rng, key)));
+            threads.push(scope.spawn(move || clients::lock(epoch, lock_rng)));
+        }
+        for (form, endpoint) in FORMS
+            .into_iter()
+            .flat_map(|form| ENDPOINTS.map(move |endpoint| (form, endpoint)))
+        {
+            for group in [[Group::Hot, Group::Warm][new_rng().pick(0..2)], Group::Cold] {
+                let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, group);
+                threads.push(scope.spawn(move || watcher.run()));
+            }
+        }
+        let result = Injector {
+            epoch,
+            cluster,
+            network,
+            rng: new_rng(),
+        }
+        .run();
+        epoch.stop_clients.store(true, Ordering::Relaxed);
+        // A write ends the wait of every watcher.
+        while !threads.iter().all(thread::ScopedJoinHandle::is_finished) {
+            epoch.write_all(0);
+            thread::sleep(Duration::from_millis(250));
+        }
+        epoch.stop_probes.store(true, Ordering::Relaxed);
+        result
+    })?;
+    // If this request fails, the keys only take up some space.
+    let _ = epoch
+        .client(0)
+        .delete(&format!("/v1/kv/{}?recurse", epoch.prefix));
+    count_checked_waits(epoch);
+    Ok(std::mem::take(&mut *epoch.history()))
+}
+
+/// Counts the waits to which the checks for cut-off and sleeping watchers apply.
+fn count_checked_waits(epoch: &Epoch) {
+    let history = epoch.history();
+    let mut kinds = Vec::new();
+    for read in history.reads.iter().filter(|read| !read.held.is_empty()) {
+        let is_cut_off = |it: &history::CutOff| {
+            it.endpoints.contains(&read.endpoint)
+                && read.sent < it.during.start
+                && it.during.contains(&read.received)
+        };
+        if read.error.is_some() && SERVERS.contains(&read.endpoint) && history.cut_offs.iter().any(is_cut_off)
+        {
+            kinds.push("watcher notified of a cut-off");
+        }
+        let window = history.last_delivery(read.endpoint, read.received);
+        if window.is_some_and(|window| window.start >= read.waiting_since) {
+            kinds.push("wait at a healthy endpoint");
+        }
+    }
+    drop(history);
+    for kind in kinds {
+        epoch.count(kind);
+    }
+}
+
+/// Checks a history. If it has violations, saves it and fails with examples of each kind.
+fn check(history: &History) -> Result<()> {
+    let started = Instant::now();
+    let (violations, undecided) = checks::check(history);
+    let (reads, writes, holds) = (history.reads.len(), history.writes.len(), history.holds.len());
+    writeln!(
+        stderr(),
+        "checked {reads} reads, {writes} writes and {holds} lock grants in {:.1?}; undecided keys: {undecided}",
+        started.elapsed()
+    )?;
+    if violations.is_empty() {
+        return Ok(());
+    }
+    let examples = violations.iter().map(|(violation, evidence)| {
+        format!(
+            "{violation:?}, {} times:\n  {}",
+            evidence.len(),
+            evidence[..evidence.len().min(2)].join("\n  ")
+        )
+    });
+    let examples = examples.collect::<Vec<_>>().join("\n");
+    bail!(
+        "{examples}\nall violations and the history are in {}",
+        save(history, &violations)?
+    )
+}
+
+/// Writes the violations and the history to a new file, one item per line, and returns its path.
+fn save(history: &History, violations: &Violations) -> Result<String> {
+    let (file, path) = tempfile::Builder::new()
+        .prefix("lictor-history-")
+        .tempfile()?
+        .keep()?;
+    let mut file = BufWriter::new(file);
+    for (violation, evidence) in violations {
+        evidence
+            .iter()
+            .try_for_each(|line| writeln!(file, "{violation:?}: {line}"))?;
+    }
+    writeln!(
+        file,
+        "{:?}\n{:?}\n{:?}",
+        history.restores, history.cut_offs, history.health
+    )?;
+    history
+        .writes
+        .iter()
+        .try_for_each(|write| writeln!(file, "{write:?}"))?;
+    history
+        .reads
+        .iter()
+        .try_for_each(|read| writeln!(file, "{read:?}"))?;
+    history
+        .holds
+        .iter()
+        .try_for_each(|hold| writeln!(file, "{hold:?}"))?;
+    file.flush()?;
+    Ok(path.display().to_string())
+}
