@@ -254,7 +254,7 @@ fn waiters_and_writes_survive_an_election() -> Result<()> {
         })?;
         sleep(Duration::from_secs(2).saturating_sub(paused.elapsed()));
         let write = Pending::send(&agent, "PUT", "/v1/kv/during-election");
-        sleep(Duration::from_secs(3));
+        sleep(Duration::from_secs(4).saturating_sub(paused.elapsed()));
         for other in others {
             cluster.server(other).signal(Signal::CONT)?;
         }

@@ -272,7 +272,7 @@ impl RequestContext {
     pub(crate) fn cache_key(&self, state: &State, index: u64, since: u64) -> ResponseCacheKey {
         ResponseCacheKey {
             route: self.route,
-            target: Arc::clone(&self.target),
+            target: self.shared_target(),
             format: self.body_format(),
             permissions: self.api.acl.is_enabled().then(|| format!("{:?}", self.authz)),
             since,

@@ -10,7 +10,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static(
-    "accept, content-type, x-consul-token, authorization, if-none-match, x-lictor-explain",
+    "accept, content-type, x-consul-token, authorization, if-none-match, last-event-id, x-lictor-explain",
 );
 /// Response headers that scripts on other origins may read. They need these for blocking queries and for
 /// Lictor's extensions.

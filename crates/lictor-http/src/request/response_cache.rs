@@ -20,8 +20,8 @@ pub(crate) struct ResponseCache {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ResponseCacheKey {
     pub(crate) route: &'static str,
-    /// The path parameter and raw query.
-    pub(crate) target: Arc<[u8]>,
+    /// The path parameter and raw query, and the length of the parameter.
+    pub(crate) target: (Arc<[u8]>, u32),
     pub(crate) format: BodyFormat,
     /// Identifies the ACL token and its policies, so that tokens with different permissions do not share a
     /// response. `None` when ACLs are disabled.

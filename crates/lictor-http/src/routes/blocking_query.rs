@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use hyper::header::HeaderValue;
 use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta, Topic, Waiter};
+use lictor_proto::LogIndex;
 use lictor_state::{Dirty, State};
 use lictor_telemetry::request_trace;
 use tokio::sync::watch;
@@ -136,7 +137,7 @@ async fn block(
     view: &impl View,
 ) -> Result<Reply, ApiError> {
     let mut wait = Wait::register(ctx, options.wait, topics)?;
-    let mut seen = Seen::new(options.cursor);
+    let mut seen = Seen::new(options.cursor, ctx.api.node.view().replaced_at());
     loop {
         if let Some(reply) = seen.respond(ctx, options.consistency, view, &wait) {
             return Ok(reply);
@@ -248,14 +249,17 @@ fn with_headers(
 struct Seen {
     /// The client's cursor. After the first evaluation, it always has a history.
     cursor: Cursor,
+    /// [`State::replaced_at`] when the query arrived. A resync replaces wrong rows without changing their indexes.
+    replaced_at: LogIndex,
     /// Whether the queried object was missing at the previous evaluation.
     was_missing: bool,
 }
 
 impl Seen {
-    fn new(cursor: Cursor) -> Self {
+    fn new(cursor: Cursor, replaced_at: LogIndex) -> Self {
         Self {
             cursor,
+            replaced_at,
             was_missing: false,
         }
     }
@@ -271,7 +275,8 @@ impl Seen {
         let api = &*ctx.api;
         let state = api.node.view();
         let index = view.index(&state).max(1);
-        let is_foreign = self.is_foreign(ctx, consistency, view, &state, index);
+        let is_foreign =
+            self.is_foreign(ctx, consistency, view, &state, index) || state.replaced_at() != self.replaced_at;
         let is_changed = is_foreign || self.is_outdated(view, &state, index);
         if !is_changed && !wait.is_over(ctx) {
             return None;

@@ -477,36 +477,39 @@ impl Upstream {
                 .is_none_or(|cluster| cluster == found.cluster)
                 && instead_of.is_none_or(|old| found.server != old && found.reply.leader_notified)
         };
+        let rejected_by = Mutex::new(Vec::new());
         let (mut addresses, mut probes) = (addresses.into_iter(), FuturesUnordered::new());
         loop {
             // Overlap the attempts. Otherwise a few silent addresses would cost the agent its sessions.
-            probes.extend(addresses.next().map(|at| self.probe(at)));
+            probes.extend(addresses.next().map(|at| self.probe(at, &rejected_by)));
             match tokio::time::timeout(PROBE_STAGGER, probes.next()).await {
                 Ok(Some(Ok(found))) if is_suitable(&found) => return Ok(found),
                 Ok(Some(Err(error))) => reason = error,
-                Ok(None) => return Err(reason),
+                Ok(None) => break,
                 Ok(Some(Ok(_))) | Err(_) => {}
             }
         }
+        // Following a recovery cannot be undone, so do it only if the current cluster has no suitable server.
+        let candidates = std::mem::take(&mut *rejected_by.lock());
+        for address in candidates {
+            if self.follow_recovery(&address).await {
+                return self.probe(address, &rejected_by).await;
+            }
+        }
+        Err(reason)
     }
 
-    /// Sends one heartbeat to `address` over a new connection.
-    async fn probe(&self, address: String) -> Result<Candidate, String> {
+    /// Sends one heartbeat to `address` over a new connection. Adds the address to `rejected_by` if the server
+    /// rejects the handshake.
+    async fn probe(&self, address: String, rejected_by: &Mutex<Vec<String>>) -> Result<Candidate, String> {
         let sent = Instant::now();
-        let deadline = sent + HEARTBEAT_TIMEOUT;
-        let send = || {
-            self.peers.call_address(
-                &address,
-                rpc_kind::AGENT_HEARTBEAT,
-                self.encode_heartbeat(),
-                deadline,
-            )
-        };
-        let mut response = send().await;
-        if matches!(response, Err(RpcError::NotSent(NotSentReason::Rejected(_))))
-            && self.follow_recovery(&address, deadline).await
-        {
-            response = send().await;
+        let (heartbeat, deadline) = (self.encode_heartbeat(), sent + HEARTBEAT_TIMEOUT);
+        let response = self
+            .peers
+            .call_address(&address, rpc_kind::AGENT_HEARTBEAT, heartbeat, deadline)
+            .await;
+        if matches!(response, Err(RpcError::NotSent(NotSentReason::Rejected(_)))) {
+            rejected_by.lock().push(address.clone());
         }
         let (remote, body) = response.map_err(|error| format!("{address}: {error}"))?;
         let reply = AgentHeartbeatReply::decode(body).unwrap_or_default();
@@ -523,7 +526,8 @@ impl Upstream {
 
     /// Adopts the cluster ID of the server at `address` if that cluster was recovered from this agent's.
     /// Returns whether it did. The servers of the old cluster reject the agent from then on.
-    async fn follow_recovery(&self, address: &str, deadline: Instant) -> bool {
+    async fn follow_recovery(&self, address: &str) -> bool {
+        let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let theirs = self.peers.cluster_at(address, deadline).await;
         let Some((theirs, ours)) = theirs.zip(self.peers.cluster()) else {
             return false;
