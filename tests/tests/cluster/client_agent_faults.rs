@@ -318,6 +318,27 @@ fn client_agent_follows_a_recovery_and_keeps_its_sessions() -> Result<()> {
 }
 
 #[test]
+fn client_agent_prefers_its_cluster_to_a_recovered_copy() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let agent = cluster.start_client_agent("web-1")?;
+        let copy = upstream(cluster, &agent)?;
+        let others = cluster.others(copy);
+        cluster.await_convergence(&[0, 1, 2])?;
+
+        // The agent looks for another server only once the copy is running.
+        agent.pause()?;
+        recover(cluster.server_mut(copy))?;
+        cluster.await_leader(&others)?;
+        ensure!(cluster.server(others[0]).put("/v1/kv/original", "v")?.is_true());
+        agent.signal(Signal::CONT)?;
+
+        wait_until("the agent to read from its cluster", TIMEOUT, || {
+            Ok((agent.get("/v1/kv/original")?.status == 200).then_some(()))
+        })
+    })
+}
+
+#[test]
 fn client_agent_refuses_a_different_cluster_at_the_same_address() -> Result<()> {
     with_cluster(1, |cluster| {
         let agent = cluster.start_client_agent("web-1")?;

@@ -558,3 +558,20 @@ fn waiting_requests_survive_an_election() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn streams_whose_key_and_query_spell_the_same_text_get_their_own_events() -> Result<()> {
+    with_server(|server| {
+        put(server, "app/keys", "first")?;
+        let mut names = Events::open(server, "/v1/kv/app/?keys", "")?;
+        let mut entry = Events::open(server, "/v1/kv/app/keys", "")?;
+
+        for value in ["a", "b", "c", "d"] {
+            let (listed, read) = (names.event_with("data:")?, entry.event_with("data:")?);
+            ensure!(listed.contains(r#"["app/keys"]"#), "{listed}");
+            ensure!(read.contains("ModifyIndex"), "{read}");
+            put(server, "app/keys", value)?;
+        }
+        Ok(())
+    })
+}
