@@ -150,21 +150,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         api.node
             .enable_acl_tasks(lictor_node::AclConfig { initial_management });
     }
-    let mut stage_rx = stage.subscribe();
-    tasks.spawn(async move {
-        let background = async {
-            tokio::join!(
-                event::receive_events(&api),
-                blocking_query::wake_on_leader_loss(&api)
-            );
-        };
-        tokio::select! {
-            () = background => {}
-            // Stop at shutdown. `wait_for` fails only if the server's `Handle` was dropped, in which case the
-            // task must also end.
-            _ = stage_rx.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
-        }
-    });
+    tasks.spawn(run_background_tasks(api, stage.subscribe()));
     Ok(Handle {
         server,
         conn_limiter,
@@ -172,6 +158,15 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         tasks,
         _workers: workers,
     })
+}
+
+/// Receives user events and watches for the loss of the leader, until the server shuts down.
+async fn run_background_tasks(api: Arc<ApiState>, mut stage: watch::Receiver<ShutdownStage>) {
+    tokio::select! {
+        _ = async { tokio::join!(event::receive_events(&api), blocking_query::wake_on_leader_loss(&api)) } => {}
+        // `wait_for` fails only if the server's `Handle` was dropped, in which case the task must also end.
+        _ = stage.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
+    }
 }
 
 /// Serves the HTTP API over tunnels (connections that client agents open on the server RPC port) until the

@@ -107,7 +107,8 @@ impl<'a> Checker<'a> {
                 let later = later.filter(|it| written(it.action).is_some());
                 later.filter_map(|it| it.completed_at).min()
             };
-            lifetimes.insert((key, None), vec![0..overwritten_by(0).unwrap_or(Time::MAX)]);
+            let initially_absent = 0..overwritten_by(0).unwrap_or(Time::MAX);
+            lifetimes.insert((key, None), vec![initially_absent]);
             for write in writes {
                 let Some(value) = written(write.action) else {
                     continue;
@@ -272,7 +273,7 @@ impl<'a> Checker<'a> {
                 continue;
             };
             let conflict = read.view.iter().find_map(|(key, row)| {
-                let other: &Read = *first.entry((version, key)).or_insert(read);
+                let other: &Read = first.entry((version, key)).or_insert(read);
                 (other.view[key] != *row).then_some(other)
             });
             if let Some(other) = conflict {
@@ -482,7 +483,7 @@ mod tests {
     fn index_that_goes_back_is_detected_except_across_a_restore() {
         let watched = |at, index| {
             with(query(at..at, 2), |read| {
-                (read.watcher, read.index) = (Some(0), Some(index))
+                (read.watcher, read.index) = (Some(0), Some(index));
             })
         };
         let mut history = history([watched(30, 5), watched(40, 4)]);

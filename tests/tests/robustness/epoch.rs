@@ -197,7 +197,9 @@ impl Epoch {
     /// Applies a list of changes to `view`, or replaces its rows with a full list. An empty body is an empty list.
     pub(crate) fn apply(&self, mut view: View, body: &[u8], is_changes: bool) -> Result<View> {
         if !is_changes {
-            view.values_mut().for_each(|row| *row = None);
+            for row in view.values_mut() {
+                *row = None;
+            }
         }
         for entry in parse_without_ballast(body)? {
             if let Some(prefix) = entry["Prefix"].as_str() {

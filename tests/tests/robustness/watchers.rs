@@ -183,7 +183,7 @@ impl<'a> Watcher<'a> {
                         String::new()
                     } else {
                         text.to_owned()
-                    })
+                    });
                 }
                 _ => {}
             }

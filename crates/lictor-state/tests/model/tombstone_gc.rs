@@ -43,6 +43,7 @@ fn bulk(verb: KvVerb, prefix: &str, numbers: std::ops::Range<u16>, suffix: &str)
     })
 }
 
+#[expect(clippy::large_enum_variant, reason = "most steps are writes")]
 #[derive(Debug, Clone)]
 enum Step {
     Write(Command),
