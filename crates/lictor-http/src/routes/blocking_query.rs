@@ -321,9 +321,7 @@ impl Seen {
             None if uses_positions(ctx, view) => predates_restore || is_ahead,
             // Restored rows keep their indexes, so a client that has the current result also sends an index
             // from before the restore. It must wait, or it would poll in a busy loop.
-            None => {
-                self.cursor.index != index && (predates_restore || is_impossible && state.restored_at() > 0)
-            }
+            None => predates_restore && self.cursor.index != index,
         }
     }
 
