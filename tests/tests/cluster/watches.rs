@@ -183,18 +183,19 @@ fn poll_after_a_restore_returns_at_once_on_every_route_and_server() -> Result<()
 }
 
 #[test]
-fn poll_returns_at_once_after_a_restore_into_a_new_cluster() -> Result<()> {
+fn poll_with_a_position_returns_at_once_after_a_restore_into_a_new_cluster() -> Result<()> {
     with_server(|old| {
         put(old, "k", "saved")?;
         let snapshot = old.get("/v1/snapshot")?.body;
         for number in 0..50 {
             put(old, "k", &number.to_string())?;
         }
-        let index = old.get("/v1/kv/k")?.index()?;
+        let position = resume(&old.get("/v1/kv-watch?key=k")?)?;
         let new = Server::start()?;
         restore(&new, &snapshot)?;
 
-        ensure!(new.get(&format!("/v1/kv/k?raw&index={index}&{LONG}"))?.text() == "saved");
+        let restored = new.get(&format!("/v1/kv-watch?key=k&{position}&{LONG}"))?;
+        ensure!(restored.entry()?["Value"] == "c2F2ZWQ=", "{}", restored.text());
         Ok(())
     })
 }
