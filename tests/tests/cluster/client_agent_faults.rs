@@ -128,6 +128,33 @@ fn blocking_query_keeps_its_deadline_when_its_server_is_paused() -> Result<()> {
     check_wait_across_failover(|server| server.pause())
 }
 
+/// The agent cannot yet know that the server has failed when the deadline passes.
+#[test]
+fn blocking_query_keeps_its_deadline_when_its_server_falls_silent_at_the_last_moment() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let agent = cluster.start_client_agent("web-1")?;
+        let target = watch_target(&agent)?;
+        let sent = Instant::now();
+        let queries = ["&wait=8s", "&wait=8s&stale"]
+            .map(|wait| Pending::send(&agent, "GET", &format!("{target}{wait}")));
+        cluster.server(0).await_blocking_queries(2)?;
+
+        sleep(Duration::from_millis(7700).saturating_sub(sent.elapsed()));
+        cluster.server(0).pause()?;
+
+        for query in queries {
+            // On a loaded machine, the server can respond before it is paused.
+            let (response, took) = query.join()?;
+            ensure!(
+                matches!(response.status, 200 | 500) && (7.9..10.5).contains(&took.as_secs_f64()),
+                "{} after {took:?}",
+                response.status
+            );
+        }
+        Ok(())
+    })
+}
+
 #[test]
 fn identical_queries_with_a_large_response_wait_only_once() -> Result<()> {
     with_cluster(1, |cluster| {

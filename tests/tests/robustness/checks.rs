@@ -15,9 +15,6 @@ use crate::history::{
 const NO_LEADER_TIMEOUT: Time = 7 * SECOND;
 /// The time that a server may need to notice that it has no leader: two election timeouts.
 const DETECTION_TIME: Time = 1200 * MS;
-/// The time that a client agent may need to notice a silent server. `docs/guarantees.md` lists it as a limit of
-/// the deadline.
-const AGENT_DETECTION_TIME: Time = 2500 * MS;
 /// Allowance for delays that the probes miss, because they are short or affect only one thread.
 const SLACK: Time = SECOND;
 
@@ -233,9 +230,6 @@ impl<'a> Checker<'a> {
         let during = read.sent..read.received;
         let mut limit = read.wait + read.wait / 16;
         let was_healthy = self.history.was_healthy(read.endpoint, &during);
-        if !was_healthy && AGENTS.contains(&read.endpoint) {
-            limit += AGENT_DETECTION_TIME;
-        }
         if read.cursor == Cursor::None || !was_healthy {
             limit = limit.max(NO_LEADER_TIMEOUT);
         }

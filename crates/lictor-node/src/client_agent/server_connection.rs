@@ -278,11 +278,6 @@ impl Upstream {
         let _ = self.is_leader_lost.subscribe().wait_for(|is_lost| *is_lost).await;
     }
 
-    /// Returns the age of the last heartbeat that reached the leader.
-    pub(crate) fn since_leader_contact(&self) -> Duration {
-        self.leader_contact.borrow().elapsed()
-    }
-
     /// Keeps `is_leader_lost` up to date. Never returns.
     async fn track_leader_contact(&self) {
         let mut contacts = self.leader_contact.subscribe();

@@ -1,7 +1,6 @@
 //! The part of the [`Node`] API that concerns client agents.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use lictor_core::ProposeError;
 use lictor_peer::{Handler, NotSentReason, Peers, RawStream};
@@ -81,14 +80,6 @@ impl Node {
             Some(upstream) => upstream.isolated().await,
             None => std::future::pending().await,
         }
-    }
-
-    /// Returns the age of this client agent's last heartbeat that reached the leader. Returns zero on a server.
-    pub fn since_leader_contact(&self) -> Duration {
-        self.0
-            .upstream
-            .get()
-            .map_or(Duration::ZERO, |upstream| upstream.since_leader_contact())
     }
 
     /// Waits until this client agent's heartbeats have not reached the leader for about seven seconds, whether

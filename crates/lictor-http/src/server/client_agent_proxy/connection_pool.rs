@@ -13,7 +13,7 @@
 //! send them even after their clients had disconnected.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -93,6 +93,8 @@ pub(super) struct ConnPool {
     /// so these do not run on a worker's own runtime.
     runtime: runtime::Handle,
     classes: [ClassPool; RequestClass::ALL.len()],
+    /// Number of responses whose headers have arrived, on any connection.
+    responses: AtomicU64,
     /// Cancelled when this agent shuts down.
     stopping: CancellationToken,
 }
@@ -151,6 +153,11 @@ impl StreamPermit {
         self.conn.sender.clone()
     }
 
+    /// Records that the response to this permit's request has arrived.
+    pub(super) fn record_response(&self) {
+        self.pool.responses.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Marks the connection as closed, so that it is not used for further requests.
     pub(super) fn mark_closed(&self) {
         self.conn.usage.is_closed.store(true, Ordering::Release);
@@ -174,6 +181,7 @@ impl ConnPool {
             metrics,
             runtime: runtime::Handle::current(),
             classes: Default::default(),
+            responses: AtomicU64::new(0),
             stopping: CancellationToken::new(),
         }
     }
@@ -185,6 +193,11 @@ impl ConnPool {
 
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.is_cancelled()
+    }
+
+    /// Returns the number of responses received so far. It stops increasing when the server falls silent.
+    pub(super) fn responses_received(&self) -> u64 {
+        self.responses.load(Ordering::Relaxed)
     }
 
     /// Acquires a permit for one request, opening a new connection if necessary.

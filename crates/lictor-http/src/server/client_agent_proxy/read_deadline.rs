@@ -8,23 +8,22 @@ use std::time::{Duration, Instant};
 
 use lictor_node::{Consistency, Node};
 use lictor_proto::go_compat;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{sleep, sleep_until};
 
-use super::{RETRY_DELAY, RETRY_TIMEOUT};
+use super::RETRY_TIMEOUT;
+use super::connection_pool::ConnPool;
 use crate::request::context;
 use crate::request::query_string::Query;
 
 /// Time allowed for the transit of a response that a server sends at the last moment.
 const TRANSIT_GRACE: Duration = Duration::from_millis(500);
-/// An overdue read fails once no heartbeat has reached the leader for this long.
-const LEADER_SILENCE_MAX: Duration = Duration::from_millis(2500);
 
 /// The conditions under which the agent stops waiting for the response to a read.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadDeadline {
     arrived: Instant,
-    /// The latest time for the response. `None` if the request has no valid `?wait`: the server then applies
-    /// its own default, which the agent does not know, or rejects the request.
+    /// The latest time at which a working server responds. `None` if the request has no valid `?wait`: the
+    /// server then applies its own default, which the agent does not know, or rejects the request.
     latest: Option<Instant>,
     is_stale: bool,
 }
@@ -39,33 +38,31 @@ impl ReadDeadline {
     }
 
     /// Waits until the read must fail, and returns the error message.
-    pub(super) async fn passed(self, node: &Node) -> &'static str {
-        tokio::select! {
-            () = self.leader_lost(node) => {}
-            () = self.overdue(node) => {}
-        }
-        match node.upstream_server() {
-            None => "No known Consul servers",
-            Some(_) => "No cluster leader",
-        }
+    pub(super) async fn passed(self, node: &Node, pool: &ConnPool) -> &'static str {
+        let reason = tokio::select! {
+            () = self.leader_lost(node) => "No cluster leader",
+            () = self.overdue(node, pool) => "rpc error making call: i/o deadline reached",
+        };
+        node.upstream_server()
+            .map_or("No known Consul servers", |_| reason)
     }
 
-    /// Waits until the response is overdue and the agent lacks the server or leader that the read needs. A
-    /// server that is merely slow may finish, because an error would only make the client add to its load.
-    async fn overdue(self, node: &Node) {
+    /// Waits until the response is overdue. A server that has had the read from the start and is still sending
+    /// other responses may finish its backlog, because an error would only make the client add to its load.
+    async fn overdue(self, node: &Node, pool: &ConnPool) {
         let Some(latest) = self.latest else {
             return pending().await;
         };
+        let first_server = node.upstream_server();
         sleep_until(latest.into()).await;
-        // Box this rare path, so that it does not enlarge the future of every blocking query.
-        Box::pin(async {
-            while self.is_stale || node.since_leader_contact() < LEADER_SILENCE_MAX {
-                if timeout(RETRY_DELAY, node.servers_unreachable()).await.is_ok() {
-                    return;
-                }
+        loop {
+            let before = pool.responses_received();
+            // Box this rarely used timer, so that it does not enlarge the future of every blocking query.
+            Box::pin(sleep(TRANSIT_GRACE)).await;
+            if pool.responses_received() == before || node.upstream_server() != first_server {
+                return;
             }
-        })
-        .await;
+        }
     }
 
     /// Waits until the agent has lost contact with the leader, and the read has been held for as long as a
@@ -90,7 +87,7 @@ impl ReadDeadline {
 fn longest_response_time(query: Query<'_>) -> Option<Duration> {
     let nanos = go_compat::parse_duration(&query.non_empty("wait")?).ok()?;
     let wait = Duration::from_nanos(u64::try_from(nanos).ok().filter(|nanos| *nanos > 0)?);
-    Some((wait + wait / 16).max(RETRY_TIMEOUT) + TRANSIT_GRACE)
+    Some((wait + wait / 16).max(RETRY_TIMEOUT))
 }
 
 #[cfg(test)]
@@ -102,9 +99,9 @@ mod tests {
         let millis =
             |query: &str| longest_response_time(Query::new(query.as_bytes())).map(|time| time.as_millis());
 
-        assert_eq!(millis("index=1&wait=16s"), Some(17_500));
-        assert_eq!(millis("wait=0m16%2E0s&wait=1s"), Some(17_500));
-        assert_eq!(millis("wait=1ms"), Some(7500));
+        assert_eq!(millis("index=1&wait=16s"), Some(17_000));
+        assert_eq!(millis("wait=0m16%2E0s&wait=1s"), Some(17_000));
+        assert_eq!(millis("wait=1ms"), Some(7000));
         assert!(millis("wait=2562047h").is_some());
         for query in ["index=1", "wait=", "wait=0", "wait=-1s", "wait=10", "wait=junk"] {
             assert_eq!(millis(query), None, "{query}");
