@@ -82,21 +82,20 @@ fn read_files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
     Ok(found)
 }
 
-/// Opens the WAL file that contains the key `MIDDLE`, and returns it with the key's offset.
-fn find_in_wal(server: &Server) -> Result<(File, u64)> {
-    let key = key(MIDDLE);
+/// Opens the WAL file that contains `text`, and returns it with the offset of `text`.
+fn find_in_wal(server: &Server, text: &[u8]) -> Result<(File, u64)> {
     for (path, bytes) in read_files(&server.data_dir().join("raft"))? {
         if path.extension().is_some_and(|kind| kind == "log")
-            && let Some(at) = bytes.windows(key.len()).position(|part| part == key.as_bytes())
+            && let Some(at) = bytes.windows(text.len()).position(|part| part == text)
         {
             return Ok((File::options().read(true).write(true).open(path)?, at as u64));
         }
     }
-    anyhow::bail!("no WAL file contains {key}")
+    anyhow::bail!("no WAL file contains {}", text.escape_ascii())
 }
 
 fn truncate_wal(server: &Server) -> Result<()> {
-    let (file, at) = find_in_wal(server)?;
+    let (file, at) = find_in_wal(server, key(MIDDLE).as_bytes())?;
     Ok(file.set_len(at)?)
 }
 
@@ -250,7 +249,7 @@ fn single_server_with_corrupt_log_recovers_its_readable_entries() -> Result<()> 
         let server = cluster.server_mut(0);
         write_keys(server, 10)?;
         server.kill()?;
-        let (file, at) = find_in_wal(server)?;
+        let (file, at) = find_in_wal(server, key(MIDDLE).as_bytes())?;
         flip_bit(&file, at)?;
 
         ensure_refuses_to_start(server)?;
@@ -359,6 +358,55 @@ fn corrupt_watermark_file_is_rebuilt() -> Result<()> {
         ensure!(found == Some(KEYS), "a stale read found {found:?} keys");
         let log = cluster.server(0).log();
         ensure!(log.contains("the watermark file is missing or corrupt") && !log.contains(REPAIRED));
+        Ok(())
+    })
+}
+
+/// Takes a minute, which is the interval between the leader's consistency checks.
+#[test]
+fn waiting_query_returns_when_its_server_resyncs_a_wrong_value() -> Result<()> {
+    /// The CRC-32C polynomial. Adding it to any bytes leaves their checksum valid.
+    const POLYNOMIAL: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
+    const VALUE: &[u8; 5] = b"right";
+    with_cluster(3, |cluster| {
+        let follower = cluster.others(cluster.await_leader(&cluster.all())?)[0];
+        let server = cluster.server_mut(follower);
+        let target = format!("/v1/kv/{}?raw", key(MIDDLE));
+        let read = |server: &Server| {
+            wait_until("a linearizable read", TIMEOUT, || {
+                Ok(Some(server.get(&format!("{target}&consistent"))?).filter(|it| it.status == 200))
+            })
+        };
+        // The server replays the changed entry unless its checkpoint already includes the entry.
+        let wrong = wait_until("the server to apply a wrong value", TIMEOUT, || {
+            ensure!(server.put(&target, VALUE)?.is_true());
+            server.kill()?;
+            let changed: Vec<_> = VALUE
+                .iter()
+                .zip(POLYNOMIAL)
+                .map(|(byte, mask)| byte ^ mask)
+                .collect();
+            let written =
+                find_in_wal(server, VALUE).and_then(|(file, at)| Ok(file.write_all_at(&changed, at)?));
+            server.relaunch()?;
+            written?;
+            Ok(Some(read(server)?).filter(|response| response.body == changed))
+        })?;
+        let index = wrong.index()?;
+
+        let query = server.spawn_get(format!("{target}&stale&index={index}&wait=10m"));
+
+        let response = query.join().ok().context("the client thread panicked")?;
+        let response = response.context("the query did not return")?;
+        ensure!(
+            server.log().contains("local state is corrupt"),
+            "the query returned before the resync"
+        );
+        ensure!(
+            response.body == VALUE && response.index()? == index,
+            "{}",
+            response.text()
+        );
         Ok(())
     })
 }
