@@ -199,28 +199,40 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Returns whether the query may have a bare `?index` that a snapshot uses for other data. A server cannot
-    /// detect that, unless the query was already waiting when the server applied the restore.
-    fn has_ambiguous_index(&self, read: &Read) -> bool {
+    /// Returns whether the query may have had, in `window`, a bare `?index` that a snapshot uses for other data. A
+    /// server cannot detect that, unless the query was already waiting when the server applied a restore.
+    fn has_ambiguous_index(&self, read: &Read, window: &Range<Time>) -> bool {
         let restores = || {
             self.history
                 .restores
                 .iter()
-                .filter(|it| it.during.start <= read.received)
+                .filter(|it| it.during.start <= window.end)
         };
-        let was_waiting = restores().next_back().is_some_and(|last| {
-            let around = last.during.start.saturating_sub(DELIVERY_TIME)..last.during.end;
+        let was_waiting = restores().filter(|it| it.during.end <= window.start).any(|it| {
+            let around = it.during.start.saturating_sub(DELIVERY_TIME)..it.during.end;
             read.sent <= around.start && self.history.was_healthy(read.endpoint, &around)
         });
-        read.cursor == Cursor::Index && restores().any(|it| it.is_foreign) && !was_waiting
+        // A write after a restore gets a higher index than any in the snapshot.
+        let is_newer = read.held.iter().any(|(&key, row)| {
+            let first = row.and_then(|row| {
+                self.lifetimes
+                    .get(&(key, Some(row.value)))?
+                    .iter()
+                    .map(|it| it.start)
+                    .min()
+            });
+            first.is_some_and(|written| restores().all(|it| it.during.end < written))
+        });
+        read.cursor == Cursor::Index && restores().any(|it| it.is_foreign) && !was_waiting && !is_newer
     }
 
     /// A watcher at a healthy endpoint does not keep waiting with an outdated copy.
     fn check_woken(&mut self, read: &Read) {
         let window = self.history.last_delivery(read.endpoint, read.received);
         let window = window.filter(|window| window.start >= read.waiting_since);
-        if let Some(evidence) = window.and_then(|window| self.outdated(&read.held, &window))
-            && !self.has_ambiguous_index(read)
+        if let Some(window) = window
+            && let Some(evidence) = self.outdated(&read.held, &window)
+            && !self.has_ambiguous_index(read, &window)
         {
             self.report(Violation::SleptThroughChange, format!("{evidence}: {read:?}"));
         }
@@ -253,11 +265,10 @@ impl<'a> Checker<'a> {
             if silence.end <= silence.start + limit {
                 continue;
             }
+            let window = silence.end - limit..silence.end;
             let is_misled = AGENTS.contains(&read.endpoint)
-                && self
-                    .outdated(&read.held, &(silence.end - limit..silence.end))
-                    .is_some()
-                && !self.has_ambiguous_index(read);
+                && self.outdated(&read.held, &window).is_some()
+                && !self.has_ambiguous_index(read, &window);
             if is_misled || cut_off.endpoints.contains(&read.endpoint) {
                 let evidence = format!("silent in {silence:?} of {cut_off:?}: {read:?}");
                 self.report(Violation::CutOffWatcherNotNotified, evidence);
@@ -506,6 +517,36 @@ mod tests {
             history.reads[0].cursor = Cursor::Position;
             assert_eq!(found(&history), [SleptThroughChange]);
         }
+    }
+
+    #[test]
+    fn slow_read_that_does_not_block_need_only_be_current_on_arrival() {
+        let mut history = history([query(19..25, 1)]);
+        assert_eq!(found(&history), [OutdatedResult]);
+        history.reads[0].cursor = Cursor::None;
+        assert_eq!(found(&history), []);
+    }
+
+    #[test]
+    fn long_stall_excuses_a_late_wake_up() {
+        let mut history = history([with(query(23..26, 2), |read| read.held = view(1))]);
+        assert_eq!(found(&history), [SleptThroughChange]);
+        history.health[0].stalls.push(seconds(23..26));
+        assert_eq!(found(&history), []);
+    }
+
+    #[test]
+    fn bare_index_is_ambiguous_from_a_restore_until_a_newer_write_or_a_restore_that_wakes_it() {
+        let found_with = |restores: &[u64]| {
+            let mut history = history([with(query(23..33, 2), |read| read.held = view(1))]);
+            for &at in restores {
+                restore(&mut history, at..at);
+            }
+            found(&history)
+        };
+        assert_eq!(found_with(&[0]), [SleptThroughChange]);
+        assert_eq!(found_with(&[21, 33]), []);
+        assert_eq!(found_with(&[21, 27]), [SleptThroughChange]);
     }
 
     #[test]

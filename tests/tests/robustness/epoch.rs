@@ -26,6 +26,8 @@ pub(crate) struct Epoch {
     pub(crate) endpoints: Vec<SocketAddr>,
     /// Suspends the writers, whose next write would otherwise hide a missed wake-up.
     pub(crate) is_quiet: AtomicBool,
+    /// Suspends each watcher after its next response or event.
+    pub(crate) suspend_watchers: AtomicBool,
     /// The time until which dropped packets may still delay some connections of a client agent. Its probes use
     /// another connection than its watchers, so they do not measure that.
     pub(crate) agents_delayed_until: AtomicU64,
@@ -42,6 +44,7 @@ impl Epoch {
             prefix: format!("epoch-{number}/"),
             endpoints,
             is_quiet: AtomicBool::new(false),
+            suspend_watchers: AtomicBool::new(false),
             agents_delayed_until: AtomicU64::new(0),
             stop_clients: AtomicBool::new(false),
             stop_probes: AtomicBool::new(false),

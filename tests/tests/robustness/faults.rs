@@ -13,7 +13,8 @@ use serde_json::json;
 
 use crate::epoch::{BALLAST, Epoch, empty_view, had_no_effect};
 use crate::history::{
-    AGENTS, CutOff, DELIVERY_TIME, ENDPOINTS, MS, Read, Restore, SECOND, SERVERS, Time, View, all_keys,
+    AGENTS, Cursor, CutOff, DELIVERY_TIME, ENDPOINTS, Group, MS, Read, Restore, SECOND, SERVERS, Time, View,
+    all_keys,
 };
 
 /// Timeout for the cluster to work again after a fault has ended.
@@ -36,9 +37,11 @@ pub(crate) enum Fault {
     RestoreOwn,
     /// Restores the snapshot of another cluster that has the same keys and indexes, but other values.
     RestoreForeign,
+    /// Restores such a snapshot while all watchers are between two requests.
+    RestoreUnwatched,
 }
 
-pub(crate) const FAULTS: [Fault; 9] = [
+pub(crate) const FAULTS: [Fault; 10] = [
     Fault::KillServer,
     Fault::KillAgent,
     Fault::PauseServer,
@@ -48,6 +51,7 @@ pub(crate) const FAULTS: [Fault; 9] = [
     Fault::LoseQuorum,
     Fault::RestoreOwn,
     Fault::RestoreForeign,
+    Fault::RestoreUnwatched,
 ];
 
 struct Snapshot {
@@ -142,11 +146,45 @@ impl Injector<'_> {
             Fault::RestoreForeign => {
                 epoch.is_quiet.store(true, Ordering::Relaxed);
                 let foreign = self.foreign_snapshot()?;
-                // Some waits expire before the restore, so that any cache holds their responses.
+                // The watchers begin to wait again after the last write.
                 epoch.pace(SECOND + short / 2);
                 self.restore(server, &foreign, true)
             }
+            Fault::RestoreUnwatched => self.restore_unwatched(server),
         }
+    }
+
+    /// Restores a foreign snapshot between two identical blocking queries. A server caches only its last few
+    /// responses, so watchers that the restore woke would evict the first query's response before it is reused.
+    fn restore_unwatched(&mut self, server: usize) -> Result<()> {
+        let epoch = self.epoch;
+        epoch.is_quiet.store(true, Ordering::Relaxed);
+        epoch.suspend_watchers.store(true, Ordering::Relaxed);
+        retry("a write that wakes every watcher", || Ok(epoch.write_all(0)))?;
+        let foreign = self.foreign_snapshot()?;
+        let (key, wait) = ((Group::Cold, self.rng.below(Group::KEYS)), 50 * MS);
+        let index = foreign.view[&key].map_or(1, |row| row.index);
+        let target = format!(
+            "/v1/kv/{}?consistent&wait={wait}us&index={index}",
+            epoch.name(key)
+        );
+        let poll = || {
+            for endpoint in ENDPOINTS {
+                let read = Read {
+                    target: target.clone(),
+                    endpoint,
+                    cursor: Cursor::Index,
+                    wait,
+                    ..Read::default()
+                };
+                epoch.read(&mut epoch.client(endpoint), read, empty_view([key]));
+            }
+        };
+        poll();
+        self.restore(server, &foreign, true)?;
+        poll();
+        epoch.suspend_watchers.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
     fn log(&self, text: &str) -> Result<()> {

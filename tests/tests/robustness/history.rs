@@ -30,6 +30,8 @@ pub(crate) enum Group {
     Hot,
     Warm,
     Cold,
+    /// Has no writer of its own, so that long waits run to their deadline.
+    Idle,
     /// Shares its prefix with large values, so that a list stays in transit for a while.
     WithBallast,
 }
@@ -45,7 +47,13 @@ impl Group {
 }
 
 pub(crate) fn all_keys() -> impl Iterator<Item = Key> {
-    let groups = [Group::Hot, Group::Warm, Group::Cold, Group::WithBallast];
+    let groups = [
+        Group::Hot,
+        Group::Warm,
+        Group::Cold,
+        Group::Idle,
+        Group::WithBallast,
+    ];
     groups.into_iter().flat_map(Group::keys)
 }
 
@@ -198,8 +206,11 @@ impl History {
 
     pub(crate) fn was_healthy(&self, endpoint: usize, during: &Range<Time>) -> bool {
         let covers = |period: &Range<Time>| period.start <= during.start && during.end <= period.end;
+        // One thread of a starved process can stall while another still serves the consistent probes.
+        let interrupts =
+            |stall: &Range<Time>| stall.end.min(during.end) > stall.start.max(during.start) + HEALTHY_GAP_MAX;
         self.path(endpoint)
-            .all(|health| health.healthy.iter().any(covers))
+            .all(|health| health.healthy.iter().any(covers) && !health.stalls.iter().any(interrupts))
     }
 
     /// Returns the last healthy period of length [`DELIVERY_TIME`] that ends by `until`.
@@ -228,7 +239,13 @@ impl History {
 
     /// Returns a time such that the result of `read` must reflect every write acknowledged before it.
     pub(crate) fn fresh_as_of(&self, read: &Read) -> Time {
-        let delivered = self.last_delivery(read.endpoint, read.received);
+        // A read that does not block is evaluated on arrival, however long its response takes to transfer.
+        let evaluated = if read.cursor == Cursor::None {
+            read.sent
+        } else {
+            read.received
+        };
+        let delivered = self.last_delivery(read.endpoint, evaluated);
         let promised = if read.is_stale { 0 } else { read.sent };
         delivered.map_or(promised, |window| window.start.max(promised))
     }

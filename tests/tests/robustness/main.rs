@@ -30,8 +30,8 @@ use lictor_tests::{Cluster, Network, Rng, skip};
 use crate::checks::Violations;
 use crate::epoch::Epoch;
 use crate::faults::{FAULTS, Injector};
-use crate::history::{AGENTS, ENDPOINTS, Group, History, MS, SECOND, SERVERS};
-use crate::watchers::{FORMS, Watcher};
+use crate::history::{AGENTS, Cursor, ENDPOINTS, Group, History, MS, SECOND, SERVERS};
+use crate::watchers::{FORMS, Route, Watcher};
 
 /// Dead servers stay members, so that a quorum is always two of the three.
 const HCL: &str = r#"
@@ -148,6 +148,11 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
                 let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, group);
                 threads.push(scope.spawn(move || watcher.run()));
             }
+        }
+        for endpoint in AGENTS.flat_map(|agent| [agent; 4]) {
+            let form = (Route::Key, false, Cursor::Index);
+            let watcher = Watcher::new(epoch, new_rng(), threads.len(), form, endpoint, Group::Idle);
+            threads.push(scope.spawn(move || watcher.run()));
         }
         let result = Injector {
             epoch,

@@ -1,6 +1,7 @@
 //! Clients that keep a copy of some keys up to date, in every form that the API offers.
 
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::sync::atomic::Ordering;
 
 use anyhow::{Result, bail, ensure};
 use lictor_tests::Rng;
@@ -88,7 +89,11 @@ impl<'a> Watcher<'a> {
             cursor,
             is_stale: mode == "stale",
             is_replayed: is_changed,
-            wait: WAITS[rng.pick(0..WAITS.len())],
+            wait: match group {
+                // Different waits keep these watchers out of step, so a fault interrupts some of them late.
+                Group::Idle => 7 * SECOND + rng.below(4 * SECOND),
+                _ => WAITS[rng.pick(0..WAITS.len())],
+            },
             ..Read::default()
         };
         Self {
@@ -106,6 +111,9 @@ impl<'a> Watcher<'a> {
         let mut client = self.epoch.client(self.template.endpoint);
         // The pause lets changes and restores happen between two requests too.
         while self.epoch.pace(self.rng.below(600 * MS)) {
+            if self.is_suspended() {
+                continue;
+            }
             let mut read = self.template.clone();
             if self.last.is_some() {
                 read.held = self.view.clone();
@@ -141,6 +149,10 @@ impl<'a> Watcher<'a> {
                 self.accept(read);
             }
         }
+    }
+
+    fn is_suspended(&self) -> bool {
+        self.epoch.suspend_watchers.load(Ordering::Relaxed)
     }
 
     fn accept(&mut self, read: Read) {
@@ -205,7 +217,7 @@ impl<'a> Watcher<'a> {
             };
             (read.waiting_since, read.held) = (event.received, event.view.clone());
             self.accept(event);
-            if self.rng.below(20) == 0 || !self.epoch.pace(0) {
+            if self.rng.below(20) == 0 || self.is_suspended() || !self.epoch.pace(0) {
                 return Ok(());
             }
         }
