@@ -139,6 +139,7 @@ export async function watch(
   onError: (message: string) => void,
 ): Promise<void> {
   let index = 0;
+  let text = "";
   let failures = 0;
   while (!signal.aborted) {
     await untilVisible(signal);
@@ -150,7 +151,9 @@ export async function watch(
       const combined = AbortSignal.any([signal, hidden.signal]);
       const response = await request(path, { query: { ...query, ...blocking }, signal: combined });
       failures = 0;
-      const isNew = response.index === 0 || response.index !== index;
+      // A snapshot restore can repeat an index with another result.
+      const isNew = response.index === 0 || response.index !== index || response.text !== text;
+      text = response.text;
       // The index can go backwards after a snapshot restore. Reset it so that the next query does not block.
       index = response.index < index ? 0 : response.index;
       if (isNew && !signal.aborted) onResponse(response);

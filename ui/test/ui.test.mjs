@@ -130,6 +130,27 @@ test("writes by other clients update the list and the side pane", async () => {
   await page.getByRole("table").getByText("new").waitFor();
 });
 
+test("a restore that repeats an index with another value updates the side pane", async (context) => {
+  const [shown, other] = await Promise.all(["shown", "other"].map((name) => Server.start(name)));
+  context.after(() => Promise.all([shown.stop(), other.stop()]));
+  const indexes = new Set();
+  for (const [each, value] of [[shown, "before"], [other, "restored"]]) {
+    await each.request("PUT", "/v1/operator/adopt", JSON.stringify({ IndexAbove: 100 }));
+    await each.put("color", value);
+    indexes.add(JSON.parse(await each.request("GET", "/v1/kv/color"))[0].ModifyIndex);
+  }
+  assert.equal(indexes.size, 1);
+  const blocking = page.waitForRequest(/\/v1\/kv\/color\?.*index=/);
+  await page.goto(`${shown.base}/ui/keys?key=color`);
+  await waitForText("before", pane());
+  await blocking;
+
+  await shown.request("PUT", "/v1/snapshot", await (await fetch(`${other.base}/v1/snapshot`)).arrayBuffer());
+
+  await waitForText("restored", pane());
+  await page.close();
+});
+
 test("the key view follows a change of lock holder and can invalidate the session", async () => {
   const [one, two] = [await server.session({ Name: "first" }), await server.session({ Name: "second" })];
   await server.put("handoff/lock", "1", `?acquire=${one}`);

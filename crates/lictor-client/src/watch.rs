@@ -87,9 +87,6 @@ impl LastResult {
         response_kind: ResponseKind,
     ) -> Result<Option<Value>, ClientError> {
         let index = response.index.unwrap_or(0);
-        if index == self.index && self.value.is_some() {
-            return Ok(None);
-        }
         // Reset the blocking-query index to 0 if it went backwards, as it can after a restore or a server
         // rebuild. Event watches are exempt, because their indexes are not ordered.
         let went_backwards = index < self.index && response_kind != ResponseKind::Events;
@@ -110,6 +107,7 @@ impl LastResult {
                 entries.into_iter().map(format_kv_entry).collect()
             }
         };
+        // Compare the values and not the indexes, because a restore can repeat an index with another result.
         if self.value.as_ref() == Some(&value) {
             return Ok(None);
         }
@@ -187,6 +185,7 @@ mod tests {
         assert_eq!(changed(5, "[1]"), (false, 5));
         assert_eq!(changed(6, "[1]"), (false, 6));
         assert_eq!(changed(7, "[2]"), (true, 7));
+        assert_eq!(changed(7, "[4]"), (true, 7), "a restore can repeat an index");
         assert_eq!(changed(3, "[3]"), (true, 0));
     }
 
