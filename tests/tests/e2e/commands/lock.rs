@@ -1,5 +1,6 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, anyhow};
@@ -80,6 +81,52 @@ fn session_invalidation_terminates_child() -> Result<()> {
         );
         await_file(&file, "term")
     })
+}
+
+/// A server without a leader fails the monitor's query, and then holds its retries.
+#[test]
+fn child_is_terminated_when_the_monitors_retries_get_no_response() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul does not limit the duration of the retries");
+    }
+    let server = Server::start()?;
+    let (listener, upstream) = (TcpListener::bind("127.0.0.1:0")?, server.http_addr());
+    let address = format!("-http-addr={}", listener.local_addr()?);
+    std::thread::spawn(move || -> Result<()> {
+        let has_failed = Arc::new(AtomicBool::new(false));
+        for client in listener.incoming() {
+            let (mut client, mut server) = (client?, TcpStream::connect(upstream)?);
+            let (responses, to_client) = (server.try_clone()?, client.try_clone()?);
+            std::thread::spawn(move || copy_stream(responses, to_client, None));
+            let has_failed = Arc::clone(&has_failed);
+            std::thread::spawn(move || -> Result<()> {
+                let mut buffer = [0; 4096];
+                while let len @ 1.. = client.read(&mut buffer)? {
+                    if !String::from_utf8_lossy(&buffer[..len]).contains("consistent") {
+                        server.write_all(&buffer[..len])?;
+                    } else if !has_failed.swap(true, Ordering::Relaxed) {
+                        client
+                            .write_all(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n")?;
+                    }
+                }
+                Ok(())
+            });
+        }
+        Ok(())
+    });
+
+    let output = lictor_tests::run_binary(&[
+        "lock",
+        "-verbose",
+        "-monitor-retry=1",
+        &address,
+        "job",
+        "sleep 25",
+    ])?;
+
+    let output = String::from_utf8(output.stdout)?;
+    assert!(output.contains("Lock lost, killing child"), "{output}");
+    Ok(())
 }
 
 #[test]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use lictor_client::{Client, ClientError};
+use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::mutex::Mutex;
 use super::semaphore::Semaphore;
@@ -15,6 +16,8 @@ pub(super) const BLOCKING_WAIT: &str = "15000ms";
 pub(super) const LOCK_DELAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a request after a transient error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that the lock monitor allows for the response to its last retry.
+const LAST_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Result of trying to delete the lock key after releasing the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,30 +90,28 @@ impl Contender {
     }
 }
 
-/// Number of consecutive transient errors that the lock monitor tolerates before it considers the lock lost.
-#[derive(Debug)]
-pub(super) struct RetryBudget {
-    max: u32,
-    remaining: u32,
-}
-
-impl RetryBudget {
-    pub(super) fn new(max: u32) -> Self {
-        Self { max, remaining: max }
-    }
-
-    /// Restores the full budget after a successful request.
-    pub(super) fn reset(&mut self) {
-        self.remaining = self.max;
-    }
-
-    /// Returns `true`, after a delay, if the error is transient and a retry remains.
-    pub(super) async fn should_retry(&mut self, error: &ClientError) -> bool {
-        if !error.is_retryable() || self.remaining == 0 {
-            return false;
+/// Sends one query of the lock monitor, which blocks if it has an `index`. Returns `None` if the lock must be
+/// considered lost.
+///
+/// After a transient error, the query is repeated without blocking up to `retries` times. The retries are also
+/// limited in time, because a server without a leader holds each one for 7 seconds, and by then another session
+/// could acquire the lock.
+pub(super) async fn query_with_retries<'a>(
+    client: &mut Client,
+    request: impl Fn() -> ApiRequest<'a>,
+    index: Option<u64>,
+    retries: u32,
+) -> Option<ApiResponse> {
+    let consistent = || request().with("consistent", "");
+    let blocking = consistent().with_optional("index", index.map(|index| index.to_string()));
+    let mut result = client.send(blocking).await;
+    let deadline = Instant::now() + RETRY_INTERVAL * retries + LAST_RETRY_TIMEOUT;
+    for _ in 0..retries {
+        if !result.as_ref().is_err_and(ClientError::is_retryable) {
+            break;
         }
-        self.remaining -= 1;
-        tokio::time::sleep(RETRY_INTERVAL).await;
-        true
+        sleep(RETRY_INTERVAL).await;
+        result = timeout_at(deadline, client.send(consistent())).await.ok()?;
     }
+    result.ok()
 }

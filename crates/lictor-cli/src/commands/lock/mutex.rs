@@ -5,7 +5,7 @@ use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
 use tokio::time::sleep;
 
 use super::LockError;
-use super::contender::{BLOCKING_WAIT, Cleanup, LOCK_DELAY_RETRY_INTERVAL, RetryBudget};
+use super::contender::{BLOCKING_WAIT, Cleanup, LOCK_DELAY_RETRY_INTERVAL, query_with_retries};
 
 /// KV flags value that identifies a key as a lock. Consul's client library sets and checks the same value.
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
@@ -79,25 +79,12 @@ impl Mutex {
     /// Monitors the lock with blocking queries. Returns when the lock is lost or its state can no longer be
     /// read.
     pub(super) async fn watch(mut self, retries: u32) {
-        let mut retries = RetryBudget::new(retries);
+        let request = || ApiRequest::get(&self.path);
         let mut index = None;
-        loop {
-            let request = ApiRequest::get(&self.path)
-                .with("consistent", "")
-                .with_optional("index", index.map(|index: u64| index.to_string()));
-            match self.client.send(request).await {
-                Ok(response) => {
-                    let is_held =
-                        matches!(parse_entry(&response), Ok(Some(entry)) if entry.session == self.session);
-                    if !is_held {
-                        return;
-                    }
-                    retries.reset();
-                    index = response.index;
-                }
-                Err(error) if retries.should_retry(&error).await => index = None,
-                Err(_) => return,
-            }
+        while let Some(response) = query_with_retries(&mut self.client, request, index, retries).await
+            && matches!(parse_entry(&response), Ok(Some(entry)) if entry.session == self.session)
+        {
+            index = response.index;
         }
     }
 

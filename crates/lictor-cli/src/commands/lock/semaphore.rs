@@ -8,7 +8,7 @@ use lictor_client::{ApiRequest, ApiResponse, Client};
 use serde::{Deserialize, Serialize};
 
 use super::LockError;
-use super::contender::{BLOCKING_WAIT, Cleanup, RetryBudget};
+use super::contender::{BLOCKING_WAIT, Cleanup, query_with_retries};
 
 /// KV flags value that identifies the keys of a semaphore. Consul's client library sets and checks the same
 /// value.
@@ -105,25 +105,14 @@ impl Semaphore {
     /// Monitors the semaphore with blocking queries. Returns when this session's slot is lost or the state
     /// can no longer be read.
     pub(super) async fn watch(mut self, retries: u32) {
-        let mut retries = RetryBudget::new(retries);
+        let request = || ApiRequest::get(&self.prefix).with("recurse", "");
         let mut index = None;
-        loop {
-            let request = ApiRequest::get(&self.prefix)
-                .with("recurse", "")
-                .with("consistent", "")
-                .with_optional("index", index.map(|index: u64| index.to_string()));
-            match self.client.send(request).await {
-                Ok(response) => {
-                    let state = self.parse_state(&response);
-                    if !state.is_ok_and(|state| state.holders.holders.contains_key(&self.session)) {
-                        return;
-                    }
-                    retries.reset();
-                    index = response.index;
-                }
-                Err(error) if retries.should_retry(&error).await => index = None,
-                Err(_) => return,
-            }
+        while let Some(response) = query_with_retries(&mut self.client, request, index, retries).await
+            && self
+                .parse_state(&response)
+                .is_ok_and(|state| state.holders.holders.contains_key(&self.session))
+        {
+            index = response.index;
         }
     }
 
