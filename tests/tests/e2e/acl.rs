@@ -118,6 +118,38 @@ fn policy_update_changes_token_permissions() -> Result<()> {
 }
 
 #[test]
+fn query_for_the_own_token_blocks_until_a_token_changes() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("the test waits with a metric of Lictor");
+    }
+    let mut acl_server = AclServer::start()?;
+    let (token, accessor) = acl_server.create_token("reader", r#"key_prefix "" { policy = "read" }"#)?;
+    let index = acl_server
+        .request(&token, "GET", "/v1/acl/token/self", "")?
+        .index()?;
+    let query = acl_server
+        .server
+        .spawn_get(format!("/v1/acl/token/self?index={index}&wait=60s&token={token}"));
+    acl_server.server.await_blocking_queries(1)?;
+
+    acl_server.admin_request(
+        "PUT",
+        &format!("/v1/acl/token/{accessor}"),
+        &json!({"Description": "renamed"}),
+    )?;
+
+    let response = query
+        .join()
+        .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
+    ensure!(
+        response.json()?["Description"] == "renamed",
+        "{}",
+        response.text()
+    );
+    Ok(())
+}
+
+#[test]
 fn blocking_query_fails_after_its_token_is_deleted() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("the conformance tests cover Consul's behaviour");

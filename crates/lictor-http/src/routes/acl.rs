@@ -18,7 +18,7 @@ use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::context::RequestContext;
+use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, FnView};
@@ -113,6 +113,17 @@ async fn read<T: Serialize>(
         .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Acl, Access::Read)
         .map_err(ApiError::with_failed_read_headers)?;
+    read_authorized(ctx, options, area, missing, find).await
+}
+
+/// Like [`read`], for a caller that has checked the request and its permission.
+async fn read_authorized<T: Serialize>(
+    ctx: &RequestContext,
+    options: ReadOptions,
+    area: WatchScope,
+    missing: impl Fn() -> ApiError,
+    find: impl Fn(&State) -> Option<T>,
+) -> Result<Reply, ApiError> {
     ctx.read_barrier(options.consistency).await?;
     if find(&ctx.api.node.view()).is_none() {
         return Err(missing());

@@ -16,8 +16,9 @@ use uuid::Uuid;
 
 use super::{
     Attachments, Link, NodeIdentity, ServiceIdentity, TemplatedPolicy, authorize_write, body, check_enabled,
-    delete, format_id, format_time, hash, links, new_id, parse_id, parse_time, propose, read, resolve, set,
-    to_links, to_node_identities, to_service_identities, to_templated_policies,
+    delete, format_id, format_time, hash, links, new_id, parse_id, parse_time, propose, read,
+    read_authorized, resolve, set, to_links, to_node_identities, to_service_identities,
+    to_templated_policies,
 };
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
@@ -179,17 +180,13 @@ pub(crate) async fn token_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
-    let read = ctx.read_barrier(options.consistency).await?;
-    let view = ctx.api.node.view();
-    let secret = ctx.authz().secret();
-    let token = view
-        .acl_token_by_secret(secret)
-        .filter(|token| !is_expired(token));
-    let Some(token) = token else {
-        return Err(missing().with_failed_read_headers());
+    let find = |state: &State| {
+        let token = state.acl_token_by_secret(ctx.authz().secret());
+        let token = token.filter(|token| !is_expired(token))?;
+        Some(to_response(state, token, true))
     };
-    let meta = crate::response::reply::QueryHeaders::new(view.scope_index(WatchScope::AclTokens).0, read);
-    Ok(Reply::json(&to_response(&view, token, true)).with_meta(meta))
+    let missing = || missing().with_failed_read_headers();
+    read_authorized(&ctx, options, WatchScope::AclTokens, missing, find).await
 }
 
 /// Handles `PUT /v1/acl/token`: creates a token.
