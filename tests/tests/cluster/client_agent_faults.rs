@@ -345,6 +345,35 @@ fn client_agent_follows_a_recovery_and_keeps_its_sessions() -> Result<()> {
 }
 
 #[test]
+fn blocking_query_does_not_wait_for_an_index_that_a_recovery_lost() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let agent = cluster.start_client_agent("web-1")?;
+        let server = upstream(cluster, &agent)?;
+        let survivor = cluster.others(server)[0];
+        cluster.await_convergence(&[0, 1, 2])?;
+        cluster.server_mut(survivor).kill()?;
+        cluster.await_leader(&cluster.others(survivor))?;
+        for _ in 0..20 {
+            ensure!(agent.put("/v1/kv/other", "")?.is_true());
+        }
+        let query = Pending::send(
+            &agent,
+            "GET",
+            &format!("{}&stale&wait=35s", watch_target(&agent)?),
+        );
+        cluster.server(server).await_blocking_queries(1)?;
+
+        for number in cluster.others(survivor) {
+            cluster.server_mut(number).kill()?;
+        }
+        recover(cluster.server_mut(survivor))?;
+
+        query.expect_within(500, 0.0, 34.0)?;
+        Ok(())
+    })
+}
+
+#[test]
 fn client_agent_prefers_its_cluster_to_a_recovered_copy() -> Result<()> {
     with_cluster(3, |cluster| {
         let agent = cluster.start_client_agent("web-1")?;

@@ -62,6 +62,9 @@ const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 /// Largest request body for which a forwarded write counts as [`RequestClass::Small`]. Such writes use the
 /// pooled connections for small requests.
 const SMALL_MAX_BYTES: u64 = 64 * 1024;
+/// The error of a blocking query that was waiting when its cluster was replaced by a recovered one.
+const RECOVERED_MESSAGE: &str =
+    "the cluster was recovered from quorum loss; repeat the query without its index";
 
 /// Forwards a client agent's requests to its upstream server.
 #[derive(Debug)]
@@ -278,10 +281,18 @@ impl Upstream {
         arrived: Instant,
     ) -> Result<Response<UpstreamBody>, ForwardError> {
         let mut give_up = arrived + RETRY_TIMEOUT;
+        let cluster = self
+            .node
+            .upstream_cluster()
+            .filter(|_| class == RequestClass::Blocking);
         loop {
             let conn_error = match self.pool.acquire(class, give_up).await {
                 Err(AttemptError::Busy) => return Err(ForwardError::Busy),
                 Err(AttemptError::Connection(conn_error)) => conn_error,
+                // A recovered cluster may have lost the query's index, and would sleep until it gets there again.
+                Ok(_) if cluster.is_some() && cluster != self.node.upstream_cluster() => {
+                    return Err(ForwardError::Failed(RECOVERED_MESSAGE.to_owned()));
+                }
                 Ok(permit) => {
                     let sent = Instant::now();
                     let conn_error = match self.try_read(permit, request, sent - arrived).await {

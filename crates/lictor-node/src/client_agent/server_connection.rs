@@ -242,6 +242,11 @@ impl Upstream {
         *self.current.borrow()
     }
 
+    /// Returns the ID of this client agent's cluster, or `None` until it has connected to a server.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.peers.cluster()
+    }
+
     /// Returns the servers that this client agent knows.
     pub(crate) fn known_servers(&self) -> Vec<ServerRow> {
         self.servers.lock().values().cloned().collect()
@@ -463,7 +468,7 @@ impl Upstream {
                 addresses.push(contact.clone());
             }
         }
-        let mut reason = "no server address is known; specify one with -retry-join".to_owned();
+        let mut failures = Vec::new();
         let count = addresses.len().max(1);
         addresses.rotate_left(offset % count);
         let is_suitable = |found: &Candidate| {
@@ -479,7 +484,7 @@ impl Upstream {
             probes.extend(addresses.next().map(|at| self.probe(at, &rejected_by)));
             match tokio::time::timeout(PROBE_STAGGER, probes.next()).await {
                 Ok(Some(Ok(found))) if is_suitable(&found) => return Ok(found),
-                Ok(Some(Err(error))) => reason = error,
+                Ok(Some(Err(error))) => failures.push(error),
                 Ok(None) => break,
                 Ok(Some(Ok(_))) | Err(_) => {}
             }
@@ -491,7 +496,10 @@ impl Upstream {
                 return self.probe(address, &rejected_by).await;
             }
         }
-        Err(reason)
+        if failures.is_empty() {
+            return Err("no server address is known; specify one with -retry-join".to_owned());
+        }
+        Err(failures.join("; "))
     }
 
     /// Sends one heartbeat to `address` over a new connection. Adds the address to `rejected_by` if the server

@@ -73,6 +73,12 @@ impl Node {
         }
     }
 
+    /// Returns the ID of the cluster that this client agent has joined. It changes when the agent follows a
+    /// recovery from quorum loss. Returns `None` on a server.
+    pub fn upstream_cluster(&self) -> Option<uuid::Uuid> {
+        Some(self.0.upstream.get()?.cluster()?.0)
+    }
+
     /// Waits until this client agent has tried all known servers without success. Returns immediately if that
     /// was the result of its last attempt to connect. Never returns on a server.
     pub async fn servers_unreachable(&self) {
