@@ -29,6 +29,9 @@ const X_EFFECTIVE_CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-ef
 const X_FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
 const X_DEFAULT_ACL_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 
+/// The number of headers in the usual response to a read.
+const READ_HEADER_COUNT: usize = 9;
+
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 /// Content type of raw KV values. Consul sends no charset for them.
@@ -357,6 +360,9 @@ impl Reply {
     ) -> Response<Body> {
         let mut headers = reuse;
         headers.clear();
+        if self.meta.is_some() {
+            headers.reserve(READ_HEADER_COUNT);
+        }
         let buffered = |body: Bytes| {
             if self.is_gzip_deferred {
                 let format = BodyFormat {

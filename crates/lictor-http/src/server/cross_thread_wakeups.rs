@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 /// Number of tasks that a worker thread wakes before it polls its sockets again, so that a large batch of
 /// wake-ups does not delay other requests.
-const WAKE_BATCH_SIZE: usize = 64;
+const WAKE_BATCH_SIZE: usize = 16;
 
 thread_local! {
     static LOCAL_QUEUE: RefCell<Option<Arc<WakeQueue>>> = const { RefCell::new(None) };

@@ -5,7 +5,7 @@
 //! and a timer is created only when an operation actually has to wait.
 
 use std::future::Future;
-use std::io;
+use std::io::{self, Write as _};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -18,6 +18,9 @@ use tokio::time::Sleep;
 
 use crate::request::metrics::Metrics;
 use crate::wire::http1_framing::{BodyLength, Framing};
+
+/// Vectored writes up to this size are copied into one buffer, because `send` costs the kernel less than `writev`.
+const COALESCE_MAX_BYTES: usize = 1024;
 
 /// Request progress on one HTTP/1 connection, shared between the service and the socket wrapper. Only the
 /// connection's task accesses it.
@@ -303,6 +306,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        let len: usize = bufs.iter().map(|buf| buf.len()).sum();
+        if len <= COALESCE_MAX_BYTES {
+            let mut joined = [0; COALESCE_MAX_BYTES];
+            let len = joined.as_mut_slice().write_vectored(bufs)?;
+            return self.poll_write(cx, &joined[..len]);
+        }
         let result = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
         self.record_sent(&result);
         self.apply_write_timeout(cx, result)

@@ -28,6 +28,9 @@ use super::cross_thread_wakeups;
 /// Number of request events between two socket polls at which a worker counts as busy. A busy worker does not
 /// busy-poll, because that would only take CPU time away from its clients.
 const BUSY_THRESHOLD_EVENTS: u32 = 4;
+/// Number of ready sockets that a client agent's worker handles before it writes to its server. With larger
+/// batches, the agent and the server take turns instead of working in parallel.
+const CLIENT_AGENT_IO_BATCH: usize = 16;
 
 /// The pool of worker threads. Dropping it closes all of their connections.
 #[derive(Debug)]
@@ -62,7 +65,9 @@ impl Workers {
     pub(crate) fn start(is_client_agent: bool) -> io::Result<Self> {
         let cpus = thread::available_parallelism().map_or(1, NonZero::get);
         let count = if is_client_agent { 1 } else { cpus };
-        let workers = (0..count).map(Worker::start).collect::<io::Result<_>>()?;
+        let workers = (0..count)
+            .map(|number| Worker::start(number, is_client_agent))
+            .collect::<io::Result<_>>()?;
         Ok(Self { workers })
     }
 
@@ -91,8 +96,12 @@ impl Workers {
 }
 
 impl Worker {
-    fn start(number: usize) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
+    fn start(number: usize, is_client_agent: bool) -> io::Result<Self> {
+        let mut builder = Builder::new_current_thread();
+        if is_client_agent {
+            builder.max_io_events_per_tick(CLIENT_AGENT_IO_BATCH);
+        }
+        let runtime = builder.enable_all().build()?;
         let handle = runtime.handle().clone();
         let (stop, stopped) = oneshot::channel::<()>();
         thread::Builder::new()
