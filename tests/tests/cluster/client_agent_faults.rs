@@ -199,6 +199,16 @@ fn client_agent_without_a_quorum_responds_like_a_server() -> Result<()> {
         let failing = [("GET", "/v1/kv/k"), ("GET", &target), ("PUT", "/v1/kv/other")]
             .map(|(method, target)| Pending::send(&agent, method, target));
 
+        // The agent sends this header with a query that has already waited at another server.
+        let (retried, sent) = ([("X-Lictor-Waited-Ms", "9000")], Instant::now());
+        let mut client = cluster.server(survivor).client().with_timeout(TIMEOUT);
+        let response = client.request("GET", &format!("{target}&wait=10s"), &retried, b"")?;
+        let took = sent.elapsed();
+        ensure!(
+            response.status == 500 && took.as_secs() < 6,
+            "{} after {took:?}",
+            response.status
+        );
         for request in failing {
             let text = request.expect_within(500, 6.9, 11.0)?.text();
             ensure!(text.contains("No cluster leader"), "{text}");

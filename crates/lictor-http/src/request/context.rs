@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_auth::now_ns;
-use lictor_node::{Consistency, ReadMeta};
+use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta};
 use lictor_state::State;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -71,6 +71,9 @@ impl Verb {
 /// token. The checks are [`INITIAL_TOKEN_POLL_INTERVAL`] apart.
 const INITIAL_TOKEN_POLLS: usize = 100;
 const INITIAL_TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Minimum time that a query has at the end of its wait to confirm a known leader, so that a slow ReadIndex
+/// request is not reported as the lack of a leader.
+const CONFIRMATION_MIN: Duration = Duration::from_millis(500);
 /// Path prefixes that a server handles locally, even when the cluster has no leader.
 const LOCAL_PATH_PREFIXES: [&str; 6] = [
     "/v1/agent/",
@@ -339,8 +342,39 @@ impl RequestContext {
         match cached.or_else(|| self.api.node.try_read(consistency)) {
             Some(meta) => Ok(meta),
             // Box this large future, or every idle blocking query would reserve memory for it.
-            None => Ok(Box::pin(self.api.node.read(consistency)).await?),
+            None => Ok(Box::pin(self.wait_for_read_barrier(consistency)).await?),
         }
+    }
+
+    async fn wait_for_read_barrier(&self, consistency: Consistency) -> Result<ReadMeta, ReadError> {
+        let read = self.api.node.read(consistency);
+        if self.waited().is_zero() {
+            return read.await;
+        }
+        // A request that a client agent has sent again must not be held for the full timeout a second time.
+        let blocking = self
+            .read_options()
+            .ok()
+            .filter(|options| options.cursor.index > 0);
+        let timeout = self.time_until_deadline(blocking.map_or(Duration::ZERO, |options| options.wait));
+        tokio::time::timeout(timeout, read)
+            .await
+            .unwrap_or(Err(ReadError::NoLeader))
+    }
+
+    /// Returns how long this request may still wait for the leader. `wait` is its [`ReadOptions::wait`], or zero
+    /// if it does not block.
+    pub(crate) fn time_until_deadline(&self, wait: Duration) -> Duration {
+        let hold = RPC_HOLD_TIMEOUT.saturating_sub(self.waited());
+        let left = (wait + wait / 16)
+            .max(hold)
+            .saturating_sub(self.arrived.elapsed());
+        left.max(
+            self.api
+                .node
+                .leader()
+                .map_or(Duration::ZERO, |_| CONFIRMATION_MIN),
+        )
     }
 
     /// Returns the authorizer for this request's token.

@@ -16,12 +16,12 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
-use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta, Topic, Waiter};
+use lictor_node::{Consistency, ReadError, ReadMeta, Topic, Waiter};
 use lictor_proto::LogIndex;
 use lictor_state::{Dirty, State};
 use lictor_telemetry::request_trace;
 use tokio::sync::watch;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 
 use crate::request::api_state::ApiState;
 use crate::request::context::{ReadOptions, RequestContext};
@@ -29,9 +29,6 @@ use crate::request::position::{Cursor, Position, X_POSITION};
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 
-/// Minimum time that a query has at the end of its wait to confirm a known leader, so that a slow ReadIndex
-/// request is not reported as the lack of a leader.
-const CONFIRMATION_MIN: Duration = Duration::from_millis(500);
 /// Interval at which a server that has lost its leader checks whether it has one again.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -209,9 +206,7 @@ async fn confirm_leader(ctx: &RequestContext, options: &ReadOptions) -> Result<(
     let mut timeout = ctx.api.time_until_leader_lost();
     // The client of a stream has no deadline.
     if !ctx.is_stream() {
-        let deadline = ctx.arrived + (options.wait + options.wait / 16).max(RPC_HOLD_TIMEOUT);
-        let minimum = node.leader().map_or(Duration::ZERO, |_| CONFIRMATION_MIN);
-        timeout = timeout.min(deadline.duration_since(Instant::now()).max(minimum));
+        timeout = timeout.min(ctx.time_until_deadline(options.wait));
     }
     let confirmed = tokio::time::timeout(timeout, node.read(options.consistency)).await;
     confirmed.unwrap_or(Err(ReadError::NoLeader))?;

@@ -1,7 +1,7 @@
 //! The deadline of a forwarded read. It is fixed when the read arrives, and applies to all attempts together.
 //!
-//! A server that responds enforces `?wait` and the RPC hold timeout itself. The agent's own deadline covers a
-//! server that has stalled or is cut off, and a read that moves from one server to another.
+//! A server that responds enforces the deadline itself, because each attempt carries the time that has already
+//! passed. The agent's own timer covers a server that has stalled or is cut off.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -41,25 +41,24 @@ impl ReadDeadline {
     pub(super) async fn passed(self, node: &Node, pool: &ConnPool) -> &'static str {
         let reason = tokio::select! {
             () = self.leader_lost(node) => "No cluster leader",
-            () = self.overdue(node, pool) => "rpc error making call: i/o deadline reached",
+            () = self.overdue(pool) => "rpc error making call: i/o deadline reached",
         };
         node.upstream_server()
             .map_or("No known Consul servers", |_| reason)
     }
 
-    /// Waits until the response is overdue. A server that has had the read from the start and is still sending
-    /// other responses may finish its backlog, because an error would only make the client add to its load.
-    async fn overdue(self, node: &Node, pool: &ConnPool) {
+    /// Waits until the response is overdue. A server that is still sending other responses may
+    /// finish its backlog, because an error would only make the client add to its load.
+    async fn overdue(self, pool: &ConnPool) {
         let Some(latest) = self.latest else {
             return pending().await;
         };
-        let first_server = node.upstream_server();
         sleep_until(latest.into()).await;
         loop {
             let before = pool.responses_received();
             // Box this rarely used timer, so that it does not enlarge the future of every blocking query.
             Box::pin(sleep(TRANSIT_GRACE)).await;
-            if pool.responses_received() == before || node.upstream_server() != first_server {
+            if pool.responses_received() == before {
                 return;
             }
         }
