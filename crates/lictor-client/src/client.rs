@@ -41,6 +41,8 @@ pub struct ApiResponse {
     pub fencing_token: Option<u64>,
     /// Whether ACLs filtered some results out of the response.
     pub is_filtered: bool,
+    /// Whether `X-Consul-Default-ACL-Policy` is `allow`.
+    pub is_default_allow: bool,
     /// The complete response body.
     pub body: Bytes,
 }
@@ -266,6 +268,8 @@ impl Client {
         let number = |name: &str| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
         let (index, fencing_token) = (number("X-Consul-Index"), number("X-Lictor-Fencing-Token"));
         let is_filtered = is_filtered(&response);
+        let default_policy = response.headers().get("X-Consul-Default-ACL-Policy");
+        let is_default_allow = default_policy.is_some_and(|policy| policy == "allow");
         let body = response.into_body().collect().await;
         let body = body
             .map_err(|error| self.transport_error(&api_request, &target, &error))?
@@ -283,6 +287,7 @@ impl Client {
             index,
             fencing_token,
             is_filtered,
+            is_default_allow,
             body,
         })
     }

@@ -166,6 +166,7 @@ mod tests {
             index: Some(index),
             fencing_token: None,
             is_filtered: false,
+            is_default_allow: true,
             body: bytes::Bytes::from_static(body.as_bytes()),
         }
     }

@@ -11,6 +11,15 @@ pub enum MirrorError {
     /// The source and target addresses lead to the same cluster.
     #[error("Error! The source and the target are the same cluster")]
     SameCluster,
+    /// The target cluster would expose data that the source cluster protects.
+    #[error(
+        "Error! The target has weaker access control than the source: {reason}. Secure the target, or use \
+         -allow-weaker-acls to copy the data anyway"
+    )]
+    WeakerAccessControl {
+        /// The setting or permission in which the target is weaker.
+        reason: String,
+    },
     /// An excluded prefix covers the whole mirrored prefix, so there are no keys to copy.
     #[error("Error! Nothing to copy: the entire mirrored prefix is under the excluded prefix {excluded:?}")]
     NothingToCopy {

@@ -17,6 +17,7 @@
 //!
 //! Start reading at [`run`].
 
+mod access_control;
 mod console;
 mod error;
 mod key_diff;

@@ -14,6 +14,7 @@ use lictor_client::Client;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::access_control::target_weakness;
 use crate::key_diff::{Difference, KeyDiff, LockStates};
 use crate::metrics::MirrorMetrics;
 use crate::non_kv_resources::ResourceMirror;
@@ -100,6 +101,12 @@ pub async fn run(
     // Before writing anything, check that the source is reachable and that its token can read all keys.
     let is_empty = mirror.is_source_empty().await?;
     mirror.source.check_token().await?;
+    if !options.allow_weaker_acls
+        && let Some(reason) =
+            target_weakness(&mut mirror.source, &mut mirror.target, options.include.is_empty()).await?
+    {
+        return Err(MirrorError::WeakerAccessControl { reason });
+    }
     mirror.check_no_enclosing_mirror().await?;
     let resume_state = mirror.check_target(force).await?;
     if options.mode == Mode::DryRun {

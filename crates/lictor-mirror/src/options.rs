@@ -20,6 +20,8 @@ pub struct MirrorOptions {
     /// Whether to overwrite a target cluster that has other keys, mirrors another source or has already been
     /// cut over.
     pub force: bool,
+    /// Whether to copy even if the target cluster protects the data less than the source cluster.
+    pub allow_weaker_acls: bool,
 }
 
 /// The operation that a mirror run performs.

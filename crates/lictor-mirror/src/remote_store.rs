@@ -89,7 +89,7 @@ impl RemoteStore {
 
     /// Sends a request in `consistent` mode, because a server that has just started could otherwise return
     /// stale or empty data.
-    async fn send(
+    pub(crate) async fn send(
         &mut self,
         request: ApiRequest<'_>,
         limit: Duration,

@@ -59,6 +59,9 @@ pub(crate) struct MirrorArgs {
     /// cluster does not have.
     #[arg(long)]
     pub(crate) force: Option<bool>,
+    /// Copy even if the target cluster has weaker access control than the source cluster.
+    #[arg(long)]
+    pub(crate) allow_weaker_acls: Option<bool>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

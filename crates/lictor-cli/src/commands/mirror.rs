@@ -32,6 +32,7 @@ pub(crate) async fn run(args: MirrorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         include: args.include,
         metrics_addr: args.metrics_addr,
         force: args.force == Some(true),
+        allow_weaker_acls: args.allow_weaker_acls == Some(true),
     };
     let bar = progress_bar(ui, None, "comparing");
     match lictor_mirror::run(options, &source, &target, &bar, ui).await {

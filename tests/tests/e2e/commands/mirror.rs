@@ -365,8 +365,80 @@ fn token_with_partial_read_access_is_rejected() -> Result<()> {
         r#"{"Policies": [{"Name": "app"}]}"#,
     )?;
     assert!(fixture.failure(&["-switch"])?.contains("has ACLs enabled"));
-    fixture.output(&[&token, "-from-prefix=app/", "-switch"])?;
+    fixture.output(&[&token, "-from-prefix=app/", "-switch", "-allow-weaker-acls"])?;
     assert_eq!(fixture.target.get("/v1/kv/a?raw")?.text(), "1");
+    Ok(())
+}
+
+#[test]
+fn target_with_weaker_access_control_is_refused() -> Result<()> {
+    let management = "c0ffee00-1111-4222-8333-444444444444";
+    let start = |program, policy: &str| {
+        Server::start_with(ServerOptions {
+            program,
+            hcl: format!(r#"acl {{ {policy} tokens {{ initial_management = "{management}" }} }}"#),
+            token: management.to_owned(),
+            ..ServerOptions::default()
+        })
+    };
+    let deny = r#"enabled = true default_policy = "deny""#;
+    let source = start(lictor_tests::consul_binary()?, deny)?;
+    ensure!(
+        source
+            .put(&format!("/v1/kv/app/secret?token={management}"), "1")?
+            .is_true()
+    );
+    let from = format!("-from=http://{}", source.http_addr());
+    let (from_token, token) = (
+        format!("-from-token={management}"),
+        format!("-token={management}"),
+    );
+    let args = ["mirror", &from, &from_token, &token, "-switch", "-force"];
+    let copied = |target: &Server| {
+        anyhow::Ok(
+            target
+                .get(&format!("/v1/kv/app/secret?token={management}"))?
+                .status
+                == 200,
+        )
+    };
+
+    for (policy, anonymous_rules, reason) in [
+        ("enabled = false", "", "it has ACLs disabled"),
+        (
+            r#"enabled = true default_policy = "allow""#,
+            "",
+            "default policy is \"allow\"",
+        ),
+        (deny, r#"key_prefix "" { policy = "read" }"#, "key:read on \"\""),
+        (
+            deny,
+            r#"key "app/secret" { policy = "read" }"#,
+            "key:read on \"app/secret\"",
+        ),
+    ] {
+        let target = start(None, policy)?;
+        if !anonymous_rules.is_empty() {
+            let put = |path: &str, body: Value| {
+                target.put(&format!("/v1/acl/{path}?token={management}"), body.to_string())
+            };
+            put("policy", json!({"Name": "open", "Rules": anonymous_rules}))?;
+            put(
+                "token/00000000-0000-0000-0000-000000000002",
+                json!({"Policies": [{"Name": "open"}]}),
+            )?;
+        }
+        let program = Cli::lictor(&target)?;
+
+        let (_, output) = program.failure(&args)?;
+
+        ensure!(output.contains(reason) && !copied(&target)?, "{output}");
+        program.output(&[&args[..], &["-allow-weaker-acls"]].concat())?;
+        ensure!(copied(&target)?);
+    }
+    let equal = start(None, deny)?;
+    Cli::lictor(&equal)?.output(&args)?;
+    ensure!(copied(&equal)?);
     Ok(())
 }
 

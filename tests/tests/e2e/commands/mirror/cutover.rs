@@ -354,8 +354,16 @@ fn missing_source_permission_is_named_in_the_error() -> Result<()> {
     );
 
     for (part, expected) in [("tokens", "every policy"), ("services", "every service")] {
-        let output = fixture.failure(&[&token, "-force", "-switch", &format!("-include={part}")])?;
+        let output = fixture.failure(&[
+            &token,
+            "-force",
+            "-allow-weaker-acls",
+            "-switch",
+            &format!("-include={part}"),
+        ])?;
         assert!(output.contains(expected), "{part}: {output}");
     }
-    fixture.output(&[&token, "-force", "-switch"]).map(drop)
+    fixture
+        .output(&[&token, "-force", "-allow-weaker-acls", "-switch"])
+        .map(drop)
 }
