@@ -46,12 +46,8 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
     check_relay_factor(&ctx)?;
     let local_only = is_local_only(&ctx)?;
     let datacenter = ctx.api.node.identity().datacenter.clone();
-    let access = if ctx.verb == Verb::Get {
-        Access::Read
-    } else {
-        Access::Write
-    };
-    ctx.authorize(Resource::Keyring, access)?;
+    // A cluster key gives full access, so listing the keys also requires `keyring:write`, unlike in Consul.
+    ctx.authorize(Resource::Keyring, Access::Write)?;
     if ctx.verb == Verb::Get {
         let responses = ctx.api.node.cluster_keys().await;
         check(&responses, &datacenter)?;
