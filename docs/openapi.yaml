@@ -1111,6 +1111,51 @@ paths:
         "500": {$ref: "#/components/responses/ServerError"}
         "503": {$ref: "#/components/responses/Unavailable"}
 
+  /v1/operator/security:
+    get:
+      operationId: readSecuritySettings
+      tags: [Operations]
+      summary: Read the security settings of each server and client agent (extension)
+      description: Requires `operator:read`. A client agent is listed only with `node:read` on its node.
+      parameters:
+        - $ref: "#/components/parameters/dc"
+        - $ref: "#/components/parameters/pretty"
+      responses:
+        "200":
+          description: The servers, followed by the client agents.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [Node, Server, Settings]
+                  properties:
+                    Node: {type: string}
+                    Server: {type: boolean}
+                    Settings:
+                      description: Null if the member is unreachable.
+                      type: [object, "null"]
+                      properties:
+                        ACLsEnabled: {type: boolean}
+                        ACLDefaultPolicy: {type: string, enum: [allow, deny]}
+                        DefaultTokenPermissions:
+                          description: |
+                            Those of `acl:write`, `operator:write`, `key:write`, `session:write` and `key:read` that the
+                            member's default token has on the empty name.
+                          type: array
+                          items: {type: string}
+                        ScriptChecks: {type: boolean, description: The value of `enable_script_checks`.}
+                        PlaintextAddress: {type: string, description: "An HTTP address without TLS other than loopback, or empty."}
+                        CertificatesExpireAt:
+                          description: The earliest expiry of the member's certificates and CAs, in seconds since the Unix epoch.
+                          type: [integer, "null"]
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
   /v1/operator/version:
     get:
       operationId: readVersions

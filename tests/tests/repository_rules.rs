@@ -168,6 +168,7 @@ const NODE_MODULES: &[&str] = &[
     "snapshot",
     "membership",
     "keyring",
+    "member_settings",
     "event_broadcast",
     "client_agent",
     "subsystem_wiring",

@@ -32,6 +32,7 @@ mod event_broadcast;
 mod keyring;
 mod lock_queue;
 mod mailbox;
+mod member_settings;
 mod membership;
 mod metrics;
 mod metrics_export;
@@ -60,6 +61,7 @@ pub use lictor_core::{
 pub use lictor_raft::DiskStatus;
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};
+pub use member_settings::MemberReport;
 pub use membership::add_member::{AddMemberError, NewMember};
 pub use membership::bootstrap::{
     BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry,

@@ -28,6 +28,7 @@ use crate::client_agent::server_connection::Upstream;
 use crate::clock::Clock;
 use crate::lock_queue::lock_attempt::{LockAttempt, LockRequest};
 use crate::lock_queue::waiter_report::run_waiter_reporter;
+use crate::member_settings::run_acl_mismatch_checks;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::membership::wan::run_wan_probes;
 use crate::node_identity::Identity;
@@ -132,6 +133,7 @@ impl Node {
         subsystems.transport.connect(peers.clone());
         tokio::spawn(run_consistency_checks(Arc::downgrade(&subsystems.consistency)));
         tokio::spawn(run_waiter_reporter(Arc::downgrade(&subsystems.lock_queues)));
+        tokio::spawn(run_acl_mismatch_checks(Arc::downgrade(&subsystems.settings)));
         tokio::spawn(run_wan_probes(Arc::downgrade(&subsystems.wan)));
         peers
     }

@@ -209,6 +209,9 @@ impl Handler for PeerHandler {
                 leader_reply::encode(subsystems.sessions.handle_remaining_ttl(&request).await)
             }),
             rpc_kind::KEYRING => Box::pin(async move { subsystems.keyrings.handle_keyring(body).await }),
+            rpc_kind::MEMBER_SETTINGS => {
+                respond(body, |request| ready(subsystems.settings.handle_request(request)))
+            }
             rpc_kind::WAITER_REPORT => respond(body, |report| {
                 ready(leader_reply::encode(
                     subsystems

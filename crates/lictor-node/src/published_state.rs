@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use lictor_core::{ClusterMembership, Event, ProposeError, ReadWatermark, Role, Timers};
+use lictor_proto::v1::MemberSettings;
 use lictor_proto::{LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition};
 use lictor_state::State;
@@ -70,6 +71,28 @@ pub(crate) struct Replica {
     /// Mailbox of the Raft thread.
     pub(crate) inbox: Mailbox<Event>,
     pub(crate) metrics: Metrics,
+    pub(crate) settings: SettingsSource,
+}
+
+/// Provides this member's current security settings, some of which change at run time.
+#[derive(Default)]
+pub(crate) struct SettingsSource(parking_lot::Mutex<Option<Box<dyn Fn() -> MemberSettings + Send>>>);
+
+impl SettingsSource {
+    pub(crate) fn set(&self, source: Box<dyn Fn() -> MemberSettings + Send>) {
+        *self.0.lock() = Some(source);
+    }
+
+    /// Returns `None` until the source has been set.
+    pub(crate) fn get(&self) -> Option<MemberSettings> {
+        self.0.lock().as_ref().map(|source| source())
+    }
+}
+
+impl std::fmt::Debug for SettingsSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SettingsSource").finish_non_exhaustive()
+    }
 }
 
 impl Replica {
@@ -79,6 +102,7 @@ impl Replica {
             identity,
             me,
             clock,
+            settings: SettingsSource::default(),
             view: ArcSwap::default(),
             membership: ArcSwap::default(),
             raft_status: RaftStatus::new(),

@@ -8,6 +8,7 @@ use crate::client_agent::server_side::AgentService;
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
 use crate::lock_queue::LockQueues;
+use crate::member_settings::SettingsCollector;
 use crate::membership::Members;
 use crate::membership::wan::Wan;
 use crate::published_state::Replica;
@@ -37,6 +38,7 @@ pub(crate) struct Subsystems {
     pub(crate) members: Arc<Members>,
     pub(crate) wan: Arc<Wan>,
     pub(crate) keyrings: Arc<Keyrings>,
+    pub(crate) settings: Arc<SettingsCollector>,
     pub(crate) broadcasts: Arc<Broadcasts>,
     pub(crate) agents: Arc<AgentService>,
 }
@@ -56,8 +58,17 @@ impl Subsystems {
         let members = Members::new(&replica, &transport, &proposer);
         let wan = Wan::new(&replica, &transport);
         let keyrings = Keyrings::new(&replica, &transport);
+        let settings = SettingsCollector::new(&replica, &transport);
         let broadcasts = Broadcasts::new(&transport);
-        let agents = AgentService::new(&replica, &transport, &reads, &proposer, &keyrings, &broadcasts);
+        let agents = AgentService::new(
+            &replica,
+            &transport,
+            &reads,
+            &proposer,
+            &keyrings,
+            &settings,
+            &broadcasts,
+        );
         Self {
             replica,
             transport,
@@ -72,6 +83,7 @@ impl Subsystems {
             members,
             wan,
             keyrings,
+            settings,
             broadcasts,
             agents,
         }

@@ -2,6 +2,7 @@
 
 mod cluster_setup;
 mod listeners;
+mod member_settings;
 mod memory_limit;
 mod raft_kv_demo;
 mod reload;

@@ -23,6 +23,7 @@ mod keyring;
 mod large_sessions;
 mod lock_queues;
 mod lock_retries;
+mod member_settings;
 mod membership;
 mod metrics;
 mod mutual_tls;

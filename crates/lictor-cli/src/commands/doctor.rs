@@ -3,6 +3,7 @@
 
 mod cluster_checks;
 mod config_file_checks;
+mod member_checks;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -16,6 +17,7 @@ use crate::args::init::DoctorArgs;
 const EXIT_PROBLEMS_FOUND: u8 = 1;
 /// Certificates and tokens that expire within this many days are reported.
 const EXPIRY_WARNING_DAYS: i64 = 30;
+const RENEWAL_REMEDY: &str = "Renew it with `lictor tls cert create` and reload the agent";
 
 /// Severity of a finding. The most severe variant sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -50,21 +52,23 @@ impl Findings {
     /// Adds a finding if a DER-encoded certificate is unparsable, has expired or expires soon. `now` is Unix
     /// time in seconds.
     fn check_certificate(&mut self, name: &str, certificate: &[u8], now: i64) {
-        let remedy = "Renew it with `lictor tls cert create` and reload the agent";
-        let Some(expires_at) = lictor_peer::certs::expires_at(certificate) else {
-            self.add(Severity::Critical, format!("{name} cannot be parsed. {remedy}."));
-            return;
+        let problem = match lictor_peer::certs::expires_at(certificate) {
+            Some(expires_at) => expiry_problem(expires_at, now),
+            None => Some((Severity::Critical, "cannot be parsed".to_owned())),
         };
-        let days = (expires_at - now) / (24 * 60 * 60);
-        if expires_at <= now {
-            self.add(Severity::Critical, format!("{name} has expired. {remedy}."));
-        } else if days < EXPIRY_WARNING_DAYS {
-            self.add(
-                Severity::Warning,
-                format!("{name} expires in {days} days. {remedy}."),
-            );
+        if let Some((severity, problem)) = problem {
+            self.add(severity, format!("{name} {problem}. {RENEWAL_REMEDY}."));
         }
     }
+}
+
+/// Describes a certificate that has expired or expires soon. Times are Unix time in seconds.
+fn expiry_problem(expires_at: i64, now: i64) -> Option<(Severity, String)> {
+    let days = expires_at.saturating_sub(now) / (24 * 60 * 60);
+    if expires_at <= now {
+        return Some((Severity::Critical, "has expired".to_owned()));
+    }
+    (days < EXPIRY_WARNING_DAYS).then(|| (Severity::Warning, format!("expires in {days} days")))
 }
 
 pub(crate) async fn run(args: DoctorArgs, ui: &mut Ui<'_>) -> ExitCodeResult {

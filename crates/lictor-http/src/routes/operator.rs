@@ -1,12 +1,14 @@
-//! Handlers for `/v1/operator`: Raft membership, autopilot, the keyring and server versions.
+//! Handlers for `/v1/operator`: Raft membership, autopilot, the keyring, security settings and server versions.
 
 mod autopilot;
 pub(crate) mod keyring;
 mod raft;
+mod security;
 mod version;
 
 pub(crate) use autopilot::{configuration as autopilot_configuration, health, state};
 pub(crate) use raft::{configuration, remove_peer, transfer_leader};
+pub(crate) use security::security;
 pub(crate) use version::version;
 
 use std::sync::Arc;

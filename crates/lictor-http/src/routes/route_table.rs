@@ -551,6 +551,12 @@ const LISTED: &[Route] = &[
         to!(operator::state),
     ),
     route(
+        "/v1/operator/security",
+        &[Get],
+        Requires(Operator),
+        to!(operator::security),
+    ),
+    route(
         "/v1/operator/usage",
         &[Get],
         Requires(Operator),

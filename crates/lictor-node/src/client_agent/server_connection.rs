@@ -628,6 +628,7 @@ impl Upstream {
             node_index: self.local_node.lock().node_index,
             keys_digest: self.peers.keyring_hash().into(),
             events_within_ms: self.events.lock().window_ms(Instant::now()),
+            settings: self.replica.settings.get(),
         };
         heartbeat.encode_to_vec().into()
     }

@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
+use crate::member_settings::SettingsCollector;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
@@ -161,6 +162,7 @@ pub(crate) struct AgentService {
     reads: Arc<Reads>,
     proposer: Arc<Proposer>,
     keyrings: Arc<Keyrings>,
+    settings: Arc<SettingsCollector>,
     broadcasts: Arc<Broadcasts>,
     pub(crate) registry: AgentRegistry,
 }
@@ -172,6 +174,7 @@ impl AgentService {
         reads: &Arc<Reads>,
         proposer: &Arc<Proposer>,
         keyrings: &Arc<Keyrings>,
+        settings: &Arc<SettingsCollector>,
         broadcasts: &Arc<Broadcasts>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -180,6 +183,7 @@ impl AgentService {
             reads: Arc::clone(reads),
             proposer: Arc::clone(proposer),
             keyrings: Arc::clone(keyrings),
+            settings: Arc::clone(settings),
             broadcasts: Arc::clone(broadcasts),
             registry: AgentRegistry::default(),
         })
@@ -285,6 +289,7 @@ impl AgentService {
             node_index,
             keys_digest,
             events_within_ms,
+            settings,
         }) = AgentHeartbeat::decode(body)
         else {
             return Bytes::new();
@@ -293,6 +298,7 @@ impl AgentService {
             return Bytes::new();
         }
         let is_recorded = self.relay_heartbeat(&agent.node).await;
+        self.settings.record(&agent.node, settings);
         let keys = self.keyrings.keys_for(&agent.node, keys_digest);
         // Load the state after the RPC to the leader, so that the response is current.
         let view = self.replica.view();

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use lictor_archive::SnapshotWriter;
 use lictor_core::{AutopilotConfig, ClusterHealth, ProposeError};
-use lictor_proto::v1::{ClusterHealthReport, ServerRow};
+use lictor_proto::v1::{ClusterHealthReport, MemberSettings, ServerRow};
 use lictor_proto::{LogIndex, RaftId};
 use lictor_raft::MemberChange;
 use lictor_telemetry::MetricsEncoder;
 
 use crate::keyring::{KeyringChange, KeyringResponse};
+use crate::member_settings::MemberReport;
 use crate::membership::add_member::{AddMemberError, NewMember};
 use crate::membership::bootstrap::Bootstrapper;
 use crate::membership::wan::{WanJoinError, WanMember};
@@ -183,6 +184,21 @@ impl Node {
     /// datacenter name.
     pub async fn join_wan(&self, contact: &str) -> Result<(), WanJoinError> {
         self.subsystems().wan.join_wan(contact).await
+    }
+
+    /// Sets the function that returns this member's security settings, which it reports to the servers.
+    pub fn set_member_settings(&self, source: impl Fn() -> MemberSettings + Send + 'static) {
+        self.replica().settings.set(Box::new(source));
+    }
+
+    /// Returns the security settings of all servers and client agents. Waits up to 3 seconds for each server.
+    pub async fn member_settings(&self) -> Vec<MemberReport> {
+        let agents = self
+            .client_agents()
+            .iter()
+            .map(|agent| agent.node.clone())
+            .collect();
+        self.subsystems().settings.collect(agents).await
     }
 
     /// Lists the keyring of every server that is not marked as failed, starting with this server.

@@ -69,6 +69,9 @@ pub(crate) const KEYRING: u16 = 80;
 /// Exchanges WAN member lists. It is the only RPC accepted from other datacenters. Request and response:
 /// `WanHello`.
 pub(crate) const WAN_HELLO: u16 = 81;
+/// Requests the security settings of a server and its client agents. Request: `MemberSettingsRequest`. Response:
+/// `MemberSettingsReply`.
+pub(crate) const MEMBER_SETTINGS: u16 = 82;
 /// Reports to the leader which lock queue entries have HTTP requests waiting on the sender. Request:
 /// `WaiterReport`. Result: `WaiterReportReply`.
 pub(crate) const WAITER_REPORT: u16 = 40;

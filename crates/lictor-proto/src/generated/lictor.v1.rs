@@ -1795,6 +1795,9 @@ pub struct AgentHeartbeat {
     /// How far back, in milliseconds, the response should include user events.
     #[prost(uint32, tag = "4")]
     pub events_within_ms: u32,
+    /// Absent while the agent is starting.
+    #[prost(message, optional, tag = "20")]
+    pub settings: ::core::option::Option<MemberSettings>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentHeartbeatReply {
@@ -1897,6 +1900,49 @@ pub struct KeyringReply {
     pub agents: u32,
     #[prost(uint32, tag = "4")]
     pub agents_behind: u32,
+}
+/// The security settings of one server or client agent. They come from its own configuration, so they can differ
+/// between members.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberSettings {
+    #[prost(bool, tag = "1")]
+    pub acl_enabled: bool,
+    /// Whether `acl.default_policy` is "allow".
+    #[prost(bool, tag = "2")]
+    pub acl_default_allow: bool,
+    /// The secret of `acl.tokens.default`; empty if there is none. It never leaves the servers.
+    #[prost(string, tag = "3")]
+    pub default_token: ::prost::alloc::string::String,
+    /// Whether callers of the HTTP API can register script checks.
+    #[prost(bool, tag = "4")]
+    pub script_checks: bool,
+    /// An address other than loopback on which the member serves HTTP without TLS; empty if there is none.
+    #[prost(string, tag = "5")]
+    pub plaintext_address: ::prost::alloc::string::String,
+    /// The earliest expiry of the member's certificates and CAs, in seconds since the Unix epoch; absent if it has none.
+    #[prost(int64, optional, tag = "6")]
+    pub certificates_expire_at: ::core::option::Option<i64>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberSettingsRequest {
+    /// Whether the response should include the client agents that are connected to the server.
+    #[prost(bool, tag = "1")]
+    pub include_agents: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberSettingsReply {
+    /// Absent while the server is starting.
+    #[prost(message, optional, tag = "1")]
+    pub server: ::core::option::Option<MemberSettings>,
+    #[prost(message, repeated, tag = "2")]
+    pub agents: ::prost::alloc::vec::Vec<AgentSettings>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentSettings {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<MemberSettings>,
 }
 /// A node with all its services and checks.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -21,6 +21,7 @@ pub(super) struct Reloader<'a> {
 }
 
 impl<'a> Reloader<'a> {
+    /// Creates the reloader, and publishes the settings that later reloads keep up to date.
     pub(super) fn new(
         context: &'a StartContext,
         node: &'a Node,
@@ -29,6 +30,7 @@ impl<'a> Reloader<'a> {
         tls_sender: Option<TlsConfigSender>,
         peers: Option<Peers>,
     ) -> Self {
+        super::member_settings::publish(node, agent, &context.config, &context.config);
         Self {
             context,
             node,
@@ -66,6 +68,7 @@ impl<'a> Reloader<'a> {
             .set_connections_per_client(run::connections_per_client(&config));
         self.context.watches.apply(&config, &self.context.control);
         let running = &self.context.config;
+        super::member_settings::publish(self.node, self.agent, running, &config);
         let mut keys = running.keys_requiring_restart(&config);
         match (&self.tls_sender, tls) {
             (Some(tls_sender), Some(tls)) => drop(tls_sender.send_replace(tls)),

@@ -12,14 +12,14 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::Severity::{Critical, Note, Warning};
-use super::{EXPIRY_WARNING_DAYS, Findings};
+use super::{EXPIRY_WARNING_DAYS, Findings, member_checks};
 use crate::commands::{CommandError, query_failed};
 
 /// ID of the built-in `global-management` policy.
 const GLOBAL_MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";
 
 /// Permissions to test without a token: the resource, the access level, and the consequence if it is allowed.
-const ANONYMOUS_PROBES: [(&str, &str, &str); 5] = [
+pub(super) const ANONYMOUS_PROBES: [(&str, &str, &str); 5] = [
     ("acl", "write", "create an ACL management token"),
     (
         "operator",
@@ -57,6 +57,7 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
     checker.check_versions().await?;
     checker.check_rpc_authentication().await?;
     checker.check_sessions().await?;
+    checker.check_members(now).await?;
     if !checker.skipped.is_empty() {
         let skipped = checker.skipped.join(", ");
         let text = format!(
@@ -324,6 +325,23 @@ impl ClusterChecker {
              and modify all data. Generate a key with `lictor keygen` and set it as `encrypt` on all \
              servers.";
             self.findings.add(Critical, text);
+        }
+        Ok(())
+    }
+
+    async fn check_members(&mut self, now: i64) -> Result<(), CommandError> {
+        match self.client.send(ApiRequest::get("operator/security")).await {
+            Ok(response) => {
+                let members: Vec<_> = response.json().map_err(query_failed)?;
+                member_checks::run_checks(&members, now, &mut self.findings);
+                if response.is_filtered {
+                    self.skipped.push("settings of some client agents (node:read)");
+                }
+            }
+            Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                self.skipped.push("settings of each member (operator:read)");
+            }
+            Err(error) => return Err(query_failed(error)),
         }
         Ok(())
     }

@@ -161,6 +161,7 @@ fn healthy_cluster_has_no_findings() {
         (200, VERSIONS),
         (200, AGENT_SELF),
         (200, "[]"),
+        (200, "[]"),
     ];
 
     let result = run("lictor doctor", "", &responses);
@@ -188,6 +189,7 @@ fn cluster_findings_are_sorted_by_severity() {
         (200, versions),
         (200, &AGENT_SELF.replace("true", "false")),
         (200, sessions),
+        (200, "[]"),
     ];
 
     let result = run("lictor doctor", "", &responses);
@@ -221,6 +223,7 @@ fn anonymous_access_and_skipped_checks_are_reported() {
         (403, "Permission denied"),
         (403, "Permission denied"),
         (403, "Permission denied"),
+        (200, "[]"),
         (200, "[]"),
     ];
 

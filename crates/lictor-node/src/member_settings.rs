@@ -1,0 +1,173 @@
+//! Collects the security settings of all members, through any one server.
+//!
+//! Each member enforces its own configuration, so one that differs can open the whole cluster. Client agents send
+//! their settings with each heartbeat, and a server asks the other servers when it needs theirs.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use lictor_proto::RaftId;
+use lictor_proto::v1::{
+    AgentSettings, MemberSettings, MemberSettingsReply, MemberSettingsRequest, ServerRow,
+};
+use parking_lot::Mutex;
+use prost::Message as _;
+
+use crate::published_state::Replica;
+use crate::transport::{Transport, rpc_kind};
+
+/// Timeout for the request to one server.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time without a heartbeat after which a client agent's settings are forgotten.
+const AGENT_CONNECTED_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum number of client agents whose settings a server keeps. Further agents are reported as unknown.
+const AGENTS_MAX: usize = 16 * 1024;
+/// Maximum encoded size of one client agent's name and settings. Larger ones are reported as unknown.
+const AGENT_SETTINGS_MAX_BYTES: usize = 512;
+/// Interval at which a server with ACLs disabled checks whether other servers have them enabled.
+const ACL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Delay before the first such check, and after one that no server responded to.
+const ACL_CHECK_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The security settings of one member.
+#[derive(Debug, Clone)]
+pub struct MemberReport {
+    /// The node name.
+    pub node: String,
+    /// Whether the member is a server and not a client agent.
+    pub is_server: bool,
+    /// `None` if the member is unreachable.
+    pub settings: Option<MemberSettings>,
+}
+
+/// Knows the settings of this server's client agents, and fetches those of the other members.
+#[derive(Debug)]
+pub(crate) struct SettingsCollector {
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+    /// The time of the last heartbeat and the settings of each client agent, by node name.
+    agents: Mutex<BTreeMap<String, (Instant, MemberSettings)>>,
+}
+
+impl SettingsCollector {
+    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(transport),
+            agents: Mutex::default(),
+        })
+    }
+
+    /// Records the settings from a client agent's heartbeat.
+    pub(crate) fn record(&self, agent: &str, settings: Option<MemberSettings>) {
+        let fits =
+            |settings: &MemberSettings| agent.len() + settings.encoded_len() <= AGENT_SETTINGS_MAX_BYTES;
+        let Some(settings) = settings.filter(fits) else {
+            return;
+        };
+        let mut agents = self.agents.lock();
+        if agents.len() >= AGENTS_MAX {
+            agents.retain(|_, (at, _)| at.elapsed() < AGENT_CONNECTED_WITHIN);
+        }
+        if agents.len() < AGENTS_MAX || agents.contains_key(agent) {
+            agents.insert(agent.to_owned(), (Instant::now(), settings));
+        }
+    }
+
+    /// Handles [`rpc_kind::MEMBER_SETTINGS`].
+    pub(crate) fn handle_request(&self, request: MemberSettingsRequest) -> Bytes {
+        self.local_reply(request).encode_to_vec().into()
+    }
+
+    /// Returns the settings of all servers, followed by those of the client agents named in `agents`.
+    pub(crate) async fn collect(&self, agents: Vec<String>) -> Vec<MemberReport> {
+        let request = MemberSettingsRequest {
+            include_agents: !agents.is_empty(),
+        };
+        let membership = self.replica.membership();
+        let replies = join_all(membership.servers().map(|server| self.fetch(server, request))).await;
+        let (mut reports, mut known) = (Vec::new(), BTreeMap::new());
+        for (server, reply) in membership.servers().zip(replies) {
+            let reply = reply.unwrap_or_default();
+            known.extend(reply.agents.into_iter().map(|agent| (agent.node, agent.settings)));
+            reports.push(MemberReport {
+                node: server.name.clone(),
+                is_server: true,
+                settings: reply.server,
+            });
+        }
+        reports.sort_by(|a, b| a.node.cmp(&b.node));
+        reports.extend(agents.into_iter().map(|node| MemberReport {
+            settings: known.remove(&node).flatten(),
+            node,
+            is_server: false,
+        }));
+        reports
+    }
+
+    async fn fetch(&self, server: &ServerRow, request: MemberSettingsRequest) -> Option<MemberSettingsReply> {
+        let id = RaftId(server.raft_id);
+        if id == self.replica.me {
+            return Some(self.local_reply(request));
+        }
+        let (body, deadline) = (request.encode_to_vec().into(), Instant::now() + RPC_TIMEOUT);
+        let response = self
+            .transport
+            .peers()?
+            .call(id, rpc_kind::MEMBER_SETTINGS, body, deadline);
+        MemberSettingsReply::decode(response.await.ok()?).ok()
+    }
+
+    fn local_reply(&self, request: MemberSettingsRequest) -> MemberSettingsReply {
+        let mut agents = self.agents.lock();
+        agents.retain(|_, (at, _)| at.elapsed() < AGENT_CONNECTED_WITHIN);
+        let requested = agents.iter().filter(|_| request.include_agents);
+        let requested = requested.map(|(node, (_, settings))| AgentSettings {
+            node: node.clone(),
+            settings: Some(settings.clone()),
+        });
+        MemberSettingsReply {
+            server: self.replica.settings.get(),
+            agents: requested.collect(),
+        }
+    }
+}
+
+/// Logs an error at intervals while this server has ACLs disabled and another server has them enabled. Returns
+/// if this server has them enabled, or when the node is dropped.
+pub(crate) async fn run_acl_mismatch_checks(collector: Weak<SettingsCollector>) {
+    let mut delay = ACL_CHECK_RETRY_DELAY;
+    loop {
+        tokio::time::sleep(delay).await;
+        let Some(collector) = collector.upgrade() else {
+            return;
+        };
+        match collector.replica.settings.get() {
+            Some(own) if own.acl_enabled => return,
+            Some(_) => {}
+            None => continue,
+        }
+        let reports = collector.collect(Vec::new()).await;
+        let responded = reports
+            .iter()
+            .filter_map(|report| Some((&*report.node, report.settings.as_ref()?)));
+        let has_peer_responded = responded.clone().count() > 1;
+        delay = if has_peer_responded {
+            ACL_CHECK_INTERVAL
+        } else {
+            ACL_CHECK_RETRY_DELAY
+        };
+        let enabled = responded.filter(|(_, settings)| settings.acl_enabled);
+        let enabled: Vec<_> = enabled.map(|(node, _)| node).collect();
+        if !enabled.is_empty() {
+            tracing::error!(
+                enabled_on = enabled.join(", "),
+                "ACLs are disabled on this server but enabled on others, so its API gives every caller full \
+                 access; add the cluster's acl block to its configuration and restart it"
+            );
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Describes this agent's security settings to the servers, so that `lictor doctor` can check every member.
+
+use std::sync::Arc;
+
+use lictor_agent::{Agent, TokenKind};
+use lictor_config::{ListenAddr, RuntimeConfig, read_pem};
+use lictor_node::Node;
+use lictor_proto::v1::MemberSettings;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+/// Publishes the settings. `running` is the configuration at startup, and `loaded` the latest one, from which
+/// the certificates come.
+pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loaded: &RuntimeConfig) {
+    let plaintext_address = running.http.iter().find_map(|listen| match listen {
+        ListenAddr::Tcp(address) if !address.ip().is_loopback() => Some(address.to_string()),
+        _ => None,
+    });
+    let settings = MemberSettings {
+        acl_enabled: running.acl.is_some(),
+        acl_default_allow: running.acl.as_ref().is_none_or(|acl| acl.default_allow),
+        default_token: String::new(),
+        script_checks: running.enable_script_checks,
+        plaintext_address: plaintext_address.unwrap_or_default(),
+        certificates_expire_at: earliest_expiry(loaded),
+    };
+    let tokens = Arc::clone(agent.tokens());
+    node.set_member_settings(move || MemberSettings {
+        default_token: tokens.get(TokenKind::Default),
+        ..settings.clone()
+    });
+}
+
+/// Returns the earliest expiry of the certificates and CAs in use, in seconds since the Unix epoch.
+fn earliest_expiry(config: &RuntimeConfig) -> Option<i64> {
+    let https = config.tls.iter().filter(|_| !config.https.is_empty());
+    let https = https.flat_map(|tls| tls.ca_file.iter().chain([&tls.cert_file]));
+    let peer = config
+        .peer_tls
+        .iter()
+        .flat_map(|tls| [&tls.ca_file, &tls.cert_file]);
+    // The caller has just loaded these files, and has reported any error.
+    let expiries = https.chain(peer).filter_map(|file| {
+        let pem = read_pem(file).ok()?;
+        let certificates = CertificateDer::pem_slice_iter(&pem).flatten();
+        certificates
+            .filter_map(|certificate| lictor_peer::certs::expires_at(&certificate))
+            .min()
+    });
+    expiries.min()
+}
