@@ -91,7 +91,7 @@ impl ResolvedToken {
 
     /// Returns `true` if these cached permissions are still up to date and the token has not expired.
     #[inline]
-    pub(crate) fn is_valid(&self, state: &State) -> bool {
+    pub fn is_valid(&self, state: &State) -> bool {
         if let Some(expires_at) = self.expires_at {
             return Instant::now() < expires_at && !self.is_expired();
         }

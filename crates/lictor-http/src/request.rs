@@ -7,6 +7,7 @@ pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod context;
 pub(crate) mod cors;
+pub(crate) mod effects;
 pub(crate) mod enterprise_params;
 pub(crate) mod form_body;
 pub(crate) mod key_glob;

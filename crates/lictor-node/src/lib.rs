@@ -84,3 +84,4 @@ pub use snapshot::restore_error::RestoreError;
 pub use snapshot::staging_dir::SnapshotUpload;
 pub use state_hash_check::ConsistencyReport;
 pub use transport::peer_transport::PeerTransport;
+pub use write::Precondition;

@@ -41,6 +41,7 @@ use crate::read::{Consistency, ReadError, ReadMeta};
 use crate::session::RenewalAuthorizer;
 use crate::state_hash_check::run_consistency_checks;
 use crate::subsystem_wiring::Subsystems;
+use crate::write::Precondition;
 use crate::write::pending_proposals::ResultDetail;
 
 /// A handle to a running server or client agent. Clones refer to the same node.
@@ -309,12 +310,31 @@ impl Node {
     ///
     /// Returns a [`ProposeError`] if the command was rejected or its outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        self.propose_if(None, command, false).await
+    }
+
+    /// Proposes a command like [`Self::propose`] or, with `explain`, like [`Self::propose_explained`].
+    ///
+    /// # Errors
+    ///
+    /// Also returns [`ProposeError::Refused`] if `precondition` stops holding while there is no leader.
+    pub async fn propose_if(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        command: Command,
+        explain: bool,
+    ) -> Result<Outcome, ProposeError> {
+        let detail = if explain {
+            ResultDetail::Explained
+        } else {
+            ResultDetail::Plain
+        };
         match self.0.upstream.get() {
             Some(upstream) => upstream.propose(&command, "").await,
             None => {
                 self.subsystems()
                     .proposer
-                    .propose_with_detail(command, ResultDetail::Plain)
+                    .propose_if(precondition, command, detail)
                     .await
             }
         }
@@ -340,15 +360,7 @@ impl Node {
     ///
     /// Returns the same errors as [`Self::propose`].
     pub async fn propose_explained(&self, command: Command) -> Result<Outcome, ProposeError> {
-        match self.0.upstream.get() {
-            Some(upstream) => upstream.propose(&command, "").await,
-            None => {
-                self.subsystems()
-                    .proposer
-                    .propose_with_detail(command, ResultDetail::Explained)
-                    .await
-            }
-        }
+        self.propose_if(None, command, true).await
     }
 
     /// Sets the limit on the state's size that this server enforces while it is the leader. `None` means no
@@ -427,7 +439,23 @@ impl Node {
     ///
     /// Returns the same errors as [`Self::propose`].
     pub async fn acquire_or_wait(&self, lock_request: LockRequest) -> Result<LockAttempt, ProposeError> {
-        self.subsystems().lock_queues.acquire_or_wait(lock_request).await
+        self.acquire_or_wait_if(None, lock_request).await
+    }
+
+    /// Acquires a lock or joins its queue like [`Self::acquire_or_wait`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::propose_if`].
+    pub async fn acquire_or_wait_if(
+        &self,
+        precondition: Option<Box<Precondition<'static>>>,
+        lock_request: LockRequest,
+    ) -> Result<LockAttempt, ProposeError> {
+        self.subsystems()
+            .lock_queues
+            .acquire_or_wait(precondition, lock_request)
+            .await
     }
 
     /// Sends `body` to all other servers and client agents, which receive it through

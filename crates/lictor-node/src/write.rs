@@ -19,11 +19,19 @@ use lictor_telemetry::request_trace;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::clock::now;
 use crate::published_state::Replica;
-use crate::read::Reads;
+use crate::read::{Consistency, Reads};
 use crate::transport::Transport;
 use crate::write::pending_proposals::{PendingProposals, ProposalClass, ProposalResult, ResultDetail};
 use crate::write::state_quota::StateQuota;
+
+/// A condition on this server's state that the caller has checked, such as the permission for a write. It is
+/// checked again if the write has to wait, for example for a leader.
+pub type Precondition<'a> = dyn Fn() -> bool + Send + Sync + 'a;
+
+/// A write that has waited for this long checks its [`Precondition`] again.
+const RECHECK_AFTER: Duration = Duration::from_millis(5);
 
 /// Submits commands to the Raft log.
 #[derive(Debug)]
@@ -56,12 +64,14 @@ impl Proposer {
     /// Proposes a command, forwarding it to the leader if necessary, and waits until it is applied on this
     /// server.
     pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.propose_with_detail(command, ResultDetail::Plain).await
+        self.propose_if(None, command, ResultDetail::Plain).await
     }
 
-    /// Proposes a command like [`Self::propose`], with the requested level of detail in the result.
-    pub(crate) async fn propose_with_detail(
+    /// Proposes a command like [`Self::propose`], with the requested level of detail in the result. Fails if
+    /// `precondition` stops holding while the command waits for a leader.
+    pub(crate) async fn propose_if(
         &self,
+        precondition: Option<&Precondition<'_>>,
         command: Command,
         detail: ResultDetail,
     ) -> Result<Outcome, ProposeError> {
@@ -70,9 +80,34 @@ impl Proposer {
             return self.propose_local(command, detail).await;
         }
 
-        self.transport
-            .retry_on_leader(|leader, deadline| self.propose_at(leader, &command, detail, deadline))
-            .await
+        let (command, since) = (&command, now());
+        let attempt = |leader, deadline| async move {
+            self.recheck(precondition, since).await?;
+            self.propose_at(leader, command, detail, deadline).await
+        };
+        self.transport.retry_on_leader(attempt).await
+    }
+
+    /// Checks a precondition again if the write has been waiting since it was last checked at `since`. Catches
+    /// up with the leader first, because other servers may have committed changes in the meantime.
+    pub(crate) async fn recheck(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        since: Instant,
+    ) -> Result<(), ProposeError> {
+        let Some(holds) = precondition.filter(|_| now() - since >= RECHECK_AFTER) else {
+            return Ok(());
+        };
+        if self.reads.try_read(Consistency::Default).is_none() {
+            // Box this rarely needed future to keep the future of every write small.
+            let read = Box::pin(self.reads.read(Consistency::Default)).await;
+            read.map_err(|_| ProposeError::NoLeader)?;
+        }
+        if holds() {
+            return Ok(());
+        }
+        let text = "the request lost its permission while it was waiting";
+        Err(ProposeError::Refused(text.to_owned()))
     }
 
     /// Proposes a command on `leader`, or on this server if `None`, as passed by [`Transport::retry_on_leader`].

@@ -6,11 +6,12 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use lictor_acl::{Access as Level, Resource as Kind, ScanCursor};
 use lictor_auth::{AclSettings, ResolvedToken, Secret, TokenError, TokenPermissions, TokenResolver};
-use lictor_node::{AgentDenied, Node};
+use lictor_node::{AgentDenied, Consistency, Node};
 use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use lictor_proto::v1::AclTokenRow;
 use lictor_proto::{Command, SessionId, go_compat};
@@ -21,26 +22,13 @@ use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, Reply};
 
 mod key_filter;
+mod permit;
 
 pub(crate) use key_filter::SortedKeyFilter;
+pub(crate) use permit::Permit;
 
-/// The ACL permission that a route requires. Handlers perform the check themselves, because the resource name
-/// comes from the request. [`RequestAuthorizer::finish_route`] verifies that they did.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum RequiredPermission {
-    /// No permission. The route returns public information or describes the caller's own token.
-    Public,
-    /// The route returns only the results that the token may read. A write on this route requires a
-    /// permission check.
-    Filtered,
-    /// The route requires an ACL permission on this kind of resource.
-    Requires(Kind),
-    /// The required permissions depend on the request body or on the stored objects that it refers to.
-    Dynamic,
-    /// Each operation in the request (such as a transaction) is authorized separately. A request without
-    /// operations needs no permission.
-    PerOp,
-}
+/// Time after which a request synchronizes with the cluster again before it relies on its permissions.
+const SYNC_MAX_AGE: Duration = Duration::from_millis(5);
 
 /// The type of access that a request needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,7 +57,7 @@ pub(crate) enum Resource<'a> {
     Acl,
 }
 
-impl Resource<'_> {
+impl<'a> Resource<'a> {
     fn kind(&self) -> Kind {
         match self {
             Self::Key(_) | Self::KeyPrefix(_) => Kind::Key,
@@ -85,8 +73,8 @@ impl Resource<'_> {
         }
     }
 
-    fn name(&self) -> &[u8] {
-        match self {
+    fn name(&self) -> &'a [u8] {
+        match *self {
             Self::Key(name) | Self::KeyPrefix(name) => name,
             Self::Session(name)
             | Self::Node(name)
@@ -97,10 +85,6 @@ impl Resource<'_> {
             Self::Operator | Self::Keyring | Self::Acl => b"",
         }
     }
-}
-
-const fn kind_bit(kind: Kind) -> u32 {
-    1 << kind as u32
 }
 
 /// The server-wide ACL subsystem. Holds `None` when ACLs are disabled.
@@ -210,8 +194,9 @@ struct AuthzState {
     resolved: RwLock<Option<Result<Arc<ResolvedToken>, TokenError>>>,
     /// Whether any result was omitted from the response because the token may not read it.
     has_filtered: AtomicBool,
-    /// Bit set of the resource kinds for which the handler has checked a permission.
-    checked_kinds: AtomicU32,
+    /// When the request last passed a read barrier or, on a client agent, fetched its token. `None` on routes that
+    /// must work without a leader.
+    synced_at: Mutex<Option<Instant>>,
     /// For a read, the permissions checked so far. They are checked again when a blocking query wakes up.
     recheck: Option<Mutex<Vec<Permission<'static>>>>,
 }
@@ -226,7 +211,25 @@ struct Permission<'a> {
     is_prefix: bool,
 }
 
-impl Permission<'_> {
+impl<'a> Permission<'a> {
+    fn new(resource: Resource<'a>, access: Access) -> Self {
+        Self {
+            kind: resource.kind(),
+            access,
+            name: resource.name().into(),
+            is_prefix: matches!(resource, Resource::KeyPrefix(_)),
+        }
+    }
+
+    fn into_owned(self) -> Permission<'static> {
+        Permission {
+            kind: self.kind,
+            access: self.access,
+            name: self.name.into_owned().into(),
+            is_prefix: self.is_prefix,
+        }
+    }
+
     /// Builds Consul's 403 error for a token that lacks this permission.
     fn denied(&self, resolved: &ResolvedToken, access: Level) -> ApiError {
         let kind = self.kind;
@@ -283,13 +286,17 @@ impl AuthzState {
             secret,
             resolved: RwLock::new(None),
             has_filtered: AtomicBool::new(false),
-            checked_kinds: AtomicU32::new(0),
+            synced_at: Mutex::new(None),
             recheck: (access == Access::Read).then(Mutex::default),
         })
     }
 
     fn check_permission(&self, permission: &Permission<'_>) -> Result<(), ApiError> {
         let resolved = self.resolve().map_err(|error| ApiError::from(&error))?;
+        self.check_against(&resolved, permission)
+    }
+
+    fn check_against(&self, resolved: &ResolvedToken, permission: &Permission<'_>) -> Result<(), ApiError> {
         let (authorizer, name) = (resolved.authorizer(), &*permission.name);
         let (level, is_allowed) = match (permission.is_prefix, permission.access) {
             // Unless `enable_key_list_policy` is set, listing a prefix needs no permission; each key is
@@ -306,8 +313,33 @@ impl AuthzState {
         if is_allowed {
             Ok(())
         } else {
-            Err(permission.denied(&resolved, level))
+            Err(permission.denied(resolved, level))
         }
+    }
+
+    /// On a client agent, resolves the token from the cache or through a server.
+    async fn fetch(&self) {
+        let resolved = self.resolver.resolve_on_client(&self.secret).await;
+        *self.resolved.write() = Some(resolved);
+        *self.synced_at.lock() = Some(Instant::now());
+    }
+
+    fn is_sync_due(&self) -> bool {
+        self.synced_at
+            .lock()
+            .is_some_and(|at| at.elapsed() >= SYNC_MAX_AGE)
+    }
+
+    /// Brings this agent's knowledge of the token up to date: on a client agent, within `acl.token_ttl`.
+    async fn sync_again(&self) -> Result<(), ApiError> {
+        let node = self.resolver.node();
+        if node.is_client() {
+            self.fetch().await;
+        } else if node.try_read(Consistency::Default).is_none() {
+            node.read(Consistency::Default).await?;
+            *self.synced_at.lock() = Some(Instant::now());
+        }
+        Ok(())
     }
 
     fn resolve(&self) -> Result<Arc<ResolvedToken>, TokenError> {
@@ -341,8 +373,14 @@ impl RequestAuthorizer {
         if let Some(inner) = &self.0
             && inner.resolver.node().is_client()
         {
-            let resolved = inner.resolver.resolve_on_client(&inner.secret).await;
-            *inner.resolved.write() = Some(resolved);
+            inner.fetch().await;
+        }
+    }
+
+    /// Records that the request has passed a read barrier.
+    pub(crate) fn mark_synced(&self) {
+        if let Some(inner) = &self.0 {
+            *inner.synced_at.lock() = Some(Instant::now());
         }
     }
 
@@ -397,12 +435,9 @@ impl RequestAuthorizer {
         self.0.as_ref().map_or("", |inner| inner.secret.as_str())
     }
 
-    /// Records that the leader checks this request's permission on `kind`, and returns the secret to send to
-    /// the leader. Returns `None` if ACLs are disabled.
-    pub(crate) fn delegate_to_leader(&self, kind: Kind) -> Option<&str> {
-        let inner = self.0.as_ref()?;
-        inner.checked_kinds.fetch_or(kind_bit(kind), Ordering::Relaxed);
-        Some(inner.secret.as_str())
+    /// Returns the secret to send to a leader that authorizes the request, or `None` if ACLs are disabled.
+    pub(crate) fn secret_for_leader(&self) -> Option<&str> {
+        Some(self.0.as_ref()?.secret.as_str())
     }
 
     /// Returns the token, or `None` if ACLs are disabled or the token does not exist.
@@ -437,13 +472,29 @@ impl RequestAuthorizer {
     pub(crate) fn refresh(&self) -> Result<(), ApiError> {
         let Some(inner) = &self.0 else { return Ok(()) };
         inner.has_filtered.store(false, Ordering::Relaxed);
-        *inner.resolved.write() = None;
+        // A client agent keeps the result of its last fetch, which may come from `acl.down_policy`.
+        if !inner.resolver.node().is_client() {
+            *inner.resolved.write() = None;
+        }
         self.check_token()?;
         let recheck = inner.recheck.as_ref().map(|recheck| recheck.lock());
         recheck
             .iter()
             .flat_map(|recheck| recheck.iter())
             .try_for_each(|permission| inner.check_permission(permission))
+    }
+
+    /// Like [`Self::refresh`], for routes that a client agent serves itself. There, the token is fetched again
+    /// once its cache entry has expired.
+    ///
+    /// # Errors
+    ///
+    /// Returns 403 if the token no longer exists or has lost a permission, or as `acl.down_policy` requires.
+    pub(crate) async fn reauthorize(&self) -> Result<(), ApiError> {
+        if self.0.as_ref().is_some_and(|inner| inner.is_sync_due()) {
+            self.prefetch().await;
+        }
+        self.refresh()
     }
 
     /// Checks that the token exists.
@@ -456,18 +507,6 @@ impl RequestAuthorizer {
         inner.resolve().map(drop).map_err(|error| ApiError::from(&error))
     }
 
-    /// Checks that the token exists, for a request that has no effect and therefore needs no permission.
-    ///
-    /// # Errors
-    ///
-    /// Returns 403 `ACL not found` if it does not.
-    pub(crate) fn authorize_no_op(&self) -> Result<(), ApiError> {
-        if let Some(inner) = &self.0 {
-            inner.checked_kinds.store(u32::MAX, Ordering::Relaxed);
-        }
-        self.check_token()
-    }
-
     /// Checks that the token has `access` to `resource`.
     ///
     /// # Errors
@@ -475,23 +514,12 @@ impl RequestAuthorizer {
     /// Returns 403 with Consul's message if the permission is missing or the token does not exist.
     pub(crate) fn authorize(&self, resource: Resource<'_>, access: Access) -> Result<(), ApiError> {
         let Some(inner) = &self.0 else { return Ok(()) };
-        inner
-            .checked_kinds
-            .fetch_or(kind_bit(resource.kind()), Ordering::Relaxed);
-        let permission = Permission {
-            kind: resource.kind(),
-            access,
-            name: resource.name().into(),
-            is_prefix: matches!(resource, Resource::KeyPrefix(_)),
-        };
+        let permission = Permission::new(resource, access);
         inner.check_permission(&permission)?;
         if let Some(recheck) = &inner.recheck {
             let mut recheck = recheck.lock();
             if !recheck.contains(&permission) {
-                recheck.push(Permission {
-                    name: permission.name.into_owned().into(),
-                    ..permission
-                });
+                recheck.push(permission.into_owned());
             }
         }
         Ok(())
@@ -570,33 +598,6 @@ impl RequestAuthorizer {
         self.0
             .as_ref()
             .is_some_and(|inner| inner.has_filtered.load(Ordering::Relaxed))
-    }
-
-    /// Finalizes a handler's reply. As a safety net, replaces a successful reply with 403 if the handler did
-    /// not check the permission that its route requires.
-    pub(crate) fn finish_route(
-        &self,
-        required: RequiredPermission,
-        is_read: bool,
-        reply: Reply,
-    ) -> Result<Reply, ApiError> {
-        let Some(inner) = &self.0 else { return Ok(reply) };
-        let checked_kinds = inner.checked_kinds.load(Ordering::Relaxed);
-        let was_checked = match required {
-            RequiredPermission::Public | RequiredPermission::PerOp => true,
-            RequiredPermission::Filtered => is_read || checked_kinds != 0,
-            RequiredPermission::Requires(kind) => checked_kinds & kind_bit(kind) != 0,
-            RequiredPermission::Dynamic => checked_kinds != 0,
-        };
-        if reply.status().is_success() && !was_checked {
-            tracing::error!(
-                ?required,
-                "handler did not check the ACL permission that its route requires; denying the \
-                 request; this is a bug"
-            );
-            return Err(ApiError::forbidden("Permission denied"));
-        }
-        self.finish(reply)
     }
 
     /// Finalizes a reply. Returns an error if the ACL token could not be resolved, and otherwise adds

@@ -15,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::acl::Acl;
 use super::api_options::Options;
 use super::audit::Audit;
+use super::effects::{GuardedAgent, GuardedNode};
 use super::limits::Limits;
 use super::metrics::Metrics;
 use super::network_coordinates::Coordinates;
@@ -29,8 +30,8 @@ const STREAMS_MAX: usize = 10_000;
 
 /// State shared by all requests.
 pub(crate) struct ApiState {
-    pub(crate) node: Node,
-    pub(crate) agent: Agent,
+    pub(crate) node: GuardedNode,
+    pub(crate) agent: GuardedAgent,
     options: ArcSwap<Options>,
     pub(crate) limits: Limits,
     pub(crate) acl: Acl,
@@ -61,8 +62,8 @@ impl ApiState {
         let rate_limiter = RateLimiter::new(limits.requests);
         let acl = Acl::new(&node, agent.tokens(), options.acl.clone());
         Ok(Self {
-            node,
-            agent,
+            node: GuardedNode::new(node),
+            agent: GuardedAgent::new(agent),
             options: ArcSwap::from_pointee(options),
             limits,
             acl,

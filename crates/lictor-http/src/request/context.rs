@@ -14,7 +14,7 @@ use lictor_state::State;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::request::acl::{Access, Acl, RequestAuthorizer, Resource};
+use crate::request::acl::{Access, Acl, Permit, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body::{self, UnreadBody};
 use crate::request::enterprise_params::{EnterpriseCheck, EnterpriseHeaders};
@@ -321,6 +321,9 @@ impl RequestContext {
             }
             _ => self.read_meta = Some(Box::new(self.read_barrier(requested).await?)),
         }
+        if self.read_meta.is_some() {
+            self.authz.mark_synced();
+        }
         // A client that has waited for a leader expects the initial management token to work, so wait briefly
         // for its creation.
         for _ in 0..INITIAL_TOKEN_POLLS {
@@ -389,6 +392,15 @@ impl RequestContext {
     /// Returns 403 with Consul's message if the permission is missing.
     pub(crate) fn authorize(&self, resource: Resource<'_>, access: Access) -> Result<(), ApiError> {
         self.authz.authorize(resource, access)
+    }
+
+    /// Returns a permit to write `resource`, which every effect requires.
+    ///
+    /// # Errors
+    ///
+    /// Returns 403 with Consul's message if the permission is missing.
+    pub(crate) fn permit(&self, resource: Resource<'_>) -> Result<Permit, ApiError> {
+        self.authz.permit(resource)
     }
 
     /// Adds the token's accessor ID and the current time to the command, if author recording is enabled.

@@ -6,6 +6,8 @@ use lictor_state::State;
 use parking_lot::Mutex;
 use serde_json::Value;
 
+use crate::request::acl::Permit;
+
 /// Submitted coordinates, keyed by lowercase node name.
 #[derive(Debug, Default)]
 pub(crate) struct Coordinates(Mutex<BTreeMap<String, Value>>);
@@ -17,7 +19,7 @@ impl Coordinates {
 
     /// Stores a node's coordinate. Nodes that are not in the catalog are ignored, which bounds the size of
     /// the map.
-    pub(crate) fn put(&self, state: &State, node: &str, coordinate: Value) {
+    pub(crate) fn put(&self, _confirmed: &Permit, state: &State, node: &str, coordinate: Value) {
         let mut all = self.0.lock();
         if state.node(node).is_none() {
             return;

@@ -17,7 +17,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -67,14 +67,15 @@ fn decode_error(kind: &str, cause: &dyn std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("{kind} decoding failed: {cause}"))
 }
 
-fn authorize_write(ctx: &RequestContext) -> Result<(), ApiError> {
+fn authorize_write(ctx: &RequestContext) -> Result<Permit, ApiError> {
     ctx.check_datacenter()?;
-    ctx.authorize(Resource::Acl, Access::Write)
+    ctx.permit(Resource::Acl)
 }
 
-async fn set(ctx: &RequestContext, row: acl_set::Row, is_new: bool) -> Result<(), ApiError> {
+async fn set(ctx: &RequestContext, permit: &Permit, row: acl_set::Row, is_new: bool) -> Result<(), ApiError> {
     propose(
         ctx,
+        permit,
         Command::AclSet(AclSet {
             row: Some(row),
             is_new,
@@ -85,12 +86,12 @@ async fn set(ctx: &RequestContext, row: acl_set::Row, is_new: bool) -> Result<()
 }
 
 /// Deletes an ACL object. Returns whether it existed.
-async fn delete(ctx: &RequestContext, row: acl_delete::Row) -> Result<bool, ApiError> {
-    propose(ctx, Command::AclDelete(AclDelete { row: Some(row) })).await
+async fn delete(ctx: &RequestContext, permit: &Permit, row: acl_delete::Row) -> Result<bool, ApiError> {
+    propose(ctx, permit, Command::AclDelete(AclDelete { row: Some(row) })).await
 }
 
-async fn propose(ctx: &RequestContext, command: Command) -> Result<bool, ApiError> {
-    match ctx.api.node.propose(command).await? {
+async fn propose(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<bool, ApiError> {
+    match ctx.api.node.propose(permit, command).await?? {
         Outcome::Bool(done) => Ok(done),
         Outcome::Failed(error) => Err(ApiError::internal(error.to_string())),
         outcome => {

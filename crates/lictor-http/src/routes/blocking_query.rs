@@ -181,8 +181,7 @@ pub(crate) async fn read_local<T>(
             Ok(()) = changed.changed() => {}
             () = wait.sleep(ctx, duration) => {}
         }
-        ctx.authz().refresh()?;
-        ctx.authz().prefetch().await;
+        ctx.authz().reauthorize().await?;
     }
 }
 

@@ -12,7 +12,7 @@ use lictor_proto::v1::{Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 
-use crate::request::acl::{Access, RequestAuthorizer, Resource};
+use crate::request::acl::{Access, Permit, RequestAuthorizer, Resource};
 use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
@@ -248,40 +248,41 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     let datacenter = &ctx.api.node.identity().datacenter;
     let register = request::register(&body, datacenter)?;
     ctx.check_datacenter()?;
-    authorize_register(&ctx, &register)?;
-    if let (Some(node), None, []) = (&register.node, &register.service, &register.checks[..])
-        && ctx.api.acl.is_enabled()
-        && catalog_acl::authorize_node(&ctx, &node.node, &node.id).is_err()
-    {
+    let mut permit = authorize_register(&ctx, &register)?;
+    if permit.is_none() {
         // The registration was allowed only because it changes nothing. It is not proposed, because the node
         // could change before the command is applied. That must hold for the current state, not a stale one.
         ctx.read_barrier(Consistency::Default).await?;
-        authorize_register(&ctx, &register)?;
-        return Ok(Reply::bool(true));
+        permit = authorize_register(&ctx, &register)?;
     }
-    apply(&ctx, Command::Register(register)).await
+    let Some(permit) = permit else {
+        return Ok(Reply::bool(true));
+    };
+    apply(&ctx, &permit, Command::Register(register)).await
 }
 
 /// Authorizes a catalog registration. `node:write` is required only if the registration changes the node.
-fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<(), ApiError> {
+/// Returns `None` for a registration that changes nothing and that the token has no permission to write.
+fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<Option<Permit>, ApiError> {
+    let name = register.node.as_ref().map_or("", |node| &node.node);
     if !ctx.api.acl.is_enabled() {
-        return Ok(());
+        return ctx.permit(Resource::Node(name)).map(Some);
     }
     ctx.authz().check_token()?;
     // Consul reports a missing permission on the service before one on the node.
     if let Some(service) = &register.service {
         ctx.authorize(Resource::Service(&service.service), Access::Write)?;
     }
-    let name = register.node.as_ref().map_or("", |node| &node.node);
+    let mut permit = None;
     let existing = ctx.api.node.view().node(name).cloned();
     let skips_node_update = existing.is_some() && register.skip_node_update;
     if let Some(node) = register.node.as_ref().filter(|_| !skips_node_update)
         && changes_node(existing.as_ref(), node)
     {
-        catalog_acl::authorize_node(ctx, &node.node, &node.id)?;
+        catalog_acl::authorize_node(ctx, &node.node, &node.id)?.add_to(&mut permit);
     }
     if let Some(service) = &register.service {
-        catalog_acl::authorize_service(ctx, name, &service.id, &service.service)?;
+        catalog_acl::authorize_service(ctx, name, &service.id, &service.service)?.add_to(&mut permit);
     }
     for check in &register.checks {
         let view = ctx.api.node.view();
@@ -301,9 +302,13 @@ fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<(), A
             name,
             &check.check_id,
             owner.map_or("", |service| &service.service),
-        )?;
+        )?
+        .add_to(&mut permit);
     }
-    Ok(())
+    Ok(permit.or_else(|| {
+        let node = register.node.as_ref()?;
+        catalog_acl::authorize_node(ctx, &node.node, &node.id).ok()
+    }))
 }
 
 /// Returns whether a registration creates the node or changes its fields.
@@ -326,16 +331,17 @@ pub(crate) async fn deregister(mut ctx: RequestContext) -> Result<Reply, ApiErro
     let datacenter = &ctx.api.node.identity().datacenter;
     let deregister = request::deregister(&body, datacenter)?;
     ctx.check_datacenter()?;
-    authorize_deregister(&ctx, &deregister)?;
-    apply(&ctx, Command::Deregister(deregister)).await
+    let permit = authorize_deregister(&ctx, &deregister)?;
+    apply(&ctx, &permit, Command::Deregister(deregister)).await
 }
 
 /// Authorizes a deregistration. `service:write` suffices for a service instance and its checks; anything else
 /// requires `node:write`.
-fn authorize_deregister(ctx: &RequestContext, target: &Deregister) -> Result<(), ApiError> {
+fn authorize_deregister(ctx: &RequestContext, target: &Deregister) -> Result<Permit, ApiError> {
     ctx.authz().check_token()?;
-    let Err(denied) = catalog_acl::authorize_node(ctx, &target.node, "") else {
-        return Ok(());
+    let denied = match catalog_acl::authorize_node(ctx, &target.node, "") {
+        Ok(permit) => return Ok(permit),
+        Err(denied) => denied,
     };
     let view = ctx.api.node.view();
     let unknown = |kind: &str, id: &str| ApiError::internal(format!("Unknown {kind} ID '{id}'"));
@@ -357,12 +363,12 @@ fn authorize_deregister(ctx: &RequestContext, target: &Deregister) -> Result<(),
     if service.is_empty() {
         return Err(denied);
     }
-    ctx.authorize(Resource::Service(service), Access::Write)
+    ctx.permit(Resource::Service(service))
 }
 
-async fn apply(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError> {
+async fn apply(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<Reply, ApiError> {
     ctx.api.node.view().check_copy_limit(&command)?;
-    match ctx.api.node.propose(command).await? {
+    match ctx.api.node.propose(permit, command).await?? {
         Outcome::Failed(error) => Err(error.into()),
         _ => Ok(Reply::bool(true)),
     }

@@ -1,21 +1,21 @@
 //! ACL checks for catalog writes. Overwriting a row requires write permission on both the new row and the row
 //! that it replaces.
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 
 /// Authorizes writing a node. If another node has the same `id`, the write replaces that node and needs
 /// permission on it too.
-pub(super) fn authorize_node(ctx: &RequestContext, name: &str, id: &str) -> Result<(), ApiError> {
+pub(super) fn authorize_node(ctx: &RequestContext, name: &str, id: &str) -> Result<Permit, ApiError> {
     let view = ctx.api.node.view();
-    let authorize = |name| ctx.authorize(Resource::Node(name), Access::Write);
+    let authorize = |name| ctx.permit(Resource::Node(name));
     // ACL rules are case-sensitive but node names are not, so authorize against the name as the catalog
     // spells it.
-    authorize(view.node(name).map_or(name, |existing| &existing.node))?;
+    let permit = authorize(view.node(name).map_or(name, |existing| &existing.node))?;
     match view.node_by_id(id).filter(|_| !id.is_empty()) {
-        Some(other) => authorize(&other.node),
-        None => Ok(()),
+        Some(other) => Ok(permit.and(authorize(&other.node)?)),
+        None => Ok(permit),
     }
 }
 
@@ -25,12 +25,14 @@ pub(super) fn authorize_service(
     node: &str,
     id: &str,
     name: &str,
-) -> Result<(), ApiError> {
+) -> Result<Permit, ApiError> {
     let view = ctx.api.node.view();
-    let authorize = |name| ctx.authorize(Resource::Service(name), Access::Write);
-    authorize(name)?;
-    view.service(node, id)
-        .map_or(Ok(()), |existing| authorize(&existing.service))
+    let authorize = |name| ctx.permit(Resource::Service(name));
+    let permit = authorize(name)?;
+    match view.service(node, id) {
+        Some(existing) => Ok(permit.and(authorize(&existing.service)?)),
+        None => Ok(permit),
+    }
 }
 
 /// Authorizes writing a service check or, if `service` is empty, a node check.
@@ -39,13 +41,15 @@ pub(super) fn authorize_check(
     node: &str,
     id: &str,
     service: &str,
-) -> Result<(), ApiError> {
+) -> Result<Permit, ApiError> {
     let view = ctx.api.node.view();
     let authorize = |service: &str| match service {
         "" => self::authorize_node(ctx, node, ""),
-        service => ctx.authorize(Resource::Service(service), Access::Write),
+        service => ctx.permit(Resource::Service(service)),
     };
-    authorize(service)?;
-    view.check(node, id)
-        .map_or(Ok(()), |existing| authorize(&existing.service_name))
+    let permit = authorize(service)?;
+    match view.check(node, id) {
+        Some(existing) => Ok(permit.and(authorize(&existing.service_name)?)),
+        None => Ok(permit),
+    }
 }

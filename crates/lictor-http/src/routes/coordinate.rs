@@ -40,12 +40,15 @@ pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let (node, coordinate) = decode_update(body).map_err(|cause| ApiError::decode(&cause))?;
     ctx.reject_enterprise_params()?;
     ctx.check_datacenter()?;
-    ctx.authorize(Resource::Node(&node), Access::Write)?;
+    let permit = ctx.permit(Resource::Node(&node))?;
     let dimensions = coordinate["Vec"].as_array().map_or(0, Vec::len);
     if dimensions != DIMENSIONS {
         return Err(ApiError::internal("incompatible coordinate"));
     }
-    ctx.api.coordinates.put(&ctx.api.node.view(), &node, coordinate);
+    permit.confirm().await?;
+    ctx.api
+        .coordinates
+        .put(&permit, &ctx.api.node.view(), &node, coordinate);
     Ok(Reply::empty_json())
 }
 

@@ -10,7 +10,7 @@ use regex::Regex;
 use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::Resource;
 use crate::request::api_state::ApiState;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -63,10 +63,10 @@ pub(crate) async fn fire(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     }
     ctx.check_datacenter()?;
     // Consul's error for this endpoint does not name the missing permission.
-    if ctx.authorize(Resource::Event(&name), Access::Write).is_err() {
+    let Ok(permit) = ctx.permit(Resource::Event(&name)) else {
         ctx.authz().check_token()?;
         return Err(ApiError::forbidden("Permission denied"));
-    }
+    };
     let filters = EventFilters::read(&ctx)?;
     let payload = ctx.body(64 * 1024).await?;
     if name.len() + payload.len() > EVENT_MAX_BYTES || filters.len() > FILTERS_MAX_BYTES {
@@ -86,9 +86,12 @@ pub(crate) async fn fire(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         ltime: 0,
     };
     let reply = Reply::json(&EventResponse::from_event(&event));
-    ctx.api.node.broadcast(&to_message(&event).encode_to_vec().into());
+    ctx.api
+        .node
+        .broadcast(&permit, &to_message(&event).encode_to_vec().into())
+        .await?;
     if matches {
-        ctx.api.agent.events().receive(event);
+        ctx.api.agent.receive_event(&permit, event);
     }
     Ok(reply)
 }
@@ -122,6 +125,10 @@ pub(crate) async fn receive_events(api: &ApiState) {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the server that sent the event has authorized it"
+)]
 fn handle_message(api: &ApiState, message: Bytes) {
     if let Some((event, filters)) = from_message(message)
         && filters.match_this_agent(api)

@@ -12,7 +12,7 @@ use lictor_proto::{Command, v1};
 use lictor_state::{KeySelector, Outcome, State};
 use tokio::time::Instant;
 
-use crate::request::acl::{Access, RequestAuthorizer, Resource};
+use crate::request::acl::{Access, Permit, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
@@ -348,19 +348,15 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     }
     let options = PutOptions::read(query)?;
     ctx.check_datacenter()?;
-    ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
+    let permit = ctx.permit(Resource::Key(ctx.param()))?;
     let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
-    // The token may have been deleted or lost its permission while the body was being read, so authorize the
-    // write again.
-    ctx.authz().refresh()?;
-    ctx.authorize(Resource::Key(ctx.param()), Access::Write)?;
     let key = Bytes::copy_from_slice(ctx.param());
     let is_queued = options.is_queued;
     match ctx.with_author(options.command(key, value)) {
         // Box the large future of an acquire that waits in the lock queue (`?queue`), so that it does not
         // enlarge the future of every other write.
-        Command::KvLock(lock) if is_queued => Box::pin(acquire_queued(&ctx, lock, wait)).await,
-        command => write(&ctx, command).await,
+        Command::KvLock(lock) if is_queued => Box::pin(acquire_queued(&ctx, &permit, lock, wait)).await,
+        command => write(&ctx, &permit, command).await,
     }
 }
 
@@ -447,23 +443,18 @@ async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
     let cas = number(query, "cas")?;
     ctx.check_datacenter()?;
     let key = Bytes::copy_from_slice(ctx.param());
-    let command = if recurse {
-        ctx.authorize(Resource::KeyPrefix(&key), Access::Write)?;
-        Command::KvDeleteTree(v1::KvDeleteTree { prefix: key })
+    let (permit, command) = if recurse {
+        let permit = ctx.permit(Resource::KeyPrefix(&key))?;
+        (permit, Command::KvDeleteTree(v1::KvDeleteTree { prefix: key }))
     } else {
-        ctx.authorize(Resource::Key(&key), Access::Write)?;
-        Command::KvDelete(v1::KvDelete { key, cas })
+        let permit = ctx.permit(Resource::Key(&key))?;
+        (permit, Command::KvDelete(v1::KvDelete { key, cas }))
     };
-    write(&ctx, command).await
+    write(&ctx, &permit, command).await
 }
 
-async fn write(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError> {
-    let proposed = if ctx.explain {
-        ctx.api.node.propose_explained(command).await
-    } else {
-        ctx.api.node.propose(command).await
-    };
-    match proposed {
+async fn write(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<Reply, ApiError> {
+    match ctx.api.node.propose_if(permit, command, ctx.explain).await? {
         // During a lock-delay, an acquire returns `false` rather than an error.
         Err(ProposeError::LockDelay(_)) => Ok(Reply::bool(false)),
         outcome => write_response(ctx, outcome?),
@@ -472,12 +463,21 @@ async fn write(ctx: &RequestContext, command: Command) -> Result<Reply, ApiError
 
 /// Waits in the key's lock queue. Responds with `true` once the session holds the lock, or with `false` if
 /// the wait times out first.
-async fn acquire_queued(ctx: &RequestContext, lock: v1::KvLock, wait: Duration) -> Result<Reply, ApiError> {
+async fn acquire_queued(
+    ctx: &RequestContext,
+    permit: &Permit,
+    lock: v1::KvLock,
+    wait: Duration,
+) -> Result<Reply, ApiError> {
     let until = Instant::now() + wait;
-    let attempt = ctx.api.node.acquire_or_wait(LockRequest::Key(lock)).await?;
+    let attempt = ctx
+        .api
+        .node
+        .acquire_or_wait(permit, LockRequest::Key(lock))
+        .await??;
     write_response(
         ctx,
-        lock_queue::wait_for_lock::<ApiError>(ctx, attempt, Some(until)).await?,
+        lock_queue::wait_for_lock::<ApiError>(ctx, permit, attempt, Some(until)).await?,
     )
 }
 

@@ -7,7 +7,7 @@ use lictor_state::{Outcome, WatchScope};
 use lictor_telemetry::request_trace;
 use tokio::time::Instant;
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::Permit;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 
@@ -18,6 +18,7 @@ pub(super) const X_FENCING_TOKEN: HeaderName = HeaderName::from_static("x-lictor
 /// or the token loses write permission. It fails if this server loses its leader.
 pub(super) async fn wait_for_lock<E>(
     ctx: &RequestContext,
+    permit: &Permit,
     mut attempt: LockAttempt,
     until: Option<Instant>,
 ) -> Result<Outcome, E>
@@ -27,17 +28,15 @@ where
     let timeout = sleep_until(until);
     tokio::pin!(timeout);
     let mut acl_watch = watch_acls(ctx).map_err(ApiError::from)?;
-    let reauthorize = || {
-        ctx.authz().refresh()?;
-        ctx.authorize(Resource::Key(ctx.param()), Access::Write)
-    };
-    // The token may have lost write permission before the watch on ACL changes was registered, so check it
-    // once now.
-    if let Err(error) = reauthorize() {
-        attempt.leave().await?;
-        return Err(error.into());
-    }
     loop {
+        // Check the permit before the outcome, so that a fair lock that was granted after the revocation is
+        // given up.
+        if attempt.is_waiting()
+            && let Err(error) = permit.check()
+        {
+            attempt.abandon().await?;
+            return Err(error.into());
+        }
         if let Some(outcome) = attempt.outcome()? {
             return Ok(outcome);
         }
@@ -56,12 +55,7 @@ where
             biased;
             result = attempt.changed() => result.map_err(ApiError::from)?,
             () = timeout.as_mut() => return Ok(attempt.leave().await?),
-            () = acls_changed(&mut acl_watch) => {
-                if let Err(error) = reauthorize() {
-                    attempt.leave().await?;
-                    return Err(error.into());
-                }
-            }
+            () = acls_changed(&mut acl_watch) => {}
         }
     }
 }

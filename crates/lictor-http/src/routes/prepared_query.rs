@@ -17,7 +17,7 @@ use lictor_state::{Outcome, State, WatchScope};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::{ReadOptions, RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -73,7 +73,7 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         return Err(ApiError::internal(text));
     }
     let id = Uuid::new_v4();
-    set(&ctx, id, request).await?;
+    set(&ctx, None, id, request).await?;
     Ok(Reply::json(&json!({"ID": id.to_string()})))
 }
 
@@ -81,24 +81,28 @@ async fn update(mut ctx: RequestContext, id: String) -> Result<Reply, ApiError> 
     ctx.read_options()?;
     let request = read_body(&mut ctx).await?;
     ctx.check_datacenter()?;
-    let id = match parse_id(&id) {
+    let (id, existing) = match parse_id(&id) {
         Ok(new)
             if ctx.query().has("create") && ctx.api.node.view().prepared_query(new.as_bytes()).is_none() =>
         {
-            new
+            (new, None)
         }
-        _ => authorize_existing(&ctx, &id).await?,
+        _ => {
+            let (id, permit) = authorize_existing(&ctx, &id).await?;
+            (id, Some(permit))
+        }
     };
-    set(&ctx, id, request).await?;
+    set(&ctx, existing, id, request).await?;
     Ok(Reply::empty_json())
 }
 
 async fn delete(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_options()?;
     ctx.check_datacenter()?;
-    let id = authorize_existing(&ctx, &id).await?;
+    let (id, permit) = authorize_existing(&ctx, &id).await?;
     propose(
         &ctx,
+        &permit,
         Command::PreparedQueryDelete(PreparedQueryDelete { id: bytes(id) }),
     )
     .await?;
@@ -111,8 +115,15 @@ async fn read_body(ctx: &mut RequestContext) -> Result<PreparedQueryRequest, Api
     PreparedQueryRequest::read(value).map_err(|error| ApiError::decode(&error.to_string()))
 }
 
-async fn set(ctx: &RequestContext, id: Uuid, request: PreparedQueryRequest) -> Result<(), ApiError> {
-    ctx.authorize(Resource::Query(&request.name), Access::Write)?;
+/// Stores a prepared query. `existing` is the permit for the query that it replaces, if any.
+async fn set(
+    ctx: &RequestContext,
+    existing: Option<Permit>,
+    id: Uuid,
+    request: PreparedQueryRequest,
+) -> Result<(), ApiError> {
+    let permit = ctx.permit(Resource::Query(&request.name))?;
+    let permit = existing.into_iter().fold(permit, Permit::and);
     request
         .check()
         .map_err(|cause| ApiError::internal(format!("Invalid prepared query: {cause}")))?;
@@ -137,20 +148,21 @@ async fn set(ctx: &RequestContext, id: Uuid, request: PreparedQueryRequest) -> R
     };
     propose(
         ctx,
+        &permit,
         Command::PreparedQuerySet(PreparedQuerySet { query: Some(query) }),
     )
     .await
 }
 
-async fn propose(ctx: &RequestContext, command: Command) -> Result<(), ApiError> {
-    match ctx.api.node.propose(command).await? {
+async fn propose(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<(), ApiError> {
+    match ctx.api.node.propose(permit, command).await?? {
         Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         _ => Ok(()),
     }
 }
 
-/// Returns the ID of an existing prepared query, after authorizing write access to it.
-async fn authorize_existing(ctx: &RequestContext, id: &str) -> Result<Uuid, ApiError> {
+/// Returns the ID of an existing prepared query, with a permit to write it.
+async fn authorize_existing(ctx: &RequestContext, id: &str) -> Result<(Uuid, Permit), ApiError> {
     let parsed =
         parse_id(id).map_err(|cause| ApiError::internal(format!("Prepared Query lookup failed: {cause}")))?;
     ctx.read_barrier(lictor_node::Consistency::Default).await?;
@@ -159,8 +171,7 @@ async fn authorize_existing(ctx: &RequestContext, id: &str) -> Result<Uuid, ApiE
         let text = format!("Cannot modify non-existent prepared query: '{id}'");
         return Err(ApiError::internal(text));
     };
-    ctx.authorize(Resource::Query(&row.name), Access::Write)?;
-    Ok(parsed)
+    Ok((parsed, ctx.permit(Resource::Query(&row.name))?))
 }
 
 fn bytes(id: Uuid) -> Bytes {

@@ -23,7 +23,7 @@ use lictor_state::Outcome;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::write_body::Entry;
-use crate::request::acl::{Access, RequiredPermission, Resource};
+use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post};
 use crate::request::query_string::Query;
@@ -67,7 +67,7 @@ const fn route(number: u16, path: &'static str, run: fn(RequestContext) -> Handl
         number: FIRST_DEMO_NUMBER + number,
         path,
         verbs: &[Get, Post, Delete],
-        permission: RequiredPermission::Dynamic,
+        is_filtered: false,
         run,
     }
 }
@@ -175,7 +175,7 @@ async fn post(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         let text = format!("keys are limited to {key_max_bytes} bytes and values to {value_max_bytes} bytes");
         return Ok(error_response(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
-    ctx.authorize(Resource::Key(key.as_bytes()), Access::Write)?;
+    let permit = ctx.permit(Resource::Key(key.as_bytes()))?;
     let set = v1::KvSet {
         key: key.into(),
         value: value.into(),
@@ -183,35 +183,40 @@ async fn post(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         cas: None,
         author: None,
     };
-    Ok(write(&ctx, Command::KvSet(set)).await)
+    write(&ctx, &permit, Command::KvSet(set)).await
 }
 
 async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
     let Some(key) = text(ctx.query(), "key") else {
         return Ok(missing("key"));
     };
-    ctx.authorize(Resource::Key(&key), Access::Write)?;
+    let permit = ctx.permit(Resource::Key(&key))?;
     let delete = v1::KvDelete {
         key: key.into(),
         cas: None,
     };
-    Ok(write(&ctx, Command::KvDelete(delete)).await)
+    write(&ctx, &permit, Command::KvDelete(delete)).await
 }
 
-async fn write(ctx: &RequestContext, command: Command) -> Reply {
+async fn write(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<Reply, ApiError> {
     if let Err(response) = ensure_leader(ctx).await {
-        return response;
+        return Ok(response);
     }
-    match timeout(REQUEST_TIMEOUT, ctx.api.node.propose(ctx.with_author(command))).await {
-        Ok(Ok(Outcome::Failed(error))) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
-        Ok(Ok(_)) => Reply::empty(StatusCode::OK),
-        Ok(Err(error @ ProposeError::TooLarge(_))) => error_response(StatusCode::PAYLOAD_TOO_LARGE, error),
-        Ok(Err(error)) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
-        Err(_) => error_response(
+    let proposed = timeout(
+        REQUEST_TIMEOUT,
+        ctx.api.node.propose(permit, ctx.with_author(command)),
+    )
+    .await;
+    Ok(match proposed.ok().transpose()? {
+        Some(Ok(Outcome::Failed(error))) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
+        Some(Ok(_)) => Reply::empty(StatusCode::OK),
+        Some(Err(error @ ProposeError::TooLarge(_))) => error_response(StatusCode::PAYLOAD_TOO_LARGE, error),
+        Some(Err(error)) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+        None => error_response(
             StatusCode::SERVICE_UNAVAILABLE,
             "timed out waiting for the write to commit; it may still be applied",
         ),
-    }
+    })
 }
 
 async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
@@ -220,17 +225,15 @@ async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
         Ok(new_member) => new_member,
         Err(cause) => return Ok(error_response(StatusCode::BAD_REQUEST, cause)),
     };
-    ctx.authorize(Resource::Operator, Access::Write)?;
+    let permit = ctx.permit(Resource::Operator)?;
     if let Err(response) = ensure_leader(&ctx).await {
         return Ok(response);
     }
     let node = ctx.api.node.clone();
     // Run in a separate task, so that a client disconnect does not leave the membership change half done.
-    let added = tokio::spawn(async move { node.add_member(&new_member).await }).await;
-    let error = match added {
-        Ok(Ok(())) => return Ok(Reply::empty(StatusCode::OK)),
-        Ok(Err(error)) => error,
-        Err(error) => return Err(ApiError::internal(error.to_string())),
+    let added = tokio::spawn(async move { node.add_member(&permit, &new_member).await }).await;
+    let Err(error) = added.map_err(|error| ApiError::internal(error.to_string()))?? else {
+        return Ok(Reply::empty(StatusCode::OK));
     };
     tracing::info!(%error, "failed to add server to the cluster");
     Ok(match error {
@@ -267,7 +270,7 @@ async fn remove(ctx: RequestContext) -> Result<Reply, ApiError> {
         Ok(name) => name,
         Err(cause) => return Ok(error_response(StatusCode::BAD_REQUEST, cause)),
     };
-    ctx.authorize(Resource::Operator, Access::Write)?;
+    let permit = ctx.permit(Resource::Operator)?;
     if let Err(response) = ensure_leader(&ctx).await {
         return Ok(response);
     }
@@ -279,7 +282,7 @@ async fn remove(ctx: RequestContext) -> Result<Reply, ApiError> {
     else {
         return Ok(Reply::empty(StatusCode::OK));
     };
-    Ok(match node.remove_member(id).await {
+    Ok(match node.remove_member(&permit, id).await? {
         Ok(()) => Reply::empty(StatusCode::OK),
         Err(error @ ProposeError::Storage(_)) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
         Err(error) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),

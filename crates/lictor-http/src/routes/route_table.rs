@@ -9,9 +9,7 @@ use std::pin::Pin;
 use std::sync::LazyLock;
 
 use hyper::StatusCode;
-use lictor_acl::Resource::{Acl, Agent, Event, Key, Keyring, Node, Operator, Service, Session};
 
-use crate::request::acl::RequiredPermission::{self, Dynamic, Filtered, PerOp, Public, Requires};
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
 use crate::request::metrics::UNMATCHED_ROUTE;
@@ -26,15 +24,15 @@ use crate::routes::{
 /// as its own handler needs.
 pub(crate) type HandlerFuture = Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send>>;
 
-/// An endpoint: its path, methods, required permission and handler.
+/// An endpoint: its path, methods and handler.
 #[derive(Clone, Copy)]
 pub(crate) struct Route {
     /// The URL path. A trailing slash matches the whole subtree.
     pub(crate) path: &'static str,
     /// The supported methods, in the order of the `Allow` header.
     pub(crate) verbs: &'static [Verb],
-    /// The permission that the endpoint requires when ACLs are enabled.
-    pub(crate) permission: RequiredPermission,
+    /// Whether the endpoint omits the results that the token may not read, instead of denying the request.
+    pub(crate) is_filtered: bool,
     pub(crate) run: fn(RequestContext) -> HandlerFuture,
     /// The route's index in the per-route metrics; see [`label`].
     pub(crate) number: u16,
@@ -46,7 +44,7 @@ impl Route {
         ctx.sync_for_acl().await?;
         // List endpoints that filter their results by ACL check the token only for each result. Reject an
         // unknown token here, because an empty list would never check it.
-        if matches!(self.permission, RequiredPermission::Filtered) {
+        if self.is_filtered {
             ctx.authz()
                 .check_token()
                 .map_err(ApiError::with_failed_read_headers)?;
@@ -175,418 +173,203 @@ async fn not_implemented(ctx: RequestContext) -> Result<Reply, ApiError> {
 const fn route(
     path: &'static str,
     verbs: &'static [Verb],
-    permission: RequiredPermission,
     run: fn(RequestContext) -> HandlerFuture,
 ) -> Route {
     Route {
         path,
         verbs,
-        permission,
+        is_filtered: false,
         run,
         number: UNMATCHED_ROUTE,
     }
 }
 
+const fn filtered(
+    path: &'static str,
+    verbs: &'static [Verb],
+    run: fn(RequestContext) -> HandlerFuture,
+) -> Route {
+    Route {
+        is_filtered: true,
+        ..route(path, verbs, run)
+    }
+}
+
 const fn unsupported(path: &'static str, verbs: &'static [Verb]) -> Route {
-    route(path, verbs, Public, to!(not_implemented))
+    route(path, verbs, to!(not_implemented))
 }
 
 pub(crate) static KV: Route = Route {
     number: KV_NUMBER,
-    ..route("/v1/kv/", &[Get, Put, Delete], Requires(Key), kv::serve)
+    ..route("/v1/kv/", &[Get, Put, Delete], kv::serve)
 };
 
 pub(crate) static ROUTES: [Route; LISTED.len()] = numbered();
 
 const LISTED: &[Route] = &[
     // Transactions, sessions, status.
-    route("/v1/txn", &[Put], PerOp, to!(txn::apply)),
-    route(
-        "/v1/session/create",
-        &[Put],
-        Requires(Session),
-        to!(session::create),
-    ),
-    route(
-        "/v1/session/destroy/",
-        &[Put],
-        Requires(Session),
-        to!(session::destroy),
-    ),
-    route(
-        "/v1/session/renew/",
-        &[Put],
-        Requires(Session),
-        to!(session::renew),
-    ),
-    route("/v1/session/info/", &[Get], Filtered, to!(session::info)),
-    route("/v1/session/node/", &[Get], Filtered, to!(session::list_by_node)),
-    route("/v1/session/list", &[Get], Filtered, to!(session::list)),
-    route("/v1/locks", &[Get], Filtered, to!(locks::list)),
-    route(
-        "/v1/locks/times",
-        &[Get],
-        Filtered,
-        to!(locks::remaining_time::get),
-    ),
-    route("/v1/status/leader", &[Get], Public, to!(status::leader)),
-    route("/v1/status/peers", &[Get], Public, to!(status::peers)),
-    route("/v1/snapshot", &[Get, Put], Requires(Acl), to!(snapshot::serve)),
+    route("/v1/txn", &[Put], to!(txn::apply)),
+    route("/v1/session/create", &[Put], to!(session::create)),
+    route("/v1/session/destroy/", &[Put], to!(session::destroy)),
+    route("/v1/session/renew/", &[Put], to!(session::renew)),
+    filtered("/v1/session/info/", &[Get], to!(session::info)),
+    filtered("/v1/session/node/", &[Get], to!(session::list_by_node)),
+    filtered("/v1/session/list", &[Get], to!(session::list)),
+    filtered("/v1/locks", &[Get], to!(locks::list)),
+    filtered("/v1/locks/times", &[Get], to!(locks::remaining_time::get)),
+    route("/v1/status/leader", &[Get], to!(status::leader)),
+    route("/v1/status/peers", &[Get], to!(status::peers)),
+    route("/v1/snapshot", &[Get, Put], to!(snapshot::serve)),
     // etcd-compatible FIFO locks and leader election.
     route(
         "/mod/v2/lock/",
         &[Get, Put, Post, Delete],
-        Requires(Key),
         etcd_modules::lock::serve,
     ),
     route(
         "/mod/v2/leader/",
         &[Get, Put, Delete],
-        Requires(Key),
         etcd_modules::leader_election::serve,
     ),
-    route(
-        "/v1/fair-locks",
-        &[Get],
-        Filtered,
-        to!(etcd_modules::list_fair_locks::list),
-    ),
+    filtered("/v1/fair-locks", &[Get], to!(etcd_modules::list_fair_locks::list)),
     // Lictor extension: one blocking query on several keys and prefixes.
-    route("/v1/kv-watch", &[Get], Requires(Key), to!(kv_watch::get)),
+    route("/v1/kv-watch", &[Get], to!(kv_watch::get)),
     // Agent.
-    route("/v1/agent/token/", &[Put], Requires(Agent), to!(agent::set_token)),
-    route("/v1/agent/self", &[Get], Requires(Agent), to!(agent::agent_self)),
-    route("/v1/agent/host", &[Get], Requires(Operator), to!(agent::host)),
-    route("/v1/agent/version", &[Get], Requires(Agent), to!(agent::version)),
-    route(
-        "/v1/agent/maintenance",
-        &[Put],
-        Requires(Node),
-        to!(agent::node_maintenance),
-    ),
-    route("/v1/agent/reload", &[Put], Requires(Agent), to!(agent::reload)),
-    route("/v1/agent/monitor", &[Get], Requires(Agent), to!(agent::monitor)),
-    route("/v1/agent/metrics", &[Get], Requires(Agent), to!(agent::metrics)),
+    route("/v1/agent/token/", &[Put], to!(agent::set_token)),
+    route("/v1/agent/self", &[Get], to!(agent::agent_self)),
+    route("/v1/agent/host", &[Get], to!(agent::host)),
+    route("/v1/agent/version", &[Get], to!(agent::version)),
+    route("/v1/agent/maintenance", &[Put], to!(agent::node_maintenance)),
+    route("/v1/agent/reload", &[Put], to!(agent::reload)),
+    route("/v1/agent/monitor", &[Get], to!(agent::monitor)),
+    route("/v1/agent/metrics", &[Get], to!(agent::metrics)),
     unsupported("/v1/agent/metrics/stream", &[Get]),
-    route("/v1/agent/services", &[Get], Filtered, to!(agent::services)),
-    route(
-        "/v1/agent/service/",
-        &[Get],
-        Requires(Service),
-        to!(agent::service),
-    ),
-    route("/v1/agent/checks", &[Get], Filtered, to!(agent::checks)),
-    route("/v1/agent/members", &[Get], Filtered, to!(agent::members)),
-    route("/v1/agent/join/", &[Put], Requires(Agent), to!(agent::join)),
-    route("/v1/agent/leave", &[Put], Requires(Agent), to!(agent::leave)),
-    route(
-        "/v1/agent/force-leave/",
-        &[Put],
-        Requires(Operator),
-        to!(agent::force_leave),
-    ),
-    route(
-        "/v1/agent/health/service/id/",
-        &[Get],
-        Requires(Service),
-        to!(agent::by_id),
-    ),
-    route(
-        "/v1/agent/health/service/name/",
-        &[Get],
-        Requires(Service),
-        to!(agent::by_name),
-    ),
-    route(
-        "/v1/agent/check/register",
-        &[Put],
-        Dynamic,
-        to!(agent::register_check),
-    ),
+    filtered("/v1/agent/services", &[Get], to!(agent::services)),
+    route("/v1/agent/service/", &[Get], to!(agent::service)),
+    filtered("/v1/agent/checks", &[Get], to!(agent::checks)),
+    filtered("/v1/agent/members", &[Get], to!(agent::members)),
+    route("/v1/agent/join/", &[Put], to!(agent::join)),
+    route("/v1/agent/leave", &[Put], to!(agent::leave)),
+    route("/v1/agent/force-leave/", &[Put], to!(agent::force_leave)),
+    route("/v1/agent/health/service/id/", &[Get], to!(agent::by_id)),
+    route("/v1/agent/health/service/name/", &[Get], to!(agent::by_name)),
+    route("/v1/agent/check/register", &[Put], to!(agent::register_check)),
     route(
         "/v1/agent/check/deregister/",
         &[Put],
-        Dynamic,
         to!(agent::deregister_check),
     ),
-    route("/v1/agent/check/pass/", &[Put], Dynamic, to!(agent::pass)),
-    route("/v1/agent/check/warn/", &[Put], Dynamic, to!(agent::warn)),
-    route("/v1/agent/check/fail/", &[Put], Dynamic, to!(agent::fail)),
-    route("/v1/agent/check/update/", &[Put], Dynamic, to!(agent::update)),
+    route("/v1/agent/check/pass/", &[Put], to!(agent::pass)),
+    route("/v1/agent/check/warn/", &[Put], to!(agent::warn)),
+    route("/v1/agent/check/fail/", &[Put], to!(agent::fail)),
+    route("/v1/agent/check/update/", &[Put], to!(agent::update)),
     unsupported("/v1/agent/connect/authorize", &[Post]),
-    route("/v1/agent/connect/ca/roots", &[Get], Public, to!(agent::ca_roots)),
+    route("/v1/agent/connect/ca/roots", &[Get], to!(agent::ca_roots)),
     unsupported("/v1/agent/connect/ca/leaf/", &[Get]),
-    route(
-        "/v1/agent/service/register",
-        &[Put],
-        Requires(Service),
-        to!(agent::register_service),
-    ),
+    route("/v1/agent/service/register", &[Put], to!(agent::register_service)),
     route(
         "/v1/agent/service/deregister/",
         &[Put],
-        Requires(Service),
         to!(agent::deregister_service),
     ),
     route(
         "/v1/agent/service/maintenance/",
         &[Put],
-        Requires(Service),
         to!(agent::maintenance_service),
     ),
     // Catalog and health.
-    route("/v1/catalog/register", &[Put], Dynamic, to!(catalog::register)),
-    route(
-        "/v1/catalog/deregister",
-        &[Put],
-        Dynamic,
-        to!(catalog::deregister),
-    ),
-    route(
-        "/v1/catalog/connect/",
-        &[Get],
-        Filtered,
-        to!(catalog::connect_service),
-    ),
-    route(
-        "/v1/catalog/datacenters",
-        &[Get],
-        Public,
-        to!(catalog::datacenters),
-    ),
-    route("/v1/catalog/nodes", &[Get], Filtered, to!(catalog::nodes)),
-    route("/v1/catalog/services", &[Get], Filtered, to!(catalog::services)),
-    route("/v1/catalog/service/", &[Get], Filtered, to!(catalog::service)),
-    route("/v1/catalog/node/", &[Get], Filtered, to!(catalog::node)),
-    route(
-        "/v1/catalog/node-services/",
-        &[Get],
-        Filtered,
-        to!(catalog::node_services),
-    ),
+    route("/v1/catalog/register", &[Put], to!(catalog::register)),
+    route("/v1/catalog/deregister", &[Put], to!(catalog::deregister)),
+    filtered("/v1/catalog/connect/", &[Get], to!(catalog::connect_service)),
+    route("/v1/catalog/datacenters", &[Get], to!(catalog::datacenters)),
+    filtered("/v1/catalog/nodes", &[Get], to!(catalog::nodes)),
+    filtered("/v1/catalog/services", &[Get], to!(catalog::services)),
+    filtered("/v1/catalog/service/", &[Get], to!(catalog::service)),
+    filtered("/v1/catalog/node/", &[Get], to!(catalog::node)),
+    filtered("/v1/catalog/node-services/", &[Get], to!(catalog::node_services)),
     unsupported("/v1/catalog/gateway-services/", &[Get]),
-    route("/v1/health/node/", &[Get], Filtered, to!(health::node)),
-    route(
-        "/v1/health/checks/",
-        &[Get],
-        Filtered,
-        to!(health::service_checks),
-    ),
-    route("/v1/health/state/", &[Get], Filtered, to!(health::state)),
-    route("/v1/health/service/", &[Get], Filtered, to!(health::service)),
-    route(
-        "/v1/health/connect/",
-        &[Get],
-        Filtered,
-        to!(health::connect_service),
-    ),
-    route(
-        "/v1/health/ingress/",
-        &[Get],
-        Filtered,
-        to!(health::connect_service),
-    ),
+    filtered("/v1/health/node/", &[Get], to!(health::node)),
+    filtered("/v1/health/checks/", &[Get], to!(health::service_checks)),
+    filtered("/v1/health/state/", &[Get], to!(health::state)),
+    filtered("/v1/health/service/", &[Get], to!(health::service)),
+    filtered("/v1/health/connect/", &[Get], to!(health::connect_service)),
+    filtered("/v1/health/ingress/", &[Get], to!(health::connect_service)),
     // Events and coordinates.
-    route("/v1/event/fire/", &[Put], Requires(Event), to!(event::fire)),
-    route("/v1/event/list", &[Get], Filtered, to!(event::list)),
-    route(
-        "/v1/coordinate/datacenters",
-        &[Get],
-        Public,
-        to!(coordinate::datacenters),
-    ),
-    route("/v1/coordinate/nodes", &[Get], Filtered, to!(coordinate::nodes)),
-    route("/v1/coordinate/node/", &[Get], Filtered, to!(coordinate::node)),
-    route(
-        "/v1/coordinate/update",
-        &[Put],
-        Requires(Node),
-        to!(coordinate::update),
-    ),
+    route("/v1/event/fire/", &[Put], to!(event::fire)),
+    filtered("/v1/event/list", &[Get], to!(event::list)),
+    route("/v1/coordinate/datacenters", &[Get], to!(coordinate::datacenters)),
+    filtered("/v1/coordinate/nodes", &[Get], to!(coordinate::nodes)),
+    filtered("/v1/coordinate/node/", &[Get], to!(coordinate::node)),
+    route("/v1/coordinate/update", &[Put], to!(coordinate::update)),
     // ACLs.
-    route("/v1/acl/bootstrap", &[Put], Public, to!(acl::bootstrap)),
-    route("/v1/acl/explain", &[Get], Public, to!(acl::explain)),
-    route(
-        "/v1/acl/replication",
-        &[Get],
-        Requires(Acl),
-        to!(acl::replication),
-    ),
-    route("/v1/acl/policies", &[Get], Requires(Acl), to!(acl::policies)),
-    route("/v1/acl/policy", &[Put], Requires(Acl), to!(acl::create_policy)),
-    route(
-        "/v1/acl/policy/",
-        &[Get, Put, Delete],
-        Requires(Acl),
-        to!(acl::policy),
-    ),
-    route(
-        "/v1/acl/policy/name/",
-        &[Get],
-        Requires(Acl),
-        to!(acl::policy_by_name),
-    ),
-    route("/v1/acl/roles", &[Get], Requires(Acl), to!(acl::roles)),
-    route("/v1/acl/role", &[Put], Requires(Acl), to!(acl::create_role)),
-    route(
-        "/v1/acl/role/",
-        &[Get, Put, Delete],
-        Requires(Acl),
-        to!(acl::role),
-    ),
-    route(
-        "/v1/acl/role/name/",
-        &[Get],
-        Requires(Acl),
-        to!(acl::role_by_name),
-    ),
-    route(
-        "/v1/acl/binding-rules",
-        &[Get],
-        Requires(Acl),
-        to!(acl::list_binding_rules),
-    ),
-    route(
-        "/v1/acl/binding-rule",
-        &[Put],
-        Requires(Acl),
-        to!(acl::create_binding_rule),
-    ),
+    route("/v1/acl/bootstrap", &[Put], to!(acl::bootstrap)),
+    route("/v1/acl/explain", &[Get], to!(acl::explain)),
+    route("/v1/acl/replication", &[Get], to!(acl::replication)),
+    route("/v1/acl/policies", &[Get], to!(acl::policies)),
+    route("/v1/acl/policy", &[Put], to!(acl::create_policy)),
+    route("/v1/acl/policy/", &[Get, Put, Delete], to!(acl::policy)),
+    route("/v1/acl/policy/name/", &[Get], to!(acl::policy_by_name)),
+    route("/v1/acl/roles", &[Get], to!(acl::roles)),
+    route("/v1/acl/role", &[Put], to!(acl::create_role)),
+    route("/v1/acl/role/", &[Get, Put, Delete], to!(acl::role)),
+    route("/v1/acl/role/name/", &[Get], to!(acl::role_by_name)),
+    route("/v1/acl/binding-rules", &[Get], to!(acl::list_binding_rules)),
+    route("/v1/acl/binding-rule", &[Put], to!(acl::create_binding_rule)),
     route(
         "/v1/acl/binding-rule/",
         &[Get, Put, Delete],
-        Requires(Acl),
         to!(acl::binding_rule),
     ),
-    route(
-        "/v1/acl/auth-methods",
-        &[Get],
-        Requires(Acl),
-        to!(acl::list_auth_methods),
-    ),
-    route(
-        "/v1/acl/auth-method",
-        &[Put],
-        Requires(Acl),
-        to!(acl::create_auth_method),
-    ),
-    route(
-        "/v1/acl/auth-method/",
-        &[Get, Put, Delete],
-        Requires(Acl),
-        to!(acl::auth_method),
-    ),
-    route("/v1/acl/login", &[Post], Public, to!(acl::login)),
-    route("/v1/acl/logout", &[Post], Public, to!(acl::logout)),
-    route("/v1/acl/oidc/auth-url", &[Post], Public, to!(acl::oidc_auth_url)),
-    route("/v1/acl/oidc/callback", &[Post], Public, to!(acl::oidc_callback)),
-    route("/v1/acl/tokens", &[Get], Requires(Acl), to!(acl::tokens)),
-    route("/v1/acl/token", &[Put], Requires(Acl), to!(acl::create_token)),
-    route("/v1/acl/token/self", &[Get], Public, to!(acl::token_self)),
-    route(
-        "/v1/acl/token/",
-        &[Get, Put, Delete],
-        Requires(Acl),
-        to!(acl::token),
-    ),
-    route(
-        "/v1/acl/templated-policies",
-        &[Get],
-        Requires(Acl),
-        to!(acl::templates),
-    ),
-    route(
-        "/v1/acl/templated-policy/name/",
-        &[Get],
-        Requires(Acl),
-        to!(acl::template),
-    ),
-    route(
-        "/v1/acl/templated-policy/preview/",
-        &[Post],
-        Requires(Acl),
-        to!(acl::preview),
-    ),
+    route("/v1/acl/auth-methods", &[Get], to!(acl::list_auth_methods)),
+    route("/v1/acl/auth-method", &[Put], to!(acl::create_auth_method)),
+    route("/v1/acl/auth-method/", &[Get, Put, Delete], to!(acl::auth_method)),
+    route("/v1/acl/login", &[Post], to!(acl::login)),
+    route("/v1/acl/logout", &[Post], to!(acl::logout)),
+    route("/v1/acl/oidc/auth-url", &[Post], to!(acl::oidc_auth_url)),
+    route("/v1/acl/oidc/callback", &[Post], to!(acl::oidc_callback)),
+    route("/v1/acl/tokens", &[Get], to!(acl::tokens)),
+    route("/v1/acl/token", &[Put], to!(acl::create_token)),
+    route("/v1/acl/token/self", &[Get], to!(acl::token_self)),
+    route("/v1/acl/token/", &[Get, Put, Delete], to!(acl::token)),
+    route("/v1/acl/templated-policies", &[Get], to!(acl::templates)),
+    route("/v1/acl/templated-policy/name/", &[Get], to!(acl::template)),
+    route("/v1/acl/templated-policy/preview/", &[Post], to!(acl::preview)),
     // Operator endpoints.
     route(
         "/v1/operator/raft/configuration",
         &[Get],
-        Requires(Operator),
         to!(operator::configuration),
     ),
     route(
         "/v1/operator/raft/transfer-leader",
         &[Post],
-        Requires(Operator),
         to!(operator::transfer_leader),
     ),
-    route(
-        "/v1/operator/raft/peer",
-        &[Delete],
-        Requires(Operator),
-        to!(operator::remove_peer),
-    ),
+    route("/v1/operator/raft/peer", &[Delete], to!(operator::remove_peer)),
     route(
         operator::keyring::PATH,
         &[Get, Post, Put, Delete],
-        Requires(Keyring),
         to!(operator::keyring::keyring),
     ),
     route(
         "/v1/operator/autopilot/configuration",
         &[Get, Put],
-        Requires(Operator),
         to!(operator::autopilot_configuration),
     ),
-    route(
-        "/v1/operator/autopilot/health",
-        &[Get],
-        Requires(Operator),
-        to!(operator::health),
-    ),
-    route(
-        "/v1/operator/autopilot/state",
-        &[Get],
-        Requires(Operator),
-        to!(operator::state),
-    ),
-    route(
-        "/v1/operator/security",
-        &[Get],
-        Requires(Operator),
-        to!(operator::security),
-    ),
-    route(
-        "/v1/operator/usage",
-        &[Get],
-        Requires(Operator),
-        to!(operator_usage::usage),
-    ),
-    route(
-        "/v1/operator/version",
-        &[Get],
-        Requires(Operator),
-        to!(operator::version),
-    ),
-    route("/v1/operator/adopt", &[Put], Requires(Acl), to!(session::adopt)),
+    route("/v1/operator/autopilot/health", &[Get], to!(operator::health)),
+    route("/v1/operator/autopilot/state", &[Get], to!(operator::state)),
+    route("/v1/operator/security", &[Get], to!(operator::security)),
+    route("/v1/operator/usage", &[Get], to!(operator_usage::usage)),
+    route("/v1/operator/version", &[Get], to!(operator::version)),
+    route("/v1/operator/adopt", &[Put], to!(session::adopt)),
     // Prepared queries.
-    route(
-        "/v1/query",
-        &[Get, Post],
-        Filtered,
-        to!(prepared_query::collection),
-    ),
-    route(
-        "/v1/query/",
-        &[Get, Put, Delete],
-        Filtered,
-        to!(prepared_query::item),
-    ),
+    filtered("/v1/query", &[Get, Post], to!(prepared_query::collection)),
+    filtered("/v1/query/", &[Get, Put, Delete], to!(prepared_query::item)),
     // Service mesh, peering, and Consul's internal endpoints.
     unsupported("/v1/config", &[Put]),
     unsupported("/v1/config/", &[Get, Delete]),
     unsupported("/v1/connect/ca/configuration", &[Get, Put]),
-    route("/v1/connect/ca/roots", &[Get], Public, to!(agent::ca_roots)),
+    route("/v1/connect/ca/roots", &[Get], to!(agent::ca_roots)),
     unsupported("/v1/connect/intentions", &[Get, Post]),
     unsupported("/v1/connect/intentions/match", &[Get]),
     unsupported("/v1/connect/intentions/check", &[Get]),
@@ -599,7 +382,7 @@ const LISTED: &[Route] = &[
     unsupported("/v1/peering/establish", &[Post]),
     unsupported("/v1/peering/", &[Get, Delete]),
     unsupported("/v1/peerings", &[Get]),
-    route("/v1/internal/acl/authorize", &[Post], Public, to!(acl::authorize)),
+    route("/v1/internal/acl/authorize", &[Post], to!(acl::authorize)),
     unsupported("/v1/internal/federation-states", &[Get]),
     unsupported("/v1/internal/federation-states/mesh-gateways", &[Get]),
     unsupported("/v1/internal/federation-state/", &[Get]),

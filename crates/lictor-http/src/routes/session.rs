@@ -7,7 +7,7 @@ use lictor_proto::v1::{SessionBehavior, SessionRow, StringList};
 use lictor_proto::{Command, SessionId, v1};
 use lictor_state::{Outcome, State, WatchScope};
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
@@ -36,18 +36,18 @@ pub(crate) async fn create(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let request = request::decode(&body, ctx.agent_node()).map_err(|cause| ApiError::decode(&cause))?;
     ctx.check_datacenter()?;
     let row = request.into_row().map_err(ApiError::internal)?;
-    {
+    let permit = {
         // ACL rules are case-sensitive but node names are not, so authorize against the name as the catalog
         // spells it.
         let view = ctx.api.node.view();
         let node = view
             .node(&row.node)
             .map_or(&*row.node, |existing| &*existing.node);
-        ctx.authorize(Resource::Session(node), Access::Write)?;
-    }
+        ctx.permit(Resource::Session(node))?
+    };
     let id = SessionId::from_slice(&row.id).unwrap_or_default();
     let command = Command::SessionCreate(v1::SessionCreate { session: Some(row) });
-    apply(&ctx, command).await?;
+    apply(&ctx, &permit, command).await?;
     Ok(Reply::json(&serde_json::json!({ "ID": id.to_string() })))
 }
 
@@ -57,33 +57,30 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = session_param(&ctx)?;
     ctx.check_datacenter()?;
-    let mut id = SessionId::parse(&id);
-    if ctx.api.acl.is_enabled() {
-        // The required permission depends on the session's node. This server may lag, so it must catch up
-        // before it concludes that the session does not exist.
-        let find = || id.and_then(|id| ctx.api.node.view().session(id).cloned());
-        if find().is_none() {
-            ctx.read_barrier(Consistency::Default).await?;
-        }
-        if let Some(row) = find() {
-            ctx.authorize(Resource::Session(&row.node), Access::Write)?;
-        } else {
-            ctx.authz().authorize_no_op()?;
-            // The session may have ended already, with locks that are still being released.
-            if let Some(id) = id.take() {
-                wait_for_lock_release(&ctx, id).await?;
-            }
-        }
-    }
-    let Some(id) = id else {
-        ctx.authz().authorize_no_op()?;
+    let Some(id) = SessionId::parse(&id) else {
+        ctx.authz().check_token()?;
         return Ok(Reply::bool(true));
     };
+    // The required permission depends on the session's node. This server may lag, so it must catch up before it
+    // concludes that the session does not exist.
+    let find = || ctx.api.node.view().session(id).cloned();
+    let mut session = find();
+    if session.is_none() && ctx.api.acl.is_enabled() {
+        ctx.read_barrier(Consistency::Default).await?;
+        session = find();
+        if session.is_none() {
+            ctx.authz().check_token()?;
+            // The session may have ended already, with locks that are still being released.
+            wait_for_lock_release(&ctx, id).await?;
+            return Ok(Reply::bool(true));
+        }
+    }
+    let permit = ctx.permit(Resource::Session(session.as_ref().map_or("", |row| &row.node)))?;
     let command = Command::SessionDestroy(v1::SessionDestroy {
         id: bytes::Bytes::copy_from_slice(&id.0),
         ..v1::SessionDestroy::default()
     });
-    let are_locks_released = apply(&ctx, ctx.with_author(command)).await?;
+    let are_locks_released = apply(&ctx, &permit, ctx.with_author(command)).await?;
     if !are_locks_released {
         wait_for_lock_release(&ctx, id).await?;
     }
@@ -109,11 +106,7 @@ pub(crate) async fn renew(ctx: RequestContext) -> Result<Reply, ApiError> {
         ctx.authz().check_token()?;
         return Err(missing());
     };
-    let renewed = match ctx.authz().delegate_to_leader(lictor_acl::Resource::Session) {
-        Some(token) => ctx.api.node.renew_session_with_token(token, id).await,
-        None => ctx.api.node.renew_session(id).await,
-    };
-    let row = match renewed {
+    let row = match ctx.api.node.renew_session(ctx.authz(), id).await {
         Err(ProposeError::Refused(denial)) => return Err(ApiError::forbidden(denial)),
         renewed => renewed?.ok_or_else(missing)?,
     };
@@ -238,9 +231,9 @@ fn session_param(ctx: &RequestContext) -> Result<String, ApiError> {
 }
 
 /// Proposes a command. Returns `false` only if it destroyed a session whose locks are still being released.
-async fn apply(ctx: &RequestContext, command: Command) -> Result<bool, ApiError> {
+async fn apply(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<bool, ApiError> {
     ctx.api.node.view().check_copy_limit(&command)?;
-    match ctx.api.node.propose(command).await? {
+    match ctx.api.node.propose(permit, command).await?? {
         Outcome::Failed(error) => Err(ApiError::internal(format!("apply failed: {error}"))),
         outcome => Ok(!matches!(outcome, Outcome::Bool(false))),
     }

@@ -52,6 +52,7 @@ async fn save(ctx: &RequestContext, read: lictor_node::ReadMeta) -> Result<Reply
 /// Restores a snapshot. Responds with 200 and an empty body, or with Consul's error text. An invalid snapshot
 /// leaves the state unchanged.
 async fn restore(mut ctx: RequestContext) -> Result<Reply, ApiError> {
+    let permit = ctx.permit(Resource::Acl)?;
     let upload = ctx.api.node.upload().map_err(|error| staging_error(&error))?;
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let writing = tokio::task::spawn_blocking(move || write(upload, receiver));
@@ -65,7 +66,7 @@ async fn restore(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         .and_then(|written| written);
     let upload = upload.map_err(|error| staging_error(&error))?;
     received?;
-    ctx.api.node.restore(upload).await?;
+    ctx.api.node.restore(&permit, upload).await??;
     let octets = HeaderValue::from_static("application/octet-stream");
     Ok(Reply::empty(StatusCode::OK).with_header(CONTENT_TYPE, octets))
 }

@@ -8,7 +8,7 @@ use lictor_proto::limits::TXN_OPS_MAX;
 use lictor_proto::{Command, v1};
 use lictor_state::{Outcome, TxnError, TxnOutcome, TxnResult};
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Access, Permit, Resource};
 use crate::request::body;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -59,7 +59,7 @@ fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
 async fn read(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()?;
-    request.errors.extend(permission_errors(ctx, &request.txn)?);
+    authorize(ctx, &mut request)?;
     if !request.errors.is_empty() {
         let unknown = ReadMeta {
             known_leader: false,
@@ -94,10 +94,10 @@ fn reads_tree(op: &v1::TxnOp) -> bool {
 
 async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
-    request.errors.extend(permission_errors(ctx, &request.txn)?);
+    let permit = authorize(ctx, &mut request)?;
     // If validation or authorization fails, report only those errors and do not propose the transaction.
     let lock_keys = request.lock_keys();
-    if !request.errors.is_empty() {
+    let Some(permit) = permit.filter(|_| request.errors.is_empty()) else {
         // Consul checks lock-delays in the same pass, so it reports them too.
         let view = ctx.api.node.view();
         for (at, key) in &lock_keys {
@@ -106,10 +106,10 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
             }
         }
         return Ok(write_reply(failed_outcome(request.errors)));
-    }
+    };
     let command = ctx.with_author(Command::Txn(request.txn));
     ctx.api.node.view().check_copy_limit(&command)?;
-    match ctx.api.node.propose(command).await {
+    match ctx.api.node.propose(&permit, command).await? {
         Ok(Outcome::Txn(mut outcome)) => {
             filter(ctx, &mut outcome.results);
             Ok(write_reply(outcome))
@@ -143,36 +143,36 @@ fn failed_outcome(mut errors: Vec<TxnError>) -> TxnOutcome {
     }
 }
 
-/// Returns an error for each operation that the token may not perform. Plain reads do not fail here; their
-/// results are filtered afterwards.
+/// Adds an error to `request` for each operation that the token may not perform, and returns the permit for the
+/// other writes, if there are any. Plain reads do not fail here; their results are filtered afterwards.
 ///
 /// # Errors
 ///
 /// Returns 403 if the token does not exist.
-fn permission_errors(ctx: &RequestContext, txn: &v1::Txn) -> Result<Vec<TxnError>, ApiError> {
+fn authorize(ctx: &RequestContext, request: &mut request::TxnRequest) -> Result<Option<Permit>, ApiError> {
     use v1::KvVerb::{CheckIndex, CheckNotExists, CheckSession, DeleteTree};
     use v1::txn_op::Op;
 
     if !ctx.api.acl.is_enabled() {
-        return Ok(Vec::new());
+        return ctx.permit(Resource::KeyPrefix(b"")).map(Some);
     }
     ctx.authz().check_token()?;
     let authorized = |op: &v1::TxnOp| match &op.op {
         Some(Op::Kv(op)) => match op.verb() {
-            DeleteTree => ctx.authorize(Resource::KeyPrefix(&op.key), Access::Write),
-            CheckIndex | CheckSession => ctx.authorize(Resource::Key(&op.key), Access::Read),
+            DeleteTree => ctx.permit(Resource::KeyPrefix(&op.key)).map(Some),
+            CheckIndex | CheckSession => ctx.authorize(Resource::Key(&op.key), Access::Read).map(|()| None),
             verb if verb == CheckNotExists || request::kv_writes(verb) => {
-                ctx.authorize(Resource::Key(&op.key), Access::Write)
+                ctx.permit(Resource::Key(&op.key)).map(Some)
             }
-            _ => Ok(()),
+            _ => Ok(None),
         },
         Some(Op::Node(op)) if writes(op.verb()) => match &op.node {
-            Some(row) => catalog_acl::authorize_node(ctx, &row.node, &row.id),
-            None => Ok(()),
+            Some(row) => catalog_acl::authorize_node(ctx, &row.node, &row.id).map(Some),
+            None => Ok(None),
         },
         Some(Op::Service(op)) if writes(op.verb()) => match &op.service {
-            Some(row) => catalog_acl::authorize_service(ctx, &row.node, &row.id, &row.service),
-            None => Ok(()),
+            Some(row) => catalog_acl::authorize_service(ctx, &row.node, &row.id, &row.service).map(Some),
+            None => Ok(None),
         },
         Some(Op::Check(op)) if writes(op.verb()) => match &op.check {
             Some(row) => {
@@ -186,20 +186,24 @@ fn permission_errors(ctx: &RequestContext, txn: &v1::Txn) -> Result<Vec<TxnError
                     // against the service name in the request.
                     (_, None) => &*row.service_name,
                 };
-                catalog_acl::authorize_check(ctx, &row.node, &row.check_id, name)
+                catalog_acl::authorize_check(ctx, &row.node, &row.check_id, name).map(Some)
             }
-            None => Ok(()),
+            None => Ok(None),
         },
-        _ => Ok(()),
+        _ => Ok(None),
     };
-    let errors = txn.ops.iter().enumerate().filter_map(|(op_index, op)| {
-        let error = authorized(op).err()?;
-        Some(TxnError {
-            op_index,
-            what: error.into_text(),
-        })
-    });
-    Ok(errors.collect())
+    let mut collected = None;
+    for (op_index, op) in request.txn.ops.iter().enumerate() {
+        match authorized(op) {
+            Ok(Some(permit)) => permit.add_to(&mut collected),
+            Ok(None) => {}
+            Err(error) => request.errors.push(TxnError {
+                op_index,
+                what: error.into_text(),
+            }),
+        }
+    }
+    Ok(collected)
 }
 
 fn writes(verb: v1::CatalogVerb) -> bool {

@@ -116,8 +116,8 @@ impl Upstream {
     /// Creates the forwarder. Must be called within the runtime that will drive the upstream connections.
     pub(crate) fn new(api: &ApiState) -> Self {
         Self {
-            pool: Arc::new(ConnPool::new(api.node.clone(), Arc::clone(&api.metrics))),
-            node: api.node.clone(),
+            pool: Arc::new(ConnPool::new(Node::clone(&api.node), Arc::clone(&api.metrics))),
+            node: Node::clone(&api.node),
         }
     }
 

@@ -320,10 +320,10 @@ fn run(route: &Route, ctx: RequestContext) -> HandlerFuture {
     if !ctx.api.acl.is_enabled() {
         return (route.run)(ctx);
     }
-    let (route, reader, is_read) = (*route, ctx.authz().clone(), ctx.verb == Verb::Get);
+    let (route, reader) = (*route, ctx.authz().clone());
     Box::pin(async move {
         let reply = route.handle(ctx).await?;
-        reader.finish_route(route.permission, is_read, reply)
+        reader.finish(reply)
     })
 }
 

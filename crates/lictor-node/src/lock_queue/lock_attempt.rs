@@ -29,6 +29,7 @@ use crate::lock_queue::LockQueues;
 use crate::lock_queue::waiters::has_queue_entry;
 use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
 use crate::read::Consistency;
+use crate::write::Precondition;
 use crate::write::pending_proposals::ResultDetail;
 
 /// How long an API client that gives up on a fair (FIFO) lock waits for its lock queue entry to be removed.
@@ -72,6 +73,7 @@ impl LockQueues {
     /// exists. Cancelling this future also gives up the entry.
     pub(crate) async fn acquire_or_wait(
         self: &Arc<Self>,
+        precondition: Option<Box<Precondition<'static>>>,
         lock_request: LockRequest,
     ) -> Result<LockAttempt, ProposeError> {
         let (sender, receiver) = oneshot::channel();
@@ -79,13 +81,16 @@ impl LockQueues {
         // Propose from a task that outlives the HTTP request. A command that was sent takes effect even if
         // the client disconnects. The task must then remove the lock queue entry that the command created.
         self.transport.spawn(async move {
-            queues.enqueue_lock_request(lock_request, sender).await;
+            queues
+                .enqueue_lock_request(precondition.as_deref(), lock_request, sender)
+                .await;
         });
         receiver.await.unwrap_or(Err(ProposeError::Stopping))
     }
 
     async fn enqueue_lock_request(
         self: &Arc<Self>,
+        precondition: Option<&Precondition<'_>>,
         lock_request: LockRequest,
         sender: oneshot::Sender<Result<LockAttempt, ProposeError>>,
     ) {
@@ -124,7 +129,10 @@ impl LockQueues {
                 })
             }
         };
-        let outcome = match self.propose_until_known(&command, || sender.is_closed()).await {
+        let outcome = match self
+            .propose_until_known(precondition, &command, || sender.is_closed())
+            .await
+        {
             Err(ProposeError::OutcomeUnknown) => attempt.granted().ok_or(ProposeError::OutcomeUnknown),
             outcome => outcome,
         };
@@ -153,11 +161,13 @@ impl LockQueues {
     /// another server, and a retry would overwrite its TTL or value.
     async fn propose_until_known(
         &self,
+        precondition: Option<&Precondition<'_>>,
         command: &Command,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Outcome, ProposeError> {
-        let is_cancelled = &is_cancelled;
+        let (is_cancelled, since) = (&is_cancelled, now());
         let propose = |leader, deadline| async move {
+            self.proposer.recheck(precondition, since).await?;
             if is_cancelled() {
                 return Err(ProposeError::Stopping);
             }
@@ -208,6 +218,11 @@ impl LockAttempt {
             .waiters
             .add(&self.name, index, ttl_ms, &self.queues.replica.view.load());
         (self.index, self.is_waiting) = (index, true);
+    }
+
+    /// Returns whether the request has an entry in the lock queue. Otherwise [`Self::outcome`] is final.
+    pub fn is_waiting(&self) -> bool {
+        self.is_waiting
     }
 
     /// Returns the result of the lock request as seen on this server, or `None` while it is still queued.
@@ -320,6 +335,18 @@ impl LockAttempt {
     /// timeout, so that the session may still acquire the KV lock.
     pub async fn leave(mut self) -> Result<Outcome, ProposeError> {
         if let Some(outcome) = self.outcome()? {
+            return Ok(outcome);
+        }
+        self.abandon().await
+    }
+
+    /// Leaves the queue like [`Self::leave`], and also gives up a fair lock that has just been granted.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::leave`].
+    pub async fn abandon(mut self) -> Result<Outcome, ProposeError> {
+        if let Some(outcome) = self.immediate_outcome.take() {
             return Ok(outcome);
         }
         self.is_waiting = false;

@@ -23,6 +23,7 @@ use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::SnapshotUpload;
 use crate::state_hash_check::ConsistencyReport;
+use crate::write::Precondition;
 
 /// Membership, keyrings and consistency checks.
 impl Node {
@@ -246,7 +247,21 @@ impl Node {
     /// Returns a [`RestoreError`] if the snapshot is invalid, cannot be staged on a quorum, or cannot be
     /// committed.
     pub async fn restore(&self, upload: SnapshotUpload) -> Result<(), RestoreError> {
-        self.subsystems().restorer.restore(upload).await
+        self.restore_if(None, upload).await
+    }
+
+    /// Restores a snapshot like [`Self::restore`].
+    ///
+    /// # Errors
+    ///
+    /// Also fails with [`ProposeError::Refused`] if `precondition` stops holding before this server proposes or
+    /// forwards the restore.
+    pub async fn restore_if(
+        &self,
+        precondition: Option<Box<Precondition<'static>>>,
+        upload: SnapshotUpload,
+    ) -> Result<(), RestoreError> {
+        self.subsystems().restorer.restore(precondition, upload).await
     }
 
     /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass

@@ -18,7 +18,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use lictor_archive::{SnapshotMetadata, SnapshotServer, SnapshotWriter};
 use lictor_core::ProposeError;
@@ -26,11 +26,12 @@ use lictor_proto::Command;
 use lictor_proto::v1::Restore;
 use lictor_state::Outcome;
 
+use crate::clock::now;
 use crate::published_state::Replica;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::{SnapshotUpload, StagedSnapshot, StagingDir};
 use crate::transport::Transport;
-use crate::write::Proposer;
+use crate::write::{Precondition, Proposer};
 
 /// Saves snapshots, and restores them on the whole cluster.
 #[derive(Debug)]
@@ -66,17 +67,28 @@ impl Restorer {
 
     /// Restores a snapshot atomically on the whole cluster, forwarding it to the leader if necessary. The
     /// restore continues even if the future is cancelled.
-    pub(crate) async fn restore(self: &Arc<Self>, upload: SnapshotUpload) -> Result<(), RestoreError> {
+    pub(crate) async fn restore(
+        self: &Arc<Self>,
+        precondition: Option<Box<Precondition<'static>>>,
+        upload: SnapshotUpload,
+    ) -> Result<(), RestoreError> {
         let restorer = Arc::clone(self);
-        let task = tokio::spawn(async move { restorer.restore_via_leader(upload).await });
+        let task =
+            tokio::spawn(async move { restorer.restore_via_leader(precondition.as_deref(), upload).await });
         task.await
             .unwrap_or_else(|error| Err(io::Error::other(error).into()))
     }
 
-    async fn restore_via_leader(self: &Arc<Self>, upload: SnapshotUpload) -> Result<(), RestoreError> {
+    async fn restore_via_leader(
+        self: &Arc<Self>,
+        precondition: Option<&Precondition<'_>>,
+        upload: SnapshotUpload,
+    ) -> Result<(), RestoreError> {
+        let since = now();
         let done = self.transport.retry_on_leader(|leader, _| {
             let upload = &upload;
             async move {
+                self.proposer.recheck(precondition, since).await?;
                 match leader {
                     None => Ok(None),
                     Some(leader) => self.forward_restore(leader, upload).await.map(Some),
@@ -85,15 +97,17 @@ impl Restorer {
         });
         match done.await? {
             Some(done) => done,
-            None => self.restore_on_leader(upload).await,
+            None => self.restore_on_leader(precondition, upload).await,
         }
     }
 
     /// Restores a snapshot. Must be called on the leader.
     pub(crate) async fn restore_on_leader(
         self: &Arc<Self>,
+        precondition: Option<&Precondition<'_>>,
         upload: SnapshotUpload,
     ) -> Result<(), RestoreError> {
+        let since = now();
         let _restore_guard = self.restore_lock.lock().await;
         let restorer = Arc::clone(self);
         let staged =
@@ -101,7 +115,7 @@ impl Restorer {
                 .await;
         let (staged, version) = staged.map_err(io::Error::other)??;
         let restored = match self.replica.check_cluster_version(version) {
-            Ok(()) => self.distribute_and_propose(&staged).await,
+            Ok(()) => self.distribute_and_propose(&staged, precondition, since).await,
             Err(refused) => Err(refused.into()),
         };
         self.staging.unload();
@@ -112,7 +126,12 @@ impl Restorer {
         restored
     }
 
-    async fn distribute_and_propose(&self, staged: &StagedSnapshot) -> Result<(), RestoreError> {
+    async fn distribute_and_propose(
+        &self,
+        staged: &StagedSnapshot,
+        precondition: Option<&Precondition<'_>>,
+        since: Instant,
+    ) -> Result<(), RestoreError> {
         let voters = self.replica.membership().members().voters().count();
         let staged_count = self.distribute(staged).await;
         if staged_count <= voters / 2 {
@@ -121,6 +140,7 @@ impl Restorer {
                  accepted it"
             )));
         }
+        self.proposer.recheck(precondition, since).await?;
         let sha256 = staged.digest.to_vec().into();
         let outcome = self.proposer.propose(Command::Restore(Restore { sha256 })).await;
         match outcome {

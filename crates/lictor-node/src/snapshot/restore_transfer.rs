@@ -205,9 +205,10 @@ impl Restorer {
         }
         let refused = |error: io::Error| ProposeError::Refused(error.to_string());
         let done = match self.receive_file(&digest, &mut stream.reader).await {
-            Ok(upload) if kind == rpc_kind::SNAPSHOT_RESTORE => {
-                self.restore_on_leader(upload).await.map_err(to_forwarded_error)
-            }
+            Ok(upload) if kind == rpc_kind::SNAPSHOT_RESTORE => self
+                .restore_on_leader(None, upload)
+                .await
+                .map_err(to_forwarded_error),
             Ok(upload) => self.stage(upload).await.map_err(refused),
             Err(error) => Err(refused(error)),
         };

@@ -91,8 +91,8 @@ pub(crate) async fn auth_method(ctx: RequestContext) -> Result<Reply, ApiError> 
             read(&ctx, WatchScope::AclMethods, not_found, find).await
         }
         Verb::Delete => {
-            authorize_write(&ctx)?;
-            delete(&ctx, acl_delete::Row::AuthMethod(name)).await?;
+            let permit = authorize_write(&ctx)?;
+            delete(&ctx, &permit, acl_delete::Row::AuthMethod(name)).await?;
             Ok(Reply::bool(true))
         }
         _ => write(ctx, &name).await,
@@ -123,7 +123,7 @@ async fn write(mut ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
             "AuthMethod Name in URL and payload do not match",
         ));
     }
-    authorize_write(&ctx)?;
+    let permit = authorize_write(&ctx)?;
     config.sort_all_objects();
     row.config = config.to_string();
     let old = ctx.api.node.view().acl_auth_method(&row.name).cloned();
@@ -136,7 +136,7 @@ async fn write(mut ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
     let method = Authenticator::read(&row).map_err(invalid)?;
     method.check().await.map_err(invalid)?;
     let name = row.name.clone();
-    set(&ctx, acl_set::Row::AuthMethod(row), old.is_none()).await?;
+    set(&ctx, &permit, acl_set::Row::AuthMethod(row), old.is_none()).await?;
     let view = ctx.api.node.view();
     let written = view.acl_auth_method(&name);
     let written = written

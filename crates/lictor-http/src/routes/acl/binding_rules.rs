@@ -87,8 +87,8 @@ pub(crate) async fn binding_rule(ctx: RequestContext) -> Result<Reply, ApiError>
             read(&ctx, WatchScope::AclMethods, not_found, find).await
         }
         Verb::Delete => {
-            authorize_write(&ctx)?;
-            delete(&ctx, acl_delete::Row::BindingRule(id)).await?;
+            let permit = authorize_write(&ctx)?;
+            delete(&ctx, &permit, acl_delete::Row::BindingRule(id)).await?;
             Ok(Reply::bool(true))
         }
         _ => write(ctx, Some(id)).await,
@@ -119,13 +119,13 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
             "BindingRule ID in URL and payload do not match",
         ));
     }
-    authorize_write(&ctx)?;
+    let permit = authorize_write(&ctx)?;
     let view = ctx.api.node.view();
     let is_new = is_create(&ctx, id.as_ref(), |id| view.acl_binding_rule(id).is_some());
     check(&view, &mut row, id.as_ref().filter(|_| !is_new)).map_err(ApiError::internal)?;
     drop(view);
     let row_id = row.id.clone();
-    set(&ctx, acl_set::Row::BindingRule(row), is_new).await?;
+    set(&ctx, &permit, acl_set::Row::BindingRule(row), is_new).await?;
     let view = ctx.api.node.view();
     let written = view.acl_binding_rule(&row_id);
     let written = written

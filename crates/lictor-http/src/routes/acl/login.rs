@@ -13,6 +13,7 @@ use lictor_proto::v1::acl_delete;
 use serde_json::json;
 
 use super::{BODY_MAX_BYTES, check_enabled, delete, tokens};
+use crate::request::acl::Permit;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -116,7 +117,7 @@ async fn issue_token(
         description,
         meta,
     )?;
-    tokens::store_token(ctx, token, true).await
+    tokens::store_token(ctx, &Permit::for_login(identity), token, true).await
 }
 
 /// Handles `POST /v1/acl/logout`: deletes the request's token.
@@ -131,11 +132,7 @@ pub(crate) async fn logout(ctx: RequestContext) -> Result<Reply, ApiError> {
             .cloned()
     };
     let token = token.ok_or_else(|| ApiError::forbidden("ACL not found"))?;
-    if token.auth_method.is_empty() {
-        return Err(ApiError::forbidden(
-            "Permission denied: token wasn't created via login",
-        ));
-    }
-    delete(&ctx, acl_delete::Row::Token(token.accessor.clone())).await?;
+    let permit = Permit::for_logout(&token)?;
+    delete(&ctx, &permit, acl_delete::Row::Token(token.accessor.clone())).await?;
     Ok(Reply::bool(true))
 }

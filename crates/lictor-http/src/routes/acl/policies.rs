@@ -86,12 +86,12 @@ pub(crate) async fn policy(ctx: RequestContext) -> Result<Reply, ApiError> {
             read(&ctx, WatchScope::AclPolicies, not_found, find).await
         }
         Verb::Delete => {
-            authorize_write(&ctx)?;
+            let permit = authorize_write(&ctx)?;
             if let Some(name) = builtin_name(&id) {
                 let text = format!("Delete operation not permitted on the builtin {name} policy");
                 return Err(ApiError::internal(text));
             }
-            if delete(&ctx, acl_delete::Row::Policy(id)).await? {
+            if delete(&ctx, &permit, acl_delete::Row::Policy(id)).await? {
                 Ok(Reply::bool(true))
             } else {
                 Err(ApiError::not_found("Cannot find policy to delete"))
@@ -138,13 +138,13 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     object.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
     object.finish().map_err(bad_body)?;
     check_body_id(OBJECT_KIND, id.as_ref(), &body_id)?;
-    authorize_write(&ctx)?;
+    let permit = authorize_write(&ctx)?;
     let is_new = is_create(&ctx, id.as_ref(), |id| {
         ctx.api.node.view().acl_policy(id).is_some()
     });
     check(&ctx, &row, is_new)?;
     let row_id = row.id.clone();
-    set(&ctx, acl_set::Row::Policy(row), is_new).await?;
+    set(&ctx, &permit, acl_set::Row::Policy(row), is_new).await?;
     let view = ctx.api.node.view();
     let written = view.acl_policy(&row_id);
     let written = written

@@ -94,8 +94,8 @@ pub(crate) async fn role(ctx: RequestContext) -> Result<Reply, ApiError> {
             read(&ctx, WatchScope::AclPolicies, not_found, find).await
         }
         Verb::Delete => {
-            authorize_write(&ctx)?;
-            if delete(&ctx, acl_delete::Row::Role(id)).await? {
+            let permit = authorize_write(&ctx)?;
+            if delete(&ctx, &permit, acl_delete::Row::Role(id)).await? {
                 Ok(Reply::bool(true))
             } else {
                 Err(ApiError::not_found("Cannot find role to delete"))
@@ -128,7 +128,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     object.skip(&["Hash", "CreateIndex", "ModifyIndex", "Namespace", "Partition"]);
     object.finish().map_err(bad_body)?;
     check_body_id(OBJECT_KIND, id.as_ref(), &body_id)?;
-    authorize_write(&ctx)?;
+    let permit = authorize_write(&ctx)?;
     let reject = |text: String| Err(ApiError::internal(text));
     if name.is_empty() {
         return reject("Invalid Role: no Name is set".to_owned());
@@ -163,7 +163,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
     };
     drop(view);
     let row_id = row.id.clone();
-    set(&ctx, acl_set::Row::Role(row), is_new).await?;
+    set(&ctx, &permit, acl_set::Row::Role(row), is_new).await?;
     let view = ctx.api.node.view();
     let written = view.acl_role(&row_id);
     let written =

@@ -20,6 +20,7 @@ use super::{
     read_authorized, resolve, set, to_links, to_node_identities, to_service_identities,
     to_templated_policies,
 };
+use crate::request::acl::Permit;
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -219,13 +220,13 @@ pub(crate) async fn token(ctx: RequestContext) -> Result<Reply, ApiError> {
             read(&ctx, WatchScope::AclTokens, not_found, find).await
         }
         Verb::Delete => {
-            authorize_write(&ctx)?;
+            let permit = authorize_write(&ctx)?;
             if id == ANONYMOUS_ACCESSOR_ID[..] {
                 return Err(ApiError::internal(
                     "Delete operation not permitted on the anonymous token",
                 ));
             }
-            if delete(&ctx, acl_delete::Row::Token(id)).await? {
+            if delete(&ctx, &permit, acl_delete::Row::Token(id)).await? {
                 warn_if_no_management_token(&ctx.api.node.view());
                 Ok(Reply::bool(true))
             } else {
@@ -252,7 +253,7 @@ async fn clone(mut ctx: RequestContext, id: &[u8]) -> Result<Reply, ApiError> {
         .await?
         .string("Description")
         .map_err(bad_body)?;
-    authorize_write(&ctx)?;
+    let permit = authorize_write(&ctx)?;
     let old = ctx.api.node.view().acl_token(id).cloned().ok_or_else(missing)?;
     if !old.auth_method.is_empty() {
         return Err(ApiError::internal(
@@ -271,16 +272,17 @@ async fn clone(mut ctx: RequestContext, id: &[u8]) -> Result<Reply, ApiError> {
         created_ns: now_ns(),
         ..(*old).clone()
     };
-    store_token(&ctx, row, true).await
+    store_token(&ctx, &permit, row, true).await
 }
 
 pub(super) async fn store_token(
     ctx: &RequestContext,
+    permit: &Permit,
     row: AclTokenRow,
     is_new: bool,
 ) -> Result<Reply, ApiError> {
     let id = row.accessor.clone();
-    set(ctx, acl_set::Row::Token(row), is_new).await?;
+    set(ctx, permit, acl_set::Row::Token(row), is_new).await?;
     let view = ctx.api.node.view();
     let written = view.acl_token(&id);
     let written = written
@@ -427,7 +429,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
             "Token Accessor ID in URL and payload do not match",
         ));
     }
-    authorize_write(&ctx)?;
+    let permit = authorize_write(&ctx)?;
     // Only a login may set `AuthMethod`. The exception is `?create`, which imports a token that a login
     // created in another cluster.
     if id.is_none() && !request.auth_method.is_empty() && !ctx.query().has("create") {
@@ -466,7 +468,7 @@ async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiE
         ..row
     };
     drop(view);
-    store_token(&ctx, row, id.is_none()).await
+    store_token(&ctx, &permit, row, id.is_none()).await
 }
 
 /// Parses and validates an accessor ID or secret ID that the API client chose for a new token. Returns `None`
@@ -535,7 +537,7 @@ pub(crate) async fn bootstrap(mut ctx: RequestContext) -> Result<Reply, ApiError
     if command.reset_index != last {
         return Err(not_allowed());
     }
-    let result = propose(&ctx, Command::AclBootstrap(command)).await;
+    let result = propose(&ctx, &Permit::for_acl_bootstrap(), Command::AclBootstrap(command)).await;
     result.map_err(|error| if last == 0 { error } else { not_allowed() })?;
     if let Some(file) = reset {
         // Ignore a failure to delete the reset file: this bootstrap changed the reset index, so the file

@@ -7,7 +7,7 @@ use lictor_agent::{CheckDefinition, Health, LocalError};
 use lictor_filter::{Filter, Validate, catalog};
 
 use super::{json_body, reply_when_synced, token};
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -46,13 +46,13 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
         &check.id
     };
     let service = service.as_ref().map_or("", |service| &service.service);
-    catalog_acl::authorize_check(&ctx, &ctx.api.node.identity().node, id, service)?;
+    let mut permit = catalog_acl::authorize_check(&ctx, &ctx.api.node.identity().node, id, service)?;
     // If this registration replaces a local check, the token also needs write permission for the old check,
     // which may not be in the catalog yet.
     if ctx.api.agent.check(id).is_some() {
-        authorize_update(&ctx, id)?;
+        permit = permit.and(authorize_update(&ctx, id)?);
     }
-    ctx.api.agent.register_check(check).await?;
+    ctx.api.agent.register_check(&permit, check).await??;
     Ok(reply_when_synced(&ctx, None).await)
 }
 
@@ -60,8 +60,8 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
 pub(crate) async fn deregister(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = ctx.param_text();
-    authorize_update(&ctx, &id)?;
-    ctx.api.agent.deregister_check(&id).await?;
+    let permit = authorize_update(&ctx, &id)?;
+    ctx.api.agent.deregister_check(&permit, &id).await??;
     Ok(reply_when_synced(&ctx, None).await)
 }
 
@@ -100,12 +100,12 @@ async fn report_with_note(ctx: &RequestContext, health: Health) -> Result<Reply,
 
 async fn report(ctx: &RequestContext, health: Health, output: &str) -> Result<Reply, ApiError> {
     let id = ctx.param_text();
-    authorize_update(ctx, &id)?;
-    ctx.api.agent.update_ttl(&id, health, output)?;
+    let permit = authorize_update(ctx, &id)?;
+    ctx.api.agent.update_ttl(&permit, &id, health, output).await??;
     Ok(reply_when_synced(ctx, Some(&id)).await)
 }
 
-fn authorize_update(ctx: &RequestContext, check: &str) -> Result<(), ApiError> {
+fn authorize_update(ctx: &RequestContext, check: &str) -> Result<Permit, ApiError> {
     ctx.authz().check_token()?;
     let row = ctx.api.agent.check(check);
     let row = row.ok_or_else(|| LocalError::UnknownCheck(check.to_owned()))?;
@@ -114,7 +114,7 @@ fn authorize_update(ctx: &RequestContext, check: &str) -> Result<(), ApiError> {
     let name = service
         .as_ref()
         .map_or(&row.service_name, |service| &service.service);
-    ctx.authorize(resource(ctx, name), Access::Write)
+    ctx.permit(resource(ctx, name))
 }
 
 /// Returns the ACL resource of a check: its service, or the node if `service` is empty.

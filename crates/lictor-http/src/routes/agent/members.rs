@@ -4,7 +4,7 @@ use lictor_filter::{Field, FieldType, Filter, Row, Validate, Value};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -268,10 +268,10 @@ pub(super) fn this_member(ctx: &RequestContext) -> Member {
 /// cluster this way: the request succeeds only if the address already belongs to a member.
 pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
-    authorize_agent_write(&ctx)?;
+    let permit = authorize_agent_write(&ctx)?;
     let address = ctx.param_text();
     if ctx.query().non_empty("wan").is_some() {
-        return join_wan(&ctx, &address).await;
+        return join_wan(&ctx, &permit, &address).await;
     }
     let own_address = &ctx.api.node.identity().address;
     let is_own = *address == **own_address
@@ -279,7 +279,7 @@ pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
             host == own_address && port.parse() == Ok(ctx.api.agent.serf_lan_port())
         });
     if ctx.api.node.is_client() {
-        let joined = ctx.api.node.join_at(&address).await;
+        let joined = ctx.api.node.join_at(&permit, &address).await?;
         return joined
             .map(|()| Reply::empty_json())
             .map_err(|cause| join_error(&address, &cause));
@@ -304,7 +304,7 @@ pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
 }
 
 /// Joins this server with a server of another datacenter.
-async fn join_wan(ctx: &RequestContext, address: &str) -> Result<Reply, ApiError> {
+async fn join_wan(ctx: &RequestContext, permit: &Permit, address: &str) -> Result<Reply, ApiError> {
     let node = &ctx.api.node;
     if node.is_client() {
         return Err(ApiError::internal("Must be a server to join a WAN cluster"));
@@ -316,7 +316,7 @@ async fn join_wan(ctx: &RequestContext, address: &str) -> Result<Reply, ApiError
         _ if address.contains(':') && !address.ends_with(']') => format!("[{address}]:{SERF_WAN_PORT}"),
         _ => format!("{address}:{SERF_WAN_PORT}"),
     };
-    let joined = node.join_wan(&contact).await;
+    let joined = node.join_wan(permit, &contact).await?;
     joined
         .map(|()| Reply::empty_json())
         .map_err(|cause| join_error(address, &cause))
@@ -332,7 +332,7 @@ fn join_error(address: &str, cause: impl std::fmt::Display) -> ApiError {
 /// because in Consul it would rejoin immediately. Removal is complete, so `?prune` has no effect.
 pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
-    ctx.authorize(Resource::Operator, Access::Write)?;
+    let permit = ctx.permit(Resource::Operator)?;
     let name = ctx.param_text();
     let is_target = |node: &NodeRow| node.node.eq_ignore_ascii_case(&name);
     if is_target(&ctx.api.agent.own_node()) {
@@ -340,7 +340,7 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     }
     if let Some(agent) = ctx.api.node.client_agents().iter().find(|agent| is_target(agent)) {
         if is_failed(&ctx, &agent.node) {
-            ctx.api.node.remove_agent((**agent).clone()).await?;
+            ctx.api.node.remove_agent(&permit, (**agent).clone()).await??;
         }
         return Ok(Reply::empty_json());
     }
@@ -350,7 +350,7 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     let bare = name.strip_suffix(&format!(".{datacenter}")).unwrap_or(&name);
     let former = ctx.api.node.former_servers();
     if former.iter().any(|name| name.eq_ignore_ascii_case(bare)) {
-        ctx.api.node.deregister(bare).await?;
+        ctx.api.node.deregister(&permit, bare).await??;
         return Ok(Reply::empty_json());
     }
     let membership = ctx.api.node.membership();
@@ -359,7 +359,7 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     let server = server.ok_or_else(unknown)?;
     let id = RaftId(server.raft_id);
     if !ctx.api.node.is_alive(id).await? {
-        ctx.api.node.remove_member(id).await?;
+        ctx.api.node.remove_member(&permit, id).await??;
     }
     Ok(Reply::empty_json())
 }
@@ -367,31 +367,33 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
 /// Handles `PUT /v1/agent/leave`: leaves the cluster and shuts the agent down gracefully. A client agent has
 /// left by the time the response is sent. A server whose removal the cluster rejects keeps running.
 pub(crate) async fn leave(ctx: RequestContext) -> Result<Reply, ApiError> {
-    authorize_agent_write(&ctx)?;
+    let permit = authorize_agent_write(&ctx)?;
     let node = &ctx.api.node;
-    let departed = match node.check_removal(node.raft_id()).await {
+    let removal = node.check_removal(node.raft_id()).await;
+    permit.confirm().await?;
+    let departed = match removal {
         Ok(()) => node
-            .leave_as_client_agent()
-            .await
+            .leave_as_client_agent(&permit)
+            .await?
             .map_err(|error| error.to_string()),
         Err(refusal @ lictor_node::ProposeError::Refused(_)) => return Err(refusal.into()),
         Err(error) => Err(format!(
             "{error}: this server is shutting down, but may still be a cluster member"
         )),
     };
-    ctx.api.agent.leave();
+    ctx.api.agent.leave(&permit);
     departed.map_err(ApiError::internal)?;
     Ok(Reply::empty_json())
 }
 
 /// Handles `PUT /v1/agent/reload`: reloads the configuration files.
 pub(crate) async fn reload(ctx: RequestContext) -> Result<Reply, ApiError> {
-    authorize_agent_write(&ctx)?;
-    let reloaded = ctx.api.agent.request_reload().await;
+    let permit = authorize_agent_write(&ctx)?;
+    let reloaded = ctx.api.agent.request_reload(&permit).await?;
     reloaded.map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(Reply::empty_json())
 }
 
-fn authorize_agent_write(ctx: &RequestContext) -> Result<(), ApiError> {
-    ctx.authorize(Resource::Agent(&ctx.api.node.identity().node), Access::Write)
+fn authorize_agent_write(ctx: &RequestContext) -> Result<Permit, ApiError> {
+    ctx.permit(Resource::Agent(&ctx.api.node.identity().node))
 }

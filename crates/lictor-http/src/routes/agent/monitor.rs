@@ -1,6 +1,7 @@
 //! Handler for `GET /v1/agent/monitor`, which streams this agent's log.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -15,8 +16,11 @@ use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-/// Streams log lines until the client disconnects or the agent stops. `?loglevel` sets the minimum level, and
-/// `?logjson` selects JSON output.
+/// Interval at which the token of an idle stream is checked again.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Streams log lines until the client disconnects, its token loses permission or the agent stops.
+/// `?loglevel` sets the minimum level, and `?logjson` selects JSON output.
 pub(crate) async fn monitor(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.authorize(Resource::Agent(&ctx.api.node.identity().node), Access::Read)?;
     let name = ctx.query().text("loglevel").filter(|name| !name.is_empty());
@@ -61,8 +65,12 @@ async fn forward_lines(
         tokio::select! {
             line = lines.recv() => {
                 let Some(line) = line else { return };
-                // End the stream if the token has been deleted since the request began.
-                if reader.refresh().is_err() || body.send(Ok(line)).await.is_err() {
+                if reader.reauthorize().await.is_err() || body.send(Ok(line)).await.is_err() {
+                    return;
+                }
+            }
+            () = tokio::time::sleep(IDLE_CHECK_INTERVAL) => {
+                if reader.reauthorize().await.is_err() {
                     return;
                 }
             }

@@ -7,7 +7,7 @@ use lictor_agent::{LocalError, ServiceDefinition};
 use lictor_filter::{Filter, Validate, catalog};
 
 use super::{enable, json_body, reply_when_synced, token};
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -71,19 +71,27 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
         &service.id
     };
     let node = &ctx.api.node.identity().node;
-    catalog_acl::authorize_service(&ctx, node, id, &service.name)?;
+    let mut permit = catalog_acl::authorize_service(&ctx, node, id, &service.name)?;
     // If this registration replaces a local service, the token also needs write permission for the old
     // service, which may not be in the catalog yet.
     if ctx.api.agent.service(id).is_some() {
-        authorize_update(&ctx, id)?;
+        permit = permit.and(authorize_update(&ctx, id)?);
     }
     for check in service.checks.iter().filter(|check| !check.id.is_empty()) {
-        catalog_acl::authorize_check(&ctx, node, &check.id, &service.name)?;
+        permit = permit.and(catalog_acl::authorize_check(
+            &ctx,
+            node,
+            &check.id,
+            &service.name,
+        )?);
     }
     // As in Consul, only an empty value or `true` enables this option; `1` does not.
     let replace_checks = ctx.query().text("replace-existing-checks");
     let replace_checks = replace_checks.is_some_and(|value| ["", "true"].contains(&&*value));
-    ctx.api.agent.register_service(service, replace_checks).await?;
+    ctx.api
+        .agent
+        .register_service(&permit, service, replace_checks)
+        .await??;
     Ok(reply_when_synced(&ctx, None).await)
 }
 
@@ -91,8 +99,8 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
 pub(crate) async fn deregister(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let id = ctx.param_text();
-    authorize_update(&ctx, &id)?;
-    ctx.api.agent.deregister_service(&id).await?;
+    let permit = authorize_update(&ctx, &id)?;
+    ctx.api.agent.deregister_service(&permit, &id).await??;
     Ok(reply_when_synced(&ctx, None).await)
 }
 
@@ -104,27 +112,33 @@ pub(crate) async fn maintenance(ctx: RequestContext) -> Result<Reply, ApiError> 
     }
     let enable = enable(&ctx)?;
     ctx.reject_enterprise_params()?;
-    authorize_update(&ctx, &id)?;
+    let permit = authorize_update(&ctx, &id)?;
     let reason = ctx.query().text("reason").unwrap_or_default();
-    ctx.api.agent.set_maintenance(Some(&id), enable, &reason).await?;
+    ctx.api
+        .agent
+        .set_maintenance(&permit, Some(&id), enable, &reason)
+        .await??;
     Ok(reply_when_synced(&ctx, None).await)
 }
 
 /// Handles `PUT /v1/agent/maintenance`.
 pub(crate) async fn node_maintenance(ctx: RequestContext) -> Result<Reply, ApiError> {
     let enable = enable(&ctx)?;
-    ctx.authorize(Resource::Node(&ctx.api.node.identity().node), Access::Write)?;
+    let permit = ctx.permit(Resource::Node(&ctx.api.node.identity().node))?;
     let reason = ctx.query().text("reason").unwrap_or_default();
-    ctx.api.agent.set_maintenance(None, enable, &reason).await?;
+    ctx.api
+        .agent
+        .set_maintenance(&permit, None, enable, &reason)
+        .await??;
     Ok(reply_when_synced(&ctx, None).await)
 }
 
-fn authorize_update(ctx: &RequestContext, id: &str) -> Result<(), ApiError> {
+fn authorize_update(ctx: &RequestContext, id: &str) -> Result<Permit, ApiError> {
     ctx.authz().check_token()?;
     let row = ctx
         .api
         .agent
         .service(id)
         .ok_or_else(|| LocalError::UnknownService(id.to_owned()))?;
-    ctx.authorize(Resource::Service(&row.service), Access::Write)
+    ctx.permit(Resource::Service(&row.service))
 }

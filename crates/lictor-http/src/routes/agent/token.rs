@@ -5,7 +5,7 @@ use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_agent::{Secret, TokenKind};
 
 use super::json_body;
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -14,14 +14,14 @@ pub(crate) async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     if !ctx.api.acl.is_enabled() {
         return Err(ApiError::new(StatusCode::UNAUTHORIZED, "ACL support disabled"));
     }
-    ctx.authorize(Resource::Agent(&ctx.api.node.identity().node), Access::Write)?;
+    let permit = ctx.permit(Resource::Agent(&ctx.api.node.identity().node))?;
     let bad_body = |error: DecodeError| ApiError::bad_request(format!("Request decode failed: {error}"));
     let mut body = Object::new(json_body(&mut ctx).await?, "token").map_err(bad_body)?;
     let secret = Secret(body.string("Token").map_err(bad_body)?);
     let name = ctx.param_text();
     let kind = TokenKind::from_name(&name);
     let kind = kind.ok_or_else(|| ApiError::not_found(format!("Token {name:?} is unknown")))?;
-    if let Err(error) = ctx.api.agent.set_token(kind, secret).await {
+    if let Err(error) = ctx.api.agent.set_token(&permit, kind, secret).await? {
         tracing::error!(%error, "failed to persist agent token; the token is in effect until the agent stops");
         return Err(ApiError::internal(
             "failed to persist the token; it is in effect only until this agent stops",

@@ -4,7 +4,6 @@
 use bytes::Bytes;
 
 use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, lock};
-use crate::request::acl::Access;
 use crate::request::context::{RequestContext, Verb};
 use crate::response::reply::Reply;
 use crate::routes::route_table::HandlerFuture;
@@ -25,18 +24,18 @@ async fn set(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
         form,
     };
     let candidate = candidate(&params, "Set")?;
-    let name = lock::authorized_name(&ctx, "Set", Access::Write)?;
-    lock::enqueue(&ctx, name, Some(candidate), &params).await
+    let (name, permit) = lock::writable_name(&ctx, "Set")?;
+    lock::enqueue(&ctx, &permit, name, Some(candidate), &params).await
 }
 
 async fn delete(ctx: &RequestContext) -> Result<Reply, ModuleError> {
     let candidate = candidate(&Params::from_query(ctx), "Delete")?;
-    let name = lock::authorized_name(ctx, "Delete", Access::Write)?;
-    lock::remove_entry(ctx, name, None, Some(candidate)).await
+    let (name, permit) = lock::writable_name(ctx, "Delete")?;
+    lock::remove_entry(ctx, &permit, name, None, Some(candidate)).await
 }
 
 async fn get(ctx: &RequestContext) -> Result<Reply, ModuleError> {
-    let name = lock::authorized_name(ctx, "Get", Access::Read)?;
+    let name = lock::readable_name(ctx)?;
     lock::holder(ctx, &name, b"value").await
 }
 

@@ -13,7 +13,7 @@ use lictor_state::{Outcome, QueueOutcome};
 use tokio::time::Instant;
 
 use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, plain_text};
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::{RequestContext, Verb};
 use crate::response::reply::Reply;
 use crate::routes::lock_queue::{self, X_FENCING_TOKEN};
@@ -35,19 +35,19 @@ pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
 }
 
 async fn acquire(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
-    let name = authorized_name(&ctx, "Acquire", Access::Write)?;
+    let (name, permit) = writable_name(&ctx, "Acquire")?;
     let form = form(&mut ctx).await?;
     let params = Params {
         query: ctx.query(),
         form,
     };
     let value = params.bytes("value");
-    enqueue(&ctx, name, value, &params).await
+    enqueue(&ctx, &permit, name, value, &params).await
 }
 
 async fn renew(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
     const CAUSE: &str = "Renew";
-    let name = authorized_name(&ctx, CAUSE, Access::Write)?;
+    let (name, permit) = writable_name(&ctx, CAUSE)?;
     let form = form(&mut ctx).await?;
     let params = Params {
         query: ctx.query(),
@@ -64,38 +64,49 @@ async fn renew(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
         value,
         ttl_ms,
     });
-    propose_for_entry(&ctx, command, CAUSE, &name, index.is_some()).await
+    propose_for_entry(&ctx, &permit, command, CAUSE, &name, index.is_some()).await
 }
 
 async fn release(ctx: &RequestContext) -> Result<Reply, ModuleError> {
     const CAUSE: &str = "Release";
-    let name = authorized_name(ctx, CAUSE, Access::Write)?;
+    let (name, permit) = writable_name(ctx, CAUSE)?;
     let params = Params::from_query(ctx);
     match (index(&params), params.bytes("value")) {
         (None, None) => Err(EtcdError::new(EtcdErrorCode::IndexOrValueIsRequired, CAUSE).into()),
         (Some(_), Some(_)) => Err(EtcdError::new(EtcdErrorCode::IndexAndValue, CAUSE).into()),
-        (index, value) => remove_entry(ctx, name, index, value).await,
+        (index, value) => remove_entry(ctx, &permit, name, index, value).await,
     }
 }
 
 async fn get(ctx: &RequestContext) -> Result<Reply, ModuleError> {
-    let name = authorized_name(ctx, "Get", Access::Read)?;
+    let name = readable_name(ctx)?;
     let params = Params::from_query(ctx);
     let field = params.get("field").unwrap_or(Cow::Borrowed(b"value"));
     holder(ctx, &name, &field).await
 }
 
-/// Returns the lock name from the path, after checking that the token has `access` to the KV key of the same
-/// name. ACL `key` rules also govern these locks.
-pub(super) fn authorized_name(
+/// Returns the lock name from the path, if the token may read the KV key of the same name. ACL `key` rules also
+/// govern these locks.
+pub(super) fn readable_name(ctx: &RequestContext) -> Result<Bytes, ModuleError> {
+    let name = lock_name(ctx, "Get")?;
+    ctx.authorize(Resource::Key(&name), Access::Read)?;
+    Ok(name)
+}
+
+/// Returns the lock name from the path, with a permit to write the KV key of the same name.
+pub(super) fn writable_name(
     ctx: &RequestContext,
     cause: &'static str,
-    access: Access,
-) -> Result<Bytes, ModuleError> {
+) -> Result<(Bytes, Permit), ModuleError> {
+    let name = lock_name(ctx, cause)?;
+    let permit = ctx.permit(Resource::Key(&name))?;
+    Ok((name, permit))
+}
+
+fn lock_name(ctx: &RequestContext, cause: &'static str) -> Result<Bytes, EtcdError> {
     if ctx.param().is_empty() {
-        return Err(EtcdError::new(EtcdErrorCode::NameIsRequired, cause).into());
+        return Err(EtcdError::new(EtcdErrorCode::NameIsRequired, cause));
     }
-    ctx.authorize(Resource::Key(ctx.param()), access)?;
     Ok(Bytes::copy_from_slice(ctx.param()))
 }
 
@@ -114,6 +125,7 @@ fn index(params: &Params<'_>) -> Option<u64> {
 /// Joins the lock's queue and waits until the lock is granted or the client's timeout expires.
 pub(super) async fn enqueue(
     ctx: &RequestContext,
+    permit: &Permit,
     name: Bytes,
     value: Option<Bytes>,
     params: &Params<'_>,
@@ -136,10 +148,10 @@ pub(super) async fn enqueue(
     });
     let attempt = tokio::select! {
         biased;
-        attempt = ctx.api.node.acquire_or_wait(request) => attempt?,
+        attempt = ctx.api.node.acquire_or_wait(permit, request) => attempt??,
         () = lock_queue::sleep_until(until) => return Ok(watch_closed()),
     };
-    match lock_queue::wait_for_lock::<ModuleError>(ctx, attempt, until).await? {
+    match lock_queue::wait_for_lock::<ModuleError>(ctx, permit, attempt, until).await? {
         Outcome::Queue(
             QueueOutcome::Granted { index, fencing_token }
             | QueueOutcome::AlreadyHeld { index, fencing_token },
@@ -152,6 +164,7 @@ pub(super) async fn enqueue(
 /// Removes a lock's holder or one of its waiters, identified by the request's `index` or value parameter.
 pub(super) async fn remove_entry(
     ctx: &RequestContext,
+    permit: &Permit,
     name: Bytes,
     index: Option<u64>,
     value: Option<Bytes>,
@@ -161,7 +174,7 @@ pub(super) async fn remove_entry(
         index,
         value,
     });
-    propose_for_entry(ctx, command, "Release", &name, index.is_some()).await
+    propose_for_entry(ctx, permit, command, "Release", &name, index.is_some()).await
 }
 
 /// Responds with the lock holder's value or index, as selected by `field`.
@@ -190,12 +203,13 @@ pub(super) async fn holder(ctx: &RequestContext, name: &[u8], field: &[u8]) -> R
 /// store's index.
 async fn propose_for_entry(
     ctx: &RequestContext,
+    permit: &Permit,
     command: Command,
     cause: &'static str,
     name: &[u8],
     is_by_index: bool,
 ) -> Result<Reply, ModuleError> {
-    let Outcome::Queue(result) = ctx.api.node.propose(command).await? else {
+    let Outcome::Queue(result) = ctx.api.node.propose(permit, command).await?? else {
         return Err(ProposeError::OutcomeUnknown.into());
     };
     match result {

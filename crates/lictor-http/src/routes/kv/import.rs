@@ -17,7 +17,7 @@ use lictor_state::Outcome;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::{Permit, Resource};
 use crate::request::body;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -53,6 +53,7 @@ pub(super) async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let mut import = Import {
         ctx: &ctx,
         batch: Vec::new(),
+        permit: None,
         batch_bytes: 0,
         imported_count: 0,
     };
@@ -75,6 +76,8 @@ pub(super) async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 struct Import<'a> {
     ctx: &'a RequestContext,
     batch: Vec<v1::TxnOp>,
+    /// The permit for all keys in `batch`, or `None` while it is empty.
+    permit: Option<Permit>,
     batch_bytes: usize,
     /// Number of keys committed so far.
     imported_count: usize,
@@ -117,7 +120,7 @@ impl Import<'_> {
             );
             return Err(ApiError::too_large(format!("{}\n", with_key(&cause))));
         }
-        self.ctx.authorize(Resource::Key(&key), Access::Write)?;
+        self.ctx.permit(Resource::Key(&key))?.add_to(&mut self.permit);
         self.batch_bytes += key.len() + value.len();
         let op = v1::KvTxnOp {
             verb: KvVerb::Set.into(),
@@ -133,19 +136,11 @@ impl Import<'_> {
     }
 
     async fn write_batch(&mut self) -> Result<(), ApiError> {
-        if self.batch.is_empty() {
+        let Some(permit) = self.permit.take() else {
             return Ok(());
-        }
+        };
         self.batch_bytes = 0;
         let ops = std::mem::take(&mut self.batch);
-        // The token may have been deleted or lost its permission while the body was being read, so authorize
-        // each batch again.
-        self.ctx.authz().refresh()?;
-        for op in &ops {
-            if let Some(txn_op::Op::Kv(op)) = &op.op {
-                self.ctx.authorize(Resource::Key(&op.key), Access::Write)?;
-            }
-        }
         let count = ops.len();
         let txn = v1::Txn {
             ops,
@@ -153,7 +148,7 @@ impl Import<'_> {
             author: None,
         };
         let command = self.ctx.with_author(Command::Txn(txn));
-        match self.ctx.api.node.propose(command).await? {
+        match self.ctx.api.node.propose(&permit, command).await?? {
             Outcome::Txn(outcome) if outcome.errors.is_empty() => {
                 self.imported_count += count;
                 Ok(())

@@ -46,7 +46,7 @@ pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError
 }
 
 async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
-    ctx.authorize(Resource::Operator, Access::Write)?;
+    let permit = ctx.permit(Resource::Operator)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let bad = |cause: String| ApiError::bad_request(format!("Error parsing autopilot config: {cause}"));
     let value = json_decode::value(&json_decode::text(&body)).map_err(bad)?;
@@ -59,7 +59,7 @@ async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
             Some(parsed.map_err(|cause| ApiError::bad_request(format!("Error parsing cas value: {cause}")))?)
         }
     };
-    let done = ctx.api.node.set_autopilot(&autopilot, cas).await?;
+    let done = ctx.api.node.set_autopilot(&permit, &autopilot, cas).await??;
     Ok(Reply::json(&done))
 }
 

@@ -54,6 +54,7 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
         let keyrings = [true, false].map(|wan| summarize(&responses, &datacenter, wan));
         return Ok(Reply::json(&keyrings[usize::from(local_only)..]));
     }
+    let permit = ctx.permit(Resource::Keyring)?;
     if local_only {
         return Err(ApiError::bad_request(
             "Invalid use of local-only: local-only can only be set for list requests",
@@ -73,7 +74,7 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
         Verb::Put => KeyringChange::MakePrimary(key),
         _ => KeyringChange::Remove(key),
     };
-    let responses = ctx.api.node.change_cluster_keys(change).await;
+    let responses = ctx.api.node.change_cluster_keys(&permit, change).await?;
     check(&responses, &datacenter)?;
     Ok(Reply::empty_json())
 }

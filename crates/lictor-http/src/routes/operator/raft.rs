@@ -44,7 +44,7 @@ fn server_json(server: &ServerView<'_>) -> Value {
 /// Handles `DELETE /v1/operator/raft/peer`.
 pub(crate) async fn remove_peer(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
-    ctx.authorize(Resource::Operator, Access::Write)?;
+    let permit = ctx.permit(Resource::Operator)?;
     let query = ctx.query();
     let (param, value) = match (query.non_empty("id"), query.non_empty("address")) {
         (Some(id), None) => ("id", id),
@@ -72,14 +72,14 @@ pub(crate) async fn remove_peer(ctx: RequestContext) -> Result<Reply, ApiError> 
         )));
     };
     let id = RaftId(server.raft_id);
-    ctx.api.node.remove_member(id).await?;
+    ctx.api.node.remove_member(&permit, id).await??;
     Ok(Reply::empty_json())
 }
 
 /// Handles `POST /v1/operator/raft/transfer-leader`.
 pub(crate) async fn transfer_leader(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
-    ctx.authorize(Resource::Operator, Access::Write)?;
+    let permit = ctx.permit(Resource::Operator)?;
     let node = &ctx.api.node;
     let to = match ctx.query().non_empty("id") {
         None => None,
@@ -90,6 +90,6 @@ pub(crate) async fn transfer_leader(ctx: RequestContext) -> Result<Reply, ApiErr
             Some(RaftId(found.ok_or_else(unknown)?.raft_id))
         }
     };
-    node.request_leadership_transfer(to).await?;
+    node.request_leadership_transfer(&permit, to).await??;
     Ok(Reply::json(&json!({"Success": true})))
 }

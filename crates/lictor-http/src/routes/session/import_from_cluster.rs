@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{apply, request};
-use crate::request::acl::{Access, Resource};
+use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -41,7 +41,7 @@ pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     // Like a snapshot restore, this request can make any session the holder of any lock, so it requires
     // `acl:write`.
-    ctx.authorize(Resource::Acl, Access::Write)?;
+    let permit = ctx.permit(Resource::Acl)?;
     let body_fields: AdoptRequest =
         json_decode::first(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     if body_fields.index_above > RESTORE_INDEX_MAX {
@@ -64,7 +64,7 @@ pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         sessions: sessions.map_err(|cause| ApiError::decode(&cause))?,
         locks: locks.collect(),
     };
-    apply(&ctx, Command::Adopt(adopt)).await?;
+    apply(&ctx, &permit, Command::Adopt(adopt)).await?;
     Ok(Reply::bool(true))
 }
 

@@ -1,0 +1,192 @@
+//! The effects that handlers can have. Each requires a [`Permit`] and confirms it just before it acts.
+//!
+//! Handlers see the node and the agent only through the wrappers in this module. A wrapper dereferences to the
+//! inner type for reads, and hides each method that has an effect behind one of the same name that takes a
+//! permit. This crate's `clippy.toml` forbids calling the inner methods anywhere else.
+//!
+//! The outer `Result` of a method is the confirmation of the permit. If it is an error, there was no effect.
+#![expect(clippy::disallowed_methods, reason = "each call here requires a permit")]
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use lictor_agent::{
+    Agent, CheckDefinition, Error, Event, Health, LocalError, ReloadError, Secret, ServiceDefinition,
+    TokenKind,
+};
+use lictor_node::{
+    AddMemberError, AutopilotConfig, KeyringChange, KeyringResponse, LockAttempt, LockRequest, NewMember,
+    Node, Precondition, ProposeError, RestoreError, SnapshotUpload, UpstreamError, WanJoinError,
+};
+use lictor_proto::v1::{NodeRow, SessionRow};
+use lictor_proto::{Command, RaftId, SessionId};
+use lictor_state::Outcome;
+
+use crate::request::acl::{Permit, RequestAuthorizer};
+use crate::response::error::ApiError;
+
+/// The node, whose effects require a [`Permit`].
+#[derive(Clone)]
+pub(crate) struct GuardedNode(Node);
+
+/// The agent, whose effects require a [`Permit`].
+pub(crate) struct GuardedAgent(Agent);
+
+impl Deref for GuardedNode {
+    type Target = Node;
+
+    fn deref(&self) -> &Node {
+        &self.0
+    }
+}
+
+impl Deref for GuardedAgent {
+    type Target = Agent;
+
+    fn deref(&self) -> &Agent {
+        &self.0
+    }
+}
+
+/// Defines methods that confirm a permit and then call the inner method of the same name.
+macro_rules! require_permit {
+    ($(async fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty;)*) => {$(
+        pub(crate) async fn $name(&self, permit: &Permit, $($argument: $type),*) -> Result<$output, ApiError> {
+            permit.confirm().await?;
+            Ok(self.0.$name($($argument),*).await)
+        }
+    )*};
+}
+
+impl GuardedNode {
+    pub(crate) fn new(node: Node) -> Self {
+        Self(node)
+    }
+
+    require_permit! {
+        async fn add_member(new_member: &NewMember) -> Result<(), AddMemberError>;
+        async fn change_cluster_keys(change: KeyringChange) -> Vec<KeyringResponse>;
+        async fn deregister(node: &str) -> Result<(), ProposeError>;
+        async fn join_at(contact: &str) -> Result<(), UpstreamError>;
+        async fn join_wan(contact: &str) -> Result<(), WanJoinError>;
+        async fn leave_as_client_agent() -> Result<(), UpstreamError>;
+        async fn remove_agent(node: NodeRow) -> Result<(), ProposeError>;
+        async fn remove_member(id: RaftId) -> Result<(), ProposeError>;
+        async fn request_leadership_transfer(to: Option<RaftId>) -> Result<(), ProposeError>;
+        async fn set_autopilot(config: &AutopilotConfig, cas: Option<u64>) -> Result<bool, ProposeError>;
+    }
+
+    pub(crate) fn propose(
+        &self,
+        permit: &Permit,
+        command: Command,
+    ) -> impl Future<Output = Result<Result<Outcome, ProposeError>, ApiError>> {
+        self.propose_if(permit, command, false)
+    }
+
+    /// Proposes a command. With `explain`, the outcome of a KV command is [`Outcome::Explained`].
+    pub(crate) async fn propose_if(
+        &self,
+        permit: &Permit,
+        command: Command,
+        explain: bool,
+    ) -> Result<Result<Outcome, ProposeError>, ApiError> {
+        permit.confirm().await?;
+        let holds = || permit.check().is_ok();
+        let precondition = permit.is_revocable().then_some::<&Precondition<'_>>(&holds);
+        let result = self.0.propose_if(precondition, command, explain).await;
+        if matches!(result, Err(ProposeError::Refused(_))) {
+            permit.check()?;
+        }
+        Ok(result)
+    }
+
+    pub(crate) async fn acquire_or_wait(
+        &self,
+        permit: &Permit,
+        request: LockRequest,
+    ) -> Result<Result<LockAttempt, ProposeError>, ApiError> {
+        permit.confirm().await?;
+        let result = self.0.acquire_or_wait_if(precondition(permit), request).await;
+        if matches!(result, Err(ProposeError::Refused(_))) {
+            permit.check()?;
+        }
+        Ok(result)
+    }
+
+    pub(crate) async fn restore(
+        &self,
+        permit: &Permit,
+        upload: SnapshotUpload,
+    ) -> Result<Result<(), RestoreError>, ApiError> {
+        permit.confirm().await?;
+        let result = self.0.restore_if(precondition(permit), upload).await;
+        if matches!(result, Err(RestoreError::Propose(ProposeError::Refused(_)))) {
+            permit.check()?;
+        }
+        Ok(result)
+    }
+
+    pub(crate) async fn broadcast(&self, permit: &Permit, body: &Bytes) -> Result<(), ApiError> {
+        permit.confirm().await?;
+        self.0.broadcast(body);
+        Ok(())
+    }
+
+    /// Renews a session. This takes no permit, because the leader checks the token as it renews: a renewal
+    /// must not wait for this server's apply stage. A denial is [`ProposeError::Refused`].
+    pub(crate) async fn renew_session(
+        &self,
+        authz: &RequestAuthorizer,
+        id: SessionId,
+    ) -> Result<Option<Arc<SessionRow>>, ProposeError> {
+        match authz.secret_for_leader() {
+            Some(secret) => self.0.renew_session_with_token(secret, id).await,
+            None => self.0.renew_session(id).await,
+        }
+    }
+}
+
+/// Returns the check that the node repeats if it has to hold an effect, for example for lack of a leader.
+fn precondition(permit: &Permit) -> Option<Box<Precondition<'static>>> {
+    let permit = permit.is_revocable().then(|| permit.clone())?;
+    Some(Box::new(move || permit.check().is_ok()))
+}
+
+impl GuardedAgent {
+    pub(crate) fn new(agent: Agent) -> Self {
+        Self(agent)
+    }
+
+    require_permit! {
+        async fn deregister_check(id: &str) -> Result<(), Error>;
+        async fn deregister_service(id: &str) -> Result<(), Error>;
+        async fn register_check(check: CheckDefinition) -> Result<(), Error>;
+        async fn register_service(service: ServiceDefinition, replace_checks: bool) -> Result<(), Error>;
+        async fn request_reload() -> Result<(), ReloadError>;
+        async fn set_maintenance(service: Option<&str>, enable: bool, reason: &str) -> Result<(), Error>;
+        async fn set_token(kind: TokenKind, secret: Secret) -> Result<(), Error>;
+    }
+
+    pub(crate) async fn update_ttl(
+        &self,
+        permit: &Permit,
+        check: &str,
+        health: Health,
+        output: &str,
+    ) -> Result<Result<(), LocalError>, ApiError> {
+        permit.confirm().await?;
+        Ok(self.0.update_ttl(check, health, output))
+    }
+
+    /// Shuts the agent down. The caller confirms the permit, because the agent may already have left the cluster.
+    pub(crate) fn leave(&self, _confirmed: &Permit) {
+        self.0.leave();
+    }
+
+    /// Delivers a user event to this agent. Its broadcast to the other agents has confirmed the permit.
+    pub(crate) fn receive_event(&self, _confirmed: &Permit, event: Event) {
+        self.0.events().receive(event);
+    }
+}
