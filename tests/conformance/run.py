@@ -529,6 +529,8 @@ def cmd_check(args, root, scenarios):
             out.append(f"want {len(want)} recorded steps, got {len(got)}: the scenario has changed since it was recorded")
         bad_steps = 0
         for i, (w, g) in enumerate(zip(want, got)):
+            if args.recorded_without_acls and "x-consul-default-acl-policy" in w["headers"]:
+                w["headers"]["x-consul-default-acl-policy"] = "deny"
             d = diff_step(w, g, norm)
             if d:
                 bad_steps += 1
@@ -640,8 +642,9 @@ def main():
     ap.add_argument("--ref", help="for check: compare with the server at this URL instead of the golden files")
     ap.add_argument("--dir", default=str(HERE), help="directory that contains scenarios/ and golden/ (default: the directory of run.py)")
     ap.add_argument("--only", action="append", default=[], metavar="GLOB", help="select only scenarios whose name matches GLOB (repeatable)")
-    ap.add_argument("--exclude", action="append", default=[], metavar="NAME", help="skip the scenario NAME (repeatable)")
+    ap.add_argument("--exclude", action="append", default=[], metavar="GLOB", help="skip scenarios whose name matches GLOB (repeatable)")
     ap.add_argument("--token", help="ACL management token (default: the token in suite.toml of --dir, if present)")
+    ap.add_argument("--recorded-without-acls", action="store_true", help="for check: the server's default ACL policy is deny, unlike in the golden files")
     ap.add_argument("--jobs", type=int, default=8, help="number of scenarios to run concurrently (default: 8)")
     ap.add_argument("--runs", type=int, default=3, help="for record: number of runs that must give the same results (default: 3)")
     ap.add_argument("--skip-serial", action="store_true", help="skip scenarios that need exclusive use of the server")
@@ -650,7 +653,7 @@ def main():
     root = pathlib.Path(args.dir).resolve()
     try:
         scenarios = [s for s in load(root, args.only) if not (s.serial and args.skip_serial)]
-        scenarios = [s for s in scenarios if s.name not in args.exclude]
+        scenarios = [s for s in scenarios if not any(fnmatch.fnmatch(s.name, g) for g in args.exclude)]
         if not scenarios:
             print("no scenario selected; check --dir, --only, --exclude and --skip-serial", file=sys.stderr)
             return 2

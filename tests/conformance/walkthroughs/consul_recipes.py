@@ -20,7 +20,7 @@ import urllib.parse
 import uuid
 
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from harness import Background, Suite, request, unb64, wait_until  # noqa: E402
+from harness import TOKEN, Background, Suite, request, unb64, wait_until  # noqa: E402
 
 ap = argparse.ArgumentParser()
 ap.add_argument("--base", required=True)
@@ -248,7 +248,8 @@ def test_session_checks():
     r = http_("GET", "/v1/agent/checks?" + urllib.parse.urlencode({"filter": "ServiceID =="}))
     S.check("session-filter", "a malformed filter is rejected", r.status in (400, 500), r)
     if shutil.which("curl"):
-        out = subprocess.run(["curl", "-s", "--get", BASE + "/v1/agent/checks", "--data-urlencode", "filter=ServiceID == springDemo"],
+        out = subprocess.run(["curl", "-s", "--get", BASE + "/v1/agent/checks", "--data-urlencode", "filter=ServiceID == springDemo",
+                              "-H", "X-Consul-Token: " + TOKEN],
                              capture_output=True, text=True, timeout=20).stdout
         S.check("session-filter", "a filter sent with curl --get --data-urlencode selects the check", list(json.loads(out or "{}")) == ["service:springDemo"], out[:200])
     http_("PUT", "/v1/agent/service/deregister/springDemo")

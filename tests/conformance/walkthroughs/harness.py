@@ -2,11 +2,15 @@
 import base64
 import http.client
 import json
+import os
 import queue
 import sys
 import threading
 import time
 import urllib.parse
+
+# The ACL token to send with every request, if any.
+TOKEN = os.environ.get("CONSUL_HTTP_TOKEN", "")
 
 
 class Response:
@@ -68,6 +72,8 @@ def request(base, method, path, body=None, headers=None, timeout=60.0):
     u = urllib.parse.urlsplit(base)
     conn = http.client.HTTPConnection(u.hostname, u.port or 80, timeout=timeout)
     h = dict(headers or {})
+    if TOKEN:
+        h.setdefault("X-Consul-Token", TOKEN)
     if isinstance(body, str):
         body = body.encode()
     t0 = time.monotonic()
