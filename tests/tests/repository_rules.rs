@@ -114,6 +114,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "lictor-fs",
             "lictor-proto",
+            "lictor-filter",
             "lictor-archive",
             "lictor-peer",
             "lictor-client",

@@ -166,7 +166,7 @@ pub enum RegexError {
     TooCostly,
 }
 
-/// Compiles an untrusted regular expression with size and nesting limits.
+/// Compiles an untrusted regular expression in Go's syntax, with size and nesting limits.
 ///
 /// # Errors
 ///
@@ -179,7 +179,7 @@ pub fn compile_regex(text: &str) -> Result<Regex, RegexError> {
 pub(crate) const TOO_COSTLY: &str = "the compiled regular expressions of the filter exceed the size limit";
 
 fn compile_regex_with_budget(text: &str, regex_budget_bytes: usize) -> Result<Regex, RegexError> {
-    RegexBuilder::new(text)
+    RegexBuilder::new(&crate::go_regex::translate(text))
         .size_limit(regex_budget_bytes)
         .dfa_size_limit(MAX_REGEX_BYTES)
         .nest_limit(MAX_REGEX_DEPTH)

@@ -14,6 +14,7 @@
 pub mod catalog;
 mod compile;
 mod expression;
+mod go_regex;
 mod parse;
 mod row_fields;
 #[cfg(test)]

@@ -16,6 +16,7 @@ mod token;
 
 use hyper::StatusCode;
 use lictor_client::{ApiRequest, Client, ClientError};
+use lictor_proto::{SessionId, builtin_acl};
 use serde_json::{Map, Value};
 
 use super::{CommandError, CommandResult, Ui};
@@ -217,8 +218,18 @@ impl AclObjectKind {
             })
     }
 
-    /// Resolves an ID prefix to the full ID. Fails unless exactly one object matches.
+    /// Resolves an ID prefix to the full ID. Fails unless exactly one object matches. As in Consul, the name of a
+    /// built-in object also stands for its ID.
     async fn resolve_id(&self, prefix: &str, client: &mut Client) -> Result<String, CommandError> {
+        let builtin = match (self.name, prefix) {
+            ("policy", "global-management") => Some(builtin_acl::MANAGEMENT_POLICY_ID),
+            ("policy", "builtin/global-read-only") => Some(builtin_acl::READ_ONLY_POLICY_ID),
+            ("token", "anonymous") => Some(builtin_acl::ANONYMOUS_ACCESSOR_ID),
+            _ => None,
+        };
+        if let Some(id) = builtin {
+            return Ok(SessionId(id).to_string());
+        }
         if prefix.len() == ID_CHARS {
             return Ok(prefix.to_owned());
         }

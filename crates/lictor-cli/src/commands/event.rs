@@ -1,7 +1,7 @@
 //! Implements `event`, which fires a user event.
 
 use lictor_client::ApiRequest;
-use regex::Regex;
+use lictor_filter::compile_regex;
 use serde::Deserialize;
 
 use super::{CommandError, CommandResult, Ui};
@@ -25,7 +25,7 @@ pub(crate) async fn run(args: EventArgs, ui: &mut Ui<'_>) -> CommandResult {
     ] {
         let compiled = pattern
             .as_deref()
-            .map_or(Ok(()), |text| Regex::new(text).map(drop));
+            .map_or(Ok(()), |text| compile_regex(text).map(drop));
         compiled
             .map_err(|error| CommandError(format!("Failed to compile {filter} filter regexp: {error}")))?;
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lictor_client::ApiRequest;
-use regex::Regex;
+use lictor_filter::compile_regex;
 use serde::Deserialize;
 
 use super::table_output::print_table;
@@ -107,7 +107,7 @@ impl Member {
 }
 
 pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
-    let status_filter = Regex::new(&args.status)
+    let status_filter = compile_regex(&args.status)
         .map_err(|error| CommandError(format!("Failed to compile status regexp: {error}")))?;
     let request = ApiRequest::get("agent/members")
         .with("segment", args.segment.as_deref().unwrap_or("_all"))
