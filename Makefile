@@ -45,6 +45,9 @@ CARGO_TEST := $(CARGO) test --no-fail-fast --workspace
 TEST_DIRS := crates/*/tests examples/tests tests/tests
 OTHER_TESTS := $(filter-out cluster,$(sort $(basename $(notdir $(wildcard $(TEST_DIRS:=/*.rs)) \
     $(patsubst %/main.rs,%,$(wildcard $(TEST_DIRS:=/*/main.rs)))))))
+# The end-to-end tests that run a second time, with ACLs enabled and a management token.
+TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_checks:: locks:: lock_queues:: \
+    consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks::
 
 .PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
     differential-fixed dist ui proto deps
@@ -72,6 +75,7 @@ test: $(if $(LICTOR_BIN),,build)
 	    "&cluster tests" "$(CARGO_TEST) --test cluster" \
 	    "&integration tests" "$(CARGO_TEST) $(addprefix --test ,$(OTHER_TESTS))" \
 	    "unit tests" "$(CARGO_TEST) --exclude lictor-fuzz --lib --bins" \
+	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e -- $(TESTS_WITH_ACLS)" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "doc tests" "$(CARGO_TEST) --doc" \
 	    "web UI tests" "LICTOR_SHOTS=$(CARGO_TARGET_DIR)/ui-screenshots scripts/ui-test"

@@ -102,6 +102,8 @@ pub struct Client {
     addr: SocketAddr,
     stream: Option<TcpStream>,
     timeout: Duration,
+    /// The ACL token to send with every request, if any.
+    token: Option<&'static str>,
 }
 
 impl Client {
@@ -111,6 +113,7 @@ impl Client {
             addr,
             stream: None,
             timeout: TIMEOUT,
+            token: None,
         }
     }
 
@@ -119,6 +122,18 @@ impl Client {
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
+    }
+
+    pub(crate) fn with_token(mut self, token: Option<&'static str>) -> Self {
+        self.token = token;
+        self
+    }
+
+    /// Returns the header line with the ACL token that this client sends, or an empty string if it sends none.
+    /// Tests that write raw requests include it.
+    pub fn token_header(&self) -> String {
+        self.token
+            .map_or_else(String::new, |token| format!("Authorization: Bearer {token}\r\n"))
     }
 
     /// Sends a GET request.
@@ -161,6 +176,7 @@ impl Client {
         body: &[u8],
     ) -> Result<Response> {
         let mut bytes = format!("{method} {target} HTTP/1.1\r\nHost: localhost\r\n").into_bytes();
+        bytes.extend_from_slice(self.token_header().as_bytes());
         for (name, value) in headers {
             bytes.extend_from_slice(format!("{name}: {value}\r\n").as_bytes());
         }

@@ -20,6 +20,9 @@
 //! The binary under test is `$LICTOR_BIN`, or else `lictor` in the target directory of the running test.
 //! `$LICTOR_BIN` may also point to Consul, to verify that the tests expect Consul's behaviour.
 //! Lictor-specific tests then report a skip.
+//!
+//! If `$LICTOR_TEST_ACLS` is set, servers start with ACLs enabled and the default policy `deny`, and their clients
+//! send a management token.
 
 mod bank_workload;
 mod client;

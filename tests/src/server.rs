@@ -29,6 +29,16 @@ const MAX_PROCESSES: u16 = 9;
 /// Node name of a standalone server.
 pub(crate) const NODE_NAME: &str = "node-under-test";
 
+/// The management token of servers on which `$LICTOR_TEST_ACLS` enables ACLs.
+const SUITE_TOKEN: &str = "5017e000-1111-4222-8333-444444444444";
+
+/// Returns the management token if the harness enables ACLs on a server with these options. It does so if
+/// `$LICTOR_TEST_ACLS` is set and the test does not configure ACLs itself.
+fn suite_token(options: &ServerOptions) -> Option<&'static str> {
+    let is_enabled = std::env::var_os("LICTOR_TEST_ACLS").is_some() && !options.hcl.contains("acl {");
+    is_enabled.then_some(SUITE_TOKEN)
+}
+
 /// Returns the path of the binary under test.
 ///
 /// # Errors
@@ -332,7 +342,7 @@ impl Server {
 
     /// Returns a new HTTP client for this server.
     pub fn client(&self) -> Client {
-        Client::new(self.http_addr())
+        Client::new(self.http_addr()).with_token(suite_token(&self.options))
     }
 
     /// Sends a GET request on a new connection.
@@ -383,7 +393,8 @@ impl Server {
     /// Returns an error if connecting or writing fails.
     pub fn send_get(&self, target: &str) -> Result<TcpStream> {
         let mut stream = self.client().connect()?;
-        write!(stream, "GET {target} HTTP/1.1\r\nHost: x\r\n\r\n")?;
+        let token = self.client().token_header();
+        write!(stream, "GET {target} HTTP/1.1\r\nHost: x\r\n{token}\r\n")?;
         Ok(stream)
     }
 
@@ -651,6 +662,11 @@ fn arguments(node_config: &NodeConfig, options: &ServerOptions, data_dir: &Path)
     }
     if !options.hcl.is_empty() {
         args.extend(["-hcl".to_owned(), options.hcl.clone()]);
+    }
+    if let Some(token) = suite_token(options) {
+        let tokens = format!(r#"tokens {{ initial_management = "{token}" }}"#);
+        let acl = format!(r#"acl {{ enabled = true default_policy = "deny" {tokens} }}"#);
+        args.extend(["-hcl".to_owned(), acl]);
     }
     args.extend(options.args.iter().cloned());
     Ok(args)

@@ -84,8 +84,10 @@ fn create_sessions<const N: usize>(server: &Server) -> Result<[String; N]> {
 
 fn send_acquire(server: &Server, session: &str) -> Result<TcpStream> {
     let mut stream = server.client().connect()?;
-    let head =
-        format!("PUT /v1/kv/l?acquire={session}&queue HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv");
+    let token = server.client().token_header();
+    let head = format!(
+        "PUT /v1/kv/l?acquire={session}&queue HTTP/1.1\r\nHost: x\r\n{token}Content-Length: 1\r\n\r\nv"
+    );
     stream.write_all(head.as_bytes())?;
     Ok(stream)
 }

@@ -38,8 +38,9 @@ fn chunked_body_is_read_only_with_content_type() -> Result<()> {
         // Without a content type the body is ignored, as recorded from Consul.
         ("", "", ""),
     ] {
+        let token = server.client().token_header();
         let request = format!(
-            "PUT /v1/session/create HTTP/1.1\r\nHost: x\r\n{content_type}Transfer-Encoding: chunked\r\n\r\n\
+            "PUT /v1/session/create HTTP/1.1\r\nHost: x\r\n{token}{content_type}Transfer-Encoding: chunked\r\n\r\n\
              {:x}\r\n{body}\r\n0\r\n\r\n",
             body.len()
         );
