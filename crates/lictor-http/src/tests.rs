@@ -12,6 +12,7 @@ mod kv_write_diagnostics;
 mod lock_endpoints;
 mod openapi;
 mod operator_endpoints;
+mod raft_kv_demo_acl;
 mod raw_http_client;
 mod resource_limits;
 mod snapshots;

@@ -486,6 +486,35 @@ mod tests {
     use crate::session::remaining_ttl::TTL_QUERY_MAX;
 
     #[tokio::test]
+    async fn write_that_waited_for_a_leader_checks_its_precondition_again() {
+        let (me, identity) = (RaftId(1), Identity::for_test());
+        let initial = InitialState::bootstrap(Config::new(me, 1), [identity.to_member(me)]);
+        let node = Node::new(NodeOptions {
+            identity,
+            raft_id: me,
+            limit_watches: 16,
+            staging_dir: std::env::temp_dir().join(format!("lictor-{}", Uuid::new_v4())),
+        })
+        .unwrap();
+        node.set_cluster_id(Uuid::new_v4());
+        let start_late = async {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            node.start(initial, MemLog::default(), MemCheckpoint::default())
+                .unwrap();
+        };
+
+        let (revoked, allowed, ()) = tokio::join!(
+            node.propose_if(Some(&|| false), deregister_command("a"), false),
+            node.propose_if(Some(&|| true), deregister_command("b"), false),
+            start_late,
+        );
+
+        assert!(matches!(revoked, Err(ProposeError::Refused(_))), "{revoked:?}");
+        allowed.unwrap();
+        tokio::task::spawn_blocking(move || node.stop()).await.unwrap();
+    }
+
+    #[tokio::test]
     async fn oversized_ttl_request_is_truncated() {
         let node = Node::in_memory(Identity::for_test()).unwrap();
         node.read(Consistency::Default).await.unwrap();

@@ -40,6 +40,7 @@ mod thread_and_clock_stalls;
 mod upgrade;
 mod wan_membership;
 mod watches;
+mod write_permits;
 
 use std::io::Write as _;
 use std::time::Duration;

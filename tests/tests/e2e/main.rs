@@ -4,6 +4,7 @@ mod acl;
 mod acl_enforcement;
 mod acl_model_based;
 mod acl_revocation;
+mod acl_valid_requests;
 mod api_extensions;
 mod audit;
 mod auth_methods;
