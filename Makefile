@@ -45,9 +45,9 @@ CARGO_TEST := $(CARGO) test --no-fail-fast --workspace
 TEST_DIRS := crates/*/tests examples/tests tests/tests
 OTHER_TESTS := $(filter-out cluster,$(sort $(basename $(notdir $(wildcard $(TEST_DIRS:=/*.rs)) \
     $(patsubst %/main.rs,%,$(wildcard $(TEST_DIRS:=/*/main.rs)))))))
-# The end-to-end tests that run a second time, with ACLs enabled and a management token.
+# The end-to-end tests that run a second time, with ACLs enabled and a management token. The documented examples send none.
 TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_checks:: locks:: lock_queues:: \
-    consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks::
+    consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks:: --skip documented_examples
 
 .PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
     differential-fixed dist ui proto deps
