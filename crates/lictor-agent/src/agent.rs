@@ -29,7 +29,8 @@ use crate::anti_entropy::SyncProgress;
 use crate::catalog_diff::SelfEntries;
 use crate::connect_ca::CertificateAuthority;
 use crate::local_state::{
-    LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, ScriptPolicy, Source,
+    LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, SERVICE_MAINTENANCE_PREFIX,
+    ScriptPolicy, Source,
 };
 use crate::service_definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
@@ -299,7 +300,7 @@ impl Agent {
         let (saved, removed) = self.shared.update_local(|local| {
             checks
                 .iter()
-                .try_for_each(|check| local.check_script_policy(check, Source::Api))?;
+                .try_for_each(|check| local.check_is_permitted(check, Source::Api))?;
             let named: BTreeSet<&String> = checks.iter().map(|check| &check.id).collect();
             let existing = local
                 .services()
@@ -401,7 +402,7 @@ impl Agent {
     }
 
     /// Enables or disables maintenance mode for a service, or for the node if `service` is `None`. As in
-    /// Consul, maintenance mode is implemented as a critical check.
+    /// Consul, maintenance mode is implemented as a critical check, which is synced with `token`.
     ///
     /// # Errors
     ///
@@ -412,10 +413,13 @@ impl Agent {
         service: Option<&str>,
         enable: bool,
         reason: &str,
+        token: Secret,
     ) -> Result<(), Error> {
         let id = match service {
             None => NODE_MAINTENANCE.to_owned(),
-            Some(service) if self.service(service).is_some() => format!("_service_maintenance:{service}"),
+            Some(service) if self.service(service).is_some() => {
+                format!("{SERVICE_MAINTENANCE_PREFIX}{service}")
+            }
             Some(service) => return Err(LocalError::UnknownService(service.to_owned()).into()),
         };
         let is_enabled = self.shared.local.lock().checks().contains_key(&id);
@@ -443,6 +447,7 @@ impl Agent {
             notes,
             service_id,
             status,
+            token,
             ..CheckDefinition::default()
         })
         .await
@@ -468,7 +473,7 @@ impl Agent {
         let removed_checks = self.shared.update_local(|local| {
             definitions
                 .all_checks()
-                .try_for_each(|check| local.check_script_policy(check, Source::Config))?;
+                .try_for_each(|check| local.check_is_permitted(check, Source::Config))?;
             let existing: BTreeMap<String, RestoredStatus> = local
                 .checks()
                 .iter()

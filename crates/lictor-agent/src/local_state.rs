@@ -29,6 +29,8 @@ use crate::tokens::Secret;
 pub(crate) const OUTPUT_SYNC_DELAY: Duration = Duration::from_secs(300);
 /// ID of the check that represents node maintenance mode.
 pub(crate) const NODE_MAINTENANCE: &str = "_node_maintenance";
+/// Prefix of the ID of the check that represents a service's maintenance mode.
+pub(crate) const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 /// Output of a check whose TTL has expired.
 const EXPIRED: &str = "TTL expired";
 
@@ -59,6 +61,9 @@ pub enum LocalError {
          'enable_local_script_checks' to true"
     )]
     ScriptsDisabled,
+    /// The check has an ID that the agent uses for its own checks.
+    #[error("CheckID {} is reserved for the agent's own checks; choose another ID", quote(.0.as_bytes()))]
+    ReservedCheckId(String),
     /// The agent has reached its limit of services or checks.
     #[error("too many services and checks on this agent")]
     Full,
@@ -287,17 +292,24 @@ impl LocalState {
         Ok(())
     }
 
-    /// Rejects a script check if `source` is not allowed to define one.
+    /// Rejects a check that has a reserved ID, or a script that `source` is not allowed to define.
     ///
     /// # Errors
     ///
-    /// Returns [`LocalError::RemoteScriptsDisabled`] or [`LocalError::ScriptsDisabled`], depending on
-    /// `source`.
-    pub(crate) fn check_script_policy(
+    /// Returns [`LocalError::ReservedCheckId`], [`LocalError::RemoteScriptsDisabled`] or
+    /// [`LocalError::ScriptsDisabled`].
+    pub(crate) fn check_is_permitted(
         &self,
         definition: &CheckDefinition,
         source: Source,
     ) -> Result<(), LocalError> {
+        // The catalog ignores the case of IDs. Only maintenance mode creates a check with a fixed status.
+        let id = definition.id.to_lowercase();
+        let is_reserved =
+            id == "serfhealth" || id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE_PREFIX);
+        if is_reserved && !matches!(definition.kind, CheckKind::Fixed) {
+            return Err(LocalError::ReservedCheckId(definition.id.clone()));
+        }
         if !matches!(definition.kind, CheckKind::Script(_)) {
             return Ok(());
         }
@@ -314,7 +326,7 @@ impl LocalState {
     ///
     /// Returns [`LocalError::NoSuchService`] if the check's service is not registered, [`LocalError::Full`]
     /// or [`LocalError::TooLarge`] if the agent or the service cannot have another check, or an error from
-    /// [`Self::check_script_policy`].
+    /// [`Self::check_is_permitted`].
     pub(crate) fn put_check(
         &mut self,
         definition: CheckDefinition,
@@ -323,7 +335,7 @@ impl LocalState {
         first_run_after: Duration,
         now: Instant,
     ) -> Result<(), LocalError> {
-        self.check_script_policy(&definition, source)?;
+        self.check_is_permitted(&definition, source)?;
         let service = match definition.service_id.as_str() {
             "" => None,
             id => Some(

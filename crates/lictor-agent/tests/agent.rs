@@ -273,8 +273,14 @@ async fn maintenance_is_a_critical_check_with_a_reason() {
         .await
         .unwrap();
 
-    agent.set_maintenance(Some("web"), true, "").await.unwrap();
-    agent.set_maintenance(None, true, "upgrade").await.unwrap();
+    agent
+        .set_maintenance(Some("web"), true, "", lictor_agent::Secret::default())
+        .await
+        .unwrap();
+    agent
+        .set_maintenance(None, true, "upgrade", lictor_agent::Secret::default())
+        .await
+        .unwrap();
 
     wait_until(&node, |state| {
         status(state, "_node_maintenance").as_deref() == Some("critical")
@@ -291,10 +297,13 @@ async fn maintenance_is_a_critical_check_with_a_reason() {
             .notes
             .starts_with("Maintenance mode is enabled for this service, but no reason")
     );
-    agent.set_maintenance(None, false, "").await.unwrap();
+    agent
+        .set_maintenance(None, false, "", lictor_agent::Secret::default())
+        .await
+        .unwrap();
     wait_until(&node, |state| status(state, "_node_maintenance").is_none()).await;
     let unknown = agent
-        .set_maintenance(Some("none"), true, "")
+        .set_maintenance(Some("none"), true, "", lictor_agent::Secret::default())
         .await
         .unwrap_err()
         .to_string();

@@ -35,4 +35,5 @@ pub use request::cors::Cors;
 pub use request::limits::Limits;
 pub use request::origin_check::AllowedHosts;
 pub use request::rate_limit::{RequestLimits, RequestMode};
+pub use server::https_config::HttpsConfig;
 pub use server::{Api, Handle, Listener, serve};

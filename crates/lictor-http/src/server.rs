@@ -11,6 +11,7 @@ pub(crate) mod connection_limit;
 mod cross_thread_wakeups;
 mod header_validation;
 mod http2_backpressure;
+pub(crate) mod https_config;
 pub(crate) mod request_dispatch;
 mod request_timing;
 mod timeouts;
@@ -31,6 +32,7 @@ use tokio_util::task::TaskTracker;
 
 use self::client_agent_proxy::Upstream;
 use self::connection_limit::{ConnLimiter, ConnPermit};
+use self::https_config::HttpsConfig;
 use self::worker_threads::Workers;
 use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
@@ -43,8 +45,9 @@ pub enum Listener {
     /// Plaintext HTTP/1.1.
     Plain(TcpListener),
     /// HTTP/1.1 or HTTP/2 over TLS, negotiated by ALPN (`h2`, `http/1.1`). Each new connection uses the
-    /// latest TLS configuration from the channel.
-    Tls(TcpListener, watch::Receiver<Arc<rustls::ServerConfig>>),
+    /// latest TLS configuration from the channel. An open connection is closed if a later configuration
+    /// rejects its client.
+    Tls(TcpListener, watch::Receiver<HttpsConfig>),
     /// HTTP/1.1 on a Unix socket. These connections do not count towards the per-client limit.
     Unix(UnixListener),
 }
@@ -253,10 +256,11 @@ impl AcceptLoop {
         }
     }
 
-    async fn tls(mut self, listener: TcpListener, config: watch::Receiver<Arc<rustls::ServerConfig>>) {
+    async fn tls(mut self, listener: TcpListener, config: watch::Receiver<HttpsConfig>) {
         while let Some((stream, permit)) = self.next_tcp(&listener).await {
             let (server, stage) = (Arc::clone(&self.server), self.stage.clone());
-            let acceptor = TlsAcceptor::from(Arc::clone(&config.borrow()));
+            let mut config = config.clone();
+            let acceptor = TlsAcceptor::from(Arc::clone(&config.borrow_and_update().server));
             self.spawn(move || async move {
                 let Some(stream) = registered(TcpStream::from_std(stream)) else {
                     return;
@@ -264,11 +268,22 @@ impl AcceptLoop {
                 let handshake = acceptor.accept(stream);
                 match tokio::time::timeout(server.api.limits.handshake_timeout, handshake).await {
                     Ok(Ok(stream)) => {
-                        let is_h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-                        if is_h2 {
-                            conn::serve_h2(stream, server, stage, permit).await;
-                        } else {
-                            conn::serve_h1(stream, server, stage, Some(permit)).await;
+                        let session = stream.get_ref().1;
+                        let is_h2 = session.alpn_protocol() == Some(b"h2");
+                        let chain = session.peer_certificates().unwrap_or_default().to_vec();
+                        let served = async {
+                            if is_h2 {
+                                conn::serve_h2(stream, server, stage, permit).await;
+                            } else {
+                                conn::serve_h1(stream, server, stage, Some(permit)).await;
+                            }
+                        };
+                        tokio::select! {
+                            biased;
+                            () = https_config::revoked(config, chain) => {
+                                tracing::debug!("closed HTTPS connection because its client is no longer trusted");
+                            }
+                            () = served => {}
                         }
                     }
                     Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),

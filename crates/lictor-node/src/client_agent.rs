@@ -1,5 +1,8 @@
 //! Client agents, which run without Raft: `server_connection` is the agent's connection to a server, and `server_side`
-//! handles that connection on the server.
+//! handles that connection on the server. `ownership` decides which node an agent may change.
 
+mod large_reply;
+mod local_node;
+mod ownership;
 pub(crate) mod server_connection;
 pub(crate) mod server_side;

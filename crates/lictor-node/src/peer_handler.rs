@@ -15,7 +15,8 @@ use crate::membership::bootstrap::Bootstrapper;
 use crate::pipeline::standby_raft_thread::Standby;
 use crate::published_state::INBOX_MAX;
 use crate::subsystem_wiring::Subsystems;
-use crate::transport::{leader_reply, rpc_kind};
+use crate::transport::leader_reply;
+use crate::transport::rpc_kind::{self, Channel};
 use crate::write::pending_proposals::ResultDetail;
 
 /// Connects the peer transport to the node. It holds a weak reference, because the node owns the transport.
@@ -43,6 +44,23 @@ impl PeerHandler {
             subsystems.replica.metrics.inbox_dropped.inc();
         }
         self.standby.wake_if_stalled(|| subsystems.replica.clock.now());
+    }
+
+    /// Returns the subsystems if `from` may send this request. All RPCs and streams pass through here.
+    fn authorize(&self, from: &RemotePeer, kind: u16, channel: Channel) -> Option<Arc<Subsystems>> {
+        let subsystems = self.subsystems.upgrade()?;
+        let is_same_datacenter = from.identity.datacenter == subsystems.replica.identity.datacenter;
+        if !rpc_kind::is_allowed(kind, channel, from.role, is_same_datacenter) {
+            tracing::debug!(
+                peer = %from,
+                role = ?from.role,
+                ?channel,
+                kind,
+                "refused peer request that is unknown or requires another role"
+            );
+            return None;
+        }
+        Some(subsystems)
     }
 
     /// Dispatches a discovery, bootstrap, join, leave or operator RPC.
@@ -91,7 +109,7 @@ impl PeerHandler {
                 Box::pin(async move {
                     subsystems
                         .agents
-                        .handle_agent_heartbeat(&bootstrapper, &agent.identity.name, body)
+                        .handle_agent_heartbeat(&bootstrapper, &agent.identity, body)
                         .await
                 })
             }
@@ -100,7 +118,7 @@ impl PeerHandler {
                 respond(body, |proposal| async move {
                     subsystems
                         .agents
-                        .handle_agent_proposal(&agent.identity.name, proposal)
+                        .handle_agent_proposal(&agent.identity, proposal)
                         .await
                 })
             }
@@ -108,12 +126,7 @@ impl PeerHandler {
             rpc_kind::AGENT_ALIVE => Box::pin(ready(subsystems.agents.handle_agent_alive(&body))),
             rpc_kind::AGENT_LEAVE => {
                 let agent = Arc::clone(from);
-                Box::pin(async move {
-                    subsystems
-                        .agents
-                        .handle_agent_leave(&agent.identity.name, body)
-                        .await
-                })
+                Box::pin(async move { subsystems.agents.handle_agent_leave(&agent.identity, body).await })
             }
             rpc_kind::AGENT_LEFT => {
                 subsystems.agents.handle_agent_left(body);
@@ -149,8 +162,15 @@ impl Handler for PeerHandler {
         if identity.raft_id == subsystems.replica.me || identity.name == subsystems.replica.identity.node {
             return Err(AdmitError::NameConflict(identity.name.clone()));
         }
+        let membership = subsystems.replica.membership.load();
+        if remote.role == Role::Agent {
+            // Only a server's handshake may update the name, address and version of a member.
+            return match membership.get(identity.raft_id) {
+                Some(_) => Err(AdmitError::ImpersonatesServer(identity.name.clone())),
+                None => Ok(()),
+            };
+        }
         if let Some(net) = subsystems.transport.net.get() {
-            let membership = subsystems.replica.membership.load();
             net.record_version(&membership, remote)
                 .map_err(|error| AdmitError::Incompatible(error.into()))?;
             net.record_address(&membership, identity.raft_id, &identity.address);
@@ -172,19 +192,11 @@ impl Handler for PeerHandler {
     }
 
     fn on_rpc(&self, from: &Arc<RemotePeer>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
-        let Some(subsystems) = self.subsystems.upgrade() else {
+        let Some(subsystems) = self.authorize(from, kind, Channel::Rpc) else {
             return empty_response();
         };
-        if from.role == Role::Agent && !rpc_kind::AGENT_KINDS.contains(&kind) {
-            return empty_response();
-        }
-        if kind == rpc_kind::WAN_HELLO {
-            return Box::pin(ready(subsystems.wan.handle_wan_hello(from, body)));
-        }
-        if from.identity.datacenter != subsystems.replica.identity.datacenter {
-            return empty_response();
-        }
         match kind {
+            rpc_kind::WAN_HELLO => Box::pin(ready(subsystems.wan.handle_wan_hello(from, body))),
             // A peer with another cluster version may encode the state differently, so its hashes are not
             // comparable.
             rpc_kind::STATE_HASH | rpc_kind::RESYNC if from.max_cluster_version != CLUSTER_VERSION_MAX => {
@@ -243,34 +255,25 @@ impl Handler for PeerHandler {
         head: Bytes,
         stream: BulkStream,
     ) -> BoxFuture<'static, ()> {
-        if from.role == Role::Agent && !rpc_kind::AGENT_KINDS.contains(&kind) {
+        let Some(subsystems) = self.authorize(from, kind, Channel::Stream) else {
             return Box::pin(ready(()));
-        }
-        match self.subsystems.upgrade() {
-            Some(subsystems) if kind == rpc_kind::RAFT_SNAPSHOT => {
+        };
+        let (from, agents) = (Arc::clone(from), Arc::clone(&subsystems.agents));
+        match kind {
+            rpc_kind::RAFT_SNAPSHOT => {
                 Box::pin(Arc::clone(&subsystems.raft_snapshots).send(from.identity.raft_id, head, stream))
             }
-            Some(subsystems) if kind == rpc_kind::FETCH_STATE => {
+            rpc_kind::FETCH_STATE => {
                 Box::pin(Arc::clone(&subsystems.consistency).send_state(from.identity.raft_id, head, stream))
             }
-            Some(subsystems)
-                if matches!(
-                    kind,
-                    rpc_kind::SNAPSHOT_STAGE | rpc_kind::SNAPSHOT_RESTORE | rpc_kind::SNAPSHOT_FETCH
-                ) =>
-            {
-                Box::pin(Arc::clone(&subsystems.restorer).handle_stream(Arc::clone(from), kind, head, stream))
+            rpc_kind::SNAPSHOT_STAGE | rpc_kind::SNAPSHOT_RESTORE | rpc_kind::SNAPSHOT_FETCH => {
+                Box::pin(Arc::clone(&subsystems.restorer).handle_stream(from, kind, head, stream))
             }
-            Some(subsystems) if kind == rpc_kind::AGENT_TUNNEL => {
-                let agent = from.identity.name.clone();
-                Box::pin(async move {
-                    subsystems
-                        .agents
-                        .registry
-                        .serve_tunnel(&agent, stream.into_raw())
-                        .await;
-                })
+            rpc_kind::AGENT_TUNNEL => {
+                Box::pin(async move { agents.serve_tunnel(&from.identity, stream).await })
             }
+            rpc_kind::AGENT_ROWS => Box::pin(async move { agents.send_rows(&from.identity, stream).await }),
+            rpc_kind::RESOLVE_LARGE_TOKEN => Box::pin(async move { agents.send_token(&head, stream).await }),
             _ => Box::pin(ready(())),
         }
     }

@@ -1,6 +1,9 @@
 //! Bulk streams: large transfers between two servers over a dedicated connection.
 //!
 //! A slow reader applies backpressure to the writer, so a stream uses one chunk of memory on each side.
+//!
+//! A stream may outlive the task that accepted it, so it watches the peer's credential itself: it fails once
+//! the peer's cluster key or CA is removed.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -10,8 +13,9 @@ use std::task::{Context, Poll};
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::tcp_tls_stream::Stream;
+use crate::tcp_tls_stream::{Stream, revoked};
 use crate::wire::{WriteBuf, length_prefix, read_frame};
 
 /// Maximum size of a chunk. Larger writes are split into several chunks.
@@ -34,26 +38,33 @@ pub struct BulkReader {
     stream: ReadHalf<Stream>,
     buf: BytesMut,
     finished: bool,
+    removed: CancellationToken,
 }
 
 /// The write half of a [`BulkStream`].
 #[derive(Debug)]
 pub struct BulkWriter {
     stream: WriteHalf<Stream>,
+    removed: CancellationToken,
 }
 
 impl BulkStream {
     /// Creates a bulk stream over the connection `stream`. `buf` holds chunk data that has already been read
     /// from the connection.
     pub(crate) fn new(stream: Stream, buf: BytesMut) -> Self {
+        let removed = stream.key_watch().removed;
         let (reader, writer) = tokio::io::split(stream);
         Self {
             reader: BulkReader {
                 stream: reader,
                 buf,
                 finished: false,
+                removed: removed.clone(),
             },
-            writer: BulkWriter { stream: writer },
+            writer: BulkWriter {
+                stream: writer,
+                removed,
+            },
         }
     }
 }
@@ -65,6 +76,7 @@ impl BulkStream {
         RawStream {
             stream: self.reader.stream.unsplit(self.writer.stream),
             buffered: self.reader.buf,
+            removed: Box::pin(self.reader.removed.cancelled_owned()),
         }
     }
 }
@@ -75,6 +87,7 @@ pub struct RawStream {
     stream: Stream,
     /// Bytes read from the connection but not yet returned to the caller.
     buffered: BytesMut,
+    removed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl RawStream {
@@ -113,6 +126,9 @@ impl AsyncRead for RawStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.removed.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(revoked()));
+        }
         if self.buffered.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buf);
         }
@@ -159,7 +175,12 @@ impl BulkReader {
         if self.finished {
             return Ok(None);
         }
-        let chunk = read_frame(&mut self.stream, &mut self.buf, BULK_CHUNK_MAX_BYTES).await?;
+        let read = read_frame(&mut self.stream, &mut self.buf, BULK_CHUNK_MAX_BYTES);
+        let chunk = self
+            .removed
+            .run_until_cancelled(read)
+            .await
+            .ok_or_else(revoked)??;
         self.finished = chunk.is_empty();
         Ok((!self.finished).then_some(chunk))
     }
@@ -190,9 +211,15 @@ impl BulkWriter {
     }
 
     async fn write_chunk(&mut self, chunk: &[u8]) -> io::Result<()> {
-        self.stream.write_all(&length_prefix(chunk.len())).await?;
-        self.stream.write_all(chunk).await?;
-        self.stream.flush().await
+        let write = async {
+            self.stream.write_all(&length_prefix(chunk.len())).await?;
+            self.stream.write_all(chunk).await?;
+            self.stream.flush().await
+        };
+        self.removed
+            .run_until_cancelled(write)
+            .await
+            .ok_or_else(revoked)?
     }
 }
 

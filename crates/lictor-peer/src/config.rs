@@ -83,7 +83,7 @@ pub struct RemotePeer {
 }
 
 /// The role that a peer authenticated as.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {
     /// A server, which may open any kind of stream.
     Server,

@@ -14,6 +14,9 @@ pub enum AdmitError {
     /// The peer, whose node name is given, has the name or Raft ID of the receiving server.
     #[error("node name conflict: the server that received the connection is also named {0}")]
     NameConflict(String),
+    /// The peer, whose node name is given, has a client agent's certificate and a server's Raft ID.
+    #[error("node {0} has a client agent certificate, but presents the Raft ID of a server")]
+    ImpersonatesServer(String),
     /// The cluster cannot accept the peer, for example because its version is too old. The message must be a
     /// single line.
     #[error(transparent)]

@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::config::{Limits, RemotePeer};
+use crate::config::{Limits, RemotePeer, Role};
 use crate::error::HandshakeError;
 use crate::handshake::{StreamKind, accept};
 use crate::peers::Shared;
@@ -30,12 +30,16 @@ const RECENT_WARNINGS_MAX: usize = 64;
 /// Delay before retrying a failed `accept`. The most likely cause is file descriptor exhaustion.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Identifies a peer. A peer chooses its Raft ID itself, so the role keeps a client agent from replacing a
+/// server's connections or using up its permits.
+type PeerKey = (Role, RaftId);
+
 /// Bookkeeping for inbound connections, shared by all connection tasks.
 #[derive(Debug, Default)]
 pub(crate) struct InboundConnections {
     counts: Mutex<ConnectionCounts>,
     /// The current connection for each peer and stream kind. A newer connection cancels and replaces it.
-    streams: Mutex<HashMap<(RaftId, StreamKind), (u64, CancellationToken)>>,
+    streams: Mutex<HashMap<(PeerKey, StreamKind), (u64, CancellationToken)>>,
     recent_warnings: Mutex<VecDeque<(IpAddr, String, Instant)>>,
 }
 
@@ -44,7 +48,7 @@ struct ConnectionCounts {
     total: usize,
     handshakes: usize,
     handshakes_by_ip: HashMap<IpAddr, usize>,
-    bulk_streams_by_peer: HashMap<RaftId, usize>,
+    bulk_streams_by_peer: HashMap<PeerKey, usize>,
     /// Total number of peer streams registered so far. Used to assign each a unique ID.
     last_stream_id: u64,
 }
@@ -59,7 +63,7 @@ struct ConnectionPermit<'a> {
 enum LimitKind {
     Total,
     Handshake(IpAddr),
-    Bulk(RaftId),
+    Bulk(PeerKey),
 }
 
 impl InboundConnections {
@@ -165,7 +169,7 @@ async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketA
             let removed = stream.key_watch().removed;
             let served = serve(&shared, stream, stream_kind, Arc::new(remote));
             if removed.run_until_cancelled(served).await.is_none() {
-                debug!(address = %from, "closed peer connection because its cluster key was removed from the keyring");
+                debug!(address = %from, "closed peer connection because its cluster key or CA was removed");
             }
         }
         // This server connected to itself. That is expected while it dials all configured addresses to
@@ -190,8 +194,10 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         return serve_bulk(shared, stream, &remote).await;
     }
     // A WAN RPC may come from another cluster, so it does not update the last-contact time of a peer in this
-    // cluster.
-    let peer = shared.peer(from).filter(|_| stream_kind != StreamKind::WanRpc);
+    // cluster. Neither does a client agent that presents a server's Raft ID.
+    let peer = shared
+        .peer(from)
+        .filter(|_| stream_kind != StreamKind::WanRpc && remote.role == Role::Server);
     if let Some(peer) = &peer {
         peer.retry_now();
     }
@@ -223,7 +229,7 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         return;
     }
 
-    let registration = StreamRegistration::new(&shared.incoming, (from, stream_kind));
+    let registration = StreamRegistration::new(&shared.incoming, ((remote.role, from), stream_kind));
     let served = async {
         if stream_kind == StreamKind::Rpc {
             return rpc::serve(
@@ -252,7 +258,7 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
 
 /// Passes a bulk stream to the handler, unless the peer already has too many open.
 async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>) {
-    let (local, from) = (&shared.local, remote.identity.raft_id);
+    let (local, from) = (&shared.local, (remote.role, remote.identity.raft_id));
     let Some(_permit) = shared.incoming.try_acquire(LimitKind::Bulk(from), &local.limits) else {
         log_rejection(
             &shared.incoming,
@@ -272,13 +278,13 @@ async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>) {
 /// newer connection has replaced it.
 struct StreamRegistration<'a> {
     incoming: &'a InboundConnections,
-    key: (RaftId, StreamKind),
+    key: (PeerKey, StreamKind),
     id: u64,
     replaced: CancellationToken,
 }
 
 impl<'a> StreamRegistration<'a> {
-    fn new(incoming: &'a InboundConnections, key: (RaftId, StreamKind)) -> Self {
+    fn new(incoming: &'a InboundConnections, key: (PeerKey, StreamKind)) -> Self {
         let id = {
             let mut counts = incoming.counts.lock();
             counts.last_stream_id += 1;

@@ -20,7 +20,6 @@ use crate::handler::Handler;
 use crate::handshake::{LocalPeer, StreamKind, dial};
 use crate::health::{HealthTracker, PeerHealth};
 use crate::inbound::{InboundConnections, listen};
-use crate::keyring::Keyring;
 use crate::outbound::{PERSISTENT_STREAMS, Peer, maintain_stream};
 use crate::rpc;
 use crate::security::{Security, SecurityMode};
@@ -142,10 +141,10 @@ impl Peers {
         keyring.map_or_else(Vec::new, |keyring| keyring.current().digest())
     }
 
-    /// Returns the key epoch: a counter that increases each time the primary cluster key changes. A
-    /// connection opened in an earlier epoch may have authenticated with a different key.
+    /// Returns the key epoch: a counter that increases each time the primary cluster key or this agent's
+    /// certificate changes. A connection opened in an earlier epoch may have authenticated with the old one.
     pub fn key_epoch(&self) -> u64 {
-        self.0.local.security.keys().map_or(0, Keyring::epoch)
+        self.0.local.security.epoch()
     }
 
     /// Modifies the cluster keys through `update`, which receives them with the primary first. Does nothing
@@ -173,7 +172,8 @@ impl Peers {
         self.0.local.security.mode() != SecurityMode::Plaintext
     }
 
-    /// Uses the certificate and CAs of `newer` for new connections. Existing connections are unaffected.
+    /// Switches to the certificate and CAs of `newer`. If the certificate changes, connections reconnect
+    /// gracefully. Connections whose peer authenticated through a removed CA are closed.
     ///
     /// Returns `false` and changes nothing unless both the current and the new configuration use
     /// certificates.

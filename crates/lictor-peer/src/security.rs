@@ -14,19 +14,23 @@ use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use rustls::client::{Resumption, verify_server_name};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{self, CryptoProvider};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore, ServerConfig, version};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Role;
 use crate::error::{HandshakeError, SecurityError};
 use crate::keyring::{KeySet, Keyring};
 use crate::tcp_tls_stream::{KeyWatch, Stream};
+
+const UNTRUSTED_CA: &str = "the peer's certificate was issued by an untrusted CA";
 
 /// The authentication and encryption settings for peer connections. All servers of a cluster must use the
 /// same mode.
@@ -40,9 +44,84 @@ enum Credentials {
 }
 
 /// The TLS configuration built from one set of certificates. Replaced as a whole on reload.
+#[derive(Clone)]
 struct CertificateConfig {
     tls: TlsContext,
     names: RoleNames,
+    cas: Vec<TrustedCa>,
+    /// This agent's own certificate chain.
+    chain: Vec<CertificateDer<'static>>,
+    /// Cancelled when a reload replaces `chain`.
+    chain_changed: CancellationToken,
+    /// The number of reloads that have replaced `chain`.
+    epoch: u64,
+}
+
+/// One CA of the CA file.
+#[derive(Clone)]
+struct TrustedCa {
+    /// A store that contains only this CA.
+    root: Arc<RootCertStore>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    /// Cancelled when a reload removes this CA.
+    removed: CancellationToken,
+}
+
+impl TrustedCa {
+    fn new(certificate: CertificateDer<'static>) -> Result<Self, SecurityError> {
+        let mut root = RootCertStore::empty();
+        root.add(certificate)?;
+        let root = Arc::new(root);
+        Ok(Self {
+            client_verifier: client_verifier(&root)?,
+            root,
+            removed: CancellationToken::new(),
+        })
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self.root.roots == other.root.roots
+    }
+
+    /// Returns whether this CA issued the certificate that the peer presented on `connection`.
+    fn has_issued(&self, connection: &TlsStream<TcpStream>) -> bool {
+        let presented = connection.get_ref().1.peer_certificates();
+        let Some((leaf, intermediates)) = presented.and_then(<[_]>::split_first) else {
+            return false;
+        };
+        let now = UnixTime::now();
+        match connection {
+            TlsStream::Server(_) => self
+                .client_verifier
+                .verify_client_cert(leaf, intermediates, now)
+                .is_ok(),
+            TlsStream::Client(_) => ParsedCertificate::try_from(leaf).is_ok_and(|leaf| {
+                let algorithms = provider().signature_verification_algorithms.all;
+                verify_server_cert_signed_by_trust_anchor(&leaf, &self.root, intermediates, now, algorithms)
+                    .is_ok()
+            }),
+        }
+    }
+}
+
+impl CertificateConfig {
+    /// Wraps a connection that was established with this configuration, so that it is notified when this
+    /// agent's certificate changes or the peer's CA is removed. The CA is looked up in `latest`, because a
+    /// reload may have happened during the handshake.
+    fn watch(
+        &self,
+        latest: &RwLock<Arc<Self>>,
+        connection: TlsStream<TcpStream>,
+    ) -> Result<Stream, HandshakeError> {
+        let latest = Arc::clone(&latest.read());
+        let issuer = latest.cas.iter().find(|ca| ca.has_issued(&connection));
+        let issuer = issuer.ok_or_else(|| HandshakeError::Tls(UNTRUSTED_CA.to_owned()))?;
+        let watch = KeyWatch {
+            primary_changed: self.chain_changed.clone(),
+            removed: issuer.removed.clone(),
+        };
+        Ok(Stream::Tls(Box::new(connection), watch))
+    }
 }
 
 /// The DNS names that identify server certificates and client agent certificates.
@@ -72,6 +151,7 @@ impl RoleNames {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct TlsContext {
     connector: TlsConnector,
     acceptor: TlsAcceptor,
@@ -198,10 +278,9 @@ impl Security {
         role_names: &RoleNames,
         own_role: Role,
     ) -> Result<Self, SecurityError> {
-        let mut roots = RootCertStore::empty();
-        for ca in parse_certificates(ca_certificates, "the CA file")? {
-            roots.add(ca)?;
-        }
+        let cas = parse_certificates(ca_certificates, "the CA file")?.into_iter();
+        let cas = cas.map(TrustedCa::new).collect::<Result<Vec<_>, _>>()?;
+        let roots: RootCertStore = cas.iter().flat_map(|ca| ca.root.roots.clone()).collect();
         let roots = Arc::new(roots);
         let chain = parse_certificates(certificate, "the certificate file")?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| SecurityError::Pem {
@@ -215,9 +294,7 @@ impl Security {
             return Err(SecurityError::Certificate(text));
         }
         let provider = provider();
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
-            .build()
-            .map_err(|error| SecurityError::Certificate(error.to_string()))?;
+        let verifier = client_verifier(&roots)?;
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&version::TLS13])?
             .with_root_certificates(roots)
@@ -225,23 +302,56 @@ impl Security {
         let server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&version::TLS13])?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, key)?;
-        let tls = TlsContext::new(client, server, role_names.server.clone());
-        let names = role_names.clone();
-        let config = RwLock::new(Arc::new(CertificateConfig { tls, names }));
+            .with_single_cert(chain.clone(), key)?;
+        let config = RwLock::new(Arc::new(CertificateConfig {
+            tls: TlsContext::new(client, server, role_names.server.clone()),
+            names: role_names.clone(),
+            cas,
+            chain,
+            chain_changed: CancellationToken::new(),
+            epoch: 0,
+        }));
         Ok(Self(Arc::new(Credentials::Certificates(config))))
     }
 
-    /// Uses the certificate and CAs of `newer` for new connections. Returns `false` and changes nothing
-    /// unless both configurations use certificates.
+    /// Switches to the certificate and CAs of `newer`, and notifies the affected connections. Returns `false`
+    /// and changes nothing unless both configurations use certificates.
     pub(crate) fn reload_certificates(&self, newer: &Self) -> bool {
         let (Credentials::Certificates(current), Credentials::Certificates(newer)) = (&*self.0, &*newer.0)
         else {
             return false;
         };
-        let newer = Arc::clone(&newer.read());
-        *current.write() = newer;
+        let mut newer = CertificateConfig::clone(&newer.read());
+        let mut current = current.write();
+        // Keep the tokens of everything that is unchanged, because open connections hold them.
+        for ca in &mut newer.cas {
+            if let Some(known) = current.cas.iter().find(|known| known.is_same(ca)) {
+                ca.removed = known.removed.clone();
+            }
+        }
+        let is_same_chain = newer.chain == current.chain;
+        newer.epoch = current.epoch + u64::from(!is_same_chain);
+        if is_same_chain {
+            newer.chain_changed = current.chain_changed.clone();
+        } else {
+            current.chain_changed.cancel();
+        }
+        for known in &current.cas {
+            if !newer.cas.iter().any(|ca| ca.is_same(known)) {
+                known.removed.cancel();
+            }
+        }
+        *current = Arc::new(newer);
         true
+    }
+
+    /// Returns how often this agent's primary key or certificate has changed.
+    pub(crate) fn epoch(&self) -> u64 {
+        match &*self.0 {
+            Credentials::Plaintext => 0,
+            Credentials::Keys(keyring) => keyring.epoch(),
+            Credentials::Certificates(config) => config.read().epoch,
+        }
     }
 
     pub(crate) fn mode(&self) -> SecurityMode {
@@ -270,7 +380,7 @@ impl Security {
             Credentials::Certificates(certified) => {
                 let config = Arc::clone(&certified.read());
                 let stream = connect(&config.tls, socket).await?;
-                Ok(Stream::Tls(Box::new(stream.into()), KeyWatch::default()))
+                config.watch(certified, stream.into())
             }
             Credentials::Keys(keyring) => {
                 let key_set = keyring.current();
@@ -302,7 +412,7 @@ impl Security {
                      datacenter: {error}"
                     ))
                 })?;
-                Ok((Stream::Tls(Box::new(stream.into()), KeyWatch::default()), role))
+                Ok((certified.watch(config, stream.into())?, role))
             }
             Credentials::Keys(keyring) => {
                 let key_set = keyring.current();
@@ -332,9 +442,7 @@ impl Security {
             rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
                 "the peer uses a different cluster key".to_owned()
             }
-            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
-                "the peer's certificate was issued by an untrusted CA".to_owned()
-            }
+            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => UNTRUSTED_CA.to_owned(),
             rustls::Error::NoCertificatesPresented => format!("the peer presented no {credential}"),
             rustls::Error::AlertReceived(
                 AlertDescription::AccessDenied
@@ -383,6 +491,12 @@ fn watch_keys(
         primary_changed: key_set.primary_changed.clone(),
         removed,
     })
+}
+
+fn client_verifier(roots: &Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, SecurityError> {
+    WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
+        .build()
+        .map_err(|error| SecurityError::Certificate(error.to_string()))
 }
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {

@@ -26,21 +26,29 @@ pub(crate) enum Stream {
     Tls(Box<TlsStream<TcpStream>>, KeyWatch),
 }
 
-/// Notifies a connection of keyring changes that affect it. Without a keyring, the tokens are never
-/// cancelled.
+/// Notifies a connection of changes to the keyring or the certificates that affect it. On a plaintext
+/// connection, the tokens are never cancelled.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KeyWatch {
-    /// Cancelled when this server's primary key changes.
+    /// Cancelled when this agent's primary key or certificate changes.
     pub(crate) primary_changed: CancellationToken,
-    /// Cancelled when the key that the peer presented is removed.
+    /// Cancelled when the key that the peer presented, or the CA of its certificate, is removed.
     pub(crate) removed: CancellationToken,
+}
+
+/// Returns the error with which a connection fails once [`KeyWatch::removed`] is cancelled.
+pub(crate) fn revoked() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::ConnectionAborted,
+        "the peer's cluster key or CA is no longer trusted",
+    )
 }
 
 /// The reason why an outbound connection closed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
-    /// The connection was closed gracefully after a keyring change, to reconnect with the current cluster
-    /// keys.
+    /// The connection was closed gracefully after a change of keys or certificates, to reconnect with the
+    /// current ones.
     KeyChanged,
     /// The connection failed. Contains the error message.
     Lost(String),

@@ -205,8 +205,7 @@ impl BootstrapStore for BootstrapFile {
 pub struct KeyringFile(PathBuf);
 
 impl KeyringFile {
-    /// Returns the stored keyring, primary key first, or `None` if it has never been changed and so was never
-    /// saved.
+    /// Returns the stored keyring, primary key first, or `None` if there is none.
     ///
     /// # Errors
     ///

@@ -190,10 +190,7 @@ fn client_agent_cannot_take_over_another_node_id() -> Result<()> {
         let agent = cluster.launch_client_agent("other", &format!("node_id = \"{id}\""))?;
 
         wait_until("the client agent's registration to be rejected", TIMEOUT, || {
-            Ok(agent
-                .log_tail()
-                .contains("its node name and ID must not belong to another node")
-                .then_some(()))
+            Ok(agent.log_tail().contains("node ID conflict").then_some(()))
         })?;
         ensure!(
             catalog_node(server.node())?["Node"]["ID"] == id,

@@ -12,10 +12,10 @@ use crate::FAST_PROMOTION_HCL;
 use crate::bootstrap::{await_log_line, await_peers};
 
 /// A certificate authority in a temporary directory.
-struct TestCa(TempDir);
+pub(crate) struct TestCa(pub(crate) TempDir);
 
 impl TestCa {
-    fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let ca = Self(tempfile::tempdir()?);
         ca.tls(&["ca", "create"])?;
         Ok(ca)
@@ -37,12 +37,12 @@ impl TestCa {
 
     /// Issues the next server certificate and returns the HCL that uses it. `number` is the sequence number
     /// in its file name.
-    fn issue(&self, number: usize) -> Result<String> {
+    pub(crate) fn issue(&self, number: usize) -> Result<String> {
         self.issue_for("server", number)
     }
 
     /// Issues the next certificate for `role` (`server` or `client`) and returns the HCL that uses it.
-    fn issue_for(&self, role: &str, number: usize) -> Result<String> {
+    pub(crate) fn issue_for(&self, role: &str, number: usize) -> Result<String> {
         self.tls(&["cert", "create", &format!("-{role}")])?;
         let file = |name: String| -> Result<PathBuf> {
             let path = self.0.path().join(name);

@@ -122,6 +122,26 @@ fn invalid_connections_are_closed_and_leak_no_resources() -> Result<()> {
 }
 
 #[test]
+fn oversized_handshake_is_not_read() -> Result<()> {
+    // This exceeds the socket buffers, so the write succeeds only if the server reads the message.
+    const LENGTH: u32 = 64 << 20;
+    with_cluster(1, |cluster| {
+        let node_config = cluster.server(0).node_config();
+        let mut stream = TcpStream::connect((node_config.address, node_config.server_port))?;
+        stream.write_all(b"LICT\x02\x02\x05\x00")?;
+        let mut response = [0; 8];
+        stream.read_exact(&mut response)?;
+        ensure!(response.starts_with(b"LICT\0"), "the preamble was rejected");
+
+        stream.write_all(&LENGTH.to_le_bytes())?;
+        let written = stream.write_all(&vec![0; usize::try_from(LENGTH)?]);
+
+        ensure!(written.is_err(), "the server read the whole message");
+        Ok(())
+    })
+}
+
+#[test]
 fn invalid_connections_do_not_disrupt_writes() -> Result<()> {
     with_cluster(3, |cluster| {
         without_election(|load| flood_ports_under_load(cluster, load))

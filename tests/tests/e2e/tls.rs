@@ -103,6 +103,14 @@ impl TlsServer {
         target: &str,
         client_cert: Option<&Identity>,
     ) -> Result<Response> {
+        send_get(&mut self.connect(versions, client_cert)?, target)
+    }
+
+    fn connect(
+        &self,
+        versions: &[&'static SupportedProtocolVersion],
+        client_cert: Option<&Identity>,
+    ) -> Result<TlsStream> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca.pem().as_bytes())?)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -119,9 +127,44 @@ impl TlsServer {
         let socket = TcpStream::connect(("127.0.0.1", self.port))?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
         let connection = ClientConnection::new(Arc::new(config), ServerName::try_from("localhost")?)?;
-        let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        exchange(&mut StreamOwned::new(connection, socket), request.as_bytes())
+        Ok(StreamOwned::new(connection, socket))
     }
+}
+
+type TlsStream = StreamOwned<ClientConnection, TcpStream>;
+
+fn send_get(stream: &mut TlsStream, target: &str) -> Result<Response> {
+    exchange(
+        stream,
+        format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n").as_bytes(),
+    )
+}
+
+#[test]
+fn removing_a_ca_closes_the_connections_of_its_clients() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return lictor_tests::skip("Consul keeps open connections after a reload");
+    }
+    let (secure, old_ca) = (start(true)?, TestCa::new()?);
+    let trust = |pem: String| -> Result<u16> {
+        fs::write(secure.files.path().join("ca.pem"), pem)?;
+        Ok(secure.server.put("/v1/agent/reload", "")?.status)
+    };
+    assert_eq!(trust(old_ca.pem() + &secure.ca.pem())?, 200);
+    let mut old = secure.connect(rustls::ALL_VERSIONS, Some(&old_ca.issue()?))?;
+    let mut new = secure.connect(rustls::ALL_VERSIONS, Some(&secure.ca.issue()?))?;
+    for stream in [&mut old, &mut new] {
+        assert_eq!(send_get(stream, "/v1/status/leader")?.status, 200);
+    }
+
+    assert_eq!(trust(secure.ca.pem())?, 200);
+
+    assert!(
+        send_get(&mut old, "/v1/status/leader").is_err(),
+        "the connection outlived its CA"
+    );
+    assert_eq!(send_get(&mut new, "/v1/status/leader")?.status, 200);
+    Ok(())
 }
 
 #[test]

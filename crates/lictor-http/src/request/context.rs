@@ -168,6 +168,8 @@ pub(crate) struct RequestContext {
     body: Option<UnreadBody>,
     /// Node name of the client agent that forwarded the request, if any.
     agent: Option<Arc<str>>,
+    /// The token of a write at a client agent that has ACLs disabled. The servers may still require it.
+    unchecked_secret: Option<Box<str>>,
     /// The form encoding of the body, if it is a form.
     form: Option<form_body::Encoding>,
     /// Leader status from the read barrier (the wait for the requested consistency) that
@@ -205,6 +207,9 @@ impl RequestContext {
             authz,
             body: Some(body),
             agent: None,
+            unchecked_secret: (verb != Verb::Get && !api.acl.is_enabled() && api.node.is_client())
+                .then(|| token(Query::new(query), headers).map(String::into_boxed_str))
+                .flatten(),
             // Read requests have no meaningful body.
             form: (verb != Verb::Get)
                 .then(|| form_body::Encoding::from_headers(headers))
@@ -240,6 +245,7 @@ impl RequestContext {
             target: Arc::clone(&self.target),
             authz: self.authz.fork_for_read(),
             agent: self.agent.clone(),
+            unchecked_secret: None,
             form: None,
             read_meta: None,
             body: None,
@@ -378,6 +384,13 @@ impl RequestContext {
                 .leader()
                 .map_or(Duration::ZERO, |_| CONFIRMATION_MIN),
         )
+    }
+
+    /// Returns the secret of this write's token, even if this client agent does not check tokens itself.
+    pub(crate) fn secret_for_servers(&self) -> &str {
+        self.unchecked_secret
+            .as_deref()
+            .unwrap_or_else(|| self.authz.secret())
     }
 
     /// Returns the authorizer for this request's token.

@@ -41,6 +41,7 @@ impl From<LocalError> for ApiError {
                 StatusCode::NOT_FOUND
             }
             LocalError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            LocalError::ReservedCheckId(_) => StatusCode::BAD_REQUEST,
             LocalError::Full => StatusCode::TOO_MANY_REQUESTS,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
@@ -86,7 +87,7 @@ async fn json_body(ctx: &mut RequestContext) -> Result<serde_json::Value, ApiErr
 /// server, which needs no token.
 fn token(ctx: &RequestContext) -> Secret {
     let secret = if ctx.api.node.is_client() {
-        ctx.authz().secret()
+        ctx.secret_for_servers()
     } else {
         ""
     };

@@ -248,7 +248,10 @@ async fn incomplete_http2_preface_or_headers_close_the_connection() {
     };
     let _handle = serve(
         agent,
-        Listener::Tls(listener, watch::channel(tls.server).1),
+        Listener::Tls(
+            listener,
+            watch::channel(crate::HttpsConfig::without_client_auth(tls.server)).1,
+        ),
         limits,
     );
     let preface: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -276,7 +279,10 @@ async fn tls_negotiates_http1_or_http2() {
     let address = listener.local_addr().unwrap();
     let handle = serve(
         agent,
-        Listener::Tls(listener, watch::channel(tls.server).1),
+        Listener::Tls(
+            listener,
+            watch::channel(crate::HttpsConfig::without_client_auth(tls.server)).1,
+        ),
         Limits::default(),
     );
 
@@ -317,7 +323,10 @@ async fn stalled_http2_client_is_limited_and_disconnected() {
     };
     let _handle = serve(
         (node, agent),
-        Listener::Tls(listener, watch::channel(tls.server).1),
+        Listener::Tls(
+            listener,
+            watch::channel(crate::HttpsConfig::without_client_auth(tls.server)).1,
+        ),
         limits,
     );
     let mut writer = Connection::over(tls_stream(address, tls.roots.clone(), b"http/1.1").await);

@@ -17,8 +17,7 @@ use lictor_peer::{
     SecurityError,
 };
 use lictor_proto::v1::{
-    AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, Register, ResolveTokenReply,
-    ServerRow,
+    AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, ResolveTokenReply, ServerRow,
 };
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_state::{Dirty, Effects, Outcome, State};
@@ -27,6 +26,8 @@ use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
+use super::large_reply;
+use super::local_node::{LocalNode, state_from_rows};
 use crate::event_broadcast::Broadcasts;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
@@ -110,18 +111,12 @@ pub(crate) struct Upstream {
     /// Signal that makes this client agent fail over to another upstream server.
     failover: Notify,
     local_node: Mutex<LocalNode>,
+    /// Signal that the node's rows must be fetched, because they were too large for a heartbeat response.
+    rows_omitted: Notify,
+    /// Held while a large token is fetched, so that such fetches cannot use up this agent's streams.
+    token_fetch: tokio::sync::Mutex<()>,
     events: Mutex<EventDeduplicator>,
     has_left: watch::Sender<bool>,
-}
-
-/// Cached copy of this agent's node in the catalog.
-#[derive(Debug, Default)]
-struct LocalNode {
-    state: State,
-    node_index: u64,
-    replaced_at: Option<u64>,
-    /// Whether the copy predates a recovery from quorum loss, which can lose writes and reuse their indexes.
-    predates_recovery: bool,
 }
 
 /// A server that has responded to a heartbeat and can become the upstream server.
@@ -221,6 +216,8 @@ impl Upstream {
             is_leader_lost: watch::Sender::new(false),
             failover: Notify::new(),
             local_node: Mutex::default(),
+            rows_omitted: Notify::new(),
+            token_fetch: tokio::sync::Mutex::default(),
             events: Mutex::default(),
             has_left: watch::Sender::new(false),
         })
@@ -232,6 +229,7 @@ impl Upstream {
         tokio::select! {
             () = self.run() => {}
             () = self.track_leader_contact() => {}
+            () = self.fetch_omitted_rows() => {}
             // The wait fails only if the sender was dropped together with the `Node`.
             _ = has_left.wait_for(|has_left| *has_left) => {}
         }
@@ -252,8 +250,8 @@ impl Upstream {
         self.servers.lock().values().cloned().collect()
     }
 
-    /// Returns a counter that increases whenever the primary key in this client agent's keyring changes. A
-    /// connection opened at an earlier value was authenticated with an old key.
+    /// Returns a counter that increases whenever this client agent's primary key or certificate changes. A
+    /// connection opened at an earlier value was authenticated with the old one.
     pub(crate) fn key_generation(&self) -> u64 {
         self.peers.key_epoch()
     }
@@ -353,7 +351,10 @@ impl Upstream {
             self.encode_heartbeat(),
             deadline,
         );
-        request.await?;
+        let refusal = AgentHeartbeatReply::decode(request.await?.1)?.refusal;
+        if !refusal.is_empty() {
+            return Err(UpstreamError::Refused(refusal));
+        }
         {
             let mut contacts = self.contacts.lock();
             if !contacts.iter().any(|known| known == contact) {
@@ -387,7 +388,16 @@ impl Upstream {
                 .peers
                 .call(server, rpc_kind::RESOLVE_TOKEN, body.clone(), deadline);
             match response.await {
-                Ok(response) => return ResolveTokenReply::decode(response).ok(),
+                Ok(response) => {
+                    let reply = ResolveTokenReply::decode(response).ok()?;
+                    if !reply.token_omitted {
+                        return Some(reply);
+                    }
+                    let _guard = self.token_fetch.lock().await;
+                    let fetched =
+                        large_reply::fetch(&self.peers, server, rpc_kind::RESOLVE_LARGE_TOKEN, &body);
+                    return fetched.await.ok();
+                }
                 // The lookup is idempotent, so retry it, possibly on another server.
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(_) => return None,
@@ -516,6 +526,9 @@ impl Upstream {
         }
         let (remote, body) = response.map_err(|error| format!("{address}: {error}"))?;
         let reply = AgentHeartbeatReply::decode(body).unwrap_or_default();
+        if !reply.refusal.is_empty() {
+            return Err(format!("{address}: {}", reply.refusal));
+        }
         let cluster = Uuid::parse_str(&reply.cluster_id)
             .map_err(|_| format!("{address}: server is not a member of a cluster yet"))?;
         Ok(Candidate {
@@ -541,7 +554,7 @@ impl Upstream {
         tracing::info!(old_cluster = %ours, new_cluster = %theirs, "joining the cluster that was recovered from this agent's");
         self.peers.set_cluster(theirs);
         let mut local_node = self.local_node.lock();
-        local_node.predates_recovery = true;
+        local_node.is_obsolete = true;
         // No node has this index, so the next response includes the catalog rows.
         local_node.node_index = u64::MAX;
         true
@@ -582,6 +595,9 @@ impl Upstream {
                     deadline,
                 );
                 let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
+                    if !reply.refusal.is_empty() {
+                        return "the server reported a conflict of node names or IDs";
+                    }
                     misses = 0;
                     unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
                     self.handle_heartbeat_reply(reply, sent).await;
@@ -668,23 +684,66 @@ impl Upstream {
             self.broadcasts.deliver(event);
         }
         if !reply.servers.is_empty() {
-            let servers = reply.servers.into_iter();
+            let servers = std::mem::take(&mut reply.servers).into_iter();
             *self.servers.lock() = servers.map(|server| (server.raft_id, server)).collect();
         }
+        let rows = reply.rows.take();
+        self.update_local_node(
+            &reply,
+            rows.map(|rows| state_from_rows(rows, LogIndex(reply.applied))),
+        );
+    }
+
+    /// Fetches the node's rows whenever a heartbeat response omits them, while heartbeats continue. After a
+    /// failure, the next response triggers another attempt. Never returns.
+    async fn fetch_omitted_rows(&self) {
+        loop {
+            self.rows_omitted.notified().await;
+            let (Some(server), cluster) = (self.current_server(), self.cluster()) else {
+                continue;
+            };
+            let fetched = async {
+                let fetched = large_reply::fetch(&self.peers, server, rpc_kind::AGENT_ROWS, &[]);
+                let mut reply: AgentHeartbeatReply = fetched.await?;
+                let (rows, applied) = (reply.rows.take().unwrap_or_default(), LogIndex(reply.applied));
+                let state = tokio::task::spawn_blocking(move || state_from_rows(rows, applied)).await?;
+                Ok::<_, std::io::Error>((reply, state))
+            };
+            match fetched.await {
+                Ok((reply, state)) if self.cluster() == cluster => {
+                    self.update_local_node(&reply, Some(state))
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "failed to fetch this node's catalog entries; will retry")
+                }
+            }
+            // Discard the requests of the heartbeats that were sent during the fetch.
+            let _ = self.rows_omitted.notified().now_or_never();
+        }
+    }
+
+    /// Updates the local copy of the node from `reply`. `rows` is the state built from its rows, if it had any.
+    fn update_local_node(&self, reply: &AgentHeartbeatReply, rows: Option<State>) {
         let mut local_node = self.local_node.lock();
-        let applied = LogIndex(reply.applied);
         let was_replaced = local_node
             .replaced_at
             .replace(reply.replaced_at)
             .is_some_and(|before| before < reply.replaced_at);
-        let was_recovered = reply.rows.is_some() && std::mem::take(&mut local_node.predates_recovery);
-        let was_replaced = was_replaced || was_recovered;
+        if reply.rows_omitted {
+            // Anti-entropy does not wait for the first fetch, so it must run again once the rows have arrived.
+            local_node.is_obsolete |= was_replaced || local_node.node_index == 0;
+            self.rows_omitted.notify_one();
+            return;
+        }
+        let was_obsolete = rows.is_some() && std::mem::take(&mut local_node.is_obsolete);
+        let was_replaced = was_replaced || was_obsolete;
         // Ignore catalog rows that are older than the local copy: they come from a lagging server and would
         // hide recent registrations.
-        if let Some(rows) = reply.rows
-            && (applied >= local_node.state.applied().0 || was_replaced)
+        if let Some(state) = rows
+            && (LogIndex(reply.applied) >= local_node.state.applied().0 || was_replaced)
         {
-            local_node.state = state_from_rows(rows, applied);
+            local_node.state = state;
             local_node.node_index = reply.node_index;
             self.replica.view.store(Arc::new(local_node.state.clone()));
         }
@@ -752,33 +811,6 @@ impl Upstream {
             .apply(at, Term(0), command, &mut Effects::default());
         self.replica.view.store(Arc::new(local_node.state.clone()));
     }
-}
-
-/// Builds a client agent's local state machine, which contains one node with its services and checks.
-fn state_from_rows(rows: NodeRows, applied: LogIndex) -> State {
-    let mut state = State::default();
-    state.apply_empty(applied, Term(0));
-    let Some(node) = rows.node else { return state };
-    let mut register = |service, checks| {
-        let register = Register {
-            node: Some(node.clone()),
-            service,
-            checks,
-            skip_node_update: false,
-        };
-        state.apply(
-            applied,
-            Term(0),
-            &Command::Register(register),
-            &mut Effects::default(),
-        );
-    };
-    for service in rows.services {
-        register(Some(service), Vec::new());
-    }
-    // Register checks last, because a check is rejected if its service does not exist.
-    register(None, rows.checks);
-    state
 }
 
 #[cfg(test)]

@@ -13,18 +13,20 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::{HEALTH_CHECK, ProposeError, client_agents, deregister_command};
-use lictor_peer::RawStream;
+use lictor_core::{ProposeError, client_agents, deregister_command};
+use lictor_peer::{BulkStream, Identity, RawStream};
 use lictor_proto::Command;
 use lictor_proto::v1::{
-    AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, NodeRow, NodeRows, RefusalKind,
-    Register, ResolveTokenReply,
+    AclPolicyRow, AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, CheckRow, NodeRow,
+    NodeRows, ResolveTokenReply, ServiceRow,
 };
-use lictor_state::{State, fold_name};
+use lictor_state::{Outcome, State, fold_name};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
+use super::large_reply;
+use super::ownership::{AgentId, Conflict, Ownership};
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
 use crate::member_settings::SettingsCollector;
@@ -33,7 +35,6 @@ use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::{Transport, leader_reply, rpc_kind};
 use crate::write::Proposer;
-use crate::write::forward::rejection_reply;
 
 /// Timeout for relaying a client agent's heartbeat to the leader.
 const HEARTBEAT_RELAY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,6 +42,9 @@ const HEARTBEAT_RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 const AGENTS_MAX: usize = 16 * 1024;
 /// Maximum number of departed client agents that are kept for the member list.
 const LEFT_MAX: usize = 256;
+/// Maximum size of a leave request, whose node row is kept for the member list. It is well above the size of
+/// a row with the largest permitted metadata.
+const LEAVE_MAX_BYTES: usize = 128 * 1024;
 /// Maximum number of tunnels (streams that carry a client agent's HTTP API requests) waiting to be accepted
 /// by the HTTP server.
 const TUNNEL_BACKLOG: usize = 64;
@@ -140,7 +144,7 @@ impl AgentRegistry {
 
     /// Passes a client agent's tunnel, which carries its HTTP API requests, to the HTTP server and waits
     /// until the tunnel is closed.
-    pub(crate) async fn serve_tunnel(&self, agent: &str, stream: RawStream) {
+    async fn serve_tunnel(&self, agent: &str, stream: RawStream) {
         let (open, closed) = oneshot::channel::<()>();
         let tunnel = Tunnel {
             agent: agent.into(),
@@ -199,20 +203,84 @@ impl AgentService {
     /// client agent.
     pub(crate) fn handle_resolve_token(&self, secret: &[u8]) -> Bytes {
         let view = self.replica.view();
+        let (mut reply, policies) = self.resolve_token(&view, secret);
+        let sizes = policies.iter().map(|policy| policy.encoded_len());
+        if large_reply::fits_inline(sizes.chain([reply.encoded_len()])) {
+            reply.policies = policies.iter().map(|policy| (**policy).clone()).collect();
+        } else {
+            (reply.token, reply.token_omitted) = (None, true);
+        }
+        reply.encode_to_vec().into()
+    }
+
+    /// Handles [`rpc_kind::RESOLVE_LARGE_TOKEN`].
+    pub(crate) async fn send_token(&self, secret: &[u8], stream: BulkStream) {
+        let (reply, policies) = self.resolve_token(&self.replica.view(), secret);
+        let policies = policies.into_iter().map(policy_part);
+        large_reply::send(stream, std::iter::once(reply).chain(policies)).await;
+    }
+
+    /// Returns the response for the token with this secret, and separately the token's policies.
+    fn resolve_token(&self, view: &State, secret: &[u8]) -> (ResolveTokenReply, Vec<Arc<AclPolicyRow>>) {
         let secret = String::from_utf8_lossy(secret);
         let token = view.acl_token_by_secret(&secret).map(|token| AclTokenRow {
             secret: String::new(),
             ..view.acl_expand_roles(token)
         });
         let policies = token.iter().flat_map(|token| &token.policies);
-        let policies = policies.filter_map(|id| view.acl_policy(id));
-        ResolveTokenReply {
+        let policies = policies.filter_map(|id| view.acl_policy(id)).cloned().collect();
+        let reply = ResolveTokenReply {
             acl_enabled: self.registry.authorizer.get().is_some(),
-            policies: policies.map(|policy| (**policy).clone()).collect(),
             token,
+            ..ResolveTokenReply::default()
+        };
+        (reply, policies)
+    }
+
+    /// Handles [`rpc_kind::AGENT_ROWS`].
+    pub(crate) async fn send_rows(&self, agent: &Identity, stream: BulkStream) {
+        if self.ownership(agent).is_err() {
+            return;
         }
-        .encode_to_vec()
-        .into()
+        let (header, services, checks) = {
+            let view = self.replica.view();
+            let header = AgentHeartbeatReply {
+                rows: Some(NodeRows {
+                    node: view.node(&agent.name).map(|row| (**row).clone()),
+                    ..NodeRows::default()
+                }),
+                ..indexes(&view, &agent.name)
+            };
+            let services: Vec<_> = view.services_of_node(&agent.name).cloned().collect();
+            let checks: Vec<_> = view.checks_of_node(&agent.name).cloned().collect();
+            (header, services, checks)
+        };
+        let rows = services
+            .into_iter()
+            .map(service_part)
+            .chain(checks.into_iter().map(check_part));
+        large_reply::send(stream, std::iter::once(header).chain(rows)).await;
+    }
+
+    /// Handles [`rpc_kind::AGENT_TUNNEL`]. The agent's name appears in the audit log and is the default node
+    /// of new sessions, so the tunnel is refused if the name belongs to another node.
+    pub(crate) async fn serve_tunnel(&self, agent: &Identity, stream: BulkStream) {
+        if self.ownership(agent).is_ok() {
+            self.registry.serve_tunnel(&agent.name, stream.into_raw()).await;
+        }
+    }
+
+    fn ownership(&self, agent: &Identity) -> Result<Ownership, Conflict> {
+        AgentId::new(agent).ownership(&self.replica.view(), &self.replica.membership())
+    }
+
+    /// Like [`Self::ownership`], but checks against the current state, as a change of the catalog requires.
+    async fn current_ownership(&self, agent: &Identity) -> Result<Ownership, ProposeError> {
+        if self.reads.read(Consistency::Default).await.is_err() {
+            return Err(ProposeError::NoLeader);
+        }
+        let ownership = self.ownership(agent);
+        ownership.map_err(|conflict| ProposeError::Refused(conflict.to_string()))
     }
 
     /// Takes the receiver of the tunnels over which client agents forward HTTP API requests. Returns `None`
@@ -247,17 +315,22 @@ impl AgentService {
     }
 
     /// Handles [`rpc_kind::AGENT_LEAVE`]: deregisters a client agent that is leaving gracefully.
-    pub(crate) async fn handle_agent_leave(&self, agent: &str, body: Bytes) -> Bytes {
-        let result = match NodeRow::decode(body) {
-            Ok(node) if node.node.eq_ignore_ascii_case(agent) => {
-                let removed = self.proposer.propose(deregister_command(&node.node)).await;
-                removed.map(|_| self.announce_left(node))
-            }
-            _ => Err(ProposeError::Refused(
-                "leave request is malformed or names a different node".to_owned(),
-            )),
-        };
-        leader_reply::encode(result)
+    pub(crate) async fn handle_agent_leave(&self, agent: &Identity, body: Bytes) -> Bytes {
+        leader_reply::encode(self.leave(agent, body).await)
+    }
+
+    async fn leave(&self, agent: &Identity, body: Bytes) -> Result<(), ProposeError> {
+        let node = (body.len() <= LEAVE_MAX_BYTES).then(|| NodeRow::decode(body).ok());
+        let node = node.flatten().filter(|node| AgentId::new(agent).is_own_row(node));
+        let node = node.ok_or_else(|| {
+            ProposeError::Refused("leave request is malformed or names a different node".to_owned())
+        })?;
+        // An agent that does not own a node has nothing to remove.
+        if self.current_ownership(agent).await? == Ownership::Owner {
+            self.proposer.propose(deregister_command(&node.node)).await?;
+        }
+        self.announce_left(node);
+        Ok(())
     }
 
     /// Handles [`rpc_kind::AGENT_ALIVE`]: records, on the leader, a client agent's heartbeat that another
@@ -278,7 +351,7 @@ impl AgentService {
     pub(crate) async fn handle_agent_heartbeat(
         &self,
         bootstrapper: &Bootstrapper,
-        peer_name: &str,
+        peer: &Identity,
         body: Bytes,
     ) -> Bytes {
         let Some(outcome) = bootstrapper.outcome() else {
@@ -294,27 +367,49 @@ impl AgentService {
         else {
             return Bytes::new();
         };
-        if !agent.node.eq_ignore_ascii_case(peer_name) {
+        if !AgentId::new(peer).is_own_row(&agent) {
             return Bytes::new();
         }
-        let is_recorded = self.relay_heartbeat(&agent.node).await;
+        let relayed_name = match self.ownership(peer) {
+            Ok(Ownership::Claimable) if self.has_node_id(&agent.node) => {
+                // The heartbeat must not revive the failed node of another agent. With an empty name, it only
+                // confirms that the leader is reachable.
+                ""
+            }
+            Ok(_) => &agent.node,
+            Err(conflict) => {
+                let reply = AgentHeartbeatReply {
+                    refusal: conflict.to_string(),
+                    ..AgentHeartbeatReply::default()
+                };
+                return reply.encode_to_vec().into();
+            }
+        };
+        let is_recorded = self.relay_heartbeat(relayed_name).await;
         self.settings.record(&agent.node, settings);
         let keys = self.keyrings.keys_for(&agent.node, keys_digest);
         // Load the state after the RPC to the leader, so that the response is current.
         let view = self.replica.view();
-        let index = view.node_index(&agent.node).0;
+        let indexes = indexes(&view, &agent.node);
+        let rows = (indexes.node_index != node_index).then(|| inline_rows(&view, &agent.node));
         let reply = AgentHeartbeatReply {
             cluster_id: outcome.cluster_id().to_owned(),
             servers: self.replica.membership().servers().cloned().collect(),
             leader_notified: is_recorded,
-            applied: view.applied().0.0,
-            replaced_at: view.replaced_at().0,
-            node_index: index,
-            rows: (index != node_index).then(|| node_rows(&view, &agent.node)),
+            rows_omitted: matches!(rows, Some(None)),
+            rows: rows.flatten(),
             keys,
             events: self.broadcasts.events_within(events_within_ms),
+            ..indexes
         };
         reply.encode_to_vec().into()
+    }
+
+    fn has_node_id(&self, node: &str) -> bool {
+        self.replica
+            .view()
+            .node(node)
+            .is_some_and(|node| !node.id.is_empty())
     }
 
     /// Relays a client agent's heartbeat to the leader. Returns whether the leader recorded it.
@@ -341,76 +436,79 @@ impl AgentService {
     }
 
     /// Proposes a client agent's catalog update, forwarding it to the leader if necessary.
-    pub(crate) async fn handle_agent_proposal(&self, agent: &str, proposal: AgentProposal) -> Bytes {
-        // Do a linearizable read first, because node ownership and ACL tokens must be checked against the
-        // current state.
-        if self.reads.read(Consistency::Default).await.is_err() {
-            return rejection_reply(RefusalKind::NotLeader, "");
+    pub(crate) async fn handle_agent_proposal(&self, agent: &Identity, proposal: AgentProposal) -> Bytes {
+        self.proposer
+            .encode_write_reply(self.propose(agent, proposal).await, 0)
+    }
+
+    async fn propose(&self, agent: &Identity, proposal: AgentProposal) -> Result<Outcome, ProposeError> {
+        // This also brings the ACL tokens up to date.
+        let ownership = self.current_ownership(agent).await?;
+        let command = Command::from_entry_bytes(proposal.entry).ok().flatten();
+        let command = command.and_then(|command| AgentId::new(agent).restrict(command, ownership));
+        let command = command
+            .ok_or_else(|| ProposeError::Refused("a client agent can modify only its own node".to_owned()))?;
+        let authorized = self.registry.authorize(&proposal.token, &command);
+        authorized.map_err(|denied| ProposeError::Refused(denied.0))?;
+        let outcome = self.proposer.propose(command).await?;
+        if ownership == Ownership::Claimable && self.ownership(agent) == Ok(Ownership::Owner) {
+            // The leader's last heartbeat for this name is from the failed agent.
+            self.relay_heartbeat(&agent.name).await;
         }
-        let command = match Command::from_entry_bytes(proposal.entry) {
-            Ok(Some(command)) if is_own_node_command(&self.replica, agent, &command) => command,
-            _ => {
-                let text = "a client agent can modify only its own node, and its node name and ID must not \
-                     belong to another node";
-                return rejection_reply(RefusalKind::Refused, text);
-            }
-        };
-        match self.registry.authorize(&proposal.token, &command) {
-            Ok(()) => self
-                .proposer
-                .encode_write_reply(self.proposer.propose(command).await, 0),
-            Err(reason) => rejection_reply(RefusalKind::Refused, &reason.0),
-        }
+        Ok(outcome)
     }
 }
 
-fn node_rows(state: &State, node: &str) -> NodeRows {
-    NodeRows {
+/// Returns a heartbeat response that contains only the indexes that identify the rows of `node` in `state`.
+fn indexes(state: &State, node: &str) -> AgentHeartbeatReply {
+    AgentHeartbeatReply {
+        applied: state.applied().0.0,
+        replaced_at: state.replaced_at().0,
+        node_index: state.node_index(node).0,
+        ..AgentHeartbeatReply::default()
+    }
+}
+
+/// Returns the rows of `node`, or `None` if they are too large for a heartbeat response.
+fn inline_rows(state: &State, node: &str) -> Option<NodeRows> {
+    let services = state.services_of_node(node).map(|row| row.encoded_len());
+    let checks = state.checks_of_node(node).map(|row| row.encoded_len());
+    let sizes = state.node(node).map(|row| row.encoded_len()).into_iter();
+    large_reply::fits_inline(sizes.chain(services).chain(checks)).then(|| NodeRows {
         node: state.node(node).map(|row| (**row).clone()),
         services: state.services_of_node(node).map(|row| (**row).clone()).collect(),
         checks: state.checks_of_node(node).map(|row| (**row).clone()).collect(),
+    })
+}
+
+fn policy_part(policy: Arc<AclPolicyRow>) -> ResolveTokenReply {
+    ResolveTokenReply {
+        policies: vec![Arc::unwrap_or_clone(policy)],
+        ..ResolveTokenReply::default()
     }
 }
 
-/// Returns whether `command` affects only the node of `agent`, and that node is not a server.
-fn is_own_node_command(replica: &Replica, agent: &str, command: &Command) -> bool {
-    let is_agent_node = |node: &str| node.eq_ignore_ascii_case(agent);
-    let is_own_node = match command {
-        Command::Register(Register {
-            node: Some(node),
-            service,
-            checks,
-            ..
-        }) => {
-            let mut rows = service.iter().map(|row| &row.node);
-            let mut check_nodes = checks.iter().map(|row| &row.node);
-            let mut is_agent_or_empty = |node: &String| node.is_empty() || is_agent_node(node);
-            is_agent_node(&node.node)
-                && !is_node_id_in_use(replica, &node.id, agent)
-                && rows.all(&mut is_agent_or_empty)
-                && check_nodes.all(is_agent_or_empty)
-        }
-        Command::Deregister(deregister) => is_agent_node(&deregister.node),
-        _ => false,
-    };
-    is_own_node && !replica.membership().has_name(agent)
+fn service_part(service: Arc<ServiceRow>) -> AgentHeartbeatReply {
+    rows_part(vec![Arc::unwrap_or_clone(service)], Vec::new())
 }
 
-/// Returns whether a live node with a different name has this node ID. Registering the ID would rename
-/// that node and invalidate its sessions.
-fn is_node_id_in_use(replica: &Replica, id: &str, name: &str) -> bool {
-    let view = replica.view();
-    let known = view.node_by_id(id).filter(|_| !id.is_empty());
-    known.is_some_and(|known| {
-        let health = view.check(&known.node, HEALTH_CHECK);
-        !known.node.eq_ignore_ascii_case(name) && health.is_some_and(|check| check.status != "critical")
-    })
+fn check_part(check: Arc<CheckRow>) -> AgentHeartbeatReply {
+    rows_part(Vec::new(), vec![Arc::unwrap_or_clone(check)])
+}
+
+fn rows_part(services: Vec<ServiceRow>, checks: Vec<CheckRow>) -> AgentHeartbeatReply {
+    AgentHeartbeatReply {
+        rows: Some(NodeRows {
+            node: None,
+            services,
+            checks,
+        }),
+        ..AgentHeartbeatReply::default()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use lictor_proto::v1::{CheckRow, Deregister};
-
     use super::*;
 
     #[test]
@@ -430,48 +528,5 @@ mod tests {
         assert_eq!(left.len(), LEFT_MAX);
         assert_eq!(left[0].node, "n10");
         assert_eq!(left[LEFT_MAX - 1].node, "N20");
-    }
-
-    #[test]
-    fn agent_can_modify_only_its_own_node() {
-        let replica = Replica::for_test();
-        let node_row = |name: &str| NodeRow {
-            node: name.to_owned(),
-            ..NodeRow::default()
-        };
-        let register = |name: &str, check_node: &str| {
-            let check = CheckRow {
-                node: check_node.to_owned(),
-                ..CheckRow::default()
-            };
-            Command::Register(Register {
-                node: Some(node_row(name)),
-                checks: vec![check],
-                ..Register::default()
-            })
-        };
-        let remove = |name: &str| {
-            Command::Deregister(Deregister {
-                node: name.to_owned(),
-                ..Deregister::default()
-            })
-        };
-
-        assert!(is_own_node_command(
-            &replica,
-            "web-1",
-            &register("WEB-1", "web-1")
-        ));
-        assert!(is_own_node_command(&replica, "web-1", &remove("web-1")));
-        for command in [
-            register("web-2", "web-2"),
-            register("web-1", "web-2"),
-            remove("web-2"),
-            remove(""),
-            Command::Register(Register::default()),
-            Command::KvDelete(lictor_proto::v1::KvDelete::default()),
-        ] {
-            assert!(!is_own_node_command(&replica, "web-1", &command), "{command:?}");
-        }
     }
 }

@@ -55,8 +55,8 @@ impl Node {
             .map_or_else(Vec::new, |upstream| upstream.known_servers())
     }
 
-    /// Returns a counter that increases whenever the primary key in this client agent's keyring changes. A
-    /// connection opened at an earlier value was authenticated with an old key.
+    /// Returns a counter that increases whenever this client agent's primary key or certificate changes. A
+    /// connection opened at an earlier value was authenticated with the old one.
     pub fn key_generation(&self) -> u64 {
         self.0
             .upstream

@@ -2,6 +2,10 @@
 //! protocol.
 //!
 //! A *result* is a response in the envelope of `leader_reply`, which may hold a refusal instead.
+//!
+//! Each identifier needs a row in [`ALLOWED_CALLERS`]. Without one, it is refused.
+
+use lictor_peer::Role;
 
 /// Forwards a write to the leader. Request: an encoded log entry. Result: `ProposeReply`.
 pub(crate) const PROPOSE: u16 = 1;
@@ -56,14 +60,12 @@ pub(crate) const AGENT_LEFT: u16 = 64;
 pub(crate) const AGENT_TUNNEL: u16 = 65;
 /// Resolves an ACL token for a client agent. Request: the token's secret. Response: `ResolveTokenReply`.
 pub(crate) const RESOLVE_TOKEN: u16 = 67;
-/// The only RPCs and streams that client agents may use.
-pub(crate) const AGENT_KINDS: [u16; 5] = [
-    AGENT_HEARTBEAT,
-    AGENT_PROPOSE,
-    AGENT_LEAVE,
-    AGENT_TUNNEL,
-    RESOLVE_TOKEN,
-];
+/// Stream that sends a client agent the catalog rows that were too large for its heartbeat response. Content:
+/// `AgentHeartbeatReply`.
+pub(crate) const AGENT_ROWS: u16 = 68;
+/// Stream that resolves a token that was too large for `RESOLVE_TOKEN`. Header: the token's secret. Content:
+/// `ResolveTokenReply`.
+pub(crate) const RESOLVE_LARGE_TOKEN: u16 = 69;
 /// Lists or changes a server's keyring. Request: `KeyringRequest`. Response: `KeyringReply`.
 pub(crate) const KEYRING: u16 = 80;
 /// Exchanges WAN member lists. It is the only RPC accepted from other datacenters. Request and response:
@@ -77,3 +79,109 @@ pub(crate) const MEMBER_SETTINGS: u16 = 82;
 pub(crate) const WAITER_REPORT: u16 = 40;
 /// Queries remaining TTLs from the leader. Request: `RemainingTtlRequest`. Result: `RemainingTtlsMessage`.
 pub(crate) const REMAINING_TTL: u16 = 90;
+
+/// The way in which a request arrives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Channel {
+    Rpc,
+    Stream,
+}
+
+/// The peers that may send a request.
+#[derive(Debug, Clone, Copy)]
+enum Callers {
+    /// The servers and client agents of this datacenter.
+    Member,
+    /// The servers of this datacenter.
+    Server,
+    /// The servers of any datacenter.
+    AnyServer,
+}
+
+/// The role that each RPC and stream requires. The peer handler consults this table before it dispatches.
+const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
+    (PROPOSE, Channel::Rpc, Callers::Server),
+    (PROPOSE_EXPLAINED, Channel::Rpc, Callers::Server),
+    (RENEW_SESSION, Channel::Rpc, Callers::Server),
+    (RAFT_SNAPSHOT, Channel::Stream, Callers::Server),
+    (HELLO, Channel::Rpc, Callers::Server),
+    (BOOTSTRAP_PREPARE, Channel::Rpc, Callers::Server),
+    (JOIN, Channel::Rpc, Callers::Server),
+    (LEAVE, Channel::Rpc, Callers::Server),
+    (BROADCAST, Channel::Rpc, Callers::Server),
+    (OPERATOR, Channel::Rpc, Callers::Server),
+    (SNAPSHOT_STAGE, Channel::Stream, Callers::Server),
+    (SNAPSHOT_RESTORE, Channel::Stream, Callers::Server),
+    (SNAPSHOT_FETCH, Channel::Stream, Callers::Server),
+    (STATE_HASH, Channel::Rpc, Callers::Server),
+    (RESYNC, Channel::Rpc, Callers::Server),
+    (FETCH_STATE, Channel::Stream, Callers::Server),
+    (AGENT_HEARTBEAT, Channel::Rpc, Callers::Member),
+    (AGENT_PROPOSE, Channel::Rpc, Callers::Member),
+    (AGENT_ALIVE, Channel::Rpc, Callers::Server),
+    (AGENT_LEAVE, Channel::Rpc, Callers::Member),
+    (AGENT_LEFT, Channel::Rpc, Callers::Server),
+    (AGENT_TUNNEL, Channel::Stream, Callers::Member),
+    (RESOLVE_TOKEN, Channel::Rpc, Callers::Member),
+    (AGENT_ROWS, Channel::Stream, Callers::Member),
+    (RESOLVE_LARGE_TOKEN, Channel::Stream, Callers::Member),
+    (KEYRING, Channel::Rpc, Callers::Server),
+    (WAN_HELLO, Channel::Rpc, Callers::AnyServer),
+    (MEMBER_SETTINGS, Channel::Rpc, Callers::Server),
+    (WAITER_REPORT, Channel::Rpc, Callers::Server),
+    (REMAINING_TTL, Channel::Rpc, Callers::Server),
+];
+
+/// Returns whether a peer with this role may send a request of this kind.
+pub(crate) fn is_allowed(kind: u16, channel: Channel, role: Role, is_same_datacenter: bool) -> bool {
+    let row = ALLOWED_CALLERS
+        .iter()
+        .find(|row| (row.0, row.1) == (kind, channel));
+    row.is_some_and(|(.., callers)| match callers {
+        Callers::Member => is_same_datacenter,
+        Callers::Server => is_same_datacenter && role == Role::Server,
+        Callers::AnyServer => role == Role::Server,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn allowed(channel: Channel, role: Role, is_same_datacenter: bool) -> Vec<u16> {
+        let kinds = (0..=u16::MAX).filter(|kind| is_allowed(*kind, channel, role, is_same_datacenter));
+        kinds.collect()
+    }
+
+    #[test]
+    fn every_identifier_has_exactly_one_row() {
+        let values = include_str!("rpc_kind.rs").lines().filter_map(|line| {
+            let (_, value) = line.strip_prefix("pub(crate) const ")?.split_once(": u16 = ")?;
+            Some(value.trim_end_matches(';').parse::<u16>().unwrap())
+        });
+        let mut declared: Vec<u16> = values.collect();
+        let mut listed: Vec<u16> = ALLOWED_CALLERS.iter().map(|row| row.0).collect();
+        declared.sort_unstable();
+        listed.sort_unstable();
+        listed.dedup();
+
+        assert_eq!(listed, declared);
+        assert_eq!(listed.len(), ALLOWED_CALLERS.len());
+    }
+
+    #[test]
+    fn client_agents_and_other_datacenters_are_limited_to_their_own_requests() {
+        assert_eq!(
+            allowed(Channel::Rpc, Role::Agent, true),
+            [AGENT_HEARTBEAT, AGENT_PROPOSE, AGENT_LEAVE, RESOLVE_TOKEN]
+        );
+        assert_eq!(
+            allowed(Channel::Stream, Role::Agent, true),
+            [AGENT_TUNNEL, AGENT_ROWS, RESOLVE_LARGE_TOKEN]
+        );
+        assert_eq!(allowed(Channel::Rpc, Role::Server, false), [WAN_HELLO]);
+        assert!(allowed(Channel::Stream, Role::Server, false).is_empty());
+        assert!(allowed(Channel::Rpc, Role::Agent, false).is_empty());
+        assert!(allowed(Channel::Stream, Role::Agent, false).is_empty());
+    }
+}

@@ -133,7 +133,7 @@ fn results_too_large(op_index: usize) -> TxnOutcome {
     }
 }
 
-pub(crate) fn rejection_reply(kind: RefusalKind, text: &str) -> Bytes {
+fn rejection_reply(kind: RefusalKind, text: &str) -> Bytes {
     leader_reply::encode_with_refusal(Err::<(), _>(leader_reply::new_refusal(kind, text, Vec::new())))
 }
 

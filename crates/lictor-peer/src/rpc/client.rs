@@ -21,7 +21,7 @@ use crate::config::Limits;
 use crate::error::{NotSentReason, ResponseLost, RpcError};
 use crate::health::HealthTracker;
 use crate::send_queue::{ByteSize, PushError, SendQueue};
-use crate::tcp_tls_stream::{CloseReason, Stream, split};
+use crate::tcp_tls_stream::{CloseReason, Stream, revoked, split};
 use crate::wire::{FRAME_HEADER_MAX_BYTES, FailureReason, Frame, WriteBuf, read_more, split_frame};
 
 type RpcResult = Result<Bytes, RpcError>;
@@ -30,6 +30,9 @@ type RpcResult = Result<Bytes, RpcError>;
 /// connection can be reopened. An in-flight RPC may take minutes, so the connection alternates between
 /// holding and accepting new RPCs at this interval.
 const DRAIN_HOLD_INTERVAL: Duration = Duration::from_secs(1);
+/// How long in-flight RPCs may take to finish after the peer's cluster key or CA was removed. No new RPC is sent
+/// in that time.
+const REVOKED_GRACE: Duration = Duration::from_secs(1);
 
 /// The error text for RPCs that fail because the peer announced a graceful shutdown.
 const PEER_SHUTTING_DOWN: &str = "the peer is shutting down";
@@ -181,9 +184,15 @@ pub(crate) async fn drive(
         unacked_pings: 0,
         close_reason: "connection closed by this server".to_owned(),
     };
-    let ended = connection
-        .run(stream, &client.send_queue, limits, send_pings)
-        .await;
+    let removed = stream.key_watch().removed;
+    let grace_ended = async {
+        removed.cancelled().await;
+        tokio::time::sleep(REVOKED_GRACE).await;
+    };
+    let ended = tokio::select! {
+        ended = connection.run(stream, &client.send_queue, limits, send_pings) => ended,
+        () = grace_ended => Err(revoked()),
+    };
     match ended {
         Ok(()) => CloseReason::KeyChanged,
         Err(error) => {
@@ -216,8 +225,10 @@ impl ClientConnection<'_> {
         let key_changed = key_watch.changed();
         tokio::pin!(key_changed);
         let mut draining_since: Option<Instant> = None;
-        let is_holding =
-            |at: Instant| (at.elapsed().as_millis() / DRAIN_HOLD_INTERVAL.as_millis()).is_multiple_of(2);
+        let is_holding = |at: Instant| {
+            key_watch.removed.is_cancelled()
+                || (at.elapsed().as_millis() / DRAIN_HOLD_INTERVAL.as_millis()).is_multiple_of(2)
+        };
         let (mut reader, mut writer) = split(stream);
         let mut incoming = BytesMut::new();
         let mut next_ping = Instant::now();

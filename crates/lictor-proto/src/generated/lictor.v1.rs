@@ -1827,6 +1827,13 @@ pub struct AgentHeartbeatReply {
     /// The requested user events, oldest first, in the encoding in which servers broadcast them.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub events: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// True if the agent's copy is outdated, but the rows are too large for this response. The agent fetches them
+    /// over a stream.
+    #[prost(bool, tag = "10")]
+    pub rows_omitted: bool,
+    /// The reason why the agent may not use its node name or ID. If set, all other fields are empty.
+    #[prost(string, tag = "11")]
+    pub refusal: ::prost::alloc::string::String,
 }
 /// A command that a client agent proposes for its own node, with the token that authorizes it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1850,6 +1857,9 @@ pub struct ResolveTokenReply {
     pub token: ::core::option::Option<AclTokenRow>,
     #[prost(message, repeated, tag = "3")]
     pub policies: ::prost::alloc::vec::Vec<AclPolicyRow>,
+    /// True if the token and its policies are too large for this response. The agent fetches them over a stream.
+    #[prost(bool, tag = "4")]
+    pub token_omitted: bool,
 }
 /// Announces servers to a server in another datacenter. The response is also a WanHello.
 #[derive(Clone, PartialEq, ::prost::Message)]

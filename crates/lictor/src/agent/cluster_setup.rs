@@ -221,8 +221,8 @@ pub(super) fn peers_config(
 
 /// Returns how peer connections are authenticated and encrypted.
 ///
-/// The `encrypt` key decides whether a keyring is used and provides its first key. After that, the keyring
-/// persisted in the data directory takes precedence.
+/// The `encrypt` key is stored in the data directory at the first start. From then on, the stored keyring takes
+/// precedence, also if `encrypt` is removed, so that a lost setting cannot open the cluster.
 fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
     if let Some(certificates) = certificates(config)? {
         if config.encrypt.is_some() {
@@ -230,34 +230,52 @@ fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
         }
         return Ok(certificates);
     }
-    let Some(key) = &config.encrypt else {
-        return Ok(Security::plaintext());
-    };
-    let configured_key = go_compat::decode_base64(key, |text| BASE64_STANDARD.decode(text))
-        .context("encrypt: the encryption key is not valid base64")?;
+    let decode = |key: &String| go_compat::decode_base64(key, |text| BASE64_STANDARD.decode(text));
+    let configured_key = config.encrypt.as_ref().map(decode).transpose();
+    let configured_key = configured_key.context("encrypt: the encryption key is not valid base64")?;
+    let configured = configured_key.as_deref().map(Security::cluster_key).transpose();
+    let configured = configured.context("encrypt: invalid encryption key")?;
     if !config.persist_keyring {
-        return Security::keyring(&[configured_key], |_| Ok(())).context("encrypt: invalid encryption key");
+        return Ok(configured.unwrap_or_else(Security::plaintext));
     }
-    let file = dir.keyring();
+    let (file, path) = (dir.keyring(), dir.path().join("KEYRING"));
     let stored = file.load().with_context(|| {
         format!(
             "failed to read keyring file {}; remove it to start over with the configured encryption \
              key (encrypt)",
-            dir.path().join("KEYRING").display()
+            path.display()
         )
     })?;
-    if stored
-        .as_ref()
-        .is_some_and(|keys| !keys.contains(&configured_key))
-    {
-        tracing::warn!(
-            "ignoring the configured encryption key (encrypt) because the keyring in the data \
-             directory does not contain it and takes precedence"
-        );
-    }
-    let keys = stored.unwrap_or_else(|| vec![configured_key]);
+    let keys = match (stored, configured_key) {
+        (None, None) => return Ok(Security::plaintext()),
+        (None, Some(key)) => {
+            let keys = vec![key];
+            let saved = file.save(&keys);
+            saved.with_context(|| format!("failed to write keyring file {}", path.display()))?;
+            keys
+        }
+        (Some(keys), None) => {
+            tracing::warn!(
+                file = %path.display(),
+                "using the stored keyring although no encryption key (encrypt) is configured; to disable \
+                 encryption, stop the agent and delete the file"
+            );
+            keys
+        }
+        (Some(keys), Some(key)) => {
+            if !keys.contains(&key) {
+                tracing::warn!(
+                    file = %path.display(),
+                    "ignoring the configured encryption key (encrypt) because the keyring in the data \
+                     directory does not contain it and takes precedence; to use the configured key, stop the \
+                     agent and delete the file"
+                );
+            }
+            keys
+        }
+    };
     Security::keyring(&keys, move |keys| file.save(keys))
-        .context("encrypt: invalid encryption key in the configuration or the keyring file")
+        .with_context(|| format!("invalid encryption key in keyring file {}", path.display()))
 }
 
 /// Loads the certificates for peer connections, if mutual TLS is enabled.

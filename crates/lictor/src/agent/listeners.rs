@@ -11,7 +11,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use lictor_agent::umask;
 use lictor_config::{ListenAddr, RuntimeConfig, TlsFiles, read_pem};
-use lictor_http::{AllowedHosts, Listener};
+use lictor_http::{AllowedHosts, HttpsConfig, Listener};
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
 /// Publishes a new TLS configuration to the HTTPS listeners, for example after a reload.
-pub(super) type TlsConfigSender = watch::Sender<Arc<rustls::ServerConfig>>;
+pub(super) type TlsConfigSender = watch::Sender<HttpsConfig>;
 
 /// Binds all configured HTTP and HTTPS listeners.
 ///
@@ -126,12 +126,12 @@ fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener
 /// # Errors
 ///
 /// Returns a one-line error that names the unreadable or invalid file.
-pub(super) fn tls(config: &RuntimeConfig) -> anyhow::Result<Option<Arc<rustls::ServerConfig>>> {
+pub(super) fn tls(config: &RuntimeConfig) -> anyhow::Result<Option<HttpsConfig>> {
     let files = config.tls.as_ref().filter(|_| !config.https.is_empty());
-    files.map(|files| read_tls(files).map(Arc::new)).transpose()
+    files.map(read_tls).transpose()
 }
 
-fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
+fn read_tls(files: &TlsFiles) -> anyhow::Result<HttpsConfig> {
     let chain = certificates(&files.cert_file)?;
     let key = PrivateKeyDer::from_pem_file(&files.key_file).with_context(|| {
         format!(
@@ -153,8 +153,8 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(versions)
         .context("failed to configure the TLS versions and cipher suites for HTTPS")?;
-    let builder = match &files.ca_file {
-        None => builder.with_no_client_auth(),
+    let client_verifier = match &files.ca_file {
+        None => WebPkiClientVerifier::no_client_auth(),
         Some(ca_file) => {
             let mut roots = RootCertStore::empty();
             for certificate in certificates(ca_file)? {
@@ -168,15 +168,15 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
             } else {
                 verifier.allow_unauthenticated()
             };
-            let verifier = verifier.build().with_context(|| {
+            verifier.build().with_context(|| {
                 format!(
                     "ca_file: failed to set up client certificate verification with {}",
                     ca_file.display()
                 )
-            })?;
-            builder.with_client_cert_verifier(verifier)
+            })?
         }
     };
+    let builder = builder.with_client_cert_verifier(Arc::clone(&client_verifier));
     let mut config = builder.with_single_cert(chain, key).with_context(|| {
         format!(
             "cert_file: certificate {} is invalid or does not match key_file",
@@ -184,7 +184,10 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<rustls::ServerConfig> {
         )
     })?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(config)
+    Ok(HttpsConfig {
+        server: Arc::new(config),
+        client_verifier,
+    })
 }
 
 fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {

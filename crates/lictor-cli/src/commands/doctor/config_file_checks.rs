@@ -120,8 +120,32 @@ fn check_http_access(config: &RuntimeConfig, findings: &mut Findings) {
 }
 
 fn check_rpc_authentication(config: &RuntimeConfig, findings: &mut Findings) {
-    let is_open = config.peer_tls.is_none() && config.encrypt.is_none();
-    if config.server && is_open && !config.bind_addr.is_loopback() {
+    if config.peer_tls.is_some() || config.encrypt.is_some() {
+        return;
+    }
+    if let DataDir::Persistent(dir) = &config.data_dir
+        && config.persist_keyring
+    {
+        let file = dir.join("KEYRING");
+        let name = file.display();
+        let text = match file.try_exists() {
+            Ok(false) => None,
+            Ok(true) => Some(format!(
+                "`encrypt` is not set, so only the cluster key stored in {name} protects this agent's \
+                 connections. Set `encrypt`, so that they stay protected if the data directory is replaced."
+            )),
+            Err(error) => Some(format!(
+                "`encrypt` is not set, and checking for a stored cluster key in {name} failed: {}. Without \
+                 one, this agent's connections are unauthenticated. Run this command as the agent's user.",
+                os_error(&error)
+            )),
+        };
+        if let Some(text) = text {
+            findings.add(Warning, text);
+            return;
+        }
+    }
+    if config.server && !config.bind_addr.is_loopback() {
         findings.add(
             Critical,
             format!(

@@ -19,6 +19,20 @@ fn doctor(dir: &Path, configuration: &str) -> CommandRun {
 const ACL_DENY_CONFIG: &str = "acl {\n enabled = true\n default_policy = \"deny\"\n}";
 
 #[test]
+fn stored_cluster_key_protects_the_rpc_port_unless_the_keyring_file_is_disabled() {
+    let dir = tempfile::tempdir().expect("failed to create temporary directory");
+    fs::write(dir.path().join("KEYRING"), "01".repeat(32) + "\n").expect("failed to write keyring file");
+    let exposed = "bind_addr = \"10.0.0.1\"";
+
+    let stored = doctor(dir.path(), exposed).out;
+    let disabled = doctor(dir.path(), &format!("{exposed}\ndisable_keyring_file = true")).out;
+
+    assert!(stored.contains("only the cluster key stored in"), "{stored}");
+    assert!(!stored.contains("is unauthenticated"), "{stored}");
+    assert!(disabled.contains("is unauthenticated"), "{disabled}");
+}
+
+#[test]
 fn findings_are_sorted_by_severity_and_name_a_remedy() {
     let dir = tempfile::tempdir().expect("failed to create temporary directory");
 

@@ -116,7 +116,7 @@ pub(crate) async fn maintenance(ctx: RequestContext) -> Result<Reply, ApiError> 
     let reason = ctx.query().text("reason").unwrap_or_default();
     ctx.api
         .agent
-        .set_maintenance(&permit, Some(&id), enable, &reason)
+        .set_maintenance(&permit, Some(&id), enable, &reason, token(&ctx))
         .await??;
     Ok(reply_when_synced(&ctx, None).await)
 }
@@ -128,7 +128,7 @@ pub(crate) async fn node_maintenance(ctx: RequestContext) -> Result<Reply, ApiEr
     let reason = ctx.query().text("reason").unwrap_or_default();
     ctx.api
         .agent
-        .set_maintenance(&permit, None, enable, &reason)
+        .set_maintenance(&permit, None, enable, &reason, token(&ctx))
         .await??;
     Ok(reply_when_synced(&ctx, None).await)
 }

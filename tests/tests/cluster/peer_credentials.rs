@@ -1,0 +1,457 @@
+//! The permissions of each credential on the server RPC port, and their end when the credential is removed.
+//!
+//! The tests play a compromised agent with the peer transport, and send well-formed requests that an agent
+//! would not.
+
+use std::fs;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use lictor_peer::{
+    AdmitError, BulkStream, Config, Handler, Identity, Limits, Peers, RawStream, RemotePeer, Security,
+};
+use lictor_proto::v1::{AgentProposal, ClientAgent, Deregister, KvDelete, NodeRow, Register};
+use lictor_proto::{Command, RaftId};
+use lictor_tests::{Cluster, Server, free_port, join_address, skip, wait_until};
+use prost::Message as _;
+use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::runtime::Runtime;
+use uuid::Uuid;
+
+use crate::TIMEOUT;
+use crate::bootstrap::await_log_line;
+use crate::mutual_tls::TestCa;
+use crate::node_ownership::node_state;
+
+const PROPOSE: u16 = 1;
+const AGENT_HEARTBEAT: u16 = 60;
+const AGENT_PROPOSE: u16 = 61;
+const AGENT_LEAVE: u16 = 63;
+const AGENT_TUNNEL: u16 = 65;
+/// The only RPCs and streams that a client certificate permits.
+const AGENT_RPCS: [u16; 4] = [AGENT_HEARTBEAT, AGENT_PROPOSE, AGENT_LEAVE, 67];
+const AGENT_STREAMS: [u16; 3] = [AGENT_TUNNEL, 68, 69];
+/// An upper bound on the identifiers of RPCs and streams.
+const KINDS_END: u16 = 128;
+const CA_FILE: &str = "lictor-agent-ca.pem";
+
+type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+struct NoHandler;
+
+impl Handler for NoHandler {
+    fn admit(&self, _: &RemotePeer) -> Result<(), AdmitError> {
+        Err(AdmitError::NotAServer)
+    }
+
+    fn on_raft_message(&self, _: RaftId, _: Bytes) {}
+
+    fn on_rpc(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes) -> BoxFuture<Bytes> {
+        Box::pin(async { Bytes::new() })
+    }
+
+    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<()> {
+        Box::pin(async {})
+    }
+
+    fn on_connected(&self, _: RaftId) {}
+
+    fn on_unreachable(&self, _: RaftId) {}
+}
+
+/// A peer that is controlled by the test.
+struct TestPeer {
+    peers: Peers,
+    /// The Raft ID of the server that this peer is connected to.
+    server: RaftId,
+    runtime: Runtime,
+}
+
+impl TestPeer {
+    fn connect(server: &Server, name: &str, security: Security) -> Result<Self> {
+        Self::connect_as(server, name, RaftId(Uuid::new_v4().as_u64_pair().1), security)
+    }
+
+    fn connect_as(server: &Server, name: &str, raft_id: RaftId, security: Security) -> Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
+        let config = Config {
+            identity: Identity {
+                node_id: Uuid::new_v4(),
+                raft_id,
+                name: name.to_owned(),
+                address: format!("127.0.0.1:{}", free_port()?),
+                datacenter: "dc1".to_owned(),
+                version: "test".to_owned(),
+            },
+            cluster: None,
+            security,
+            limits: Limits {
+                ping_timeout: TIMEOUT,
+                ..Limits::default()
+            },
+        };
+        let (peers, address) = (
+            Peers::new(config, Arc::new(NoHandler)),
+            join_address(server.node_config()),
+        );
+        let server = runtime.block_on(async {
+            let probe = peers.call_address(&address, AGENT_HEARTBEAT, Bytes::new(), Instant::now() + TIMEOUT);
+            let (remote, _) = probe.await?;
+            peers.set_cluster(remote.cluster.context("the server has no cluster")?);
+            peers.set_rpc_only_address(remote.identity.raft_id, &address);
+            Ok::<_, anyhow::Error>(remote.identity.raft_id)
+        })?;
+        Ok(Self {
+            peers,
+            server,
+            runtime,
+        })
+    }
+
+    fn call(&self, kind: u16, body: impl Into<Bytes>) -> Result<Bytes> {
+        let call = self
+            .peers
+            .call(self.server, kind, body.into(), Instant::now() + TIMEOUT);
+        Ok(self.runtime.block_on(call)?)
+    }
+
+    /// Opens a stream, and returns it if the server sends data on it.
+    fn open(&self, kind: u16) -> Result<Option<RawStream>> {
+        self.runtime.block_on(async {
+            let mut stream = self
+                .peers
+                .open_bulk_stream(self.server, kind, &[])
+                .await?
+                .into_raw();
+            let has_data = tokio::time::timeout(TIMEOUT, stream.wait_for_data())
+                .await?
+                .is_ok();
+            Ok(has_data.then_some(stream))
+        })
+    }
+
+    /// Opens a tunnel to the HTTP API, and sends the HTTP/2 preface with empty settings.
+    fn open_tunnel(&self) -> Result<RawStream> {
+        let mut tunnel = self
+            .open(AGENT_TUNNEL)?
+            .context("the server refused the tunnel")?;
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        self.runtime.block_on(tunnel.write_all(preface))?;
+        ensure!(self.is_open(&mut tunnel)?);
+        Ok(tunnel)
+    }
+
+    /// Returns whether the server acknowledges an HTTP/2 ping on `tunnel`.
+    fn is_open(&self, tunnel: &mut RawStream) -> Result<bool> {
+        let ping = async {
+            tunnel.write_all(b"\0\0\x08\x06\0\0\0\0\0is-open?").await?;
+            tunnel.flush().await?;
+            let mut received = Vec::new();
+            while !received.ends_with(b"is-open?") {
+                received.push(tunnel.read_u8().await?);
+            }
+            Ok::<_, std::io::Error>(())
+        };
+        self.runtime
+            .block_on(async { Ok(tokio::time::timeout(TIMEOUT, ping).await?.is_ok()) })
+    }
+
+    fn own_node(&self) -> NodeRow {
+        NodeRow {
+            node: self.peers.identity().name.clone(),
+            id: self.peers.identity().node_id.to_string(),
+            client: Some(ClientAgent::default()),
+            ..NodeRow::default()
+        }
+    }
+
+    fn propose_as_agent(&self, command: Command) -> Result<Bytes> {
+        let proposal = AgentProposal {
+            token: String::new(),
+            entry: command.to_entry_bytes().into(),
+        };
+        self.call(AGENT_PROPOSE, proposal.encode_to_vec())
+    }
+}
+
+/// Returns the credentials of a peer that trusts `trusted` and has the first `role` certificate of `issuer`.
+fn credentials(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Security> {
+    let read = |ca: &TestCa, name: &str| fs::read(ca.0.path().join(name));
+    let certificate = read(issuer, &format!("dc1-{role}-lictor-0.pem"))?;
+    let key = read(issuer, &format!("dc1-{role}-lictor-0-key.pem"))?;
+    Ok(Security::agent_certificates(
+        &read(trusted, CA_FILE)?,
+        &certificate,
+        &key,
+        "dc1",
+        "lictor",
+    )?)
+}
+
+/// Runs a test on `count` servers with certificates. The cluster is then configured with a client certificate.
+fn with_certificates(count: usize, test: impl FnOnce(&mut Cluster, &TestCa) -> Result<()>) -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let ca = TestCa::new()?;
+    let hcl = format!("{}\nlog_level = \"debug\"", ca.issue(0)?);
+    Cluster::new(count, count)?.with_hcl(&hcl).run_test(|cluster| {
+        cluster.start()?;
+        cluster.set_hcl(&ca.issue_for("client", 0)?);
+        test(cluster, &ca)
+    })
+}
+
+fn delete_key() -> Command {
+    Command::KvDelete(KvDelete {
+        key: Bytes::from_static(b"a"),
+        ..KvDelete::default()
+    })
+}
+
+#[test]
+fn client_certificate_permits_only_the_requests_of_a_client_agent() -> Result<()> {
+    with_certificates(1, |cluster, ca| {
+        let server = cluster.server(0);
+        ensure!(server.put("/v1/kv/a", "1")?.is_true());
+        let agent = TestPeer::connect(server, "web-1", credentials(ca, ca, "client")?)?;
+
+        agent.call(PROPOSE, delete_key().to_entry_bytes())?;
+        ensure!(
+            server.get("/v1/kv/a")?.status == 200,
+            "a client certificate deleted a key"
+        );
+        for kind in 0..KINDS_END {
+            if !AGENT_RPCS.contains(&kind) {
+                ensure!(
+                    agent.call(kind, Bytes::new())?.is_empty(),
+                    "RPC {kind} was served"
+                );
+            }
+            if !AGENT_STREAMS.contains(&kind) {
+                ensure!(agent.open(kind)?.is_none(), "stream {kind} was served");
+            }
+        }
+        // Some requests have no response even if they are served, so count the refusals as well.
+        let expected = 1 + 2 * usize::from(KINDS_END) - AGENT_RPCS.len() - AGENT_STREAMS.len();
+        wait_until("the server to log each refusal", TIMEOUT, || {
+            let refusals = server.log().matches("refused peer request").count();
+            ensure!(refusals == expected, "{refusals} refusals instead of {expected}");
+            Ok(Some(()))
+        })?;
+
+        let peer = TestPeer::connect(server, "server-9", credentials(ca, ca, "server")?)?;
+        peer.call(PROPOSE, delete_key().to_entry_bytes())?;
+        ensure!(
+            server.get("/v1/kv/a")?.status == 404,
+            "a server certificate should permit the write"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn client_certificate_cannot_change_the_address_of_a_server() -> Result<()> {
+    with_certificates(2, |cluster, ca| {
+        let leader = cluster.await_leader(&[0, 1])?;
+        let (leader, follower) = (cluster.server(leader), cluster.server(1 - leader));
+        let peers = leader.get("/v1/status/peers")?.json()?;
+        let raft_id = TestPeer::connect(follower, "web-1", credentials(ca, ca, "client")?)?.server;
+
+        let Err(error) =
+            TestPeer::connect_as(leader, follower.node(), raft_id, credentials(ca, ca, "client")?)
+        else {
+            bail!("the leader accepted the follower's Raft ID from a client certificate");
+        };
+
+        ensure!(
+            error.to_string().contains("presents the Raft ID of a server"),
+            "{error}"
+        );
+        ensure!(leader.put("/v1/kv/a", "1")?.is_true());
+        ensure!(leader.get("/v1/status/peers")?.json()? == peers);
+        Ok(())
+    })
+}
+
+#[test]
+fn compromised_agent_cannot_change_other_nodes_or_keys() -> Result<()> {
+    with_certificates(1, |cluster, ca| {
+        let (server, victim) = (cluster.server(0), cluster.start_client_agent("kafka")?);
+        victim.create_session("{}")?;
+        ensure!(server.put("/v1/kv/a", "1")?.is_true());
+        let before = node_state(server, "kafka")?;
+
+        // The catalog folds the Kelvin sign to `k`.
+        for name in ["web-1", "kafka", "\u{212a}afka"] {
+            let agent = TestPeer::connect(server, name, credentials(ca, ca, "client")?)?;
+            let other_name = NodeRow {
+                node: "kafka".to_owned(),
+                ..agent.own_node()
+            };
+            let other_id = NodeRow {
+                id: before[0]["Node"]["ID"].as_str().unwrap_or_default().to_owned(),
+                ..agent.own_node()
+            };
+            for node in [other_name, other_id] {
+                agent.propose_as_agent(Command::Register(Register {
+                    node: Some(node.clone()),
+                    ..Register::default()
+                }))?;
+                agent.propose_as_agent(Command::Deregister(Deregister {
+                    node: node.node.clone(),
+                    ..Deregister::default()
+                }))?;
+                agent.call(AGENT_LEAVE, node.encode_to_vec())?;
+            }
+            agent.propose_as_agent(delete_key())?;
+
+            ensure!(
+                node_state(server, "kafka")? == before,
+                "agent {name} changed another node"
+            );
+            ensure!(
+                server.get("/v1/kv/a")?.status == 200,
+                "agent {name} deleted a key"
+            );
+            ensure!(
+                agent.open(AGENT_TUNNEL)?.is_some() == (name == "web-1"),
+                "tunnel of {name}"
+            );
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn removing_a_ca_closes_the_connections_that_relied_on_it() -> Result<()> {
+    with_certificates(1, |cluster, ca| {
+        let (server, old_ca) = (cluster.server(0), TestCa::new()?);
+        old_ca.issue_for("client", 0)?;
+        let (file, pem) = (
+            ca.0.path().join(CA_FILE),
+            fs::read_to_string(ca.0.path().join(CA_FILE))?,
+        );
+        let trust = |pem: String| {
+            fs::write(&file, pem)?;
+            ensure!(server.put("/v1/agent/reload", "")?.status == 200);
+            Ok(())
+        };
+        trust(fs::read_to_string(old_ca.0.path().join(CA_FILE))? + &pem)?;
+        let old = TestPeer::connect(server, "web-1", credentials(ca, &old_ca, "client")?)?;
+        let new = TestPeer::connect(server, "web-2", credentials(ca, ca, "client")?)?;
+        let (mut old_tunnel, mut new_tunnel) = (old.open_tunnel()?, new.open_tunnel()?);
+        old.call(AGENT_HEARTBEAT, Bytes::new())?;
+
+        trust(pem)?;
+
+        ensure!(!old.is_open(&mut old_tunnel)?, "the tunnel outlived its CA");
+        wait_until("the RPC connection to be closed", TIMEOUT, || {
+            Ok(old.call(AGENT_HEARTBEAT, Bytes::new()).err().map(drop))
+        })?;
+        ensure!(
+            new.is_open(&mut new_tunnel)?,
+            "a tunnel that relies on another CA was closed"
+        );
+
+        // The dialing side also closes its connections when it no longer trusts the server's CA.
+        ensure!(
+            new.peers
+                .reload_certificates(&credentials(&old_ca, ca, "client")?)
+        );
+        ensure!(!new.is_open(&mut new_tunnel)?);
+        wait_until("the outbound RPC connection to be closed", TIMEOUT, || {
+            Ok(new.call(AGENT_HEARTBEAT, Bytes::new()).err().map(drop))
+        })
+    })
+}
+
+#[test]
+fn removing_a_cluster_key_closes_the_tunnels_that_relied_on_it() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let key = |byte: u8| STANDARD.encode([byte; 32]);
+    let cluster = Cluster::new(1, 1)?.with_hcl(&format!("encrypt = \"{}\"", key(1)));
+    cluster.run_test(|cluster| {
+        cluster.start()?;
+        let server = cluster.server(0);
+        let agent = TestPeer::connect(server, "web-1", Security::cluster_key(&[1; 32])?)?;
+        let mut tunnel = agent.open_tunnel()?;
+
+        for (method, byte) in [("POST", 2), ("PUT", 2), ("DELETE", 1)] {
+            ensure!(agent.is_open(&mut tunnel)?);
+            let body = json!({"Key": key(byte)}).to_string();
+            let response = server
+                .client()
+                .request(method, "/v1/operator/keyring", &[], body.as_bytes())?;
+            ensure!(response.status == 200, "{}", response.text());
+        }
+
+        ensure!(
+            !agent.is_open(&mut tunnel)?,
+            "the tunnel outlived its cluster key"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn stored_cluster_key_stays_in_force_without_encrypt() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("encrypt.hcl");
+    let encrypt = format!("encrypt = \"{}\"\n", STANDARD.encode([1; 32]));
+    fs::write(&file, &encrypt)?;
+    Cluster::new(2, 1)?.run_test(|cluster| {
+        let server_address = join_address(cluster.node_config_mut(0));
+        for number in 0..2 {
+            cluster.node_config_mut(number).retry_join = vec![server_address.clone(); number];
+            cluster.launch_with(number, |options| {
+                options.args = vec![format!("-config-file={}", file.display())];
+                options.client = number == 1;
+            })?;
+        }
+        cluster.await_ready()?;
+        // Restarts the server and the client agent, and returns whether the server accepts a peer without a key.
+        let restart = |cluster: &mut Cluster, config: &str| -> Result<bool> {
+            fs::write(&file, config)?;
+            for number in 0..2 {
+                cluster.server_mut(number).crash_and_restart()?;
+            }
+            Ok(TestPeer::connect(cluster.server(0), "outsider", Security::plaintext()).is_ok())
+        };
+
+        ensure!(
+            !restart(cluster, "ui = false")?,
+            "removing encrypt opened the cluster"
+        );
+        for number in 0..2 {
+            await_log_line(cluster.server(number), &["WARN", "using the stored keyring"])?;
+        }
+        ensure!(restart(cluster, "disable_keyring_file = true")?);
+        for number in 0..2 {
+            fs::remove_file(cluster.server(number).data_dir().join("KEYRING"))?;
+        }
+        ensure!(!restart(
+            cluster,
+            &format!("{encrypt}disable_keyring_file = true")
+        )?);
+        ensure!(
+            restart(cluster, "ui = false")?,
+            "the key was stored despite disable_keyring_file"
+        );
+        Ok(())
+    })
+}
