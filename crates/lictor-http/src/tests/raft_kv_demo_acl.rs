@@ -1,8 +1,9 @@
 //! ACL enforcement on the Raft-KV-Demo API. Its command line cannot enable ACLs, so no process test covers this.
 
 use lictor_auth::AclSettings;
+use lictor_proto::builtin_acl::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID};
 
-use super::TestServer;
+use super::{TestServer, wait_until};
 use crate::{Limits, Options};
 
 #[tokio::test]
@@ -13,6 +14,13 @@ async fn anonymous_requests_are_denied_without_a_log_entry() {
         ..Options::default()
     };
     let server = TestServer::with(Limits::default(), options).await;
+    wait_until("the leader has created the built-in ACL objects", || {
+        let state = server.node.view();
+        let policies = [MANAGEMENT_POLICY_ID, READ_ONLY_POLICY_ID];
+        policies.iter().all(|id| state.acl_policy(id).is_some())
+            && state.acl_token(&ANONYMOUS_ACCESSOR_ID).is_some()
+    })
+    .await;
     let before = server.node.view().applied();
 
     for (method, target, body) in [
