@@ -26,8 +26,8 @@ use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-use super::large_reply;
-use super::local_node::{LocalNode, state_from_rows};
+use crate::client_agent::large_reply;
+use crate::client_agent::local_node::{LocalNode, state_from_rows};
 use crate::event_broadcast::Broadcasts;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};

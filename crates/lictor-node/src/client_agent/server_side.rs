@@ -25,8 +25,8 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
-use super::large_reply;
-use super::ownership::{AgentId, Conflict, Ownership};
+use crate::client_agent::large_reply;
+use crate::client_agent::ownership::{AgentId, Conflict, Ownership};
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
 use crate::member_settings::SettingsCollector;
