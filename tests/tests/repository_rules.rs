@@ -33,6 +33,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &["lictor-proto", "lictor-state", "lictor-raft", "lictor-session"],
     ),
     ("lictor-peer", &["lictor-proto"]),
+    ("lictor-outbound", &["lictor-peer"]),
     ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
     ("lictor-watch", &["lictor-state"]),
     ("lictor-telemetry", &[]),
@@ -78,6 +79,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-proto",
             "lictor-state",
             "lictor-peer",
+            "lictor-outbound",
             "lictor-node",
         ],
     ),
@@ -106,7 +108,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-telemetry",
         ],
     ),
-    ("lictor-client", &["lictor-proto", "lictor-peer"]),
+    (
+        "lictor-client",
+        &["lictor-proto", "lictor-peer", "lictor-outbound"],
+    ),
     ("lictor-config", &["lictor-proto", "lictor-hcl", "lictor-client"]),
     ("lictor-mirror", &["lictor-proto", "lictor-client"]),
     (

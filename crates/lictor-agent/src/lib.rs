@@ -40,8 +40,9 @@ pub use agent::{
 };
 pub use connect_ca::CertificateAuthority;
 pub use content_hash::content_hash;
+pub use lictor_outbound::{InvalidCaPem, redact_password};
 pub use local_state::{LocalError, ScriptPolicy};
-pub use probe::http::{FetchError, HttpResponse, InvalidCaPem, fetch, validate_ca_pem};
+pub use probe::http::{FetchError, HttpResponse, fetch, validate_ca_pem};
 pub use service_definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, InvalidDefinition, ServiceDefinition,
 };

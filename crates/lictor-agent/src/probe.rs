@@ -37,15 +37,8 @@ pub(crate) async fn run(definition: &CheckDefinition, output_max_bytes: usize) -
     let max_bytes = definition.output_max_bytes(output_max_bytes);
     match &definition.kind {
         CheckKind::Http(request) => {
-            let timeout_message =
-                "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-            let timeout_message = || {
-                format!(
-                    "{} {:?}: {timeout_message}",
-                    http::go_method_name(request),
-                    request.url
-                )
-            };
+            let cause = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+            let timeout_message = || http::FetchError::new(request, cause).to_string();
             with_timeout(timeout, http::check(request, max_bytes), timeout_message).await
         }
         CheckKind::Tcp(target) => {
@@ -114,7 +107,7 @@ async fn udp(address: &str, timeout: Duration) -> CheckResult {
     };
     match tokio::time::timeout(timeout, probe).await {
         Ok(Err(error)) => {
-            let reason = go_error_message(&error)
+            let reason = lictor_outbound::go_error_message(&error)
                 .map_or_else(|| error.to_string(), |reason| format!("read: {reason}"));
             CheckResult::new(Health::Critical, format!("read udp {address}: {reason}"))
         }
@@ -130,21 +123,7 @@ async fn udp(address: &str, timeout: Duration) -> CheckResult {
 async fn dial(address: &str) -> Result<TcpStream, String> {
     TcpStream::connect(address)
         .await
-        .map_err(|error| match go_error_message(&error) {
-            Some(reason) => format!("dial tcp {address}: connect: {reason}"),
-            None => format!("dial tcp {address}: {error}"),
-        })
-}
-
-/// Returns Go's message for a common network error.
-fn go_error_message(error: &std::io::Error) -> Option<&'static str> {
-    Some(match error.kind() {
-        std::io::ErrorKind::ConnectionRefused => "connection refused",
-        std::io::ErrorKind::TimedOut => "connection timed out",
-        std::io::ErrorKind::HostUnreachable => "no route to host",
-        std::io::ErrorKind::NetworkUnreachable => "network is unreachable",
-        _ => return None,
-    })
+        .map_err(|error| lictor_outbound::dial_error(address, &error))
 }
 
 #[cfg(test)]

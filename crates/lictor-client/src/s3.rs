@@ -1,7 +1,7 @@
 //! A client for one bucket of an S3-compatible service.
 //!
-//! `rusty-s3` presigns each request in its query string, and the request is sent with the same connection
-//! code as API requests. A presigned URL grants access until it expires, so URLs are never logged or printed.
+//! `rusty-s3` presigns each request in its query string, and reqwest sends it. A presigned URL grants access
+//! until it expires, so URLs are never logged or printed.
 //!
 //! Each uploaded part carries a `Content-MD5` header, a checksum that all S3-compatible services verify.
 
@@ -14,20 +14,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http_body_util::{BodyExt as _, Limited};
-use hyper::body::Incoming;
-use hyper::client::conn::http1::SendRequest;
-use hyper::{Request, Response, StatusCode, header};
+use hyper::{StatusCode, header};
 use indicatif::ProgressBar;
+use lictor_outbound::{OutboundError, TlsOptions, client_builder, read_body};
 use md5::{Digest as _, Md5};
-use rustls::ClientConfig;
+use reqwest::{Body, Method, Response};
 use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
-use crate::connection_settings::{Address, TlsSettings, parse_address};
-use crate::dial;
+use crate::connection_settings::{Address, parse_address};
 use crate::request_body::RequestBody;
-use crate::tls;
 
 /// Size of each part of a multipart upload. Files larger than this are uploaded in parts, so a broken
 /// connection loses at most one part. The largest snapshot needs about 1,000 parts, and S3 allows 10,000.
@@ -38,6 +34,8 @@ const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
 /// `INITIAL_BACKOFF` and doubles after each attempt.
 const ATTEMPTS_MAX: u32 = 4;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// Timeout for connecting, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response that is not an object, such as one page of a listing.
 const RESPONSE_MAX_BYTES: usize = 8 << 20;
 /// Region used for signing if an endpoint is set without a region.
@@ -117,8 +115,8 @@ pub struct Bucket {
 #[derive(Debug)]
 struct S3Transport {
     address: Address,
-    tls: Option<Arc<ClientConfig>>,
-    connection: Option<SendRequest<RequestBody>>,
+    /// Created by the first request, because that may have to load the system's CA certificates.
+    client: Option<reqwest::Client>,
 }
 
 /// Describes an S3 operation for error messages.
@@ -191,8 +189,6 @@ impl Bucket {
             port: url.port_or_known_default().unwrap_or_default(),
             tls: is_tls,
         };
-        let tls = is_tls.then(|| tls::config(&TlsSettings::default())).transpose();
-        let tls = tls.map_err(|error| S3Error::Setup(error.to_string()))?;
         let (key, secret) = (settings.access_key_id, settings.secret_access_key.0);
         let credentials = match settings.session_token {
             Some(Secret(token)) => Credentials::new_with_token(key, secret, token),
@@ -205,8 +201,7 @@ impl Bucket {
             part_bytes: PART_BYTES,
             transport: S3Transport {
                 address,
-                tls: tls.map(Arc::new),
-                connection: None,
+                client: None,
             },
         })
     }
@@ -221,8 +216,7 @@ impl Bucket {
             part_bytes: self.part_bytes,
             transport: S3Transport {
                 address: self.transport.address.clone(),
-                tls: self.transport.tls.clone(),
-                connection: None,
+                client: None,
             },
         }
     }
@@ -344,12 +338,10 @@ impl Bucket {
             .transport
             .send(action, [], RequestBody::default(), operation)
             .await?;
-        while let Some(frame) = response.body_mut().frame().await {
-            let frame = frame.map_err(|error| self.transport.unreachable(&error))?;
-            if let Ok(chunk) = frame.into_data() {
-                out.write_all(&chunk)?;
-                bar.inc(chunk.len() as u64);
-            }
+        let unreachable = |error: reqwest::Error| self.transport.unreachable(&error.into());
+        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+            out.write_all(&chunk)?;
+            bar.inc(chunk.len() as u64);
         }
         Ok(())
     }
@@ -419,11 +411,9 @@ impl S3Transport {
         self.read(response).await
     }
 
-    async fn read(&self, response: Response<Incoming>) -> Result<String, S3Error> {
-        let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES)
-            .collect()
-            .await;
-        let body = body.map_err(|error| self.unreachable(&error))?.to_bytes();
+    async fn read(&self, response: Response) -> Result<String, S3Error> {
+        let body = read_body(response, RESPONSE_MAX_BYTES).await;
+        let body = body.map_err(|error| self.unreachable(&error))?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
@@ -435,34 +425,22 @@ impl S3Transport {
         headers: impl IntoIterator<Item = (&'static str, String)>,
         body: RequestBody,
         operation: S3Operation<'_>,
-    ) -> Result<Response<Incoming>, S3Error> {
-        let headers: Vec<_> = headers.into_iter().collect();
-        for (name, value) in &headers {
-            action.headers_mut().insert(*name, value.clone());
+    ) -> Result<Response, S3Error> {
+        let invalid =
+            || S3Error::Setup("failed to build the S3 request: invalid character in a header".to_owned());
+        let method = Method::from_bytes(A::METHOD.to_str().as_bytes()).map_err(|_| invalid())?;
+        let mut header_map = header::HeaderMap::new();
+        for (name, value) in headers {
+            header_map.insert(name, value.parse().map_err(|_| invalid())?);
+            action.headers_mut().insert(name, value);
         }
         let (mut attempts, mut backoff) = (0, INITIAL_BACKOFF);
         loop {
-            let url = action.sign(SIGNATURE_TTL);
-            let host = url.host_str().unwrap_or_default();
-            let host = url
-                .port()
-                .map_or(host.to_owned(), |port| format!("{host}:{port}"));
-            let mut request = Request::builder()
-                .method(A::METHOD.to_str())
-                .uri(format!("{}?{}", url.path(), url.query().unwrap_or_default()))
-                .header(header::HOST, host);
-            for (name, value) in &headers {
-                request = request.header(*name, value);
-            }
-            let request = request.body(body.clone());
-            let request = request.map_err(|_| {
-                S3Error::Setup(
-                    "failed to build the S3 request: invalid character in the bucket name, object key or \
-                 a header"
-                        .to_owned(),
-                )
-            })?;
-            let result = self.send_once(request).await;
+            let mut request = reqwest::Request::new(method.clone(), action.sign(SIGNATURE_TTL));
+            request.headers_mut().clone_from(&header_map);
+            *request.body_mut() = Some(Body::wrap(body.clone()));
+            // The future is large. Box it so that it does not enlarge every caller's future.
+            let result = Box::pin(self.send_once(request)).await;
             let should_retry = match &result {
                 Ok(response) => is_retryable(response.status()),
                 Err(_) => true,
@@ -473,7 +451,7 @@ impl S3Transport {
                 backoff *= 2;
                 continue;
             }
-            let response = result?;
+            let response = result.map_err(|error| self.unreachable(&error))?;
             if response.status().is_success() {
                 return Ok(response);
             }
@@ -481,16 +459,21 @@ impl S3Transport {
         }
     }
 
-    async fn send_once(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, S3Error> {
-        let idle = self.connection.take();
-        let connecting = dial::dial(&self.address, self.tls.as_ref(), None);
-        let result = dial::send(idle, request, connecting).await;
-        let (response, connection) = result.map_err(|reason| self.unreachable(&reason))?;
-        self.connection = Some(connection);
-        Ok(response)
+    async fn send_once(&mut self, request: reqwest::Request) -> Result<Response, OutboundError> {
+        let url = request.url().clone();
+        let client = if let Some(client) = &self.client {
+            client
+        } else {
+            let builder = client_builder(&url, TlsOptions::default()).await?;
+            &*self
+                .client
+                .insert(builder.connect_timeout(CONNECT_TIMEOUT).build()?)
+        };
+        let response = client.execute(request).await;
+        response.map_err(|error| OutboundError::from_request(error, &url))
     }
 
-    fn unreachable(&self, reason: &dyn std::fmt::Display) -> S3Error {
+    fn unreachable(&self, reason: &OutboundError) -> S3Error {
         S3Error::Unreachable {
             address: self.address.to_string(),
             reason: reason.to_string(),
@@ -498,7 +481,7 @@ impl S3Transport {
     }
 
     /// Converts an error response into an error message with a remedy.
-    async fn error_from_response(&self, response: Response<Incoming>, operation: S3Operation<'_>) -> S3Error {
+    async fn error_from_response(&self, response: Response, operation: S3Operation<'_>) -> S3Error {
         let status = response.status();
         let region = response.headers().get("x-amz-bucket-region");
         let region = region.and_then(|region| region.to_str().ok()).map(str::to_owned);

@@ -1,21 +1,17 @@
 //! HTTP checks. Each run opens a new connection, follows redirects and keeps the tail of the response body.
-//! ACL auth methods use the same client for their outbound requests.
+//! ACL auth methods send their requests in the same way.
 
-use bytes::Bytes;
-use http::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
-use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use http::header::{ACCEPT, USER_AGENT};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use lictor_outbound::{InvalidCaPem, OutboundError, Request, TlsOptions, read_body, redact_password};
 
-use super::{CheckResult, tls};
+use super::CheckResult;
 use crate::service_definition::{Health, HttpRequest};
 
-/// Maximum number of redirects to follow, as in Go's HTTP client.
-const REDIRECTS_MAX: usize = 10;
 /// Maximum number of response body bytes to read.
 const BODY_MAX_BYTES: usize = 1 << 20;
+/// Maximum number of header names in a request, well below the fixed capacity of a [`HeaderMap`].
+const HEADERS_MAX: usize = 1024;
 
 /// The response to an outbound HTTP request.
 #[derive(Debug)]
@@ -24,12 +20,6 @@ pub struct HttpResponse {
     pub status: StatusCode,
     /// Response body. For checks, only its tail.
     pub body: Vec<u8>,
-}
-
-/// The outcome of one request in a redirect chain.
-enum Hop {
-    Response(HttpResponse),
-    Redirect(Uri, StatusCode),
 }
 
 /// An error from [`fetch`]. The message has the format of Go's HTTP client.
@@ -41,10 +31,19 @@ pub struct FetchError {
     cause: String,
 }
 
-/// The error for PEM text that contains no valid CA certificate. The message is Consul's.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("could not parse CA PEM value successfully")]
-pub struct InvalidCaPem;
+impl FetchError {
+    pub(super) fn new(request: &HttpRequest, cause: impl std::fmt::Display) -> Self {
+        // Go writes the method in title case. Split by character, because the method may be non-ASCII.
+        let mut chars = method(request).chars();
+        let first = chars.next().map(|first| first.to_ascii_uppercase());
+        let rest = chars.map(|c| c.to_ascii_lowercase());
+        Self {
+            method: first.into_iter().chain(rest).collect(),
+            url: redact_password(&request.url).into_owned(),
+            cause: cause.to_string(),
+        }
+    }
+}
 
 /// Sends a request and returns the response. The server's certificate is verified against the CA certificates
 /// in `ca_pem`, or against the system roots if `ca_pem` is empty. The caller must apply a timeout.
@@ -53,18 +52,11 @@ pub struct InvalidCaPem;
 ///
 /// Returns an error if the request fails or the response body exceeds 1 MiB.
 pub async fn fetch(request: &HttpRequest, ca_pem: &str) -> Result<HttpResponse, FetchError> {
-    let failed = |cause| FetchError {
-        method: go_method_name(request),
-        url: request.url.clone(),
-        cause,
-    };
-    let response = follow_redirects(request, ca_pem, usize::MAX)
-        .await
-        .map_err(failed)?;
-    if response.body.len() > BODY_MAX_BYTES {
-        return Err(failed("HTTP response body exceeds the limit of 1 MiB".to_owned()));
-    }
-    Ok(response)
+    let failed = |error: OutboundError| FetchError::new(request, error);
+    let response = build_request(request, ca_pem)?.send().await.map_err(failed)?;
+    let status = response.status();
+    let body = read_body(response, BODY_MAX_BYTES).await.map_err(failed)?;
+    Ok(HttpResponse { status, body })
 }
 
 /// Checks that `pem` contains at least one valid CA certificate.
@@ -73,17 +65,14 @@ pub async fn fetch(request: &HttpRequest, ca_pem: &str) -> Result<HttpResponse, 
 ///
 /// Returns an error if it contains none.
 pub fn validate_ca_pem(pem: &str) -> Result<(), InvalidCaPem> {
-    tls::roots(pem).map(drop)
+    lictor_outbound::parse_ca_pem(pem).map(drop)
 }
 
 /// Runs the check once and maps the response status to a check status. Keeps at most `output_max_bytes` of
 /// the body.
 pub(super) async fn check(request: &HttpRequest, output_max_bytes: usize) -> CheckResult {
-    match follow_redirects(request, "", output_max_bytes).await {
-        Err(cause) => CheckResult::new(
-            Health::Critical,
-            format!("{} {:?}: {cause}", go_method_name(request), request.url),
-        ),
+    match fetch_tail(request, output_max_bytes).await {
+        Err(error) => CheckResult::new(Health::Critical, error.to_string()),
         Ok(HttpResponse { status, body }) => {
             let health = match status.as_u16() {
                 200..=299 => Health::Passing,
@@ -91,7 +80,7 @@ pub(super) async fn check(request: &HttpRequest, output_max_bytes: usize) -> Che
                 _ => Health::Critical,
             };
             let reason = status.canonical_reason().unwrap_or_default();
-            let (method, url) = (method(request), &request.url);
+            let (method, url) = (method(request), redact_password(&request.url));
             let body = String::from_utf8_lossy(&body);
             CheckResult::new(
                 health,
@@ -99,6 +88,22 @@ pub(super) async fn check(request: &HttpRequest, output_max_bytes: usize) -> Che
             )
         }
     }
+}
+
+/// Sends a request, and keeps the last `max_bytes` bytes of the response body.
+async fn fetch_tail(request: &HttpRequest, max_bytes: usize) -> Result<HttpResponse, FetchError> {
+    let failed = |error: OutboundError| FetchError::new(request, error);
+    let mut response = build_request(request, "")?.send().await.map_err(failed)?;
+    let (mut body, mut total) = (Vec::new(), 0);
+    while total <= BODY_MAX_BYTES
+        && let Some(chunk) = response.chunk().await.map_err(|error| failed(error.into()))?
+    {
+        total += chunk.len();
+        body.extend_from_slice(&chunk);
+        body.drain(..body.len().saturating_sub(max_bytes));
+    }
+    let status = response.status();
+    Ok(HttpResponse { status, body })
 }
 
 fn method(request: &HttpRequest) -> &str {
@@ -109,188 +114,37 @@ fn method(request: &HttpRequest) -> &str {
     }
 }
 
-/// Returns the method in title case (`Get`), as Go's HTTP client writes it in error messages.
-pub(super) fn go_method_name(request: &HttpRequest) -> String {
-    let mut chars = method(request).chars();
-    // Split by character, not by byte: the method comes from the check definition and may be non-ASCII.
-    let first = chars.next().map(|first| first.to_ascii_uppercase());
-    let rest = chars.map(|c| c.to_ascii_lowercase());
-    first.into_iter().chain(rest).collect()
-}
-
-async fn follow_redirects(
-    request: &HttpRequest,
-    ca_pem: &str,
-    max_bytes: usize,
-) -> Result<HttpResponse, String> {
-    let mut uri: Uri = request
-        .url
-        .parse()
-        .map_err(|error| format!("invalid URL: {error}"))?;
-    let mut method =
-        Method::from_bytes(method(request).as_bytes()).map_err(|_| "net/http: invalid method".to_owned())?;
-    let mut body = Bytes::from(request.body.clone());
-    for _ in 0..=REDIRECTS_MAX {
-        match send_once(request, ca_pem, &uri, &method, body.clone(), max_bytes).await? {
-            Hop::Response(response) => return Ok(response),
-            Hop::Redirect(to, status) => {
-                uri = to;
-                // As in browsers and Go, only 307 and 308 preserve the method and body.
-                if !matches!(
-                    status,
-                    StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT
-                ) {
-                    body = Bytes::new();
-                    if method != Method::HEAD {
-                        method = Method::GET;
-                    }
-                }
-            }
-        }
-    }
-    Err(format!("stopped after {REDIRECTS_MAX} redirects"))
-}
-
-async fn send_once(
-    request: &HttpRequest,
-    ca_pem: &str,
-    uri: &Uri,
-    method: &Method,
-    body: Bytes,
-    max_bytes: usize,
-) -> Result<Hop, String> {
-    let host = uri.host().ok_or("no Host in request URL")?;
-    let secure = match uri.scheme_str() {
-        Some("http") => false,
-        Some("https") => true,
-        other => {
-            return Err(format!(
-                "unsupported protocol scheme {:?}",
-                other.unwrap_or_default()
-            ));
-        }
-    };
-    let port = uri.port_u16().unwrap_or(if secure { 443 } else { 80 });
-    let address = format!("{host}:{port}");
-    let stream = super::dial(&address).await?;
-    let message = build_request(request, uri, method, body)?;
-    let response = if secure {
-        let name = if request.tls_server_name.is_empty() {
-            host
-        } else {
-            &request.tls_server_name
-        };
-        let stream = if request.tls_skip_verify {
-            tls::connect(stream, name, true, tls::Protocol::Unspecified).await?
-        } else {
-            tls::connect_with_ca(stream, name, ca_pem).await?
-        };
-        exchange(TokioIo::new(stream), message).await?
-    } else {
-        exchange(TokioIo::new(stream), message).await?
-    };
-    let (parts, body) = response.into_parts();
-    let status = parts.status;
-    if status.is_redirection()
-        && !request.disable_redirects
-        && let Some(to) = parts.headers.get(LOCATION)
-    {
-        let to = to
-            .to_str()
-            .ok()
-            .and_then(|to| resolve(uri, to))
-            .ok_or("invalid Location header in HTTP redirect")?;
-        return Ok(Hop::Redirect(to, status));
-    }
-    Ok(Hop::Response(HttpResponse {
-        status,
-        body: read_tail(body, max_bytes).await?,
-    }))
-}
-
-fn build_request(
-    request: &HttpRequest,
-    uri: &Uri,
-    method: &Method,
-    body: Bytes,
-) -> Result<Request<Full<Bytes>>, String> {
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
-    let mut message = Request::builder()
-        .method(method)
-        .uri(path)
-        .body(Full::new(body))
-        .map_err(error_string)?;
-    let headers = message.headers_mut();
-    headers.insert(HOST, HeaderValue::from_str(host).map_err(error_string)?);
+fn build_request<'a>(request: &'a HttpRequest, ca_pem: &'a str) -> Result<Request<'a>, FetchError> {
+    let method = Method::from_bytes(method(request).as_bytes());
+    let method = method.map_err(|_| FetchError::new(request, "net/http: invalid method"))?;
+    let mut headers = HeaderMap::new();
     headers.insert(USER_AGENT, HeaderValue::from_static("Consul Health Check"));
     headers.insert(ACCEPT, HeaderValue::from_static("text/plain, text/*, */*"));
-    headers.insert(CONNECTION, HeaderValue::from_static("close"));
+    if request.header.len() > HEADERS_MAX {
+        return Err(FetchError::new(
+            request,
+            format!("request has more than {HEADERS_MAX} headers"),
+        ));
+    }
     for (name, values) in &request.header {
-        let name = HeaderName::from_bytes(name.as_bytes()).map_err(error_string)?;
+        let name =
+            HeaderName::from_bytes(name.as_bytes()).map_err(|error| FetchError::new(request, error))?;
         headers.remove(&name);
         for value in values {
-            headers.append(&name, HeaderValue::from_str(value).map_err(error_string)?);
+            let value = HeaderValue::from_str(value).map_err(|error| FetchError::new(request, error))?;
+            headers.append(&name, value);
         }
     }
-    Ok(message)
-}
-
-async fn exchange<S>(
-    stream: TokioIo<S>,
-    message: Request<Full<Bytes>>,
-) -> Result<hyper::Response<Incoming>, String>
-where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
-{
-    let (mut sender, connection) = http1::handshake(stream).await.map_err(error_string)?;
-    // The connection closes once the response and the sender are dropped. Its errors surface through the
-    // response.
-    tokio::spawn(async move { drop(connection.await) });
-    sender.send_request(message).await.map_err(error_string)
-}
-
-/// Reads a body and returns its last `max_bytes` bytes.
-async fn read_tail(mut body: Incoming, max_bytes: usize) -> Result<Vec<u8>, String> {
-    let mut tail = Vec::new();
-    let mut total = 0;
-    while let Some(frame) = body.frame().await {
-        if let Some(data) = frame.map_err(error_string)?.data_ref() {
-            total += data.len();
-            tail.extend_from_slice(data);
-            if tail.len() > max_bytes {
-                tail.drain(..tail.len() - max_bytes);
-            }
-            if total > BODY_MAX_BYTES {
-                break;
-            }
-        }
-    }
-    Ok(tail)
-}
-
-/// Resolves a `Location` header, which may be relative, against the request URI.
-fn resolve(from: &Uri, to: &str) -> Option<Uri> {
-    if to.contains("://") {
-        return to.parse().ok();
-    }
-    let (scheme, authority) = (from.scheme_str()?, from.authority()?);
-    if let Some(rest) = to.strip_prefix("//") {
-        return format!("{scheme}://{rest}").parse().ok();
-    }
-    let path = if to.starts_with('/') {
-        to.to_owned()
-    } else {
-        let directory = from
-            .path()
-            .rsplit_once('/')
-            .map_or("", |(directory, _)| directory);
-        format!("{directory}/{to}")
-    };
-    format!("{scheme}://{authority}{path}").parse().ok()
-}
-
-fn error_string(error: impl std::fmt::Display) -> String {
-    error.to_string()
+    Ok(Request {
+        method,
+        url: &request.url,
+        headers,
+        body: request.body.clone().into(),
+        tls: TlsOptions {
+            ca_pem,
+            server_name: &request.tls_server_name,
+            skip_verify: request.tls_skip_verify,
+        },
+        follow_redirects: !request.disable_redirects,
+    })
 }

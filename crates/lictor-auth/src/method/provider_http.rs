@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use http::StatusCode;
+use lictor_agent::redact_password;
 use lictor_agent::service_definition::HttpRequest;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
@@ -40,7 +41,8 @@ pub(super) async fn send(request: &HttpRequest, ca_certs: &str) -> Result<(Statu
             .map_err(|error| error.to_string())
     };
     let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
-    let response = response.map_err(|_| format!("{:?}: context deadline exceeded", request.url))??;
+    let response =
+        response.map_err(|_| format!("{:?}: context deadline exceeded", redact_password(&request.url)))??;
     Ok((response.status, response.body))
 }
 
@@ -55,5 +57,6 @@ pub(super) async fn json<T: DeserializeOwned>(request: &HttpRequest, ca_certs: &
     if !status.is_success() {
         return Err(status.to_string());
     }
-    serde_json::from_slice(&body).map_err(|_| format!("invalid JSON response from {:?}", request.url))
+    serde_json::from_slice(&body)
+        .map_err(|_| format!("invalid JSON response from {:?}", redact_password(&request.url)))
 }

@@ -1,26 +1,17 @@
 //! The HTTP handler of a watch: sends one request for each change.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::header::{self, HeaderMap};
-use hyper::{Method, Request, StatusCode, Uri};
-
-use crate::connection_settings::{Address, TlsSettings, parse_address};
-use crate::{ClientError, TransportError, dial, tls};
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::{Method, StatusCode, Uri};
+use lictor_outbound::{OutboundError, Request, TlsOptions};
 
 /// The reason a watch's HTTP handler was not notified.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookError {
-    /// The handler's address or TLS settings are invalid.
+    /// The handler's address is invalid, the handler was unreachable, or the connection failed.
     #[error(transparent)]
-    Setup(#[from] ClientError),
-    /// The request could not be built from the settings.
-    #[error(transparent)]
-    InvalidRequest(#[from] hyper::http::Error),
-    /// The handler was unreachable or the connection failed.
-    #[error(transparent)]
-    Transport(#[from] TransportError),
+    Transport(#[from] OutboundError),
     /// The handler did not respond within [`Webhook::timeout`].
     #[error("HTTP watch handler timed out")]
     Timeout,
@@ -51,29 +42,24 @@ impl Webhook {
     ///
     /// Returns a [`WebhookError`] if the request fails, times out or gets a non-2xx response.
     pub async fn notify(&self, state: String, index: u64) -> Result<(), WebhookError> {
-        let (address, _) = parse_address(&self.url.to_string(), false)?;
-        let settings = TlsSettings {
-            skip_verify: self.skip_verify,
-            ..TlsSettings::default()
+        let mut headers = HeaderMap::new();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.insert("x-consul-index", index.into());
+        headers.extend(self.headers.clone());
+        let url = self.url.to_string();
+        let request = Request {
+            method: self.method.clone(),
+            url: &url,
+            headers,
+            body: state.into(),
+            tls: TlsOptions {
+                skip_verify: self.skip_verify,
+                ..TlsOptions::default()
+            },
+            follow_redirects: true,
         };
-        let tls = matches!(address, Address::Tcp { tls: true, .. }).then(|| tls::config(&settings));
-        let tls = tls.transpose()?.map(Arc::new);
-        let target = self.url.path_and_query().map_or("/", |target| target.as_str());
-        let host = self.url.authority().map_or("", |authority| authority.as_str());
-        let mut request = Request::builder()
-            .method(self.method.clone())
-            .uri(target)
-            .header(header::HOST, host)
-            .header(header::CONTENT_TYPE, "application/json")
-            .header("X-Consul-Index", index)
-            .body(state.into())?;
-        for name in self.headers.keys() {
-            request.headers_mut().remove(name);
-        }
-        request.headers_mut().extend(self.headers.clone());
-        let result = dial::send(None, request, dial::dial(&address, tls.as_ref(), None));
-        let result = tokio::time::timeout(self.timeout, result).await;
-        let (response, _) = result.map_err(|_| WebhookError::Timeout)??;
+        let result = tokio::time::timeout(self.timeout, request.send()).await;
+        let response = result.map_err(|_| WebhookError::Timeout)??;
         if response.status().is_success() {
             Ok(())
         } else {
