@@ -20,6 +20,7 @@ use uuid::Uuid;
 /// Reports the contents of the data directories, and makes the server with the most up-to-date log the only
 /// member of a new cluster.
 pub(crate) fn run(args: &RecoverArgs, out: &mut dyn Write) -> anyhow::Result<()> {
+    lictor_agent::umask::restrict_to_owner();
     if let Some(first) = args.data_dirs.first() {
         become_owner(first)
             .with_context(|| format!("failed to switch to the user that owns {}", first.display()))?;

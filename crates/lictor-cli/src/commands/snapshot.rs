@@ -79,7 +79,13 @@ async fn download(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(TempS
     let mut stream = client.stream(ApiRequest::get("snapshot")).await.map_err(failed)?;
     let bar = progress_bar(ui, None);
     let mut options = tokio::fs::File::options();
-    let out = options.write(true).create_new(true).open(&unverified).await;
+    // A snapshot contains every token secret.
+    let out = options
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&unverified)
+        .await;
     let mut out = out.map_err(|error| write_failed(&error))?;
     let temp_file = TempSnapshot(unverified.clone());
     let (chunk_tx, chunk_rx) = mpsc::channel(VERIFY_QUEUE_CAPACITY);

@@ -98,6 +98,10 @@ impl LogFile {
         if metadata.len() == 0 {
             // Set the mode explicitly so that the process's umask does not apply.
             file.set_permissions(Permissions::from_mode(mode))?;
+        } else if metadata.permissions().mode() & 0o777 & !mode != 0 {
+            // An existing file loses any permissions beyond the mode. Only its owner can change them, and a
+            // file of another user is still usable, so ignore a failure.
+            let _ = file.set_permissions(Permissions::from_mode(metadata.permissions().mode() & mode));
         }
         Ok((file, metadata))
     }

@@ -1,5 +1,7 @@
 //! The agent's PID file.
 
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use lictor_config::ConfigError;
@@ -11,9 +13,19 @@ pub(crate) struct PidFile(PathBuf);
 impl PidFile {
     /// Writes the ID of this process to `path`.
     pub(crate) fn create(path: &Path) -> Result<Self, ConfigError> {
-        std::fs::write(path, format!("{}\n", std::process::id())).map_err(|error| {
-            ConfigError::Invalid(format!("pid_file: failed to write {}: {error}", path.display()))
-        })?;
+        // Service managers may read the file as another user, but only the owner may change the ID.
+        let mut options = std::fs::File::options();
+        let file = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o644)
+            .open(path);
+        let line = format!("{}\n", std::process::id());
+        file.and_then(|mut file| file.write_all(line.as_bytes()))
+            .map_err(|error| {
+                ConfigError::Invalid(format!("pid_file: failed to write {}: {error}", path.display()))
+            })?;
         Ok(Self(path.to_owned()))
     }
 }

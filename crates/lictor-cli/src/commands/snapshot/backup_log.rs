@@ -13,6 +13,7 @@
 
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -309,6 +310,13 @@ fn create_segment_file(storage: &SnapshotStorage, scratch: &Path, id: u128) -> R
         return tempfile::tempfile_in(scratch).map_err(|error| scratch_error(scratch, &error));
     };
     let path = dir.join(log_name(id, 1));
-    let created: io::Result<File> = File::create_new(&path);
+    // The log contains token secrets and values.
+    let mut options = File::options();
+    let created: io::Result<File> = options
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path);
     created.map_err(|error| CommandError(format!("Error writing {}: {error}", path.display())))
 }

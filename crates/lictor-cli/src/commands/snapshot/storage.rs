@@ -9,12 +9,12 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use indicatif::ProgressBar;
 use lictor_client::s3::{Bucket, S3Error};
 use lictor_client::{Client, os_error};
-use tempfile::TempDir;
 
 use super::{CommandError, Ui, progress_bar, save_to};
 
@@ -72,7 +72,10 @@ impl SnapshotDestination {
                 return Ok((file.display().to_string(), index));
             }
         };
-        let dir = TempDir::with_prefix_in(FILE_PREFIX, &self.scratch);
+        let dir = tempfile::Builder::new()
+            .prefix(FILE_PREFIX)
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir_in(&self.scratch);
         let dir = dir.map_err(|error| scratch_error(&self.scratch, &error))?;
         let file = dir.path().join(&name);
         let index = save_to(client, &file.to_string_lossy(), ui).await?;
