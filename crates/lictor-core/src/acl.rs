@@ -100,6 +100,8 @@ pub(crate) struct AclTasks {
     /// does not create the initial management token again in that term, so that an operator can delete the
     /// token.
     initialized_term: Option<Term>,
+    /// Whether a reload has changed the initial management token since the last ACL check started.
+    is_config_changed: bool,
     /// Time of the next check, and the index that must be applied before it. `None` while a check is in
     /// progress, and until this server first leads.
     next_check: Option<(Duration, LogIndex)>,
@@ -108,7 +110,14 @@ pub(crate) struct AclTasks {
 }
 
 impl AclTasks {
+    /// Enables the ACL checks, or applies a reloaded configuration. An unchanged one has no effect, so a
+    /// reload does not recreate a deleted token.
     pub(crate) fn enable(&mut self, config: AclConfig) {
+        let previous = self.config.as_ref().map(|previous| &previous.initial_management);
+        if previous != Some(&config.initial_management) {
+            self.initialized_term = None;
+            self.is_config_changed = true;
+        }
         self.config = Some(config);
     }
 
@@ -133,6 +142,7 @@ impl AclTasks {
         let config = self.config.as_ref()?;
         self.next_check
             .take_if(|(at, after)| *at <= now && *after <= applied)?;
+        self.is_config_changed = false;
         let config = if self.initialized_term == Some(term) {
             AclConfig::default()
         } else {
@@ -151,7 +161,7 @@ impl AclTasks {
     ) -> Option<Command> {
         let previous = self.proposed_builtin.take();
         self.next_check = Some((now + CHECK_INTERVAL, LogIndex(0)));
-        if due.is_none_or(|due| due.builtin.is_none()) {
+        if !self.is_config_changed && due.is_none_or(|due| due.builtin.is_none()) {
             self.initialized_term = Some(term);
         }
         let due = due?;

@@ -39,7 +39,7 @@ pub enum Event {
     /// The health data for an autopilot run, as [`Action::CollectHealth`] requested.
     HealthCollected(LeadershipEpoch, Box<AutopilotInput>),
     /// ACLs are enabled, so this server must initialize them and reap expired tokens while it is the leader.
-    /// Sent at most once.
+    /// Sent at startup and after each configuration reload.
     EnableAcls(AclConfig),
     /// The result of [`Action::CheckAcls`].
     AclsChecked(LeadershipEpoch, Option<Box<DueAclCommand>>),

@@ -180,7 +180,7 @@ impl Node {
     }
 
     /// Makes this server create the built-in ACL policies and tokens, and reap expired tokens, whenever it is
-    /// the leader. Call it once, at startup. Does nothing on a client agent.
+    /// the leader. Call it at startup and after each reload. Does nothing on a client agent.
     pub fn enable_acl_tasks(&self, config: AclConfig) {
         if !self.is_client() {
             self.replica().notify(Event::EnableAcls(config));

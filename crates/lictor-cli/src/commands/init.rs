@@ -266,10 +266,11 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
     }
     let first = args.bind.first().copied().map(host).unwrap_or_default();
     ui.line(format_args!(
-        "\n2. Connect to the cluster. This management token has full access and is printed only \
-         once:\n\n   export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export \
-         CONSUL_CACERT={out}/ca.pem\n   export CONSUL_HTTP_TOKEN={}\n   lictor members\n   lictor \
-         doctor",
+        "\n2. Connect to the cluster. This management token has full access:\n\n   \
+         export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={out}/ca.pem\n   \
+         export CONSUL_HTTP_TOKEN={}\n   lictor members\n   lictor doctor\n\n\
+         The token is also stored in {out}/server-*/lictor.hcl, as acl.tokens.initial_management.\n\
+         To revoke it, remove that setting on every server, run `lictor reload` on each, and delete the token.",
         cluster.token
     ))
 }

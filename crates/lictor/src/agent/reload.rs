@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use lictor_agent::Agent;
 use lictor_config::RuntimeConfig;
-use lictor_node::Node;
+use lictor_node::{AclConfig, Node};
 use lictor_peer::Peers;
 
 use super::listeners::{self, TlsConfigSender};
@@ -69,6 +69,12 @@ impl<'a> Reloader<'a> {
         self.context.watches.apply(&config, &self.context.control);
         let running = &self.context.config;
         super::member_settings::publish(self.node, self.agent, running, &config);
+        // Enabling or disabling ACLs requires a restart, but a removed token must be forgotten in any case.
+        if running.acl.is_some() {
+            let acl = config.acl.as_ref();
+            let initial_management = acl.map(|acl| acl.initial_management.clone()).unwrap_or_default();
+            self.node.enable_acl_tasks(AclConfig { initial_management });
+        }
         let mut keys = running.keys_requiring_restart(&config);
         match (&self.tls_sender, tls) {
             (Some(tls_sender), Some(tls)) => drop(tls_sender.send_replace(tls)),
