@@ -178,7 +178,20 @@ pub fn compile_regex(text: &str) -> Result<Regex, RegexError> {
 /// Error message for regular expressions that exceed the size budget.
 pub(crate) const TOO_COSTLY: &str = "the compiled regular expressions of the filter exceed the size limit";
 
+/// The number of capture groups that a regular expression can have within its full size budget.
+const GROUPS_PER_BUDGET: usize = 16;
+
+/// Compiles a regular expression. Matching stores the positions of all capture groups for each state of the
+/// automaton, so the budget shrinks as the number of groups grows.
 fn compile_regex_with_budget(text: &str, regex_budget_bytes: usize) -> Result<Regex, RegexError> {
+    let regex = build_regex(text, regex_budget_bytes)?;
+    match regex.captures_len().div_ceil(GROUPS_PER_BUDGET) {
+        0 | 1 => Ok(regex),
+        shares => build_regex(text, regex_budget_bytes / shares),
+    }
+}
+
+fn build_regex(text: &str, regex_budget_bytes: usize) -> Result<Regex, RegexError> {
     RegexBuilder::new(&crate::go_regex::translate(text))
         .size_limit(regex_budget_bytes)
         .dfa_size_limit(MAX_REGEX_BYTES)

@@ -48,14 +48,19 @@ impl Row for Identity {
 /// Names and values of the variables available as `${...}` in binding rules.
 pub(super) type Variables = BTreeMap<String, String>;
 
+/// Maximum total size of the values that are inserted into one bind name or token name. Without it, a long
+/// claim would be multiplied by the number of variables in the text.
+const INSERTED_MAX_BYTES: usize = 4 << 10;
+
 /// Replaces each `${NAME}` in `text` with its value in lower case, as service names require.
 ///
 /// # Errors
 ///
-/// Returns Consul's error text for a syntax error or an unknown variable.
+/// Returns Consul's error text for a syntax error or an unknown variable. Also fails if the inserted values
+/// exceed [`INSERTED_MAX_BYTES`].
 pub(super) fn interpolate(text: &str, variables: &Variables) -> Result<String, String> {
     let mut interpolated = String::with_capacity(text.len());
-    let mut rest = text;
+    let (mut rest, mut inserted_bytes) = (text, 0);
     while let Some((before, after)) = rest.split_once("${") {
         // Columns in error messages start at 1.
         let column = text.len() - after.len() + 1;
@@ -67,7 +72,15 @@ pub(super) fn interpolate(text: &str, variables: &Variables) -> Result<String, S
         })?;
         interpolated.push_str(before);
         match variables.get(name.trim()) {
-            Some(value) => interpolated.push_str(&value.to_lowercase()),
+            Some(value) => {
+                inserted_bytes += value.len();
+                if inserted_bytes > INSERTED_MAX_BYTES {
+                    return Err(format!(
+                        "interpolated values exceed the limit of {INSERTED_MAX_BYTES} bytes"
+                    ));
+                }
+                interpolated.push_str(&value.to_lowercase());
+            }
             None if name.trim().is_empty() => {
                 return Err(format!(
                     "parse error at 1:{column}: expected expression but found \"}}\""

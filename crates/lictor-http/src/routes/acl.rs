@@ -44,6 +44,10 @@ pub(crate) use roles::{create_role, role, role_by_name, roles};
 pub(crate) use templated_policies::{preview, template, templates};
 pub(crate) use tokens::{bootstrap, create_token, token, token_self, tokens};
 
+/// Maximum length of the name in a templated policy, which is copied into each of the template's rules. It
+/// equals the limit for service and node identities.
+const TEMPLATE_VARIABLE_MAX_BYTES: usize = 256;
+
 /// Maximum request body size, chosen to fit a policy's rules, the largest field of any ACL request.
 const BODY_MAX_BYTES: usize = 1 << 20;
 
@@ -284,6 +288,12 @@ impl Attachments {
             if builtin.needs_name() && template.name.is_empty() {
                 return invalid(format!(
                     "templated policy {:?} requires the Name variable",
+                    template.template
+                ));
+            }
+            if template.name.len() > TEMPLATE_VARIABLE_MAX_BYTES {
+                return invalid(format!(
+                    "the Name variable of templated policy {:?} exceeds the limit of {TEMPLATE_VARIABLE_MAX_BYTES} bytes",
                     template.template
                 ));
             }

@@ -12,6 +12,9 @@ use super::definition::Definition;
 
 /// The only supported template type.
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
+/// Maximum total size of the values that one rendering inserts, across all fields. Without it, a long name
+/// would be multiplied by the number of variables in the template.
+const INSERTED_MAX_BYTES: usize = 64 << 10;
 
 /// The values that a template can interpolate.
 struct NameParts<'a> {
@@ -70,7 +73,7 @@ pub(super) fn check(definition: &Definition) -> Result<(), String> {
 ///
 /// # Errors
 ///
-/// Returns the same errors as [`check`], which a stored template has already passed.
+/// Fails if the inserted values exceed [`INSERTED_MAX_BYTES`]. A stored template has already passed [`check`].
 pub(super) fn render(
     row: &PreparedQueryRow,
     definition: &Definition,
@@ -88,8 +91,9 @@ fn render_for(full: &str, prefix: &str, definition: &Definition) -> Result<Defin
     let parts = NameParts::new(full, prefix, pattern.as_ref());
     let mut rendered = definition.clone();
     let service = &mut rendered.service;
-    let render_field = |text: &mut String, field: &str| {
-        *text = interpolate(text, &parts).map_err(|error| error.in_field(text, field))?;
+    let mut budget_bytes = INSERTED_MAX_BYTES;
+    let mut render_field = |text: &mut String, field: &str| {
+        *text = interpolate(text, &parts, &mut budget_bytes).map_err(|error| error.in_field(text, field))?;
         Ok::<_, String>(())
     };
     render_field(&mut service.service, "Service.Service")?;
@@ -124,6 +128,7 @@ fn render_for(full: &str, prefix: &str, definition: &Definition) -> Result<Defin
 enum InterpolationError {
     Unterminated { at: usize },
     UnknownVariable { at: usize, expression: String },
+    TooLarge,
 }
 
 impl InterpolationError {
@@ -135,12 +140,20 @@ impl InterpolationError {
             Self::UnknownVariable { at, expression } => format!(
                 "Bad evaluation for '{text}' in {field}: 1:{at}: unknown variable accessed: {expression}"
             ),
+            Self::TooLarge => format!(
+                "failed to render prepared query template: interpolated values exceed the limit of \
+                 {INSERTED_MAX_BYTES} bytes in {field}"
+            ),
         }
     }
 }
 
-/// Replaces each `${...}` in `text` with its value.
-fn interpolate(text: &str, parts: &NameParts<'_>) -> Result<String, InterpolationError> {
+/// Replaces each `${...}` in `text` with its value, and subtracts the sizes of the values from `budget_bytes`.
+fn interpolate(
+    text: &str,
+    parts: &NameParts<'_>,
+    budget_bytes: &mut usize,
+) -> Result<String, InterpolationError> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(start) = rest.find("${") {
@@ -153,7 +166,6 @@ fn interpolate(text: &str, parts: &NameParts<'_>) -> Result<String, Interpolatio
         }
         out.push_str(before);
         rest = &rest[start + 2..];
-        let at = text[..text.len() - rest.len()].chars().count() + 1;
         let Some(end) = rest.find('}') else {
             let at = text.chars().count() + 1;
             return Err(InterpolationError::Unterminated { at });
@@ -162,9 +174,12 @@ fn interpolate(text: &str, parts: &NameParts<'_>) -> Result<String, Interpolatio
         let value = parts
             .value(expression)
             .ok_or_else(|| InterpolationError::UnknownVariable {
-                at,
+                at: text[..text.len() - rest.len()].chars().count() + 1,
                 expression: expression.to_owned(),
             })?;
+        *budget_bytes = budget_bytes
+            .checked_sub(value.len())
+            .ok_or(InterpolationError::TooLarge)?;
         out.push_str(value);
         rest = &rest[end + 1..];
     }
@@ -179,7 +194,7 @@ mod tests {
     fn interpolated(text: &str) -> Result<String, String> {
         let pattern = Regex::new("^geo-(.*?)-([^-]+?)$").unwrap();
         let parts = NameParts::new("geo-web-a", "geo-", Some(&pattern));
-        interpolate(text, &parts).map_err(|error| error.in_field(text, "Service.Service"))
+        interpolate(text, &parts, &mut 100).map_err(|error| error.in_field(text, "Service.Service"))
     }
 
     #[test]
