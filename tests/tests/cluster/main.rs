@@ -19,6 +19,7 @@ mod failover;
 mod fair_locks;
 mod fault_injection_shim;
 mod fencing;
+mod initial_management;
 mod keyring;
 mod large_sessions;
 mod lock_queues;

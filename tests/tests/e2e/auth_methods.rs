@@ -1,6 +1,6 @@
 //! ACL auth methods (JWT, Kubernetes and OIDC): only a verified identity can log in and get a token.
 
-mod stub_identity_provider;
+pub(crate) mod stub_identity_provider;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -191,6 +191,43 @@ fn login_with_invalid_jwt_is_rejected() -> Result<()> {
             == 403
     );
     ensure!(acl_server.admin_request("GET", "/v1/acl/binding-rules", &Value::Null)? == json!([]));
+    Ok(())
+}
+
+/// Tokens from an issuer found through discovery are validated by other code than those with configured keys.
+#[test]
+fn login_with_invalid_id_token_is_rejected() -> Result<()> {
+    let mut acl_server = AclServer::start()?;
+    let (signer, other) = (JwtSigner::new("k1")?, JwtSigner::new("k1")?);
+    let jwk = signer.jwk();
+    // One document serves as both the discovery document and the key set.
+    let stub = StubServer::start(move |_, head, _| {
+        let head = head.to_lowercase();
+        let host = head.lines().find_map(|line| line.strip_prefix("host: "));
+        let url = format!("http://{}", host.unwrap_or_default());
+        (200, json!({ "issuer": url, "jwks_uri": url, "keys": [jwk] }))
+    })?;
+    let config =
+        json!({ "OIDCDiscoveryURL": stub.url, "BoundAudiences": ["lictor"], "JWTSupportedAlgs": ["ES256"] });
+    acl_server.put_auth_method("sso", "jwt", &config)?;
+    acl_server.put_binding_rule("sso", "service", "web", "")?;
+
+    for (signer, overrides, status) in [
+        (&signer, json!({ "iss": stub.url }), 200),
+        (&other, json!({ "iss": stub.url }), 500),
+        (&signer, json!({ "iss": "other" }), 500),
+        (&signer, json!({ "iss": stub.url, "aud": "other" }), 500),
+        (&signer, json!({ "iss": stub.url, "exp": now()? - 600 }), 500),
+        (&signer, json!({ "iss": stub.url, "nbf": now()? + 600 }), 500),
+    ] {
+        let response = acl_server.login("sso", &signer.sign(&claims(&overrides)?)?)?;
+        ensure!(
+            response.status == status,
+            "{overrides}: {} {}",
+            response.status,
+            response.text()
+        );
+    }
     Ok(())
 }
 

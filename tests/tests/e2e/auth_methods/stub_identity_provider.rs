@@ -19,19 +19,19 @@ pub(super) fn encode(bytes: impl AsRef<[u8]>) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-pub(super) fn now() -> Result<u64> {
+pub(crate) fn now() -> Result<u64> {
     Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())
 }
 
 /// Signs JWTs with an ES256 key.
-pub(super) struct JwtSigner {
+pub(crate) struct JwtSigner {
     pub(super) id: &'static str,
-    pub(super) pem: String,
+    pub(crate) pem: String,
     key: EcdsaKeyPair,
 }
 
 impl JwtSigner {
-    pub(super) fn new(id: &'static str) -> Result<Self> {
+    pub(crate) fn new(id: &'static str) -> Result<Self> {
         let pair = KeyPair::generate()?;
         let der = pair.serialize_der();
         let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &SystemRandom::new());
@@ -42,7 +42,7 @@ impl JwtSigner {
         })
     }
 
-    pub(super) fn sign(&self, claims: &Value) -> Result<String> {
+    pub(crate) fn sign(&self, claims: &Value) -> Result<String> {
         let head = json!({ "alg": "ES256", "kid": self.id }).to_string();
         let message = format!("{}.{}", encode(head), encode(claims.to_string()));
         let signature = self.key.sign(&SystemRandom::new(), message.as_bytes());
