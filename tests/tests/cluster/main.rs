@@ -4,6 +4,7 @@
 //! and the paths of the retained logs and data directories.
 
 mod audit;
+mod audit_records;
 mod bootstrap;
 mod catch_up;
 mod check_sync;

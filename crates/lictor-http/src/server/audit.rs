@@ -7,13 +7,16 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Method, Request, Response, StatusCode, Uri};
+use lictor_node::Consistency;
 use lictor_proto::SessionId;
 use lictor_proto::v1::AclTokenRow;
 use lictor_state::State;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
@@ -29,6 +32,7 @@ use crate::request::path;
 use crate::request::query_string::Query;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
+use crate::routes::raft_kv_demo;
 use crate::wire::audit_log_json as wire;
 
 /// Status logged when the client disconnects before the response, following the convention of proxies such as
@@ -36,10 +40,31 @@ use crate::wire::audit_log_json as wire;
 const STATUS_CLIENT_CLOSED: &str = "499";
 /// Maximum number of characters of a token description to log.
 const DESCRIPTION_MAX_CHARS: usize = 256;
+/// Maximum logged length of a path, in bytes after percent-encoding.
+const PATH_MAX_BYTES: usize = 1024;
+/// Maximum logged length of a parameter's value, of a method and of a client agent's name, in bytes.
+const VALUE_MAX_BYTES: usize = 128;
+/// Maximum number of logged values of `?key`, and of `?prefix`. Of other parameters, only the first value is used.
+const REPEATED_VALUES_MAX: usize = 4;
+/// Marks text that was cut off. Brackets are percent-encoded in logged text, so a request cannot imitate it.
+const TRUNCATED: &str = "[truncated]";
+/// The bytes that are percent-encoded in a logged path, besides those that are not ASCII.
+const PATH_ESCAPES: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'%')
+    .add(b'?')
+    .add(b'[')
+    .add(b'\\')
+    .add(b']');
+const VALUE_ESCAPES: &AsciiSet = &PATH_ESCAPES.add(b'&').add(b'+');
+/// How long the audit log waits to learn of a token that this agent does not know.
+const TOKEN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Query parameters that are safe to log. Others may contain tokens or values.
-const LOGGED_PARAMS: [&str; 14] = [
-    "acquire", "address", "cas", "enable", "flags", "id", "import", "key", "keys", "prefix", "queue",
-    "recurse", "release", "ttl",
+const LOGGED_PARAMS: [&str; 18] = [
+    "acquire", "addr", "address", "cas", "create", "enable", "export", "flags", "id", "import", "key",
+    "keys", "log", "prefix", "queue", "recurse", "release", "ttl",
 ];
 /// Resource types under `/v1/acl` whose IDs cannot be token secrets.
 const NON_TOKEN_RESOURCES: [&[u8]; 5] = [
@@ -58,13 +83,18 @@ pub(super) fn call(
     caller: &Caller,
 ) -> ResponseFuture {
     let summary = RequestSummary::of(&request);
-    let is_write = matches!(summary.method, Method::PUT | Method::POST | Method::DELETE);
-    let must_log = audit.log_reads || is_write || returns_secrets(summary.uri.path());
+    let must_log = audit.log_reads || is_sensitive(&summary.method, &routed_path(&summary.uri));
     let record = |must_log| AuditRecord::new(audit, &server.api, &summary, caller, must_log);
-    if must_log && audit.is_enforced {
-        let (mut record, server, caller) = (record(true), Arc::clone(server), caller.clone());
+    // Look up the ACL token for the audit entry before executing the request, which might modify or delete
+    // that token.
+    let mut mandatory_record = must_log.then(|| record(true));
+    if let Some(mut record) =
+        mandatory_record.take_if(|record| audit.is_enforced || record.unknown_secret.is_some())
+    {
+        let (server, caller) = (Arc::clone(server), caller.clone());
         return ResponseFuture::Audited(Box::pin(async move {
-            if record.begin().await {
+            record.look_up_token().await;
+            if !record.audit.is_enforced || record.begin().await {
                 record
                     .end(request_dispatch::call_unaudited(&server, request, &caller))
                     .await
@@ -73,9 +103,6 @@ pub(super) fn call(
             }
         }));
     }
-    // Look up the ACL token for the audit entry before executing the request, which might modify or delete
-    // that token.
-    let mandatory_record = must_log.then(|| record(true));
     let future = request_dispatch::call_unaudited(server, request, caller);
     if mandatory_record.is_none()
         && let ResponseFuture::Ready(Some(response)) = &future
@@ -87,11 +114,22 @@ pub(super) fn call(
     ResponseFuture::Audited(Box::pin(record.end(future)))
 }
 
-/// Returns `true` if the response may contain token secrets.
-fn returns_secrets(path: &str) -> bool {
-    let clean = path::cleaned(path);
-    let decoded = path::decoded(clean.as_deref().unwrap_or(path)).unwrap_or_default();
-    decoded.starts_with(b"/v1/acl/token") || decoded.starts_with(b"/v1/snapshot")
+/// Returns `true` if a request may change the state, or its response may contain token secrets.
+fn is_sensitive(method: &Method, path: &[u8]) -> bool {
+    let is_demo_write =
+        |route| raft_kv_demo::verb(route, method).is_some_and(|verb| raft_kv_demo::writes(route, verb));
+    matches!(*method, Method::PUT | Method::POST | Method::DELETE)
+        || path.starts_with(b"/v1/acl/token")
+        || path.starts_with(b"/v1/snapshot")
+        || raft_kv_demo::find(path).is_some_and(is_demo_write)
+}
+
+/// Returns the path by which the request is routed: cleaned and percent-decoded.
+fn routed_path(uri: &Uri) -> Cow<'_, [u8]> {
+    match path::cleaned(uri.path()) {
+        Some(clean) => Cow::Owned(percent_decode_str(&clean).collect()),
+        None => percent_decode_str(uri.path()).into(),
+    }
 }
 
 fn is_denied(status: StatusCode) -> bool {
@@ -124,10 +162,12 @@ struct AuditRecord {
     api: Arc<ApiState>,
     id: Uuid,
     received_at: OffsetDateTime,
-    method: Method,
+    method: String,
     endpoint: String,
     source: String,
     token: Option<Arc<AclTokenRow>>,
+    /// The secret of a token that this agent does not know, until [`Self::look_up_token`] has run.
+    unknown_secret: Option<String>,
     /// Whether the request must be logged regardless of its response.
     must_log: bool,
 }
@@ -140,27 +180,63 @@ impl AuditRecord {
         caller: &Caller,
         must_log: bool,
     ) -> Self {
+        // A forwarded request without a token is anonymous; this server's default token does not apply.
+        let anonymous = || matches!(caller, Caller::Agent(_)).then(String::new);
+        let sent = summary.secret.clone().or_else(anonymous);
+        let authz = RequestAuthorizer::new(&api.acl, || sent.clone());
+        let token = authz.token();
+        // A client agent forwards the token even if its own ACLs are disabled.
+        let secret = if api.acl.is_enabled() {
+            token.is_none().then(|| authz.secret().to_owned())
+        } else {
+            sent.filter(|_| api.node.is_client())
+        };
         Self {
             audit: Arc::clone(audit),
             id: Uuid::new_v4(),
             received_at: OffsetDateTime::now_utc(),
-            method: summary.method.clone(),
+            method: encode(summary.method.as_str().as_bytes(), PATH_ESCAPES, VALUE_MAX_BYTES),
             endpoint: endpoint(&summary.uri, &api.node.view()),
             source: match caller {
                 Caller::Tcp(client) => client.to_string(),
                 Caller::Unix => "unix socket".to_owned(),
-                Caller::Agent(agent) => format!("agent {agent}"),
+                Caller::Agent(agent) => format!(
+                    "agent {}",
+                    encode(agent.as_bytes(), PATH_ESCAPES, VALUE_MAX_BYTES)
+                ),
             },
-            token: RequestAuthorizer::new(&api.acl, || {
-                // A forwarded request without a token is anonymous; this server's default token does not
-                // apply.
-                let none = || matches!(caller, Caller::Agent(_)).then(String::new);
-                summary.secret.clone().or_else(none)
-            })
-            .token(),
+            token,
+            unknown_secret: secret,
             api: Arc::clone(api),
             must_log,
         }
+    }
+
+    /// Finds a token that this agent did not know when the request arrived. A client agent asks a server, and a
+    /// server catches up with the leader.
+    async fn look_up_token(&mut self) {
+        let Some(secret) = self.unknown_secret.take() else {
+            return;
+        };
+        let (acl, node) = (&self.api.acl, &self.api.node);
+        let lookup = async {
+            if !node.is_client() {
+                // Read the state directly, which also has expired tokens. Without a leader, it is all there is.
+                if node.view().acl_token_by_secret(&secret).is_none() && node.leader().is_some() {
+                    node.read(Consistency::Default).await.ok()?;
+                }
+                node.view().acl_token_by_secret(&secret).cloned()
+            } else if acl.is_enabled() {
+                let authz = RequestAuthorizer::new(acl, || Some(secret));
+                authz.prefetch().await;
+                authz.token()
+            } else {
+                node.resolve_token(&secret).await?.token.map(Arc::new)
+            }
+        };
+        // Box this future, so that it does not enlarge the audit record of every waiting request.
+        let found = Box::pin(tokio::time::timeout(TOKEN_LOOKUP_TIMEOUT, lookup)).await;
+        self.token = found.ok().flatten();
     }
 
     /// Writes the `OperationStart` entry. Returns `false` if that fails, in which case the request must not
@@ -176,10 +252,12 @@ impl AuditRecord {
         let mut response = future.await;
         let write_index = response.extensions_mut().remove::<WriteIndex>();
         let status = response.status();
-        let must_log = std::mem::take(&mut self.must_log) || is_denied(status) || write_index.is_some();
-        if !must_log {
+        self.must_log |= is_denied(status) || write_index.is_some();
+        if !self.must_log {
             return response;
         }
+        self.look_up_token().await;
+        self.must_log = false;
         let line = self.completion_line(status.as_str(), write_index);
         if !self.audit.is_enforced {
             self.audit.enqueue(&line);
@@ -224,7 +302,7 @@ impl AuditRecord {
                     description: &description,
                 },
                 request: wire::Request {
-                    operation: self.method.as_str(),
+                    operation: &self.method,
                     endpoint: &self.endpoint,
                     remote_addr: &self.source,
                 },
@@ -245,28 +323,51 @@ impl Drop for AuditRecord {
     }
 }
 
-/// Returns the request's path and query with any potential secrets removed.
+/// Returns the request's path and query as the handlers see them, in a canonical encoding and without potential
+/// secrets. Each part has its own size limit, so that a long one cannot displace the others.
 fn endpoint(uri: &Uri, state: &State) -> String {
-    let mut redacted = redact_path(uri.path(), state).into_owned();
+    let mut text = encode(
+        &redact_path(&routed_path(uri), state),
+        PATH_ESCAPES,
+        PATH_MAX_BYTES,
+    );
     let mut separator = '?';
-    for pair in uri.query().unwrap_or_default().split('&') {
-        if LOGGED_PARAMS.contains(&pair.split('=').next().unwrap_or_default()) {
-            redacted.push(separator);
-            redacted.push_str(pair);
-            separator = '&';
-        }
+    let mut counts = [0; LOGGED_PARAMS.len()];
+    for (name, value) in Query::new(uri.query().unwrap_or_default().as_bytes()).pairs() {
+        let Some(at) = LOGGED_PARAMS
+            .iter()
+            .position(|logged| *logged.as_bytes() == *name)
+        else {
+            continue;
+        };
+        counts[at] += 1;
+        let is_repeatable = matches!(LOGGED_PARAMS[at], "key" | "prefix");
+        let value = match counts[at] {
+            count if count == 1 || (is_repeatable && count <= REPEATED_VALUES_MAX) => {
+                encode(&value, VALUE_ESCAPES, VALUE_MAX_BYTES)
+            }
+            count if is_repeatable && count == REPEATED_VALUES_MAX + 1 => TRUNCATED.to_owned(),
+            _ => continue,
+        };
+        text.push(std::mem::replace(&mut separator, '&'));
+        text.extend([LOGGED_PARAMS[at], if value.is_empty() { "" } else { "=" }, &value]);
     }
-    redacted
+    text
+}
+
+/// Percent-encodes `bytes`, and cuts off the result after `max_bytes`.
+fn encode(bytes: &[u8], escapes: &'static AsciiSet, max_bytes: usize) -> String {
+    let mut text = percent_encode(&bytes[..bytes.len().min(max_bytes + 1)], escapes).to_string();
+    if text.len() > max_bytes {
+        text.truncate(max_bytes);
+        text.push_str(TRUNCATED);
+    }
+    text
 }
 
 /// Redacts IDs under `/v1/acl`, where users sometimes pass a token's secret ID in place of its accessor ID.
-fn redact_path<'a>(path: &'a str, state: &State) -> Cow<'a, str> {
-    const HIDDEN: &str = "(hidden)";
-    let clean = path::cleaned(path);
-    let Ok(decoded) = path::decoded(clean.as_deref().unwrap_or(path)) else {
-        return HIDDEN.into();
-    };
-    let Some(rest) = decoded.strip_prefix(b"/v1/acl/") else {
+fn redact_path<'a>(path: &'a [u8], state: &State) -> Cow<'a, [u8]> {
+    let Some(rest) = path.strip_prefix(b"/v1/acl/") else {
         return path.into();
     };
     let mut parts = rest.split(|byte| *byte == b'/');
@@ -278,7 +379,7 @@ fn redact_path<'a>(path: &'a str, state: &State) -> Cow<'a, str> {
     if NON_TOKEN_RESOURCES.contains(&kind) || matches!(id, b"" | b"self") || is_accessor() {
         return path.into();
     }
-    format!("/v1/acl/{}/{HIDDEN}", kind.escape_ascii()).into()
+    [&b"/v1/acl/"[..], kind, b"/(hidden)"].concat().into()
 }
 
 #[cfg(test)]
@@ -297,7 +398,11 @@ mod tests {
             ("/v1/acl/token/s", "/v1/acl/token/(hidden)"),
             ("/v1//acl/%74oken/s/clone", "/v1/acl/token/(hidden)"),
             ("/v1/acl/destroy/s", "/v1/acl/destroy/(hidden)"),
-            ("/v1/acl/token/s%0a", "(hidden)"),
+            ("/v1/acl/token/s%0a", "/v1/acl/token/(hidden)"),
+            (
+                "/v1/%6bv/a%0a?%72ecurse=&cas=1&cas=2",
+                "/v1/kv/a%0A?recurse&cas=1",
+            ),
         ] {
             assert_eq!(endpoint(&target.parse().unwrap(), &state), expected);
         }
