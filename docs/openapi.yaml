@@ -1928,7 +1928,7 @@ components:
 
         The response has `Cache-Control: no-store`, and an idle stream has a comment line every 15 seconds. A slow client
         misses intermediate results but gets the latest one. A client that reads nothing for 60 seconds is disconnected. A
-        server serves at most 10,000 streams.
+        server serves at most 10,000 streams, and at most 9,000 for one ACL token.
       examples:
         - "id: 5f0c2a9e41d7b386-14\nevent: missing\ndata: null\n\n"
 

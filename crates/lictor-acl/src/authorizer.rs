@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::policy::{Access, Policy, Resource};
-use super::rule_table::{Grant, Grants, LookupPosition, Table, keep_stronger};
+use super::rule_table::{Grant, Grants, Table, keep_stronger};
 
 /// The decision for a request that matches no ACL rule, like Consul's `acl.default_policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,11 +31,6 @@ pub struct Decision {
     /// The matching rule, or `None` if no rule matched and the [`DefaultPolicy`] applied.
     pub rule: Option<RuleId>,
 }
-
-/// Caches the previous authorization decision during a scan of sorted resource names, such as KV keys,
-/// because consecutive names usually match the same rule.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ScanCursor(Option<(LookupPosition, bool)>);
 
 /// Identifies a rule within the policies of an [`Authorizer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,25 +102,16 @@ impl Authorizer {
         self.explain(resource, access, name).is_allowed
     }
 
-    /// Like [`Self::allows`], but faster for names in ascending order. Pass the same `cursor`, `resource` and
-    /// `access` for every name of the scan.
-    pub fn allows_next(
-        &self,
-        resource: Resource,
-        access: Access,
-        name: &[u8],
-        cursor: &mut ScanCursor,
-    ) -> bool {
-        let table = self.table(resource);
-        if let Some((position, is_allowed)) = cursor.0
-            && table.still_applies(position, name)
-        {
-            return is_allowed;
-        }
-        let (found, position) = table.find_with_position(name);
-        let is_allowed = self.satisfies(resource, access, found);
-        cursor.0 = position.map(|position| (position, is_allowed));
-        is_allowed
+    /// Returns the names at which the decision about `access` changes, in ascending order. Access to a name is
+    /// denied if an odd number of these boundaries sort at or before it.
+    pub fn denied_boundaries(&self, resource: Resource, access: Access) -> Vec<Vec<u8>> {
+        let mut boundaries = self.table(resource).boundaries();
+        let mut is_allowed = true;
+        boundaries.retain(|name| {
+            let next = self.allows(resource, access, name);
+            std::mem::replace(&mut is_allowed, next) != next
+        });
+        boundaries
     }
 
     /// Like [`Self::allows`], but also returns the matching rule.

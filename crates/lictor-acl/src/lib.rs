@@ -50,6 +50,6 @@ mod policy;
 mod rule_table;
 mod templated_policy;
 
-pub use authorizer::{Authorizer, Decision, DefaultPolicy, RuleId, ScanCursor};
+pub use authorizer::{Authorizer, Decision, DefaultPolicy, RuleId};
 pub use policy::{Access, Policy, RULES_BYTES_MAX, Resource, Rule, RulesError};
 pub use templated_policy::Template;

@@ -46,16 +46,6 @@ struct Row {
     parent: Option<u32>,
 }
 
-/// The position in the sorted rule table at which the lookup of a resource name ended. Lets a scan of sorted
-/// names skip later lookups.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LookupPosition {
-    /// Index of the first table row that sorts after the name that was looked up.
-    next: usize,
-    /// Index of the table row with the longest prefix rule that matches the name that was looked up.
-    covering: Option<usize>,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     rows: Box<[Row]>,
@@ -89,35 +79,27 @@ impl Table {
     /// Returns the access level granted to `name`: by the exact-match rule if there is one, otherwise by the
     /// longest matching prefix rule.
     pub(crate) fn find(&self, name: &[u8]) -> Option<Grant> {
-        self.find_with_position(name).0
+        let last = self
+            .rows
+            .partition_point(|row| *row.name <= *name)
+            .checked_sub(1)?;
+        let row = &self.rows[last];
+        let exact = row.grants.exact.filter(|_| *row.name == *name);
+        exact.or_else(|| self.rows[self.covering(last, name)?].grants.prefix)
     }
 
-    /// Like [`Self::find`], but also returns the position, for reuse with later names. The position is `None`
-    /// if a row has exactly this name.
-    pub(crate) fn find_with_position(&self, name: &[u8]) -> (Option<Grant>, Option<LookupPosition>) {
-        let next = self.rows.partition_point(|row| *row.name <= *name);
-        let Some(last) = next.checked_sub(1) else {
-            return (None, Some(LookupPosition { next, covering: None }));
-        };
-        let covering = self.covering(last, name);
-        let grant = covering.and_then(|at| self.rows[at].grants.prefix);
-        if *self.rows[last].name == *name {
-            return (self.rows[last].grants.exact.or(grant), None);
+    /// Returns the empty name and every name at which a rule starts or ceases to apply, in ascending order.
+    pub(crate) fn boundaries(&self) -> Vec<Vec<u8>> {
+        let mut names = vec![Vec::new()];
+        for Row { name, .. } in &self.rows {
+            names.extend([name.to_vec(), [name, &b"\0"[..]].concat()]);
+            // Rule names are UTF-8, so the last byte is below 255.
+            if let Some((last, rest)) = name.split_last() {
+                names.push([rest, &[last + 1][..]].concat());
+            }
         }
-        (grant, Some(LookupPosition { next, covering }))
-    }
-
-    /// Returns whether the rule found at `position` also applies to `name`, which must not sort before the
-    /// name that was looked up.
-    ///
-    /// This holds if no row lies between the two names and `name` still starts with the matching prefix,
-    /// because names with a common prefix are contiguous.
-    pub(crate) fn still_applies(&self, position: LookupPosition, name: &[u8]) -> bool {
-        let is_past_next_row = self.rows.get(position.next).is_some_and(|row| *row.name <= *name);
-        !is_past_next_row
-            && position
-                .covering
-                .is_none_or(|at| name.starts_with(&self.rows[at].name))
+        names.sort_unstable();
+        names
     }
 
     /// Returns the access levels of all rules that apply to names starting with `prefix`. The first item

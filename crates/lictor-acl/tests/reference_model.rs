@@ -1,7 +1,7 @@
 //! Compares the authorizer with a naive model of Consul's precedence: the exact rule, then the longest prefix
 //! rule, then the default policy.
 
-use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, Resource, Rule, ScanCursor};
+use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, Resource, Rule};
 use proptest::prelude::*;
 
 const ACCESSES: [Access; 4] = [Access::Deny, Access::Read, Access::List, Access::Write];
@@ -124,12 +124,10 @@ proptest! {
                 prop_assert!(name.starts_with(&rule.name), "{} by {}", name, rule);
             }
         }
-        let mut in_order: Vec<_> = names.iter().zip(&expected).collect();
-        in_order.sort_unstable();
-        let mut cursor = ScanCursor::default();
-        for (name, expected) in in_order {
-            let is_allowed = token.allows_next(resource, access, name.as_bytes(), &mut cursor);
-            prop_assert_eq!(is_allowed, *expected, "{} in a sorted scan", name);
+        let boundaries = token.denied_boundaries(resource, access);
+        for (name, expected) in names.iter().zip(&expected) {
+            let passed = boundaries.partition_point(|boundary| **boundary <= *name.as_bytes());
+            prop_assert_eq!(passed.is_multiple_of(2), *expected, "{} by the boundaries", name);
         }
         for prefix in names.iter().filter(|name| name.len() < 4) {
             let below = names.iter().zip(&expected).filter(|(name, _)| name.starts_with(prefix.as_str()));

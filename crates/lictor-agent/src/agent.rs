@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use lictor_node::{Identity, Node, ProposeError};
@@ -25,6 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::alias_check::AliasAuthorizer;
 use crate::anti_entropy::SyncProgress;
 use crate::catalog_diff::SelfEntries;
 use crate::connect_ca::CertificateAuthority;
@@ -148,7 +149,7 @@ pub struct Config {
 /// Handle to the local agent. Clones share the same state.
 #[derive(Clone)]
 pub struct Agent {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
 }
 
 /// State shared by the agent's tasks.
@@ -170,6 +171,7 @@ pub(crate) struct Shared {
     events: Events,
     ca: CertificateAuthority,
     tokens: Arc<Tokens>,
+    pub(crate) alias_authorizer: OnceLock<AliasAuthorizer>,
     tasks: TaskTracker,
     version: String,
     serf_lan_port: u16,
@@ -245,6 +247,7 @@ impl Agent {
             events: Events::default(),
             ca,
             tokens: Arc::new(tokens),
+            alias_authorizer: OnceLock::new(),
             tasks: TaskTracker::new(),
             version: config.version,
             serf_lan_port: config.serf_lan_port,

@@ -61,10 +61,13 @@ async fn handle_action(shared: &Shared, runs: &mut JoinSet<CompletedRun>, action
             definition,
         } => {
             if let CheckKind::Alias(alias) = &definition.kind {
-                let CheckResult { health, output } = shared.evaluate_alias(&id, alias);
-                shared.update_local(|local| {
-                    local.record_result(&id, generation, health, &output, Instant::now());
-                });
+                if let Some(result) = shared.evaluate_alias(&id, alias) {
+                    runs.spawn(async move { (id, generation, result.await) });
+                } else {
+                    shared.update_local(|local| {
+                        local.postpone_run(id, generation, Instant::now() + BUSY_DELAY)
+                    });
+                }
                 return;
             }
             runs.spawn(run_check(id, generation, definition, shared.output_max_bytes));

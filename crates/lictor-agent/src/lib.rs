@@ -38,6 +38,7 @@ pub use agent::{
     Agent, Config, DefinitionListError, Definitions, Error, LeaveCallback, ReloadCallback, ReloadError,
     node_row, rfc3339, timestamp,
 };
+pub use alias_check::{AliasAuthorizer, AliasPermissions, AliasTarget};
 pub use connect_ca::CertificateAuthority;
 pub use content_hash::content_hash;
 pub use lictor_outbound::{InvalidCaPem, redact_password};

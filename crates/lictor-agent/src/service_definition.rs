@@ -199,6 +199,9 @@ pub struct Alias {
     pub node: String,
     /// ID of a service on that node. If empty, only node-level checks count.
     pub service: String,
+    /// Token of the caller that registered the check, whose permissions limit the checks that it mirrors. `None`
+    /// for a check from a configuration file, which has no such limit.
+    pub reader: Option<Secret>,
 }
 
 /// The request that an HTTP check sends.
@@ -776,6 +779,7 @@ fn kind(object: &mut Object, http: HttpRequest, ttl: i64) -> Result<CheckKind, D
     let alias = Alias {
         node: object.string("AliasNode")?,
         service: object.string("AliasService")?,
+        reader: None,
     };
     Ok(if !http.url.is_empty() {
         CheckKind::Http(http)

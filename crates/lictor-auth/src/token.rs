@@ -1,13 +1,14 @@
 //! A token with its compiled permissions, and the rules for how long a cached one stays valid.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use lictor_acl::Authorizer;
+use bytes::Bytes;
+use lictor_acl::{Access, Authorizer, Resource};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::AclTokenRow;
-use lictor_state::{State, WatchScope};
+use lictor_state::{KeyMask, State, WatchScope};
 
 /// The reason why a token could not be resolved.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -40,6 +41,8 @@ pub enum TokenError {
 pub struct ResolvedToken {
     token: Option<Arc<AclTokenRow>>,
     authorizer: Authorizer,
+    /// The boundaries of [`Self::hidden_keys`], computed on first use.
+    hidden_keys: OnceLock<Box<[Bytes]>>,
     policies_index: u64,
     replaced_at: LogIndex,
     /// Modify index of the ACL token table when this cached token was last confirmed to be unchanged.
@@ -62,6 +65,14 @@ impl ResolvedToken {
         &self.authorizer
     }
 
+    /// Returns the keys that the token may not read.
+    pub fn hidden_keys(&self) -> KeyMask<'_> {
+        KeyMask(self.hidden_keys.get_or_init(|| {
+            let boundaries = self.authorizer.denied_boundaries(Resource::Key, Access::Read);
+            boundaries.into_iter().map(Bytes::from).collect()
+        }))
+    }
+
     /// Returns the modify index that the ACL policy table had when the permissions were compiled, or 0 if
     /// they were not compiled from the local state.
     #[inline]
@@ -82,6 +93,7 @@ impl ResolvedToken {
         Self {
             token,
             authorizer,
+            hidden_keys: OnceLock::new(),
             policies_index: state.scope_index(WatchScope::AclPolicies).0,
             replaced_at: state.replaced_at(),
             tokens_index: AtomicU64::new(state.scope_index(WatchScope::AclTokens).0),
@@ -122,6 +134,7 @@ impl ResolvedToken {
         Self {
             token: token.map(Arc::new),
             authorizer,
+            hidden_keys: OnceLock::new(),
             policies_index: 0,
             replaced_at: LogIndex(0),
             tokens_index: AtomicU64::new(0),

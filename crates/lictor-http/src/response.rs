@@ -5,4 +5,5 @@ pub(crate) mod compress;
 pub(crate) mod encoder_thread_pool;
 pub(crate) mod error;
 pub(crate) mod json_list_encoder;
+pub(crate) mod quota;
 pub(crate) mod reply;

@@ -223,6 +223,7 @@ fn txn(numbers: impl Iterator<Item = u64>) -> Command {
         ops: ops.collect(),
         checked_at: 0,
         author: None,
+        hidden_keys: Vec::new(),
     })
 }
 

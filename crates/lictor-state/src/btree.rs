@@ -147,8 +147,13 @@ impl<R: Row> Tree<R> {
     /// Returns the highest client-visible index among the rows whose key starts with `prefix`, or 0 if there
     /// are none.
     pub(crate) fn max_index_under(&self, prefix: &[u8]) -> u64 {
-        let Some(root) = &self.root else { return 0 };
-        root.max_index_in(prefix, prefix_end(prefix).as_deref(), 0)
+        self.max_index_in(prefix, prefix_end(prefix).as_deref())
+    }
+
+    /// Returns the highest client-visible index among the rows in the key range `low..high`, or 0 if there are
+    /// none.
+    pub(crate) fn max_index_in(&self, low: &[u8], high: Option<&[u8]>) -> u64 {
+        self.root().map_or(0, |root| root.max_index_in(low, high, 0))
     }
 
     /// Removes root nodes that are empty or have only one child.

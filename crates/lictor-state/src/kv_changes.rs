@@ -10,7 +10,7 @@ use lictor_proto::ConsulIndex;
 
 use crate::btree::Row;
 use crate::row::IndexedKey;
-use crate::{KvRow, State, prefix_end};
+use crate::{KeyMask, KvRow, State, prefix_end};
 
 /// The key or prefix that a client watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +54,16 @@ impl KvChange {
     }
 }
 
+/// Returns the highest `index` of the key ranges under `prefix` that `mask` does not hide, or 0 if there are none.
+fn max_over_visible(prefix: &[u8], mask: KeyMask<'_>, index: impl Fn(&[u8], Option<&[u8]>) -> u64) -> u64 {
+    let end = prefix_end(prefix);
+    let ranges = mask.ranges(prefix, false);
+    ranges
+        .map(|(low, high)| index(low, high.or(end.as_deref())))
+        .max()
+        .unwrap_or(0)
+}
+
 impl State {
     /// Returns the index of the last change to `key`, including deletions, or 0 if there was none. For a missing
     /// key, the result can be higher if a deletion mark covers the key.
@@ -84,10 +94,43 @@ impl State {
         }
     }
 
+    /// Like [`Self::kv_change_index`], but ignores the changes to the keys under a prefix that `mask` hides.
+    pub fn kv_visible_change_index(&self, selector: KeySelector<'_>, mask: KeyMask<'_>) -> ConsulIndex {
+        let prefix = match selector {
+            KeySelector::Prefix(prefix) if mask.hides_any(prefix) => prefix,
+            _ => return self.kv_change_index(selector),
+        };
+        let known = max_over_visible(prefix, mask, |low, high| {
+            let rows = self.kv.rows.max_index_in(low, high);
+            rows.max(self.kv.tombstones.max_index_in(low, high))
+                .max(self.kv.prefix_tombstones.max_index_in(low, high))
+                .max(self.ancestor_tombstone_index(low))
+        });
+        ConsulIndex(known.max(self.visible_forgotten_index(prefix, mask)))
+    }
+
+    /// Like [`Self::forgotten_index`], for the keys under `prefix` that `mask` does not hide.
+    fn visible_forgotten_index(&self, prefix: &[u8], mask: KeyMask<'_>) -> u64 {
+        max_over_visible(prefix, mask, |low, high| {
+            let marks = self.kv.marks.max_index_in(low, high);
+            marks.max(self.forgotten_index(KeySelector::Key(low)))
+        })
+    }
+
     /// Returns whether [`Self::kv_changes`] can list the changes to the selected keys after index `since`. It
     /// cannot if `since` is ahead of this state or precedes a snapshot restore, or if a selected key may have had
     /// a newer tombstone that has been reaped.
     pub fn kv_changes_are_known(&self, selectors: &[KeySelector<'_>], since: ConsulIndex) -> bool {
+        self.kv_visible_changes_are_known(selectors, since, KeyMask::default())
+    }
+
+    /// Like [`Self::kv_changes_are_known`], but ignores the keys under a prefix that `mask` hides.
+    pub fn kv_visible_changes_are_known(
+        &self,
+        selectors: &[KeySelector<'_>],
+        since: ConsulIndex,
+        mask: KeyMask<'_>,
+    ) -> bool {
         let is_known = |selector: &KeySelector<'_>| match *selector {
             // A row or a tombstone is the last change to its key, so earlier deletions do not matter.
             KeySelector::Key(key)
@@ -95,7 +138,8 @@ impl State {
             {
                 true
             }
-            selector => self.forgotten_index(selector) <= since.0,
+            KeySelector::Key(_) => self.forgotten_index(*selector) <= since.0,
+            KeySelector::Prefix(prefix) => self.visible_forgotten_index(prefix, mask) <= since.0,
         };
         since.0 >= self.restored_at.max(1)
             && since <= self.consul_index(self.applied().0)
@@ -105,9 +149,12 @@ impl State {
     /// Returns the changes to the selected keys after index `since`, oldest first. The selectors must not
     /// overlap. Returns `None` unless [`Self::kv_changes_are_known`].
     pub fn kv_changes(&self, selectors: &[KeySelector<'_>], since: ConsulIndex) -> Option<Vec<KvChange>> {
-        if !self.kv_changes_are_known(selectors, since) {
-            return None;
-        }
+        self.kv_changes_are_known(selectors, since)
+            .then(|| self.kv_retained_changes(selectors, since))
+    }
+
+    /// Like [`Self::kv_changes`], but does not check whether deletions are missing from the result.
+    pub fn kv_retained_changes(&self, selectors: &[KeySelector<'_>], since: ConsulIndex) -> Vec<KvChange> {
         let mut changes = Vec::new();
         for selector in selectors {
             match selector {
@@ -116,7 +163,7 @@ impl State {
             }
         }
         changes.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
-        Some(changes)
+        changes
     }
 
     /// Returns the highest index at which a selected key may have been deleted without a remaining tombstone.

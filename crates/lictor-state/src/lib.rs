@@ -44,6 +44,7 @@ mod deletion_marks;
 mod essential;
 mod fencing;
 mod indexed_table;
+mod key_mask;
 mod kv_and_catalog_tables;
 mod kv_changes;
 mod kv_write_details;
@@ -63,6 +64,7 @@ pub use command_outcome::{
     ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
 };
 pub use composite_key::fold_name;
+pub use key_mask::KeyMask;
 pub use kv_changes::{KeySelector, KvChange};
 pub use kv_write_details::{KvWriteDetails, RefusalReason};
 pub use loader::{IndexMismatch, KvPartition, LoadError, Loader};

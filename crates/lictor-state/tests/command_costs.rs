@@ -155,6 +155,7 @@ fn commands_treat_unreleased_locks_as_released() {
                 ops,
                 checked_at,
                 author: None,
+                hidden_keys: Vec::new(),
             })
         };
         for command in [

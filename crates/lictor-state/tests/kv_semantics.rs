@@ -395,6 +395,7 @@ fn lock_delay_set_after_checked_at_blocks_acquire() {
         ops: vec![op],
         checked_at,
         author: None,
+        hidden_keys: Vec::new(),
     };
     let lictor_state::Outcome::Txn(rejected) = harness.apply(&lictor_proto::Command::Txn(txn)) else {
         panic!()
@@ -723,8 +724,7 @@ fn read_only_transaction_rejects_writes() {
     ];
     let read = harness.state.txn_read(&v1::Txn {
         ops,
-        checked_at: 0,
-        author: None,
+        ..v1::Txn::default()
     });
     assert_eq!(read.errors.len(), 1);
     assert_eq!(read.errors[0].op_index, 1);
@@ -735,8 +735,7 @@ fn read_only_transaction_rejects_writes() {
             .state
             .txn_read(&v1::Txn {
                 ops,
-                checked_at: 0,
-                author: None
+                ..v1::Txn::default()
             })
             .errors
             .len(),
@@ -767,8 +766,7 @@ fn transaction_exceeding_the_row_limit_fails() {
     let rejected = harness.txn(ops(trees + 1));
     let read = harness.state.txn_read(&v1::Txn {
         ops: ops(trees + 1).split_off(2),
-        checked_at: 0,
-        author: None,
+        ..v1::Txn::default()
     });
     let done = harness.txn(ops(trees).split_off(1));
 

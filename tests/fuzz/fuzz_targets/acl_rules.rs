@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, Resource, ScanCursor};
+use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, Resource};
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
     let policies = [Policy::parse(text), Policy::parse_legacy(text)];
@@ -11,16 +11,13 @@ libfuzzer_sys::fuzz_target!(|text: &str| {
     // The quoted strings of the rules and their prefixes are the keys most likely to match a rule.
     let mut keys: Vec<&[u8]> = text.split('"').take(64).map(str::as_bytes).collect();
     keys.extend(keys.clone().iter().map(|key| &key[..key.len() / 2]));
-    keys.sort_unstable();
 
     for access in [Access::Read, Access::List, Access::Write] {
-        let mut cursor = ScanCursor::default();
+        let boundaries = authorizer.denied_boundaries(Resource::Key, access);
         for key in &keys {
             let allowed = authorizer.allows(Resource::Key, access, key);
-            assert_eq!(
-                authorizer.allows_next(Resource::Key, access, key, &mut cursor),
-                allowed
-            );
+            let passed = boundaries.partition_point(|boundary| **boundary <= **key);
+            assert_eq!(passed.is_multiple_of(2), allowed);
             let prefix = &key[..key.len() / 2];
             let for_all = authorizer.allows_prefix(Resource::Key, access, prefix);
             assert!(for_all.is_none_or(|for_all| for_all == allowed));

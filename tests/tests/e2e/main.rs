@@ -3,6 +3,7 @@
 mod acl;
 mod acl_enforcement;
 mod acl_model_based;
+mod acl_non_interference;
 mod acl_revocation;
 mod acl_valid_requests;
 mod api_extensions;
@@ -42,6 +43,7 @@ mod raft_kv_demo_compat;
 mod recover_command;
 mod session_checks;
 mod sessions;
+mod shared_limits;
 mod snapshots;
 mod tls;
 mod tombstone_gc;

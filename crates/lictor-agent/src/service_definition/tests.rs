@@ -202,6 +202,7 @@ fn check_kind_is_inferred_from_fields() {
         CheckKind::Alias(Alias {
             node: node.to_owned(),
             service: service.to_owned(),
+            reader: None,
         })
     };
     let script = CheckKind::Script(vec!["sh".to_owned(), "-c".to_owned()]);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use lictor_acl::{Access as Level, Resource as Kind, ScanCursor};
+use lictor_acl::{Access as Level, Resource as Kind};
 use lictor_auth::{AclSettings, ResolvedToken, Secret, TokenError, TokenPermissions, TokenResolver};
 use lictor_node::{AgentDenied, Consistency, Node};
 use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
@@ -21,11 +21,11 @@ use parking_lot::{Mutex, RwLock};
 use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, Reply};
 
-mod key_filter;
 mod permit;
+mod visibility;
 
-pub(crate) use key_filter::SortedKeyFilter;
 pub(crate) use permit::Permit;
+pub(crate) use visibility::KeyFilter;
 
 /// Time after which a request synchronizes with the cluster again before it relies on its permissions.
 const SYNC_MAX_AGE: Duration = Duration::from_millis(5);
@@ -559,40 +559,6 @@ impl RequestAuthorizer {
         is_readable
     }
 
-    /// Returns `true` if the token may read at least one key under `prefix`. Also determines up front whether
-    /// any key will be filtered, because a streamed list sends its headers before all rows are checked.
-    pub(crate) fn can_read_any_under(&self, state: &State, prefix: &[u8]) -> bool {
-        let mut rows = state.kv_list(prefix);
-        let Some(inner) = &self.0 else {
-            return rows.next().is_some();
-        };
-        let Ok(resolved) = inner.resolve() else {
-            return false;
-        };
-        if let Some(all_readable) = resolved
-            .authorizer()
-            .allows_prefix(Kind::Key, Level::Read, prefix)
-        {
-            let has_rows = rows.next().is_some();
-            inner
-                .has_filtered
-                .fetch_or(has_rows && !all_readable, Ordering::Relaxed);
-            return has_rows && all_readable;
-        }
-        let (mut is_readable, mut any_denied, mut last) = (false, false, ScanCursor::default());
-        for row in rows {
-            let authorizer = resolved.authorizer();
-            let is_allowed = authorizer.allows_next(Kind::Key, Level::Read, row.key(), &mut last);
-            is_readable |= is_allowed;
-            any_denied |= !is_allowed;
-            if is_readable && any_denied {
-                break;
-            }
-        }
-        inner.has_filtered.fetch_or(any_denied, Ordering::Relaxed);
-        is_readable
-    }
-
     /// Returns `true` if ACLs have caused any result to be omitted from the response so far.
     fn has_filtered_rows(&self) -> bool {
         self.0
@@ -606,14 +572,17 @@ impl RequestAuthorizer {
         let Some(inner) = &self.0 else { return Ok(reply) };
         match &*inner.resolved.read() {
             Some(Err(error)) => Err(error.into()),
-            _ => Ok(self.mark_if_filtered(reply)),
+            Some(Ok(resolved)) => {
+                Ok(self.mark_if_filtered(reply.charged_to(|| visibility::caller_id(resolved))))
+            }
+            None => Ok(reply),
         }
     }
 
     /// Adds `X-Consul-Results-Filtered-By-ACLs` if ACLs caused results to be omitted. Requests without a
     /// token never get the header.
     pub(crate) fn mark_if_filtered(&self, reply: Reply) -> Reply {
-        let needs_header = self.has_filtered_rows() && !self.secret().is_empty();
+        let needs_header = self.has_filtered_rows() && !self.is_anonymous();
         if needs_header {
             reply.with_filtered_by_acls()
         } else {

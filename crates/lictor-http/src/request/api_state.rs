@@ -8,11 +8,10 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Guard};
 use hyper::StatusCode;
 use lictor_agent::Agent;
-use lictor_node::{Node, RPC_HOLD_TIMEOUT, Topic};
+use lictor_node::{Node, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
 use lictor_state::WatchScope;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::acl::Acl;
+use super::acl::{Acl, RequestAuthorizer};
 use super::api_options::Options;
 use super::audit::Audit;
 use super::effects::{GuardedAgent, GuardedNode};
@@ -23,10 +22,16 @@ use super::rate_limit::RateLimiter;
 use super::response_cache::ResponseCache;
 use crate::response::encoder_thread_pool::WriterPool;
 use crate::response::error::ApiError;
+use crate::response::quota::{CallerId, Charge, Quota};
 use crate::response::reply::AclPolicyHeader;
 
 /// Maximum number of concurrent server-sent event streams on this server.
-const STREAMS_MAX: usize = 10_000;
+pub(crate) const STREAMS_MAX: usize = 10_000;
+/// Maximum number of concurrent snapshot downloads and log streams. They are exempt from the limits on other
+/// streams, so that other clients cannot block a backup.
+const BACKUPS_MAX: usize = 256;
+/// Maximum number of clients that stream this agent's log.
+const MONITORS_MAX: usize = 32;
 
 /// State shared by all requests.
 pub(crate) struct ApiState {
@@ -38,7 +43,12 @@ pub(crate) struct ApiState {
     pub(crate) audit: Option<Arc<Audit>>,
     pub(crate) response_cache: ResponseCache,
     pub(crate) coordinates: Coordinates,
-    pub(crate) streams: EventStreamLimiter,
+    /// The open server-sent event streams.
+    pub(crate) streams: Quota,
+    /// The entries of the watch registry that requests with ACLs hold.
+    watches: Quota,
+    backups: Quota,
+    monitors: Quota,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) writer_pool: WriterPool,
     pub(crate) rate_limiter: RateLimiter,
@@ -61,6 +71,7 @@ impl ApiState {
     ) -> io::Result<Self> {
         let rate_limiter = RateLimiter::new(limits.requests);
         let acl = Acl::new(&node, agent.tokens(), options.acl.clone());
+        agent.set_alias_authorizer(acl.alias_authorizer());
         Ok(Self {
             node: GuardedNode::new(node),
             agent: GuardedAgent::new(agent),
@@ -70,7 +81,10 @@ impl ApiState {
             audit: audit.map(Arc::new),
             response_cache: ResponseCache::default(),
             coordinates: Coordinates::default(),
-            streams: EventStreamLimiter::default(),
+            streams: Quota::default(),
+            watches: Quota::default(),
+            backups: Quota::default(),
+            monitors: Quota::default(),
             metrics: Arc::new(Metrics::new(routes)),
             writer_pool: WriterPool::start()?,
             rate_limiter,
@@ -108,16 +122,21 @@ impl ApiState {
         RPC_HOLD_TIMEOUT.saturating_sub(silence)
     }
 
+    /// Returns whether `caller` is within its share of [`Limits::streamed_responses_max`] and
+    /// [`Limits::unsent_max_bytes`].
+    pub(crate) fn can_stream_response(&self, caller: Option<CallerId>) -> bool {
+        let load = self.writer_pool.load();
+        load.responses.admits(caller, self.limits.streamed_responses_max)
+            && load.unsent_bytes.admits(caller, self.limits.unsent_max_bytes)
+    }
+
     /// Checks that there is capacity for another streamed response.
     ///
     /// # Errors
     ///
-    /// Returns 429 if [`Limits::streamed_responses_max`] or [`Limits::unsent_max_bytes`] has been reached.
-    pub(crate) fn admit_streamed_response(&self) -> Result<(), ApiError> {
-        let load = self.writer_pool.load();
-        if load.responses.load(Ordering::Relaxed) < self.limits.streamed_responses_max
-            && load.unsent_bytes.load(Ordering::Relaxed) < self.limits.unsent_max_bytes
-        {
+    /// Returns 429 unless [`Self::can_stream_response`].
+    pub(crate) fn admit_streamed_response(&self, caller: Option<CallerId>) -> Result<(), ApiError> {
+        if self.can_stream_response(caller) {
             return Ok(());
         }
         self.metrics.responses_refused.inc();
@@ -131,27 +150,50 @@ impl ApiState {
     }
 }
 
-/// Limits the number of concurrent server-sent event streams.
-#[derive(Debug)]
-pub(crate) struct EventStreamLimiter(Arc<Semaphore>);
+/// Admission to the shared limits. Each method returns 429 if the request's token has used up its share.
+impl ApiState {
+    pub(crate) fn admit_event_stream(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {
+        let text = "too many event streams on this server\n";
+        admit(&self.streams, reader, STREAMS_MAX, text).inspect_err(|_| self.metrics.streams_refused.inc())
+    }
 
-impl Default for EventStreamLimiter {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(STREAMS_MAX)))
+    pub(crate) fn admit_backup(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {
+        let text = "too many snapshots and log backups are being streamed by this server, try again later\n";
+        admit(&self.backups, reader, BACKUPS_MAX, text)
+    }
+
+    pub(crate) fn admit_monitor(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {
+        admit(
+            &self.monitors,
+            reader,
+            MONITORS_MAX,
+            "too many clients are streaming this agent's log",
+        )
+    }
+
+    /// Admits a request that holds `count` entries of the watch registry. Without ACLs, the registry's own limit
+    /// suffices. The result is boxed to keep waiting requests small.
+    pub(crate) fn admit_watches(
+        &self,
+        reader: &RequestAuthorizer,
+        count: usize,
+    ) -> Result<Option<Box<Charge>>, ApiError> {
+        let Some(caller) = reader.caller_id() else {
+            return Ok(None);
+        };
+        let charge = self
+            .watches
+            .try_charge(Some(caller), count, self.node.watches().limit());
+        Ok(Some(Box::new(charge.ok_or(TooManyWaiters)?)))
     }
 }
 
-impl EventStreamLimiter {
-    /// Returns the current and maximum number of event streams.
-    pub(crate) fn depth(&self) -> (usize, usize) {
-        (STREAMS_MAX - self.0.available_permits(), STREAMS_MAX)
-    }
-
-    pub(crate) fn acquire(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        let permit = Arc::clone(&self.0).try_acquire_owned();
-        permit.map_err(|_| {
-            let text = "too many event streams on this server\n";
-            ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
-        })
-    }
+fn admit(
+    quota: &Quota,
+    reader: &RequestAuthorizer,
+    limit: usize,
+    text: &'static str,
+) -> Result<Charge, ApiError> {
+    let charge = quota.try_charge(reader.caller_id(), 1, limit);
+    charge.ok_or_else(|| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
 }

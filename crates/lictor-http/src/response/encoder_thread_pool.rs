@@ -6,7 +6,6 @@
 use std::io;
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::body::ChunkReceiver;
 use super::compress::{CachedChunk, ChunkCache, ChunkEncoder};
 use super::json_list_encoder::{CHUNK_BYTES, ListEncoder, ListStep};
+use super::quota::{CallerId, Charge, Quota};
 use super::reply::BodyFormat;
 
 /// A dedicated tokio runtime for encoding streamed responses and for other expensive request work.
@@ -33,9 +33,9 @@ pub(crate) struct WriterPool {
 #[derive(Debug, Default)]
 pub(crate) struct StreamingLoad {
     /// Number of streamed responses in flight.
-    pub(crate) responses: AtomicUsize,
+    pub(crate) responses: Quota,
     /// Bytes that have been encoded but not yet sent.
-    pub(crate) unsent_bytes: AtomicUsize,
+    pub(crate) unsent_bytes: Quota,
     /// Encoded chunks that several responses can share.
     cache: ChunkCache,
 }
@@ -74,12 +74,12 @@ impl WriterPool {
         // truncated list for a complete one.
         let (chunks, receiver) = mpsc::channel(2);
         let task = ListStreamTask {
+            in_flight: InFlightGuard::new(&self.load, list.caller),
             list,
             format,
             encoder: ChunkEncoder::new(format),
             written: 0,
             sent: 0,
-            in_flight: InFlightGuard::new(&self.load),
         };
         if let Some(runtime) = &self.runtime {
             runtime.spawn(task.run(chunks, stall_timeout));
@@ -121,7 +121,7 @@ impl WriterPool {
                 chunks,
                 stall_timeout,
                 buffer: Vec::with_capacity(CHUNK_BYTES),
-                in_flight: InFlightGuard::new(&self.load),
+                in_flight: InFlightGuard::new(&self.load, None),
             };
             runtime.spawn_blocking(move || {
                 if let Err(error) = write(&mut writer) {
@@ -147,19 +147,26 @@ impl Drop for WriterPool {
 
 /// Guard that counts one streamed response as in flight.
 #[derive(Debug)]
-struct InFlightGuard(Arc<StreamingLoad>);
+struct InFlightGuard {
+    load: Arc<StreamingLoad>,
+    /// `None` only while the guard is being dropped.
+    charge: Option<Charge>,
+}
 
 impl InFlightGuard {
-    fn new(load: &Arc<StreamingLoad>) -> Self {
-        load.responses.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(load))
+    fn new(load: &Arc<StreamingLoad>, caller: Option<CallerId>) -> Self {
+        Self {
+            load: Arc::clone(load),
+            charge: Some(load.responses.charge(caller, 1)),
+        }
     }
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        if self.0.responses.fetch_sub(1, Ordering::Relaxed) == 1 {
-            self.0.cache.clear();
+        drop(self.charge.take());
+        if self.load.responses.total() == 0 {
+            self.load.cache.clear();
         }
     }
 }
@@ -201,7 +208,7 @@ impl ListStreamTask {
     }
 
     async fn next(&mut self) -> (Bytes, bool) {
-        let load = Arc::clone(&self.in_flight.0);
+        let load = Arc::clone(&self.in_flight.load);
         let name = self.list.cache_key.clone();
         let cache_key = name.map(|name| (name, self.format, self.sent));
         if let Some(chunk) = cache_key.as_ref().and_then(|cache_key| load.cache.get(cache_key)) {
@@ -230,9 +237,9 @@ impl ListStreamTask {
                 continue;
             }
             self.sent += 1;
-            let bytes = track_unsent(self.encoder.encode(text, is_last), &load);
+            let bytes = track_unsent(self.encoder.encode(text, is_last), &load, self.list.caller);
             // Cache the chunk only if another response is in flight that could use it.
-            if let Some(cache_key) = cache_key.filter(|_| load.responses.load(Ordering::Relaxed) > 1) {
+            if let Some(cache_key) = cache_key.filter(|_| load.responses.total() > 1) {
                 let bytes = bytes.clone();
                 load.cache.insert(cache_key, CachedChunk { bytes, is_last });
             }
@@ -275,28 +282,27 @@ impl io::Write for ChunkWriter {
             }
         }
         let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        let chunk = track_unsent(chunk, &self.in_flight.0);
+        let chunk = track_unsent(chunk, &self.in_flight.load, None);
         let sent = self.chunks.try_send(Ok(chunk));
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
 /// Wraps a chunk so that it counts towards `unsent_bytes` until it is dropped.
-fn track_unsent(bytes: Vec<u8>, load: &Arc<StreamingLoad>) -> Bytes {
-    struct Unsent(Vec<u8>, Arc<StreamingLoad>);
+fn track_unsent(bytes: Vec<u8>, load: &StreamingLoad, caller: Option<CallerId>) -> Bytes {
+    struct Unsent {
+        bytes: Vec<u8>,
+        _charge: Charge,
+    }
 
     impl AsRef<[u8]> for Unsent {
         fn as_ref(&self) -> &[u8] {
-            &self.0
+            &self.bytes
         }
     }
 
-    impl Drop for Unsent {
-        fn drop(&mut self) {
-            self.1.unsent_bytes.fetch_sub(self.0.len(), Ordering::Relaxed);
-        }
-    }
-
-    load.unsent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-    Bytes::from_owner(Unsent(bytes, Arc::clone(load)))
+    Bytes::from_owner(Unsent {
+        _charge: load.unsent_bytes.charge(caller, bytes.len()),
+        bytes,
+    })
 }

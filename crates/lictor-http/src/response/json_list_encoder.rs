@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::quota::CallerId;
 use super::reply::Reply;
 
 /// Maximum size of a list that is sent as a single buffer.
@@ -137,6 +138,8 @@ pub(crate) struct ListEncoder {
     /// Key under which this list's encoded chunks are cached and shared with concurrent responses. Lists with
     /// the same key must encode to the same bytes.
     pub(super) cache_key: Option<Arc<str>>,
+    /// The caller whose share of the limits on streamed responses this list uses.
+    pub(crate) caller: Option<CallerId>,
 }
 
 impl fmt::Debug for ListEncoder {
@@ -205,6 +208,7 @@ impl ListEncoder {
             encoding: Box::pin(encoding),
             output,
             cache_key: None,
+            caller: None,
         }
     }
 

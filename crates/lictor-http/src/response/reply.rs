@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::body::{Body, ChunkReceiver};
 use super::compress;
 use super::json_list_encoder::ListEncoder;
+use super::quota::CallerId;
 use crate::wire::json;
 
 /// Bodies smaller than this are never compressed, as in Consul.
@@ -119,6 +120,8 @@ pub(crate) struct Reply {
     /// Whether the body is too large to compress on the request's thread and will be compressed while it is
     /// streamed.
     is_gzip_deferred: bool,
+    /// The caller whose share of the limits the body uses if it is streamed.
+    caller: Option<CallerId>,
 }
 
 impl Reply {
@@ -130,6 +133,7 @@ impl Reply {
             extra: Vec::new(),
             is_formatted: false,
             is_gzip_deferred: false,
+            caller: None,
         }
     }
 
@@ -168,6 +172,15 @@ impl Reply {
             && let Some(list) = &mut *list.lock()
         {
             list.cache_key = Some(key().into());
+        }
+        self
+    }
+
+    /// Sets the caller whose share of the limits the body uses if it is streamed.
+    pub(crate) fn charged_to(mut self, caller: impl FnOnce() -> CallerId) -> Self {
+        // Most bodies are far too small to be streamed.
+        if self.body_len() >= GZIP_MIN_BYTES {
+            self.caller = Some(caller());
         }
         self
     }
@@ -373,7 +386,7 @@ impl Reply {
             }
             Body::Buffered(Full::new(body))
         };
-        let body = match self.payload {
+        let mut body = match self.payload {
             Payload::Empty => Body::default(),
             Payload::Json(body) => {
                 headers.insert(header::CONTENT_TYPE, JSON);
@@ -411,6 +424,9 @@ impl Reply {
                 buffered(body)
             }
         };
+        if let Body::PendingList(list, _) = &mut body {
+            list.caller = self.caller;
+        }
         if let Some(value) = policy.value() {
             headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
             headers.insert(X_DEFAULT_ACL_POLICY, value);

@@ -27,6 +27,7 @@ use crate::request::api_state::ApiState;
 use crate::request::context::{ReadOptions, RequestContext};
 use crate::request::position::{Cursor, Position, X_POSITION};
 use crate::response::error::ApiError;
+use crate::response::quota::Charge;
 use crate::response::reply::{QueryHeaders, Reply};
 
 /// Interval at which a server that has lost its leader checks whether it has one again.
@@ -231,7 +232,14 @@ fn with_headers(
         ViewKind::Rows | ViewKind::Changes => view.index(state).max(state.restored_at()),
     };
     let reply = reply.with_meta(QueryHeaders::new(index, meta));
-    let position = uses_positions(ctx, view).then(|| Position::of(&ctx.api.node, state).to_string());
+    let position = uses_positions(ctx, view).then(|| {
+        let mut position = Position::of(&ctx.api.node, state);
+        // The position of the whole state would reveal writes to the keys that the token cannot read.
+        if view.kind() != ViewKind::Consul && !ctx.authz().key_filter().mask().is_empty() {
+            position.index = index.max(1);
+        }
+        position.to_string()
+    });
     match position.and_then(|text| HeaderValue::try_from(text).ok()) {
         Some(position) => reply.with_header(X_POSITION, position),
         None => reply,
@@ -333,6 +341,7 @@ impl Seen {
 /// The watch registration and the timer of one blocking query.
 struct Wait {
     waiter: Waiter,
+    _charge: Option<Box<Charge>>,
     /// Started by the first call to [`Self::sleep`].
     timer: Option<Pin<Box<Sleep>>>,
     is_expired: bool,
@@ -341,6 +350,7 @@ struct Wait {
 impl Wait {
     fn register(ctx: &RequestContext, duration: Duration, topics: &[Topic<'_>]) -> Result<Self, ApiError> {
         Ok(Self {
+            _charge: ctx.api.admit_watches(ctx.authz(), 1)?,
             waiter: ctx.api.node.watches().register(topics)?,
             timer: None,
             is_expired: duration.is_zero(),

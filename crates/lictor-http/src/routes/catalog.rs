@@ -79,17 +79,23 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
     let mut params = ListParams::new(&ctx, catalog::CATALOG_SERVICE)?.joined_with_nodes();
     // On this endpoint, a filter can also select by the fields of the node.
     params.depends_on_nodes |= ctx.query().non_empty("filter").is_some();
+    let selects_nodes = params.depends_on_nodes;
     let view = FnView {
         index: |state: &State| params.index(state, state.scope_index(WatchScope::Services).0),
         render: |state: &Arc<State>| {
             let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
             json_list_encoder::embedded_json_array("{", "}", async move |mut out: ListWriter| {
                 let mut names: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+                // This list needs no permission on nodes, so an unreadable node counts as one without content.
+                let blank = NodeRow::default();
                 for service in state.services() {
-                    if let Some(node) = state.node(&service.node)
-                        && selector.meta_matches(node)
-                        && selector.matches(&catalog::CatalogService { node, service })
+                    let node = state.node(&service.node);
+                    let node = node
+                        .filter(|node| selects_nodes && selector.reader.can_see(Resource::Node(&node.node)));
+                    let node = node.map_or(&blank, |node| &**node);
+                    if selector.meta_matches(node)
                         && selector.reader.can_read(Resource::Service(&service.service))
+                        && selector.matches(&catalog::CatalogService { node, service })
                     {
                         let tags = service.tags.iter().map(String::as_str);
                         names.entry(&service.service).or_default().extend(tags);
@@ -192,9 +198,12 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
             let Some(node) = find_node(&ctx, state, &name) else {
                 return Reply::json_bytes(&b"{\"Node\":null,\"Services\":null}"[..]);
             };
-            // Consul returns `null` if there are no services, but `[]` if ACLs hide all of them.
+            // Consul returns `null` if there are no services, but `[]` if ACLs hide all of them. The difference
+            // would reveal hidden services, so a token that cannot read all services always gets `[]`.
             let mut services = state.services_of_node(&node.node);
-            if !services.any(|service| params.selector.matches(&**service)) {
+            if ctx.authz().can_see_all(lictor_acl::Resource::Service)
+                && !services.any(|service| params.selector.matches(&**service))
+            {
                 let mut text = node_prefix(node, b'[');
                 text.truncate(text.len() - 1);
                 text.extend_from_slice(b"null}");
@@ -514,33 +523,35 @@ impl CatalogFilter {
         self.filter.matches(row).unwrap_or(false)
     }
 
-    pub(super) fn meta_matches(&self, node: &NodeRow) -> bool {
+    fn meta_matches(&self, node: &NodeRow) -> bool {
         let mut required = self.meta.iter();
         required.all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
-    fn includes_node(&self, node: &NodeRow) -> bool {
-        self.meta_matches(node) && self.reader.can_read(Resource::Node(&node.node))
+    /// Returns whether the token may read `node` and the node passes `?node-meta`. The metadata of an unreadable
+    /// node matches nothing, so such a node does not mark the response to that parameter as filtered.
+    pub(super) fn includes_node(&self, node: &NodeRow) -> bool {
+        let resource = Resource::Node(&node.node);
+        if self.meta.is_empty() {
+            return self.reader.can_read(resource);
+        }
+        self.reader.can_see(resource) && self.meta_matches(node)
     }
 
     fn includes_service(&self, service: &ServiceRow) -> bool {
-        self.matches(service) && self.reader.can_read(Resource::Service(&service.service))
+        self.reader.can_read(Resource::Service(&service.service)) && self.matches(service)
     }
 
-    /// Returns the node of a service instance if the instance passes the tag, node metadata and ACL checks.
+    /// Returns the node of a service instance if the instance passes the ACL, node metadata and tag checks.
     /// The caller still applies `?filter`.
     pub(super) fn node_of<'a>(&self, state: &'a State, service: &ServiceRow) -> Option<&'a Arc<NodeRow>> {
         // Tag comparison is case-insensitive.
         let has = |required: &String| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(required));
-        if !self.tags.iter().all(has) {
-            return None;
-        }
-        let node = state
-            .node(&service.node)
-            .filter(|node| self.includes_node(node))?;
-        self.reader
-            .can_read(Resource::Service(&service.service))
-            .then_some(node)
+        state.node(&service.node).filter(|node| {
+            self.includes_node(node)
+                && self.reader.can_read(Resource::Service(&service.service))
+                && self.tags.iter().all(has)
+        })
     }
 
     /// Returns one item for each iteration over the rows that `?near` ordering needs. Lictor has no network
@@ -581,10 +592,9 @@ fn push_member(out: &mut Vec<u8>, name: &str, value: &impl Serialize) {
 }
 
 fn find_node<'a>(ctx: &RequestContext, state: &'a State, name: &str) -> Option<&'a Arc<NodeRow>> {
-    state
-        .node(name)
-        .or_else(|| state.node_by_id(name))
-        .filter(|node| ctx.authz().can_read(Resource::Node(&node.node)))
+    let is_readable = |node: &&Arc<NodeRow>| ctx.authz().can_read(Resource::Node(&node.node));
+    let by_name = state.node(name).filter(is_readable);
+    by_name.or_else(|| state.node_by_id(name).filter(is_readable))
 }
 
 /// Returns the name in the URL path after the route's prefix.

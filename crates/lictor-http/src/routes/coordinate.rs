@@ -80,7 +80,8 @@ fn decode_update(body: Value) -> Result<(String, Value), String> {
 /// Handles `GET /v1/coordinate/datacenters`.
 pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
     let identity = ctx.api.node.identity();
-    let node = node_coordinate(&ctx, &identity.node);
+    // This endpoint needs no permission, so it must not return the coordinate that a client has stored.
+    let node = json!({"Node": identity.node, "Segment": "", "Coord": origin()});
     Ok(Reply::json(
         &json!([{"Datacenter": identity.datacenter, "AreaID": "wan", "Coordinates": [node]}]),
     ))
@@ -113,7 +114,14 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
         .map_err(ApiError::with_failed_read_headers)?;
     ctx.authorize(Resource::Node(&name), Access::Read)
         .map_err(ApiError::with_failed_read_headers)?;
-    if ctx.api.node.view().node(&name).is_none() {
+    // ACL rules are case-sensitive but node names are not, so the stored name needs its own check.
+    if !ctx
+        .api
+        .node
+        .view()
+        .node(&name)
+        .is_some_and(|node| can_read(&ctx, &node.node))
+    {
         return Ok(Reply::empty(StatusCode::NOT_FOUND));
     }
     let view = FnView {

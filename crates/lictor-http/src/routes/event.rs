@@ -167,15 +167,13 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.authz().check_token()?;
     let name = query.text("name").unwrap_or_default();
     let respond = |is_over: bool| {
-        let events = ctx.api.agent.events().list(&name);
+        let mut events = ctx.api.agent.events().list(&name);
+        events.retain(|event| ctx.authz().can_read(Resource::Event(&event.name)));
         let index = events.last().map_or(1, Event::index);
         if options.cursor.index != 0 && options.cursor.index == index && !is_over {
             return Ok(None);
         }
-        let readable = events
-            .iter()
-            .filter(|event| ctx.authz().can_read(Resource::Event(&event.name)));
-        let response: Vec<_> = readable.map(EventResponse::from_event).collect();
+        let response: Vec<_> = events.iter().map(EventResponse::from_event).collect();
         let index_header = HeaderName::from_static("x-consul-index");
         Ok(Some(
             Reply::json(&response).with_header(index_header, HeaderValue::from(index)),

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::request::context::{RequestContext, StreamRead};
@@ -25,6 +25,7 @@ use crate::request::kv_extensions;
 use crate::request::position::{Cursor, Position, X_POSITION};
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
+use crate::response::quota::Charge;
 use crate::response::reply::{BodyFormat, JsonBody, Reply};
 use crate::routes::kv::changes_since_index;
 use crate::routes::route_table::Route;
@@ -35,6 +36,9 @@ const CHUNKS_MAX: usize = 2;
 /// Maximum time that a stream stays idle before a heartbeat is sent. Heartbeats let both sides detect a dead
 /// connection.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Interval at which a stream with a large event checks whether the limits on streamed responses allow it.
+const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Response header that makes nginx pass each event on at once, instead of buffering the response.
 const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
@@ -73,11 +77,6 @@ pub(crate) async fn serve(
     route: Route,
     last_id: Option<HeaderValue>,
 ) -> Result<Reply, ApiError> {
-    let slot = ctx
-        .api
-        .streams
-        .acquire()
-        .inspect_err(|_| ctx.api.metrics.streams_refused.inc())?;
     // Without `Last-Event-ID`, the stream starts after `?position` or `?index`, like a blocking query.
     let cursor = match last_id.as_ref().map(HeaderValue::as_bytes) {
         Some(id) if !id.is_empty() => parse_id(id)?,
@@ -91,6 +90,7 @@ pub(crate) async fn serve(
     let first = Update::new(position, first).ok_or_else(|| {
         ApiError::bad_request("Invalid Accept: only JSON responses can be sent as text/event-stream\n")
     })?;
+    let slot = ctx.api.admit_event_stream(ctx.authz())?;
     let (chunks, body) = mpsc::channel(CHUNKS_MAX);
     let stream = EventStream {
         ctx,
@@ -157,7 +157,7 @@ struct EventStream {
     ctx: RequestContext,
     route: Route,
     chunks: mpsc::Sender<io::Result<Bytes>>,
-    _slot: OwnedSemaphorePermit,
+    _slot: Charge,
 }
 
 /// Error returned when the client of an event stream has disconnected or stopped reading.
@@ -215,9 +215,19 @@ impl EventStream {
                 let event = [head.as_bytes(), b"data: ", &json, b"\n\n"].concat();
                 self.send(event.into()).await
             }
-            JsonBody::Streamed(list) => {
+            JsonBody::Streamed(mut list) => {
                 self.send(format!("{head}data: ").into()).await?;
                 let api = &self.ctx.api;
+                list.caller = self.ctx.authz().caller_id();
+                // An open stream cannot be rejected with 429, so it waits for its share of the limits.
+                while list.caller.is_some() && !api.can_stream_response(list.caller) {
+                    if timeout(CAPACITY_POLL_INTERVAL, self.chunks.closed())
+                        .await
+                        .is_ok()
+                    {
+                        return Err(ClientGone);
+                    }
+                }
                 let chunk_timeout = api.limits.chunk_timeout();
                 let chunks = api
                     .writer_pool

@@ -25,7 +25,7 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
             let name = name.clone();
-            checks(&params, state, move |state| state.checks_of_node(&name))
+            checks(&params, state, None, move |state| state.checks_of_node(&name))
         },
     };
     params
@@ -53,7 +53,9 @@ pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiErro
         },
         render: |state: &Arc<State>| {
             let name = name.clone();
-            checks(&params, state, move |state| state.checks_by_service_name(&name))
+            checks(&params, state, None, move |state| {
+                state.checks_by_service_name(&name)
+            })
         },
     };
     params
@@ -72,12 +74,8 @@ pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
     let view = FnView {
         index: |state: &State| params.index(state, state.scope_index(WatchScope::Checks).0),
         render: |state: &Arc<State>| {
-            let status = status.clone();
-            checks(&params, state, move |state| {
-                let status = status.clone();
-                let has_status = move |check: &&Arc<CheckRow>| status == "any" || check.status == status;
-                Box::new(state.checks().filter(has_status))
-            })
+            let status = (status != "any").then(|| status.clone());
+            checks(&params, state, status, State::checks)
         },
     };
     params
@@ -187,8 +185,9 @@ fn push_instance(out: &mut Vec<u8>, node: &NodeRow, service: &ServiceRow, checks
 
 type Checks<'a> = Box<dyn Iterator<Item = &'a Arc<CheckRow>> + Send + 'a>;
 
-/// Renders the checks from `rows` that pass the query's filters and ACL checks.
-fn checks<R>(params: &ListParams, state: &Arc<State>, rows: R) -> Reply
+/// Renders the checks from `rows` that pass the ACL checks and the query's filters, and have `status`
+/// if it is set.
+fn checks<R>(params: &ListParams, state: &Arc<State>, status: Option<String>, rows: R) -> Reply
 where
     R: for<'a> Fn(&'a State) -> Checks<'a> + Send + 'static,
 {
@@ -196,13 +195,13 @@ where
     json_list_encoder::json_array(async move |mut out: ListWriter| {
         for near in selector.passes() {
             for check in rows(&state) {
-                let is_included = selector.matches(&**check)
-                    && state
-                        .node(&check.node)
-                        .is_some_and(|node| selector.meta_matches(node) && selector.is_in_pass(near, node))
-                    && selector.reader.can_read(Resource::Node(&check.node))
+                let is_included = state
+                    .node(&check.node)
+                    .is_some_and(|node| selector.is_in_pass(near, node) && selector.includes_node(node))
                     && (check.service_name.is_empty()
-                        || selector.reader.can_read(Resource::Service(&check.service_name)));
+                        || selector.reader.can_read(Resource::Service(&check.service_name)))
+                    && status.as_ref().is_none_or(|status| check.status == *status)
+                    && selector.matches(&**check);
                 out.row(is_included, |text| {
                     json::push(text, &wire::catalog_json::Check::for_list(check));
                 })

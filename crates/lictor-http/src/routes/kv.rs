@@ -175,6 +175,14 @@ impl KvView<'_> {
         }
     }
 
+    /// For a list of changes and a token that cannot read all keys, returns the index of the last change that the
+    /// token may see. Other reads have Consul's index, which also counts the hidden keys.
+    fn visible_change_index(&self, state: &State) -> Option<u64> {
+        let filter = (self.kind() == ViewKind::Changes).then(|| self.reader.key_filter())?;
+        let (prefix, mask) = (KeySelector::Prefix(self.key), filter.mask());
+        (!mask.is_empty()).then(|| state.kv_visible_change_index(prefix, mask).0)
+    }
+
     /// Returns the prefix that a blocking list query watches.
     ///
     /// If no key has the requested prefix, this is its parent prefix. Consul wakes such a query on changes to
@@ -197,14 +205,18 @@ impl View for KvView<'_> {
                 Some(row) => row.modify_index(),
                 None => state.kv_table_index().0,
             },
-            _ => state.kv_list_index(self.key).0,
+            _ => self
+                .visible_change_index(state)
+                .unwrap_or_else(|| state.kv_list_index(self.key).0),
         }
     }
 
     fn changed_at(&self, state: &State) -> u64 {
         match self.mode {
             ReadMode::Single { .. } => state.kv_key_change_index(self.key).0,
-            _ => state.kv_prefix_change_index(self.watched_prefix(state)).0,
+            _ => self
+                .visible_change_index(state)
+                .unwrap_or_else(|| state.kv_prefix_change_index(self.watched_prefix(state)).0),
         }
     }
 
@@ -250,7 +262,7 @@ impl KvView<'_> {
                 }
             },
             ReadMode::Recurse | ReadMode::Keys { .. } if self.reader.can_read_any_under(state, self.key) => {
-                self.list().reply(state, usize::MAX)
+                self.list().page(state)
             }
             // As recorded from Consul, only the empty prefix yields an empty list instead of 404.
             ReadMode::Keys { .. } if self.key.is_empty() => Reply::json_bytes(Bytes::from_static(b"[]")),
@@ -279,7 +291,7 @@ impl KvView<'_> {
                 let spans = [KeySelector::Prefix(self.key)];
                 changes_since_index::reply(state, &spans, since, !extensions.no_value, &self.reader)
             }
-            ReadMode::Recurse if extensions.is_export => export::reply(state, self.key, self.reader.clone()),
+            ReadMode::Recurse if extensions.is_export => export::reply(state, self.key, &self.reader),
             _ if extensions.is_count => self.list().count(state),
             _ => self.list().page(state),
         }

@@ -108,10 +108,14 @@ struct WatchView<'a> {
 }
 
 impl View for WatchView<'_> {
-    /// Returns the index of the last change to the watched keys and prefixes. Changes to other keys do not
-    /// advance it.
+    /// Returns the index of the last change to the watched keys and prefixes. Changes to other keys, or to
+    /// keys that the token cannot read, do not advance it.
     fn index(&self, state: &State) -> u64 {
-        let changed = self.spans.iter().map(|span| state.kv_change_index(*span).0);
+        let filter = self.reader.key_filter();
+        let changed = self
+            .spans
+            .iter()
+            .map(|span| state.kv_visible_change_index(*span, filter.mask()).0);
         changed.max().unwrap_or_default().max(1)
     }
 

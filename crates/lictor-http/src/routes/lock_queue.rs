@@ -27,6 +27,8 @@ where
 {
     let timeout = sleep_until(until);
     tokio::pin!(timeout);
+    // The request watches its queue entry and the ACL tables.
+    let _watches = ctx.api.admit_watches(ctx.authz(), 2)?;
     let mut acl_watch = watch_acls(ctx).map_err(ApiError::from)?;
     loop {
         // Check the permit before the outcome, so that a fair lock that was granted after the revocation is

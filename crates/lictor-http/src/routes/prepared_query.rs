@@ -17,7 +17,7 @@ use lictor_state::{Outcome, State, WatchScope};
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::request::acl::{Access, Permit, Resource};
+use crate::request::acl::{Permit, Resource};
 use crate::request::context::{ReadOptions, RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -200,8 +200,11 @@ async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()
         .map_err(ApiError::with_failed_read_headers)?;
     read(&ctx, options, |state| {
+        // The ID of an unnamed query is the permission to execute it, so only `acl:write` may list it.
+        let sees_unnamed = ctx.authz().can_read_secrets();
         let readable = state
             .prepared_queries()
+            .filter(|row| sees_unnamed || row.is_template || !row.name.is_empty())
             .filter(|row| ctx.authz().can_read(Resource::Query(&row.name)));
         list_response(&ctx, readable)
     })
@@ -216,7 +219,7 @@ async fn get(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
     ctx.read_barrier(options.consistency).await?;
     let find = |state: &State| state.prepared_query(id.as_bytes()).cloned();
     let row = find(&ctx.api.node.view()).ok_or_else(not_found)?;
-    ctx.authorize(Resource::Query(&row.name), Access::Read)?;
+    ctx.authz().authorize_stored(Resource::Query(&row.name))?;
     read(&ctx, options, |state| match find(state) {
         // The query may have been deleted, or become unreadable, while the request was blocked.
         Some(row) if ctx.authz().can_read(Resource::Query(&row.name)) => {

@@ -38,13 +38,16 @@ pub(crate) async fn serve(ctx: RequestContext) -> Result<Reply, ApiError> {
 }
 
 async fn save(ctx: &RequestContext, read: lictor_node::ReadMeta) -> Result<Reply, ApiError> {
-    ctx.api.admit_streamed_response()?;
+    let slot = ctx.api.admit_backup(ctx.authz())?;
     let (node, writers) = (ctx.api.node.clone(), &ctx.api.writer_pool);
     let saved = writers.run_blocking(move || node.save()).await;
     let saved = saved.unwrap_or_else(|| Err(io::Error::other("the server is shutting down")));
     let saved = saved.map_err(|error| snapshot_error("save", &error))?;
     let index = saved.meta().index;
-    let chunks = writers.stream_blocking(ctx.api.limits.chunk_timeout(), move |pipe| saved.write_to(pipe));
+    let chunks = writers.stream_blocking(ctx.api.limits.chunk_timeout(), move |pipe| {
+        let _slot = slot;
+        saved.write_to(pipe)
+    });
     let reply = Reply::chunked(chunks).with_meta(QueryHeaders::new(index, read));
     Ok(reply.with_header(CONTENT_TYPE, HeaderValue::from_static("application/x-gzip")))
 }

@@ -3,6 +3,8 @@
 //! A read-only transaction is served from a snapshot of the state. As in Consul, its response has additional
 //! fields and different headers.
 
+use std::sync::Arc;
+
 use lictor_node::{ProposeError, ReadMeta};
 use lictor_proto::limits::TXN_OPS_MAX;
 use lictor_proto::{Command, v1};
@@ -19,6 +21,7 @@ use crate::wire;
 use crate::wire::json;
 use lictor_proto::go_compat;
 
+mod hidden_keys;
 mod request;
 
 /// Handles `PUT /v1/txn`.
@@ -69,22 +72,21 @@ async fn read(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<
     }
     // All operations read from one snapshot of the state, so the results are consistent with each other.
     let meta = ctx.read_barrier(options.consistency).await?;
-    let (node, txn) = (ctx.api.node.clone(), request.txn);
+    let state = Arc::clone(&ctx.api.node.view());
+    let txn = hidden_keys::restrict(ctx.authz(), request.txn);
+    let hides_keys = hidden_keys::affect_results(&state, &txn);
     if !txn.ops.iter().any(reads_tree) {
-        let mut outcome = node.view().txn_read(&txn);
-        let is_filtered = filter(ctx, &mut outcome.results);
+        let mut outcome = state.txn_read(&txn);
+        let is_filtered = filter(ctx, &mut outcome, hides_keys);
         return Ok(read_reply(outcome, 1, meta, is_filtered));
     }
     // A `get-tree` operation can return many keys. Run the transaction off the HTTP thread, so that it does
     // not delay small requests.
-    let read = ctx
-        .api
-        .writer_pool
-        .run_blocking(move || node.view().txn_read(&txn));
+    let read = ctx.api.writer_pool.run_blocking(move || state.txn_read(&txn));
     let mut outcome = read
         .await
         .ok_or_else(|| ApiError::internal("the server is shutting down"))?;
-    let is_filtered = filter(ctx, &mut outcome.results);
+    let is_filtered = filter(ctx, &mut outcome, hides_keys);
     Ok(read_reply(outcome, 1, meta, is_filtered))
 }
 
@@ -107,11 +109,11 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
         }
         return Ok(write_reply(failed_outcome(request.errors)));
     };
-    let command = ctx.with_author(Command::Txn(request.txn));
+    let command = ctx.with_author(Command::Txn(hidden_keys::restrict(ctx.authz(), request.txn)));
     ctx.api.node.view().check_copy_limit(&command)?;
     match ctx.api.node.propose(&permit, command).await? {
         Ok(Outcome::Txn(mut outcome)) => {
-            filter(ctx, &mut outcome.results);
+            filter(ctx, &mut outcome, false);
             Ok(write_reply(outcome))
         }
         Ok(Outcome::Failed(error)) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
@@ -210,9 +212,10 @@ fn writes(verb: v1::CatalogVerb) -> bool {
     verb != v1::CatalogVerb::Get
 }
 
-/// Removes the results that the token may not read. Returns whether to report that any were removed, which
-/// is never reported to a request without a token.
-fn filter(ctx: &RequestContext, results: &mut Vec<TxnResult>) -> bool {
+/// Removes the results that the token may not read. Returns whether to report that any were removed, here
+/// or by the state machine (`hides_keys`), which is never reported to a request without a token.
+fn filter(ctx: &RequestContext, outcome: &mut TxnOutcome, hides_keys: bool) -> bool {
+    let results = &mut outcome.results;
     let count = results.len();
     if ctx.api.acl.is_enabled() {
         let can_read = |resource: Resource<'_>| ctx.authorize(resource, Access::Read).is_ok();
@@ -224,7 +227,7 @@ fn filter(ctx: &RequestContext, results: &mut Vec<TxnResult>) -> bool {
             TxnResult::Check(row) => can_read(Resource::Service(&row.service_name)),
         });
     }
-    results.len() < count && !ctx.authz().secret().is_empty()
+    (results.len() < count || (hides_keys && outcome.errors.is_empty())) && !ctx.authz().is_anonymous()
 }
 
 fn write_reply(outcome: TxnOutcome) -> Reply {

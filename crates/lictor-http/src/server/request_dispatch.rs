@@ -480,8 +480,8 @@ fn api_response(api: &ApiState, reply: Reply, reuse: HeaderMap) -> ResponseFutur
 /// Starts streaming the body if it is a large list. Replaces the response with 429 if the streaming limits
 /// are reached.
 fn start_streaming(api: &ApiState, response: Response<Body>) -> Response<Body> {
-    if matches!(response.body(), Body::PendingList(..))
-        && let Err(rejection) = api.admit_streamed_response()
+    if let Body::PendingList(list, _) = response.body()
+        && let Err(rejection) = api.admit_streamed_response(list.caller)
     {
         let configured = &api.options().response_headers;
         return rejection

@@ -280,7 +280,7 @@ async fn connections_and_streamed_responses_have_server_wide_limits() {
 
     let list = client.get("/v1/kv/l/?recurse").await;
     assert_eq!((list.status, list.header("Retry-After")), (429, Some("1")));
-    assert_eq!(client.get("/v1/snapshot").await.status, 429);
+    assert_eq!(client.get("/v1/snapshot").await.status, 200);
     assert_eq!(client.get("/v1/kv/l/?keys").await.status, 200);
 
     let mut second = server.connect().await;

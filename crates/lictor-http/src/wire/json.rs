@@ -62,7 +62,7 @@ impl Formatter for GoFormatter {
 /// Appends bytes as a quoted JSON string.
 pub(crate) fn push_str(out: &mut Vec<u8>, text: &[u8]) {
     out.push(b'"');
-    if text.iter().all(|b| is_plain(*b)) {
+    if is_plain(text) {
         out.extend_from_slice(text);
     } else {
         push_escaped(out, text);
@@ -72,15 +72,26 @@ pub(crate) fn push_str(out: &mut Vec<u8>, text: &[u8]) {
 
 /// Returns an upper bound on the number of bytes that [`push_str`] writes for `text`.
 pub(crate) fn str_len_bound(text: &[u8]) -> usize {
-    if text.iter().all(|b| is_plain(*b)) {
+    if is_plain(text) {
         text.len() + 2
     } else {
         text.len() * 6 + 2
     }
 }
 
-fn is_plain(byte: u8) -> bool {
-    matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&')
+/// Returns whether `text` needs no escapes. Uses a table and no branches, because it runs for every key of a list.
+fn is_plain(text: &[u8]) -> bool {
+    static IS_PLAIN: [bool; 256] = {
+        let mut table = [false; 256];
+        let mut byte = b' ';
+        while byte <= b'~' {
+            table[byte as usize] = !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&');
+            byte += 1;
+        }
+        table
+    };
+    text.iter()
+        .fold(true, |is_plain, byte| is_plain & IS_PLAIN[usize::from(*byte)])
 }
 
 #[cold]
@@ -113,8 +124,14 @@ fn push_escaped(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 /// Appends an integer.
+#[inline]
 pub(crate) fn push_u64(out: &mut Vec<u8>, number: u64) {
-    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    // The flags and the lock index of most keys are 0.
+    if number == 0 {
+        out.push(b'0');
+    } else {
+        out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+    }
 }
 
 /// Indents compact JSON by four spaces, like Go's `json.MarshalIndent`.

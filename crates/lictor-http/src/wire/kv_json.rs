@@ -25,17 +25,20 @@ pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow) {
 /// Appends a KV entry like [`push_row`], but writes `null` for the value unless `with_value` is set. Most
 /// transaction verbs return no value.
 pub(crate) fn push_row_with(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
+    let (key, value) = (row.key(), if with_value { row.value() } else { &[] });
+    // Reserve once, so that a large value is not copied again for the fields that follow it.
+    out.reserve(ROW_FIXED_BYTES + key.len() + value.len().div_ceil(3) * 4);
     out.extend_from_slice(b"{\"LockIndex\":");
     json::push_u64(out, row.lock_index());
     out.extend_from_slice(b",\"Key\":");
-    json::push_str(out, row.key());
+    json::push_str(out, key);
     out.extend_from_slice(b",\"Flags\":");
     json::push_u64(out, row.flags());
-    if !with_value || row.value().is_empty() {
+    if value.is_empty() {
         out.extend_from_slice(b",\"Value\":null");
     } else {
         out.extend_from_slice(b",\"Value\":\"");
-        base64_simd::STANDARD.encode_append(row.value(), out);
+        base64_simd::STANDARD.encode_append(value, out);
         out.push(b'"');
     }
     if let Some(session) = row.session().filter(|id| !id.is_empty()) {

@@ -281,6 +281,10 @@ pub struct Txn {
     pub checked_at: u64,
     #[prost(message, optional, tag = "3")]
     pub author: ::core::option::Option<Author>,
+    /// The keys that the read operations must not return, because the caller may not read them. The entries are
+    /// ascending boundaries: a key is hidden if an odd number of them sort at or before it.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub hidden_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnOp {

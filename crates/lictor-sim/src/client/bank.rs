@@ -106,6 +106,7 @@ fn txn(ops: Vec<TxnOp>) -> Request {
         ops,
         checked_at,
         author: None,
+        hidden_keys: Vec::new(),
     })))
 }
 

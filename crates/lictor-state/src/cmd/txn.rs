@@ -9,7 +9,7 @@ use lictor_proto::v1::{CatalogVerb, CheckTxnOp, KvTxnOp, KvVerb, NodeTxnOp, Serv
 
 use super::Apply;
 use crate::row::{KvFields, KvRow};
-use crate::{ApplyError, Outcome, State, TxnError, TxnOutcome, TxnResult};
+use crate::{ApplyError, KeyMask, Outcome, State, TxnError, TxnOutcome, TxnResult};
 
 /// The error for an unknown verb. It is only a fallback, because verbs are validated before a transaction is
 /// proposed.
@@ -21,7 +21,7 @@ type OpResult = Result<Vec<TxnResult>, String>;
 /// Evaluates a read-only transaction.
 pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
     collect(&txn.ops, |op| {
-        read(state, op)
+        read(state, op, KeyMask(&txn.hidden_keys))
             .unwrap_or_else(|| Err("write operation is not allowed in a read-only transaction".to_owned()))
     })
 }
@@ -31,7 +31,10 @@ pub(crate) fn txn_read(state: &State, txn: &Txn) -> TxnOutcome {
 pub(crate) fn txn_first_oversized_read(state: &State, txn: &Txn, max_bytes: usize) -> Option<usize> {
     let mut bytes = 0;
     txn.ops.iter().position(|op| {
-        let rows = op.op.as_ref().and_then(|op| read(state, op)?.ok());
+        let rows = op
+            .op
+            .as_ref()
+            .and_then(|op| read(state, op, KeyMask(&txn.hidden_keys))?.ok());
         rows.into_iter().flatten().any(|row| {
             bytes += row.message_bytes();
             bytes > max_bytes
@@ -98,10 +101,11 @@ fn too_large(op_index: usize) -> TxnOutcome {
     }
 }
 
-/// Evaluates a read operation. Returns `None` for a write operation.
-fn read(state: &State, op: &Op) -> Option<OpResult> {
+/// Evaluates a read operation. Returns `None` for a write operation. The keys that `mask` hides are left out
+/// here, so that they do not count towards the size limits.
+fn read(state: &State, op: &Op, mask: KeyMask<'_>) -> Option<OpResult> {
     match op {
-        Op::Kv(op) => read_kv(state, op),
+        Op::Kv(op) => read_kv(state, op, mask),
         Op::Node(op) if op.verb() == CatalogVerb::Get => Some(read_node(state, op)),
         Op::Service(op) if op.verb() == CatalogVerb::Get => Some(read_service(state, op)),
         Op::Check(op) if op.verb() == CatalogVerb::Get => Some(read_check(state, op)),
@@ -109,13 +113,16 @@ fn read(state: &State, op: &Op) -> Option<OpResult> {
     }
 }
 
-fn read_kv(state: &State, op: &KvTxnOp) -> Option<OpResult> {
+fn read_kv(state: &State, op: &KvTxnOp, mask: KeyMask<'_>) -> Option<OpResult> {
     if is_write(op) {
         return None;
     }
     let key = || quote(&op.key);
     let row = state.kv_get(&op.key);
     Some(match op.verb() {
+        // As in Consul, `get` fails if the key does not exist, even if it is hidden.
+        KvVerb::Get if row.is_some() && mask.hides(&op.key) => Ok(Vec::new()),
+        KvVerb::GetOrEmpty if mask.hides(&op.key) => Ok(Vec::new()),
         KvVerb::Get => match row {
             Some(row) => Ok(kv_result(row, true)),
             None => Err(format!("key {} doesn't exist", key())),
@@ -125,7 +132,7 @@ fn read_kv(state: &State, op: &KvTxnOp) -> Option<OpResult> {
             None => Ok(kv_result(&row_from_op(op), false)),
         },
         KvVerb::GetTree => {
-            let rows = state.kv_list(&op.key);
+            let rows = state.kv_list_visible(&op.key, &op.key, mask);
             // Take one row more than the limit, so that the caller detects the overflow.
             Ok(rows
                 .take(TXN_RESULT_ROWS_MAX + 1)
@@ -269,7 +276,8 @@ impl Apply<'_> {
             if let Op::Kv(op) = op {
                 self.release_if_invalidated(&op.key);
             }
-            read(self.state, op).unwrap_or_else(|| self.txn_write(op, txn.checked_at))
+            read(self.state, op, KeyMask(&txn.hidden_keys))
+                .unwrap_or_else(|| self.txn_write(op, txn.checked_at))
         });
         if let Some((before, savepoint)) = before.filter(|_| !outcome.errors.is_empty()) {
             self.rollback(before, &savepoint);

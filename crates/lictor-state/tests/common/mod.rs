@@ -73,6 +73,7 @@ impl Harness {
             ops,
             checked_at: u64::MAX,
             author: None,
+            hidden_keys: Vec::new(),
         })) {
             Outcome::Txn(outcome) => outcome,
             other => panic!("expected a transaction outcome, got {other:?}"),

@@ -34,7 +34,7 @@ fn bulk() -> impl Strategy<Value = Command> {
         12 => (verb, group(), 0u16..500, 1u16..300, 0..SESSIONS).prop_map(|(verb, group, from, count, session)| {
             let session = session_id(session).to_string();
             let op = |number| kv_op(verb, &format!("{group}{number:03}"), "v", 0, &session);
-            Command::Txn(v1::Txn { ops: (from..from + count).map(op).collect(), checked_at: u64::MAX, author: None })
+            Command::Txn(v1::Txn { ops: (from..from + count).map(op).collect(), checked_at: u64::MAX, ..v1::Txn::default() })
         }),
         2 => group().prop_map(|prefix| delete_tree(&prefix)),
         2 => (group(), 0u16..90).prop_map(|(group, number)| delete_tree(&format!("{group}{number:02}"))),

@@ -42,6 +42,7 @@ fn txn() -> impl Strategy<Value = Command> {
             ops: ops.into_iter().map(op).collect(),
             checked_at: u64::MAX,
             author: None,
+            hidden_keys: Vec::new(),
         })
     })
 }

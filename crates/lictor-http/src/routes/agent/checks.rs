@@ -23,7 +23,7 @@ pub(crate) async fn checks(ctx: RequestContext) -> Result<Reply, ApiError> {
     let rows = ctx.api.agent.checks();
     let mut response = BTreeMap::new();
     for row in &rows {
-        if filter.matches(&**row)? && ctx.authz().can_read(resource(&ctx, &row.service_name)) {
+        if ctx.authz().can_read(resource(&ctx, &row.service_name)) && filter.matches(&**row)? {
             response.insert(row.check_id.as_str(), wire::catalog_json::Check::for_list(row));
         }
     }
@@ -35,6 +35,7 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     ctx.reject_enterprise_params()?;
     let mut check = CheckDefinition::from_json(json_body(&mut ctx).await?)?;
     check.token = token(&ctx);
+    check.set_alias_reader(ctx.authz().secret());
     ctx.authz().check_token()?;
     let service = ctx.api.agent.service(&check.service_id);
     if service.is_none() && !check.service_id.is_empty() {

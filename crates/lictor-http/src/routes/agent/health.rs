@@ -72,7 +72,8 @@ pub(crate) async fn by_id(ctx: RequestContext) -> Result<Reply, ApiError> {
         };
         return Ok(with_reason(reply, StatusCode::NOT_FOUND, &reason));
     };
-    ctx.authorize(Resource::Service(&service.service), Access::Read)?;
+    ctx.authz()
+        .authorize_stored(Resource::Service(&service.service))?;
     let all = ctx.api.agent.checks();
     let checks: Vec<&CheckRow> = checks_for(&all, &service).collect();
     let health = AggregatedStatus::from_checks(checks.iter().copied());
@@ -140,13 +141,18 @@ fn service_status<'a>(
     health: AggregatedStatus,
     checks: &[&'a CheckRow],
 ) -> ServiceStatus<'a> {
+    // Node checks count towards the status, on which load balancers rely, even if the token cannot read them.
+    let node = Resource::Node(&ctx.api.node.identity().node);
+    let readable = checks
+        .iter()
+        .filter(|check| !check.service_id.is_empty() || ctx.authz().can_read(node));
     ServiceStatus {
         aggregated_status: health.name(),
         service: Some(AgentService::from_row(
             service,
             &ctx.api.node.identity().datacenter,
         )),
-        checks: Some(checks.iter().map(|check| HealthCheck::from_row(check)).collect()),
+        checks: Some(readable.map(|check| HealthCheck::from_row(check)).collect()),
     }
 }
 

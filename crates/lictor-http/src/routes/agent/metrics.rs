@@ -14,7 +14,7 @@ use lictor_telemetry::{MetricKind, MetricsEncoder};
 
 use self::process::ProcessStats;
 use super::info::{authorize_agent_read, hostname};
-use crate::request::api_state::ApiState;
+use crate::request::api_state::{ApiState, STREAMS_MAX};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -180,22 +180,21 @@ fn add_rates(encoder: &mut MetricsEncoder, api: &ApiState) {
 
 /// Adds the depth, capacity and rejection count of every queue, labelled by queue name.
 fn add_queues(encoder: &mut MetricsEncoder, api: &ApiState) {
-    let (streams, streams_max) = api.streams.depth();
     let streams = QueueStats {
         name: "event_streams",
-        depth: streams,
-        limit: Some(streams_max),
+        depth: api.streams.total(),
+        limit: Some(STREAMS_MAX),
         rejected: Some(api.metrics.streams_refused.get()),
     };
     let responses = QueueStats {
         name: "streamed_responses",
-        depth: api.writer_pool.load().responses.load(Ordering::Relaxed),
+        depth: api.writer_pool.load().responses.total(),
         limit: Some(api.limits.streamed_responses_max),
         rejected: Some(api.metrics.responses_refused.get()),
     };
     let unsent = QueueStats {
         name: "unsent_bytes",
-        depth: api.writer_pool.load().unsent_bytes.load(Ordering::Relaxed),
+        depth: api.writer_pool.load().unsent_bytes.total(),
         limit: Some(api.limits.unsent_max_bytes),
         rejected: None,
     };

@@ -31,6 +31,7 @@ pub(crate) async fn monitor(ctx: RequestContext) -> Result<Reply, ApiError> {
     let Some(monitor) = &ctx.api.options().monitor else {
         return Err(ApiError::internal("Streaming not supported"));
     };
+    let slot = ctx.api.admit_monitor(ctx.authz())?;
     let stop = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;
     let lines = monitor.subscribe(level, is_json).ok_or_else(|| {
         let text = "too many clients are streaming this agent's log";
@@ -38,7 +39,11 @@ pub(crate) async fn monitor(ctx: RequestContext) -> Result<Reply, ApiError> {
     })?;
     let (sender, body) = mpsc::channel(1);
     let reader = ctx.authz().clone();
-    tokio::spawn(forward_lines(Arc::clone(&ctx.api), reader, lines, sender, stop));
+    let forwarding = forward_lines(Arc::clone(&ctx.api), reader, lines, sender, stop);
+    tokio::spawn(async move {
+        forwarding.await;
+        drop(slot);
+    });
     Ok(Reply::stream(ChunkReceiver::new(body)))
 }
 

@@ -7,7 +7,7 @@ use lictor_agent::{LocalError, ServiceDefinition};
 use lictor_filter::{Filter, Validate, catalog};
 
 use super::{enable, json_body, reply_when_synced, token};
-use crate::request::acl::{Access, Permit, Resource};
+use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -26,8 +26,7 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
     let datacenter = &ctx.api.node.identity().datacenter;
     let mut response = BTreeMap::new();
     for row in &rows {
-        let readable = ctx.authz().can_read(Resource::Service(&row.service));
-        if filter.matches(&**row)? && readable {
+        if ctx.authz().can_read(Resource::Service(&row.service)) && filter.matches(&**row)? {
             response.insert(row.id.as_str(), AgentService::from_row(row, datacenter));
         }
     }
@@ -45,7 +44,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
             .agent
             .service(&id)
             .ok_or_else(|| ApiError::not_found(format!("unknown service ID: {id}")))?;
-        ctx.authorize(Resource::Service(&row.service), Access::Read)?;
+        ctx.authz().authorize_stored(Resource::Service(&row.service))?;
         let content = lictor_agent::content_hash(&row);
         if hash.as_deref() == Some(content.as_str()) && !is_over {
             return Ok(None);
@@ -65,6 +64,9 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     ctx.reject_enterprise_params()?;
     let mut service = ServiceDefinition::from_json(json_body(&mut ctx).await?)?;
     service.token = token(&ctx);
+    for check in &mut service.checks {
+        check.set_alias_reader(ctx.authz().secret());
+    }
     let id = if service.id.is_empty() {
         &service.name
     } else {

@@ -10,7 +10,7 @@ use crate::request::acl::{RequestAuthorizer, Resource};
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
-use crate::wire::kv_json::{push_row_with, row_len_bound};
+use crate::wire::kv_json::push_row_with;
 
 /// Response header that marks a list of all current keys, sent instead of a list of changes because the
 /// change history no longer reaches back to the client's cursor. The client must discard its local copy.
@@ -45,14 +45,9 @@ fn to_owned_spans(spans: &[KeySelector<'_>]) -> Vec<OwnedKeySelector> {
     owned.collect()
 }
 
-fn push_row(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
-    out.reserve(row_len_bound(row));
-    push_row_with(out, row, with_value);
-}
-
 fn push_change(out: &mut Vec<u8>, change: &KvChange, with_value: bool) {
     match change {
-        KvChange::Written(row) => push_row(out, row, with_value),
+        KvChange::Written(row) => push_row_with(out, row, with_value),
         KvChange::Deleted { key, index } => push_delete(out, "Key", key, *index),
         KvChange::TreeDeleted { prefix, index } => push_delete(out, "Prefix", prefix, *index),
     }
@@ -74,16 +69,21 @@ pub(crate) fn rows(
     with_value: bool,
     reader: &RequestAuthorizer,
 ) -> Reply {
-    let (state, reader, spans) = (Arc::clone(state), reader.clone(), to_owned_spans(spans));
+    for span in spans {
+        if let KeySelector::Prefix(prefix) = span {
+            reader.filter_keys_under(state, prefix);
+        }
+    }
+    let (state, filter, spans) = (Arc::clone(state), reader.key_filter(), to_owned_spans(spans));
     json_list_encoder::json_array(async move |mut out: ListWriter| {
+        let mask = filter.mask();
         for span in &spans {
             let rows: Box<dyn Iterator<Item = &KvRow> + Send> = match span.span() {
-                KeySelector::Key(key) => Box::new(state.kv_get(key).into_iter()),
-                KeySelector::Prefix(prefix) => state.kv_list(prefix),
+                KeySelector::Key(key) => Box::new(state.kv_get(key).filter(|_| !mask.hides(key)).into_iter()),
+                KeySelector::Prefix(prefix) => state.kv_list_visible(prefix, prefix, mask),
             };
             for row in rows {
-                let is_readable = reader.can_read(Resource::Key(row.key()));
-                out.row(is_readable, |text| push_row(text, row, with_value)).await;
+                out.entry(|text| push_row_with(text, row, with_value)).await;
             }
         }
         out
@@ -100,7 +100,7 @@ pub(crate) fn reply(
     reader: &RequestAuthorizer,
 ) -> Reply {
     let since = ConsulIndex(since);
-    if !state.kv_changes_are_known(spans, since) {
+    if !state.kv_visible_changes_are_known(spans, since, reader.key_filter().mask()) {
         let all = rows(state, spans, with_value, reader);
         return all.with_header(X_FULL, HeaderValue::from_static("true"));
     }
@@ -111,7 +111,7 @@ pub(crate) fn reply(
             out.yield_now().await;
         }
         let spans: Vec<_> = spans.iter().map(OwnedKeySelector::span).collect();
-        for change in state.kv_changes(&spans, since).unwrap_or_default() {
+        for change in state.kv_retained_changes(&spans, since) {
             let is_readable = reader.can_read(match &change {
                 KvChange::Written(row) => Resource::Key(row.key()),
                 KvChange::Deleted { key, .. } => Resource::Key(key),

@@ -5,22 +5,21 @@ use std::sync::Arc;
 
 use lictor_state::{KvRow, State};
 
-use crate::request::acl::{RequestAuthorizer, Resource};
+use crate::request::acl::RequestAuthorizer;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 
 /// Renders the keys under `prefix` as a JSON array, formatted like the output of `lictor kv export`.
-pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: RequestAuthorizer) -> Reply {
+pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: &RequestAuthorizer) -> Reply {
     let end: &[u8] = if reader.can_read_any_under(state, prefix) {
         b"\n]\n"
     } else {
         b"]\n"
     };
-    let (state, prefix) = (Arc::clone(state), prefix.to_vec());
+    let (state, prefix, filter) = (Arc::clone(state), prefix.to_vec(), reader.key_filter());
     let walk = async move |mut out: ListWriter| {
-        for row in state.kv_list(&prefix) {
-            let is_readable = reader.can_read(Resource::Key(row.key()));
-            out.row(is_readable, |text| push(text, row)).await;
+        for row in state.kv_list_visible(&prefix, &prefix, filter.mask()) {
+            out.entry(|text| push(text, row)).await;
         }
         out
     };

@@ -146,6 +146,7 @@ impl Import<'_> {
             ops,
             checked_at: 0,
             author: None,
+            hidden_keys: Vec::new(),
         };
         let command = self.ctx.with_author(Command::Txn(txn));
         match self.ctx.api.node.propose(&permit, command).await?? {

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use hyper::header::{HeaderName, HeaderValue};
-use lictor_state::{KvRow, State};
+use lictor_state::{KeyMask, KvRow, State};
 
 use super::write_diagnostics;
-use crate::request::acl::{RequestAuthorizer, Resource, SortedKeyFilter};
+use crate::request::acl::{KeyFilter, RequestAuthorizer};
 use crate::request::key_glob::Glob;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
-use crate::wire::kv_json::{push_row_with, row_len_bound};
+use crate::wire::kv_json::push_row_with;
 
 /// Response header with the `?after` value for the next page. Absent on the last page.
 const X_NEXT: HeaderName = HeaderName::from_static("x-lictor-next");
@@ -40,15 +40,13 @@ pub(super) struct KvList {
 impl KvList {
     /// Renders one page, and sets [`X_NEXT`] if more entries may follow.
     pub(super) fn page(self, state: &Arc<State>) -> Reply {
+        let filter = self.reader.filter_keys_under(state, &self.prefix);
         if self.limit.is_none() && self.matching.is_none() {
-            // Called only for its side effect of recording whether ACLs hide any key:
-            // `X-Consul-Results-Filtered-By-ACLs` must be known before the body is streamed.
-            self.reader.can_read_any_under(state, &self.prefix);
-            return self.reply(state, usize::MAX);
+            return self.reply(state, usize::MAX, filter);
         }
-        let (count, next) = self.measure_page(state);
+        let (count, next) = self.measure_page(state, filter.mask());
         let next = next.and_then(|name| HeaderValue::try_from(super::query_escape(name)).ok());
-        let reply = self.reply(state, count);
+        let reply = self.reply(state, count, filter);
         match next {
             Some(next) => reply.with_header(X_NEXT, next),
             None => reply,
@@ -57,7 +55,8 @@ impl KvList {
 
     /// Renders the number of entries, for `?count`.
     pub(super) fn count(&self, state: &State) -> Reply {
-        let (count, next) = self.measure_page(state);
+        let filter = self.reader.filter_keys_under(state, &self.prefix);
+        let (count, next) = self.measure_page(state, filter.mask());
         let reply = Reply::json_bytes(format!("{{\"Count\":{count}}}"));
         match next.and_then(|name| HeaderValue::try_from(super::query_escape(name)).ok()) {
             Some(next) => reply.with_header(X_NEXT, next),
@@ -66,16 +65,15 @@ impl KvList {
     }
 
     /// Renders the first `count` entries.
-    pub(super) fn reply(self, state: &Arc<State>, count: usize) -> Reply {
+    fn reply(self, state: &Arc<State>, count: usize, filter: KeyFilter) -> Reply {
         let state = Arc::clone(state);
         json_list_encoder::json_array(async move |mut out: ListWriter| {
             let mut remaining = count;
-            let mut key_filter = self.reader.sorted_key_filter();
-            for (row, name) in self.entries(&state) {
+            for (row, name) in self.entries(&state, filter.mask()) {
                 if remaining == 0 {
                     break;
                 }
-                let is_included = self.matches(name) && self.can_read(&mut key_filter, &state, name);
+                let is_included = self.matches(name);
                 remaining -= usize::from(is_included);
                 out.row(is_included, |text| self.push(text, row, name, &state))
                     .await;
@@ -85,16 +83,10 @@ impl KvList {
     }
 
     /// Returns the number of entries on the page and, if more may follow, the last key examined.
-    fn measure_page<'a>(&'a self, state: &'a State) -> (usize, Option<&'a [u8]>) {
+    fn measure_page<'a>(&'a self, state: &'a State, mask: KeyMask<'a>) -> (usize, Option<&'a [u8]>) {
         let (mut count, mut matched) = (0, 0);
         let mut last = None;
-        let mut key_filter = self.reader.sorted_key_filter();
-        for (_, name) in self.entries(state) {
-            // Skip keys that the token cannot read, because the last key examined is sent to the client as
-            // the next page's cursor and would leak its name.
-            if !self.can_read(&mut key_filter, state, name) {
-                continue;
-            }
+        for (_, name) in self.entries(state, mask) {
             if self.limit == Some(count) || matched == MATCH_SCAN_MAX {
                 return (count, last);
             }
@@ -103,18 +95,6 @@ impl KvList {
             count += usize::from(self.matches(name));
         }
         (count, None)
-    }
-
-    fn can_read(&self, keys: &mut SortedKeyFilter, state: &State, name: &[u8]) -> bool {
-        match self.separator.as_deref() {
-            // A name that ends with the separator stands for all keys under it. List it if the token can read
-            // any of those keys.
-            Some(end) if !end.is_empty() && name.ends_with(end) => {
-                self.reader.can_read_any_under(state, name)
-            }
-            _ if self.is_reverse => self.reader.can_read(Resource::Key(name)),
-            _ => keys.can_read(name),
-        }
     }
 
     fn matches(&self, name: &[u8]) -> bool {
@@ -126,9 +106,6 @@ impl KvList {
             json::push_str(out, name);
             return;
         }
-        if !self.no_value {
-            out.reserve(row_len_bound(row));
-        }
         push_row_with(out, row, !self.no_value);
         if self.is_explained {
             write_diagnostics::push_details(out, row, state, &self.reader);
@@ -136,33 +113,36 @@ impl KvList {
     }
 
     /// Iterates over the KV entries with their listed names: the key, truncated at the `?keys` separator if
-    /// there is one. Yields each name once.
-    fn entries<'a>(&'a self, state: &'a State) -> ListIter<'a> {
+    /// there is one. Yields each name once. The keys that `mask` hides contribute no name.
+    fn entries<'a>(&'a self, state: &'a State, mask: KeyMask<'a>) -> ListIter<'a> {
         let after = self.after.as_deref().map(|after| self.truncate_key(after));
         let rows = match after {
-            None if self.is_reverse => state.kv_list_rev(&self.prefix, None),
-            None => state.kv_list(&self.prefix),
-            Some((name, is_truncated)) if is_truncated || self.is_reverse => self.rows_after(state, name),
+            None if self.is_reverse => state.kv_list_visible_rev(&self.prefix, None, mask),
+            None => state.kv_list_visible(&self.prefix, &self.prefix, mask),
+            Some((name, is_truncated)) if is_truncated || self.is_reverse => {
+                self.rows_after(state, name, mask)
+            }
             Some((key, _)) => {
                 let from = [key, b"\0"].concat().max(self.prefix.clone());
-                state.kv_list_from(&self.prefix, &from)
+                state.kv_list_visible(&self.prefix, &from, mask)
             }
         };
         ListIter {
             list: self,
             state,
+            mask,
             rows,
         }
     }
 
     /// Returns the KV entries that follow, in list order, all keys under `name`, a key prefix that ends with
     /// the separator.
-    fn rows_after<'a>(&'a self, state: &'a State, name: &[u8]) -> Rows<'a> {
+    fn rows_after<'a>(&'a self, state: &'a State, name: &[u8], mask: KeyMask<'a>) -> Rows<'a> {
         if self.is_reverse {
-            return state.kv_list_rev(&self.prefix, Some(name));
+            return state.kv_list_visible_rev(&self.prefix, Some(name), mask);
         }
         match lictor_state::prefix_end(name) {
-            Some(end) => state.kv_list_from(&self.prefix, &end.max(self.prefix.clone())),
+            Some(end) => state.kv_list_visible(&self.prefix, &end.max(self.prefix.clone()), mask),
             None => Box::new(std::iter::empty()),
         }
     }
@@ -189,17 +169,19 @@ type Rows<'a> = Box<dyn Iterator<Item = &'a KvRow> + Send + 'a>;
 struct ListIter<'a> {
     list: &'a KvList,
     state: &'a State,
+    mask: KeyMask<'a>,
     rows: Rows<'a>,
 }
 
 impl<'a> Iterator for ListIter<'a> {
     type Item = (&'a KvRow, &'a [u8]);
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let row = self.rows.next()?;
         let (name, is_truncated) = self.list.truncate_key(row.key());
         if is_truncated {
-            self.rows = self.list.rows_after(self.state, name);
+            self.rows = self.list.rows_after(self.state, name, self.mask);
         }
         Some((row, name))
     }

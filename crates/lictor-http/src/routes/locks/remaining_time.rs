@@ -64,7 +64,9 @@ impl RemainingTimeRequest {
         let may_read = |resource: Resource<'_>| ctx.authz().can_read(resource);
         self.sessions.retain(|(_, id)| {
             let row = view.session(*id);
-            row.is_none_or(|row| may_read(Resource::Session(&row.node)))
+            // The leader may know a session that this server does not, and its node may be unreadable.
+            let sees_all = || ctx.authz().can_see_all(lictor_acl::Resource::Session);
+            row.map_or_else(sees_all, |row| may_read(Resource::Session(&row.node)))
         });
         self.keys.retain(|key| may_read(Resource::Key(key)));
         self.fair_locks.retain(|name| may_read(Resource::Key(name)));

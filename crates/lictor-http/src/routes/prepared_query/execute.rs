@@ -86,7 +86,7 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
 /// Handles `GET /v1/query/:id-or-name/explain`.
 pub(super) async fn explain(ctx: RequestContext, name: &str) -> Result<Reply, ApiError> {
     let (query_meta, meta, row, mut definition) = resolve(&ctx, name).await?;
-    ctx.authorize(Resource::Query(&row.name), Access::Read)?;
+    ctx.authz().authorize_stored(Resource::Query(&row.name))?;
     if ctx.authorize(Resource::Acl, Access::Write).is_err() {
         definition.hide_token();
     }
@@ -168,11 +168,11 @@ fn instances<'a>(
     }
     let found = state.services_named(&query.service).filter_map(|service| {
         let node = state.node(&service.node)?;
-        let is_match = has_all(query.node_meta.as_ref(), &node.meta)
+        let is_match = is_readable(Resource::Service(&service.service))
+            && is_readable(Resource::Node(&node.node))
+            && has_all(query.node_meta.as_ref(), &node.meta)
             && has_all(query.service_meta.as_ref(), &service.meta)
-            && tags_match(query, service)
-            && is_readable(Resource::Service(&service.service))
-            && is_readable(Resource::Node(&node.node));
+            && tags_match(query, service);
         let node_checks = state.checks_of_service(&node.node, "");
         let service_checks = state.checks_of_service(&node.node, &service.id);
         let checks: Vec<&CheckRow> = node_checks.chain(service_checks).map(|check| &**check).collect();

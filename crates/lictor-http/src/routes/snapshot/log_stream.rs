@@ -8,7 +8,7 @@ use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use lictor_node::{LogTail, Waiter};
 use lictor_proto::{LogIndex, go_compat};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::request::acl::RequestAuthorizer;
@@ -17,6 +17,7 @@ use crate::request::context::RequestContext;
 use crate::request::kv_extensions;
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
+use crate::response::quota::Charge;
 use crate::response::reply::Reply;
 
 /// Streams committed Raft log entries, starting at the current end of the log or after the log index in
@@ -30,7 +31,7 @@ pub(super) async fn stream_log(ctx: &RequestContext) -> Result<Reply, ApiError> 
     // Catch up with the leader first. The stream starts at the end of this server's log, which could
     // otherwise lag behind the cluster.
     ctx.read_barrier(ctx.read_options()?.consistency).await?;
-    let slot = ctx.api.streams.acquire()?;
+    let slot = ctx.api.admit_backup(ctx.authz())?;
     let shutdown = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;
     let node = ctx.api.node.clone();
     let tail = tokio::task::spawn_blocking(move || node.tail_log(from)).await;
@@ -56,7 +57,7 @@ async fn send_entries(
     mut tail: LogTail,
     chunks: mpsc::Sender<io::Result<Bytes>>,
     mut shutdown: Waiter,
-    _slot: OwnedSemaphorePermit,
+    _slot: Charge,
 ) {
     let write_timeout = api.limits.write_timeout;
     let sending = async {

@@ -1,0 +1,142 @@
+//! The part of the state that a token may see, and the identity under which it uses shared limits.
+//!
+//! A handler removes the rows that the token may not read before it selects by any other criterion. Otherwise an
+//! error, a page boundary or the header that reports filtering would reveal the content of those rows.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use lictor_acl::{Access as Level, Resource as Kind};
+use lictor_agent::{AliasAuthorizer, AliasPermissions, AliasTarget};
+use lictor_auth::ResolvedToken;
+use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
+use lictor_state::{KeyMask, State};
+
+use super::{Access, Acl, Permission, RequestAuthorizer, Resource};
+use crate::response::error::ApiError;
+use crate::response::quota::CallerId;
+
+/// The keys that a request's token may read, as of the creation of the filter.
+pub(crate) enum KeyFilter {
+    /// ACLs are disabled.
+    Unrestricted,
+    Token(Arc<ResolvedToken>),
+    /// The token could not be resolved, so no key is readable.
+    Invalid,
+}
+
+impl KeyFilter {
+    /// Returns the keys that the token may not read.
+    pub(crate) fn mask(&self) -> KeyMask<'_> {
+        static EVERY_KEY: [Bytes; 1] = [Bytes::new()];
+        match self {
+            Self::Unrestricted => KeyMask::default(),
+            Self::Token(resolved) => resolved.hidden_keys(),
+            Self::Invalid => KeyMask(&EVERY_KEY),
+        }
+    }
+}
+
+impl RequestAuthorizer {
+    /// Returns the filter for the keys that the token may read.
+    pub(crate) fn key_filter(&self) -> KeyFilter {
+        let Some(inner) = &self.0 else {
+            return KeyFilter::Unrestricted;
+        };
+        inner.resolve().map_or(KeyFilter::Invalid, KeyFilter::Token)
+    }
+
+    /// Like [`Self::key_filter`], but also marks the response as filtered if a key under `prefix` is hidden. That
+    /// must be known up front, because a streamed list sends its headers before its rows.
+    pub(crate) fn filter_keys_under(&self, state: &State, prefix: &[u8]) -> KeyFilter {
+        let filter = self.key_filter();
+        if let Some(inner) = &self.0
+            && state.kv_has_hidden(prefix, filter.mask())
+        {
+            inner.has_filtered.store(true, Ordering::Relaxed);
+        }
+        filter
+    }
+
+    /// Returns whether the token may read a key under `prefix`, and marks the response like
+    /// [`Self::filter_keys_under`].
+    pub(crate) fn can_read_any_under(&self, state: &State, prefix: &[u8]) -> bool {
+        let filter = self.filter_keys_under(state, prefix);
+        state
+            .kv_list_visible(prefix, prefix, filter.mask())
+            .next()
+            .is_some()
+    }
+
+    /// Like [`Self::can_read`], but never marks the response as filtered.
+    pub(crate) fn can_see(&self, resource: Resource<'_>) -> bool {
+        self.allows(resource.kind(), Level::Read, resource.name())
+            .unwrap_or(false)
+    }
+
+    /// Returns whether the token may read every possible resource of this kind.
+    pub(crate) fn can_see_all(&self, kind: Kind) -> bool {
+        self.0.as_ref().is_none_or(|inner| {
+            let resolved = inner.resolve();
+            resolved.is_ok_and(|resolved| {
+                resolved.authorizer().allows_prefix(kind, Level::Read, b"") == Some(true)
+            })
+        })
+    }
+
+    /// Checks that the token may read `resource`, whose name comes from a stored row instead of the request.
+    ///
+    /// # Errors
+    ///
+    /// Returns 403 without that name if the permission is missing, or if the token does not exist.
+    pub(crate) fn authorize_stored(&self, resource: Resource<'_>) -> Result<(), ApiError> {
+        let Some(inner) = &self.0 else { return Ok(()) };
+        let resolved = inner.resolve().map_err(|error| ApiError::from(&error))?;
+        let unnamed = Permission {
+            kind: resource.kind(),
+            access: Access::Read,
+            name: Cow::Borrowed(&[]),
+            is_prefix: false,
+        };
+        self.authorize(resource, Access::Read)
+            .map_err(|_| unnamed.denied(&resolved, Level::Read))
+    }
+
+    /// Returns whether the request uses the anonymous token, by default or by its well-known secret.
+    pub(crate) fn is_anonymous(&self) -> bool {
+        ["", ANONYMOUS_SECRET].contains(&self.secret())
+    }
+
+    /// Returns the identity under which the request uses shared limits. Without ACLs, callers have none.
+    pub(crate) fn caller_id(&self) -> Option<CallerId> {
+        let resolved = self.0.as_ref()?.resolve();
+        Some(resolved.map_or_else(|_| CallerId::of(b""), |resolved| caller_id(&resolved)))
+    }
+}
+
+pub(super) fn caller_id(resolved: &ResolvedToken) -> CallerId {
+    CallerId::of(resolved.token().map_or(&[][..], |token| &token.accessor[..]))
+}
+
+impl Acl {
+    /// Returns the callback with which the agent limits an alias check to the permissions of its token.
+    pub(crate) fn alias_authorizer(&self) -> AliasAuthorizer {
+        let acl = self.clone();
+        Box::new(move |secret| {
+            let reader = RequestAuthorizer::new(&acl, || Some(secret.to_owned()));
+            Box::pin(async move {
+                reader.prefetch().await;
+                reader.check_token().map_err(ApiError::into_text)?;
+                let permissions: AliasPermissions = Box::new(move |target| {
+                    reader.can_see(match target {
+                        AliasTarget::Node(name) => Resource::Node(name),
+                        AliasTarget::Service(name) => Resource::Service(name),
+                    })
+                });
+                Ok::<_, String>(permissions)
+            })
+        })
+    }
+}

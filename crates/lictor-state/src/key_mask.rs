@@ -1,0 +1,165 @@
+//! Reads of the KV table that skip the keys that a caller may not read.
+//!
+//! The hidden keys are never visited, so neither the result nor the cost of a read depends on them.
+
+use bytes::Bytes;
+
+use crate::{KvRow, State};
+
+type Rows<'a> = Box<dyn Iterator<Item = &'a KvRow> + Send + 'a>;
+
+/// A set of hidden keys, given as ascending boundaries. A key is hidden if an odd number of boundaries sort at or
+/// before it. The default mask hides nothing.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KeyMask<'a>(pub &'a [Bytes]);
+
+impl<'a> KeyMask<'a> {
+    /// Returns whether no key is hidden.
+    pub fn is_empty(self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether `key` is hidden.
+    pub fn hides(self, key: &[u8]) -> bool {
+        self.boundaries(key, key).0
+    }
+
+    /// Returns whether any possible key under `prefix` is hidden.
+    pub fn hides_any(self, prefix: &[u8]) -> bool {
+        let (is_hidden, boundaries) = self.boundaries(prefix, prefix);
+        is_hidden || !boundaries.is_empty()
+    }
+
+    /// Returns whether `from` is hidden, and the boundaries under `prefix` that sort after `from`.
+    fn boundaries(self, prefix: &[u8], from: &[u8]) -> (bool, &'a [Bytes]) {
+        let passed = self.0.partition_point(|boundary| **boundary <= *from);
+        let rest = &self.0[passed..];
+        let len = rest.partition_point(|boundary| boundary.starts_with(prefix));
+        (passed % 2 == 1, &rest[..len])
+    }
+
+    /// Returns the hidden or the visible ranges under `prefix`, each as its first key and its exclusive end. A
+    /// range without an end reaches the end of the prefix.
+    pub(crate) fn ranges(
+        self,
+        prefix: &'a [u8],
+        hidden: bool,
+    ) -> impl DoubleEndedIterator<Item = (&'a [u8], Option<&'a [u8]>)> + Send + use<'a> {
+        let (is_hidden, boundaries) = self.boundaries(prefix, prefix);
+        let positions = usize::from(is_hidden != hidden)..boundaries.len() + 1;
+        positions.step_by(2).map(move |at| {
+            let low = at.checked_sub(1).map_or(prefix, |before| &boundaries[before][..]);
+            (low, boundaries.get(at).map(|high| &high[..]))
+        })
+    }
+}
+
+impl State {
+    /// Like [`Self::kv_list_from`], but without the keys that `mask` hides.
+    pub fn kv_list_visible<'a>(&'a self, prefix: &'a [u8], from: &[u8], mask: KeyMask<'a>) -> Rows<'a> {
+        // The first of the remaining boundaries is the end of the range that `rows` is in.
+        let (mut rows, mut boundaries) = match mask.boundaries(prefix, from) {
+            (false, []) => return self.kv_list_from(prefix, from),
+            (true, []) => return Box::new(std::iter::empty()),
+            (false, boundaries) => (self.kv.rows.range(from), boundaries),
+            (true, [low, rest @ ..]) => (self.kv.rows.range(low), rest),
+        };
+        Box::new(std::iter::from_fn(move || {
+            loop {
+                let row = rows.next()?;
+                match boundaries {
+                    [] => return row.key().starts_with(prefix).then_some(row),
+                    [high, ..] if *row.key() < **high => return Some(row),
+                    [_] => return None,
+                    [_, low, rest @ ..] => (rows, boundaries) = (self.kv.rows.range(low), rest),
+                }
+            }
+        }))
+    }
+
+    /// Like [`Self::kv_list_rev`], but without the keys that `mask` hides.
+    pub fn kv_list_visible_rev<'a>(
+        &'a self,
+        prefix: &'a [u8],
+        before: Option<&[u8]>,
+        mask: KeyMask<'a>,
+    ) -> Rows<'a> {
+        let before = before.map(<[u8]>::to_vec);
+        Box::new(mask.ranges(prefix, false).rev().flat_map(move |(low, high)| {
+            let end = before.as_deref().into_iter().chain(high).min();
+            self.kv_list_rev(prefix, end)
+                .take_while(move |row| row.key() >= low)
+        }))
+    }
+
+    /// Returns whether a key that `mask` hides exists under `prefix`.
+    pub fn kv_has_hidden(&self, prefix: &[u8], mask: KeyMask<'_>) -> bool {
+        mask.ranges(prefix, true).any(|(low, high)| {
+            let first = self.kv.rows.range(low).next().map(KvRow::key);
+            first.is_some_and(|key| key.starts_with(prefix) && high.is_none_or(|high| key < high))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_proto::{Command, LogIndex, Term, v1};
+
+    use super::*;
+    use crate::{Effects, KeySelector};
+
+    const NAMES: [&str; 8] = ["", "a", "a/", "a/1", "a/1/x", "a/2", "a0", "b"];
+
+    #[test]
+    fn masked_reads_equal_filtered_reads() {
+        let mut state = State::default();
+        for (key, at) in NAMES[1..].iter().zip([5, 9, 2, 8, 3, 7, 4]) {
+            let set = v1::KvSet {
+                key: (*key).into(),
+                ..v1::KvSet::default()
+            };
+            state.apply(
+                LogIndex(at),
+                Term(1),
+                &Command::KvSet(set),
+                &mut Effects::default(),
+            );
+        }
+        let keys = |rows: Rows<'_>| rows.map(|row| row.key().to_vec()).collect::<Vec<_>>();
+
+        for subset in 0..1_u32 << NAMES.len() {
+            let chosen = (0..).zip(NAMES).filter(|(bit, _)| (subset >> bit) & 1_u32 == 1);
+            let boundaries: Vec<Bytes> = chosen.map(|(_, name): (u32, _)| name.into()).collect();
+            let mask = KeyMask(&boundaries);
+            let is_hidden = |key: &[u8]| boundaries.iter().filter(|at| ***at <= *key).count() % 2 == 1;
+            let visible = |rows| {
+                keys(rows)
+                    .into_iter()
+                    .filter(|key| !is_hidden(key))
+                    .collect::<Vec<_>>()
+            };
+            for prefix in NAMES.map(str::as_bytes) {
+                let has_hidden = state.kv_list(prefix).any(|row| is_hidden(row.key()));
+                assert_eq!(state.kv_has_hidden(prefix, mask), has_hidden);
+                if mask.hides_any(prefix) {
+                    let rows = state.kv_list(prefix).filter(|row| !is_hidden(row.key()));
+                    let newest = rows.map(KvRow::modify_index).max().unwrap_or(0);
+                    assert_eq!(
+                        state.kv_visible_change_index(KeySelector::Prefix(prefix), mask).0,
+                        newest
+                    );
+                }
+                for from in NAMES
+                    .map(str::as_bytes)
+                    .into_iter()
+                    .filter(|from| *from >= prefix)
+                {
+                    let listed = keys(state.kv_list_visible(prefix, from, mask));
+                    assert_eq!(listed, visible(state.kv_list_from(prefix, from)));
+                    let listed = keys(state.kv_list_visible_rev(prefix, Some(from), mask));
+                    assert_eq!(listed, visible(state.kv_list_rev(prefix, Some(from))));
+                }
+            }
+        }
+    }
+}
