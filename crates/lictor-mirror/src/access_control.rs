@@ -36,7 +36,11 @@ pub(crate) async fn target_weakness(
     target: &mut RemoteStore,
     is_keys_only: bool,
 ) -> Result<Option<String>, StepError> {
-    let names = anonymous_key_rules(target).await?;
+    let names = [
+        anonymous_key_rules(source).await?,
+        anonymous_key_rules(target).await?,
+    ]
+    .concat();
     let others: &[_] = if is_keys_only {
         &["acl"]
     } else {

@@ -136,10 +136,11 @@ impl SettingsCollector {
     }
 }
 
-/// Logs an error at intervals while this server has ACLs disabled and another server has them enabled. Returns
-/// if this server has them enabled, or when the node is dropped.
+/// Logs an error at intervals while this server has ACLs disabled and another server has them enabled, or once
+/// if only the data shows that they were enabled. Returns if this server has them enabled, or when the node is
+/// dropped.
 pub(crate) async fn run_acl_mismatch_checks(collector: Weak<SettingsCollector>) {
-    let mut delay = ACL_CHECK_RETRY_DELAY;
+    let (mut delay, mut has_logged) = (ACL_CHECK_RETRY_DELAY, false);
     loop {
         tokio::time::sleep(delay).await;
         let Some(collector) = collector.upgrade() else {
@@ -167,6 +168,12 @@ pub(crate) async fn run_acl_mismatch_checks(collector: Weak<SettingsCollector>) 
                 enabled_on = enabled.join(", "),
                 "ACLs are disabled on this server but enabled on others, so its API gives every caller full \
                  access; add the cluster's acl block to its configuration and restart it"
+            );
+        } else if !has_logged && collector.replica.view().acl_bootstrap_index() != 0 {
+            has_logged = true;
+            tracing::error!(
+                "ACLs are disabled on this server but were enabled in this cluster before, so its API gives \
+                 every caller full access; unless that is intended, restore the acl block and restart it"
             );
         }
     }

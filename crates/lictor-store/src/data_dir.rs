@@ -6,7 +6,7 @@
 //! | `FORMAT` | `name=value` lines for `format`, `node_id`, `raft_id` and `cluster_id`; written last at creation |
 //! | `RELEASE` | the newest Lictor version that has written to the directory, such as `1.2.3` |
 //! | `CLUSTER` | the `BootstrapRecord`, which names the server's cluster; initially absent |
-//! | `KEYRING` | the cluster keys in hex, one per line, primary key first; absent until they are changed |
+//! | `KEYRING` | the cluster keys in hex, one per line, primary key first |
 //! | `SHOWN` | the read and log watermarks, and the log positions that the members have acknowledged |
 //! | `BALLAST` | no data; holds space that is released when the disk is full |
 //! | `raft/` | the Raft log |

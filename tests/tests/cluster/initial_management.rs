@@ -46,7 +46,7 @@ fn token_removed_by_a_reload_stays_deleted_under_a_new_leader() -> Result<()> {
         .run_test(|cluster| {
             for number in 0..3 {
                 cluster.launch_with(number, |options| {
-                    options.args.push(format!("-config-file={}", file.display()))
+                    options.args.push(format!("-config-file={}", file.display()));
                 })?;
             }
             cluster.await_ready()?;

@@ -1,7 +1,7 @@
 //! A member whose security settings differ from the cluster's does not go unnoticed.
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, run_binary, skip, wait_until};
+use lictor_tests::{Cluster, Server, ServerOptions, run_binary, skip, wait_until};
 use serde_json::{Value, json};
 
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token, request_with_token};
@@ -76,6 +76,31 @@ fn weaker_members_are_reported_through_any_server() -> Result<()> {
             let is_error =
                 |line: &str| line.contains("[ERROR]") && line.contains("ACLs are disabled on this server");
             Ok(log.lines().any(is_error).then_some(()))
+        })
+    })
+}
+
+#[test]
+fn only_server_logs_an_error_after_losing_its_acl_block() -> Result<()> {
+    with_secured_cluster(|cluster| {
+        create_token(
+            cluster.server(0),
+            "reader",
+            r#"key_prefix "" { policy = "read" }"#,
+        )?;
+        cluster.server_mut(0).kill()?;
+
+        let open = Server::start_with(ServerOptions {
+            node_config: Some(cluster.server(0).node_config().clone()),
+            data_dir: Some(cluster.server(0).data_dir().to_owned()),
+            ..ServerOptions::default()
+        })?;
+
+        wait_until("the server to log the error", TIMEOUT, || {
+            Ok(open
+                .log()
+                .contains("were enabled in this cluster before")
+                .then_some(()))
         })
     })
 }

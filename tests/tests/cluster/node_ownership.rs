@@ -43,14 +43,17 @@ fn agent_with_the_name_or_id_of_another_node_changes_nothing() -> Result<()> {
         for mut node in [
             json!({"Node": "db"}),
             json!({"Node": "kafka", "ID": NODE_ID}),
+            json!({"Node": "queue", "ID": NODE_ID.replace('1', "3")}),
             json!({"Node": "restored", "ID": NODE_ID.replace('1', "2"), "Check": {"CheckID": "serfHealth", "Status": "passing"}}),
         ] {
             (node["Address"], node["Service"]) = (json!("192.0.2.1"), json!({"Service": "external"}));
             put_ok(server, "/v1/catalog/register", &node)?;
         }
         let same_id = format!("node_id = \"{NODE_ID}\"");
+        let queue_id = same_id.replace('1', "3");
 
         let cases = [
+            ("queue", "queue", &*queue_id, "without an agent"),
             ("server-0", "SERVER-0", "", "is the name of a server"),
             // The catalog folds the Kelvin sign to `k`.
             ("kafka", "\u{212a}afka", "", "without an agent"),

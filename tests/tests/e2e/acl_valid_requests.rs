@@ -11,7 +11,7 @@ MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAElPZBFyaXAeERQTg9e0eq5oo8Gr1c
 vgk7RgZWmxLBgJEAqd6/7OpZHVsSrF+bX1UREBZ2wCVpZUdX111BshZ1+A==
 -----END PUBLIC KEY-----";
 
-/// A client that gets 404 registers its service again, as RabbitMQ does. After a 403 it gives up.
+/// A client that gets 404 registers its service again, as `RabbitMQ` does. After a 403 it gives up.
 #[test]
 fn unknown_check_or_service_is_not_found_for_a_service_token() -> Result<()> {
     let mut server = AclServer::start()?;

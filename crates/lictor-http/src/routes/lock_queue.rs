@@ -25,6 +25,12 @@ pub(super) async fn wait_for_lock<E>(
 where
     E: From<ProposeError> + From<ApiError>,
 {
+    // The command has been applied, so a request that need not wait must not be refused for lack of capacity.
+    if !attempt.is_waiting()
+        && let Some(outcome) = attempt.outcome()?
+    {
+        return Ok(outcome);
+    }
     let timeout = sleep_until(until);
     tokio::pin!(timeout);
     // The request watches its queue entry and the ACL tables.

@@ -114,13 +114,14 @@ pub(super) fn call(
     ResponseFuture::Audited(Box::pin(record.end(future)))
 }
 
-/// Returns `true` if a request may change the state, or its response may contain token secrets.
+/// Returns `true` if a request may change the state, or its response may contain token secrets or cluster keys.
 fn is_sensitive(method: &Method, path: &[u8]) -> bool {
     let is_demo_write =
         |route| raft_kv_demo::verb(route, method).is_some_and(|verb| raft_kv_demo::writes(route, verb));
     matches!(*method, Method::PUT | Method::POST | Method::DELETE)
         || path.starts_with(b"/v1/acl/token")
         || path.starts_with(b"/v1/snapshot")
+        || path.starts_with(b"/v1/operator/keyring")
         || raft_kv_demo::find(path).is_some_and(is_demo_write)
 }
 

@@ -47,5 +47,5 @@ pub(super) async fn revoked(mut configs: watch::Receiver<HttpsConfig>, chain: Ve
             return;
         }
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }

@@ -88,7 +88,9 @@ impl<'a> AgentId<'a> {
         let Some(node) = state.node(self.name) else {
             return Ok(Ownership::Unregistered);
         };
-        if node.id.eq_ignore_ascii_case(&self.id) {
+        // The ID of an external node is no secret, so it does not prove ownership.
+        let has_agent = node.client.is_some() || is_alive(state, node).is_some();
+        if has_agent && node.id.eq_ignore_ascii_case(&self.id) {
             return Ok(Ownership::Owner);
         }
         match is_alive(state, node) {

@@ -711,11 +711,11 @@ impl Upstream {
             };
             match fetched.await {
                 Ok((reply, state)) if self.cluster() == cluster => {
-                    self.update_local_node(&reply, Some(state))
+                    self.update_local_node(&reply, Some(state));
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "failed to fetch this node's catalog entries; will retry")
+                    tracing::warn!(%error, "failed to fetch this node's catalog entries; will retry");
                 }
             }
             // Discard the requests of the heartbeats that were sent during the fetch.

@@ -35,7 +35,9 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     ctx.reject_enterprise_params()?;
     let mut check = CheckDefinition::from_json(json_body(&mut ctx).await?)?;
     check.token = token(&ctx);
-    check.set_alias_reader(ctx.authz().secret());
+    if ctx.api.acl.is_enabled() {
+        check.set_alias_reader(ctx.authz().secret());
+    }
     ctx.authz().check_token()?;
     let service = ctx.api.agent.service(&check.service_id);
     if service.is_none() && !check.service_id.is_empty() {
@@ -106,7 +108,7 @@ async fn report(ctx: &RequestContext, health: Health, output: &str) -> Result<Re
     Ok(reply_when_synced(ctx, Some(&id)).await)
 }
 
-fn authorize_update(ctx: &RequestContext, check: &str) -> Result<Permit, ApiError> {
+pub(super) fn authorize_update(ctx: &RequestContext, check: &str) -> Result<Permit, ApiError> {
     ctx.authz().check_token()?;
     let row = ctx.api.agent.check(check);
     let row = row.ok_or_else(|| LocalError::UnknownCheck(check.to_owned()))?;

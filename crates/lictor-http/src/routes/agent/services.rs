@@ -64,7 +64,7 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
     ctx.reject_enterprise_params()?;
     let mut service = ServiceDefinition::from_json(json_body(&mut ctx).await?)?;
     service.token = token(&ctx);
-    for check in &mut service.checks {
+    for check in service.checks.iter_mut().filter(|_| ctx.api.acl.is_enabled()) {
         check.set_alias_reader(ctx.authz().secret());
     }
     let id = if service.id.is_empty() {
@@ -86,6 +86,9 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
             &check.id,
             &service.name,
         )?);
+        if ctx.api.agent.check(&check.id).is_some() {
+            permit = permit.and(super::checks::authorize_update(&ctx, &check.id)?);
+        }
     }
     // As in Consul, only an empty value or `true` enables this option; `1` does not.
     let replace_checks = ctx.query().text("replace-existing-checks");
