@@ -193,10 +193,8 @@ impl Agent {
         let ca = CertificateAuthority::open(config.data_dir.as_deref())?;
         let tokens = Tokens::open(config.tokens.clone(), config.tokens_file.clone())?;
         let self_entries = build_self_entries(node.identity(), &config);
-        let output_max_bytes = match config.output_max_bytes {
-            0 => OUTPUT_MAX_BYTES,
-            configured => configured,
-        };
+        let configured = Some(config.output_max_bytes).filter(|&bytes| bytes > 0);
+        let output_max_bytes = configured.unwrap_or(OUTPUT_MAX_BYTES);
         let mut local = LocalState::new(&self_entries.node.node, output_max_bytes, config.scripts);
         local.output_delay = config.output_delay.unwrap_or(OUTPUT_SYNC_DELAY);
         local.discard_output = config.discard_output;

@@ -65,7 +65,7 @@ async fn handle_action(shared: &Shared, runs: &mut JoinSet<CompletedRun>, action
                     runs.spawn(async move { (id, generation, result.await) });
                 } else {
                     shared.update_local(|local| {
-                        local.postpone_run(id, generation, Instant::now() + BUSY_DELAY)
+                        local.postpone_run(id, generation, Instant::now() + BUSY_DELAY);
                     });
                 }
                 return;

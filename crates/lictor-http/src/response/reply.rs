@@ -37,6 +37,8 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 /// Content type of raw KV values. Consul sends no charset for them.
 const RAW: HeaderValue = HeaderValue::from_static("text/plain");
+const NO_SNIFF: HeaderValue = HeaderValue::from_static("nosniff");
+const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The query metadata headers of a read response.
@@ -413,14 +415,8 @@ impl Reply {
             }
             Payload::Raw(body) => {
                 headers.insert(header::CONTENT_TYPE, RAW);
-                headers.insert(
-                    header::X_CONTENT_TYPE_OPTIONS,
-                    HeaderValue::from_static("nosniff"),
-                );
-                headers.insert(
-                    header::CONTENT_SECURITY_POLICY,
-                    HeaderValue::from_static("sandbox"),
-                );
+                headers.insert(header::X_CONTENT_TYPE_OPTIONS, NO_SNIFF);
+                headers.insert(header::CONTENT_SECURITY_POLICY, SANDBOX);
                 buffered(body)
             }
         };
