@@ -1,9 +1,12 @@
 //! ACL enforcement on client agents, which resolve tokens through the servers and cache the results.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use lictor_tests::{Cluster, Response, Server, skip, wait_until};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
@@ -262,6 +265,73 @@ fn lagging_follower_does_not_use_stale_permissions() -> Result<()> {
                     .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
                 ensure!(response.status == 403, "{}: {}", response.status, response.text());
             }
+        }
+        Ok(())
+    })
+}
+
+/// Starts large uploads without finishing them, until the agent responds with 429. Returns the accepted ones.
+fn exhaust_uploads(agent: &Server, token: impl Fn(usize) -> String) -> Result<Vec<TcpStream>> {
+    let start = |number| -> Result<TcpStream> {
+        let mut stream = agent.client().connect()?;
+        let head = format!(
+            "PUT /v1/txn HTTP/1.1\r\nHost: localhost\r\nX-Consul-Token: {}\r\n\
+             Expect: 100-continue\r\nContent-Length: 100000\r\n\r\n",
+            token(number)
+        );
+        stream.write_all(head.as_bytes())?;
+        Ok(stream)
+    };
+    let mut held = Vec::new();
+    for first in (0..1500).step_by(50) {
+        let mut is_full = false;
+        for mut stream in (first..first + 50).map(start).collect::<Result<Vec<_>>>()? {
+            let mut status = [0; 12];
+            stream.read_exact(&mut status)?;
+            match &status {
+                b"HTTP/1.1 100" => held.push(stream),
+                b"HTTP/1.1 429" => is_full = true,
+                _ => bail!("{}", String::from_utf8_lossy(&status)),
+            }
+        }
+        if is_full {
+            return Ok(held);
+        }
+    }
+    bail!("the agent accepted {} uploads", held.len())
+}
+
+#[test]
+fn callers_without_a_valid_token_leave_forwarding_capacity_for_backups() -> Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    if maximum.is_some_and(|files| files < 4096) {
+        return skip("the test needs a limit of at least 4,096 open files");
+    }
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    )?;
+    with_acl_cluster("", |cluster| {
+        cluster.set_hcl(
+            r#"acl { enabled = true default_policy = "deny" } limits { http_max_conns_per_client = 4000 }"#,
+        );
+        let anonymous: fn(usize) -> String = |_| String::new();
+        let made_up: fn(usize) -> String = |number| format!("made-up-{number}");
+        for (name, token) in [("anonymous", anonymous), ("made-up", made_up)] {
+            let agent = cluster.start_client_agent(name)?;
+
+            let held = exhaust_uploads(&agent, token)?;
+
+            let backup = request_with_token(&agent, MANAGEMENT_TOKEN, "GET", "/v1/snapshot", &Value::Null)?;
+            ensure!(backup.status == 200, "{name}: {}", backup.text());
+            drop(held);
+            wait_until("the anonymous share to be free again", TIMEOUT, || {
+                let list = request_with_token(&agent, "", "GET", "/v1/catalog/nodes", &Value::Null)?;
+                Ok((list.status == 200).then_some(()))
+            })?;
         }
         Ok(())
     })

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 /// The highest ratio of one caller's use to the unused capacity.
 const USED_TO_FREE_MAX: usize = 9;
 
-/// Identifies a token by a hash of its accessor ID.
+/// Identifies a token by a hash of its accessor ID or, for forwarded requests, of its secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct CallerId(NonZeroU64);
 
 impl CallerId {
-    pub(crate) fn of(accessor: &[u8]) -> Self {
-        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(accessor);
+    pub(crate) fn of(name: &[u8]) -> Self {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(name);
         Self(NonZeroU64::MIN | hash)
     }
 }

@@ -14,9 +14,10 @@
 //! from `?wait`. Writes and event streams stay with their server for as long as it is reachable, even if the
 //! agent switches to another one.
 //!
-//! API clients do not block each other; see [`ConnPool`]. When an API client disconnects, its request is
-//! cancelled on the server too.
+//! API clients do not block each other; see [`ConnPool`] and [`Admission`]. When an API client disconnects,
+//! its request is cancelled on the server too.
 
+mod admission;
 mod connection_pool;
 mod event_stream_body;
 mod forwarded_request;
@@ -36,6 +37,7 @@ use hyper::{Response, StatusCode, Version};
 use lictor_node::Node;
 use lictor_proto::RaftId;
 
+use self::admission::Admission;
 use self::connection_pool::{ConnPool, RequestClass, StreamPermit};
 use self::event_stream_body::EventStreamBody;
 use self::forwarded_request::ForwardedRead;
@@ -43,12 +45,14 @@ use self::http2_exchange::{UpstreamBody, WriteError};
 use self::read_deadline::ReadDeadline;
 use super::conn;
 use super::timeouts::RequestProgress;
+use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
 use crate::request::body::{self, ForwardedRequestBody};
-use crate::request::context::Verb;
+use crate::request::context::{self, Verb};
 use crate::request::query_string::Query;
 use crate::response::body::Body;
 use crate::response::error::ApiError;
+use crate::response::quota::Charge;
 use crate::response::reply::AclPolicyHeader;
 use crate::routes::event_stream;
 
@@ -71,12 +75,13 @@ const RECOVERED_MESSAGE: &str =
 pub(crate) struct Upstream {
     node: Node,
     pool: Arc<ConnPool>,
+    admission: Admission,
 }
 
 /// The final error of a forwarded request.
 #[derive(Debug)]
 enum ForwardError {
-    /// The maximum number of forwarded requests is already in flight.
+    /// The maximum number of forwarded requests is already in flight, in total or for the token.
     Busy,
     /// This agent is shutting down.
     Stopping,
@@ -118,6 +123,7 @@ impl Upstream {
         Self {
             pool: Arc::new(ConnPool::new(Node::clone(&api.node), Arc::clone(&api.metrics))),
             node: Node::clone(&api.node),
+            admission: Admission::default(),
         }
     }
 
@@ -152,16 +158,27 @@ impl Upstream {
     ) -> BoxFuture<'static, Response<Body>> {
         let (this, api) = (Arc::clone(self), Arc::clone(api));
         let class = classify(route, verb, &parts, body.size_hint().exact());
+        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+        let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
         if verb != Verb::Get {
             return Box::pin(async move {
-                let response = this.forward_write(class, route, parts, body).await;
+                let response = match this.admission.admit(&api, class, caller).await {
+                    Ok(charge) => {
+                        let response = this.forward_write(class, route, parts, body).await;
+                        response.map(|response| box_body(response, charge))
+                    }
+                    Err(error) => Err(error.into()),
+                };
                 client_response(&api, response)
             });
         }
         let request = ForwardedRead::new(&parts);
         drop((parts, body));
         Box::pin(async move {
-            let response = this.read(class, &request).await;
+            let response = match this.admission.admit(&api, class, caller).await {
+                Ok(charge) => this.read(class, &request, charge).await,
+                Err(error) => Err(error),
+            };
             client_response(&api, response.map_err(ApiError::from))
         })
     }
@@ -173,7 +190,7 @@ impl Upstream {
         route: &'static str,
         mut parts: Parts,
         body: Incoming,
-    ) -> Result<Response<Body>, ApiError> {
+    ) -> Result<Response<UpstreamBody>, ApiError> {
         let progress = parts.extensions.remove::<Arc<RequestProgress>>();
         let (body, aborted) = ForwardedRequestBody::new(body);
         let mut response = std::pin::pin!(self.write(class, parts, body));
@@ -207,7 +224,7 @@ impl Upstream {
         class: RequestClass,
         parts: Parts,
         mut body: ForwardedRequestBody,
-    ) -> Result<Response<Body>, ForwardError> {
+    ) -> Result<Response<UpstreamBody>, ForwardError> {
         let request = forwarded_request::write_request(parts);
         let arrived = Instant::now();
         let deadline = arrived + RETRY_TIMEOUT;
@@ -220,7 +237,7 @@ impl Upstream {
                     let request = forwarded_request::with_time_waited(request.clone(), arrived.elapsed());
                     // If the server becomes unreachable, the pool closes the connection and the write fails.
                     match permit.send_write(request, &mut body).await {
-                        Ok(response) => return Ok(box_body(response)),
+                        Ok(response) => return Ok(response),
                         Err(WriteError::NoResponse(reason)) => return Err(unknown_outcome(&reason)),
                         Err(WriteError::NotSent(error)) => ConnectionError {
                             reason: error.to_string(),
@@ -238,6 +255,7 @@ impl Upstream {
         &self,
         class: RequestClass,
         request: &ForwardedRead,
+        charge: Option<Charge>,
     ) -> Result<Response<Body>, ForwardError> {
         let arrived = Instant::now();
         // The usual read needs no timer: its server responds within the RPC hold timeout, or else misses
@@ -246,12 +264,12 @@ impl Upstream {
             && let Some(permit) = self.pool.try_acquire(class)
         {
             match self.try_read(permit, request, Duration::ZERO).await {
-                Ok(response) => return Ok(box_body(response)),
+                Ok(response) => return Ok(box_body(response, charge)),
                 Err(conn_error) => self.before_retry(conn_error, arrived + RETRY_TIMEOUT).await?,
             }
         }
         // Box this path, so that it does not enlarge the future of the usual read.
-        Box::pin(self.read_until_deadline(class, request, arrived)).await
+        Box::pin(self.read_until_deadline(class, request, arrived, charge)).await
     }
 
     async fn read_until_deadline(
@@ -259,6 +277,7 @@ impl Upstream {
         class: RequestClass,
         request: &ForwardedRead,
         arrived: Instant,
+        charge: Option<Charge>,
     ) -> Result<Response<Body>, ForwardError> {
         let deadline = ReadDeadline::new(request.query(), arrived);
         let response = tokio::select! {
@@ -267,11 +286,12 @@ impl Upstream {
             reason = deadline.passed(&self.node, &self.pool) => return Err(ForwardError::Failed(reason.to_owned())),
         };
         if !event_stream::is_event_stream(response.headers()) {
-            return Ok(box_body(response));
+            return Ok(box_body(response, charge));
         }
         let node = self.node.clone();
         let end = Box::pin(async move { deadline.leader_lost(&node).await });
-        Ok(response.map(|body| Body::Forwarded(EventStreamBody::new(body, end).boxed_unsync())))
+        Ok(response
+            .map(|body| Body::Forwarded(EventStreamBody::new(body.holding(charge), end).boxed_unsync())))
     }
 
     async fn retry_read(
@@ -349,8 +369,8 @@ impl Upstream {
     }
 }
 
-fn box_body(response: Response<UpstreamBody>) -> Response<Body> {
-    response.map(|body| Body::Forwarded(body.boxed_unsync()))
+fn box_body(response: Response<UpstreamBody>, charge: Option<Charge>) -> Response<Body> {
+    response.map(|body| Body::Forwarded(body.holding(charge).boxed_unsync()))
 }
 
 /// Classifies a request as small, large or blocking. Each class is forwarded on its own pooled connections.

@@ -60,7 +60,12 @@ struct ClassLimits {
 }
 
 impl RequestClass {
-    const ALL: [Self; 3] = [Self::Small, Self::Large, Self::Blocking];
+    pub(super) const ALL: [Self; 3] = [Self::Small, Self::Large, Self::Blocking];
+
+    /// Returns the maximum number of concurrent requests.
+    pub(super) const fn capacity(self) -> usize {
+        self.limits().conns * self.limits().streams as usize
+    }
 
     const fn limits(self) -> ClassLimits {
         const KIB: u32 = 1024;

@@ -16,6 +16,7 @@ use hyper::{Request, Response};
 
 use super::connection_pool::StreamPermit;
 use crate::request::body::ForwardedRequestBody;
+use crate::response::quota::Charge;
 
 /// The failure of a forwarded write.
 pub(super) enum WriteError {
@@ -106,9 +107,19 @@ pub(super) struct UpstreamBody {
     rest_len: Option<u64>,
     /// The request's slot on its pooled connection, released when the body is dropped.
     _permit: StreamPermit,
+    /// The request's part of its token's share.
+    _charge: Option<Charge>,
 }
 
 impl UpstreamBody {
+    /// Keeps `charge` until the body is dropped.
+    pub(super) fn holding(self, charge: Option<Charge>) -> Self {
+        Self {
+            _charge: charge,
+            ..self
+        }
+    }
+
     fn wrap(response: Response<RecvStream>, permit: StreamPermit) -> Response<Self> {
         permit.record_response();
         let len = response.headers().get(CONTENT_LENGTH);
@@ -117,6 +128,7 @@ impl UpstreamBody {
             rest_len: if rest.is_end_stream() { Some(0) } else { len },
             rest,
             _permit: permit,
+            _charge: None,
         })
     }
 }
