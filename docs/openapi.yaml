@@ -1172,8 +1172,8 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/Versions"}
               example:
-                Level: 1
-                Servers: [{ID: 3de2b407-8bb5-4193-b39a-6552e930c96b, Node: node-1, Version: 0.1.0, Level: 1}]
+                Level: 2
+                Servers: [{ID: 3de2b407-8bb5-4193-b39a-6552e930c96b, Node: node-1, Version: 0.1.0, Level: 2}]
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/TooManyRequests"}

@@ -15,10 +15,11 @@ use crate::v1::{Author, KvLockEnqueue, KvSetTtl, ServiceRow, ServiceTxnOp, txn_o
 /// | version | adds |
 /// |---|---|
 /// | 1 | negative service ports |
+/// | 2 | hidden keys in transactions |
 ///
 /// Every build supports version 1. The simulator runs servers that are limited to version 0, so that rolling
 /// upgrades are tested with a real command.
-pub const CLUSTER_VERSION_MAX: u32 = 1;
+pub const CLUSTER_VERSION_MAX: u32 = 2;
 
 /// The first byte of an encoded Raft log entry: the protobuf tag of its `kind` field. The kind is below 128,
 /// so it fills the second byte.
@@ -89,6 +90,7 @@ impl Command {
                 .service
                 .as_ref()
                 .map_or(0, ServiceRow::min_cluster_version),
+            Self::Txn(txn) if !txn.hidden_keys.is_empty() => crate::v1::Txn::HIDDEN_KEYS_CLUSTER_VERSION,
             Self::Txn(txn) => {
                 let services = txn.ops.iter().filter_map(|op| match &op.op {
                     Some(txn_op::Op::Service(ServiceTxnOp { service, .. })) => service.as_ref(),
@@ -189,6 +191,12 @@ impl Command {
     }
 }
 
+impl crate::v1::Txn {
+    /// The lowest cluster version that supports `hidden_keys`. An older server would count the hidden keys towards
+    /// the size limit of the results, and could roll back a transaction that the other servers commit.
+    pub const HIDDEN_KEYS_CLUSTER_VERSION: u32 = 2;
+}
+
 impl ServiceRow {
     /// Returns the lowest cluster version that supports this service definition.
     pub fn min_cluster_version(&self) -> u32 {
@@ -199,7 +207,7 @@ impl ServiceRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{Entry, KvSet, Register, Restore};
+    use crate::v1::{Entry, KvSet, Register, Restore, Txn};
 
     #[test]
     fn command_encoding_round_trips() {
@@ -219,6 +227,19 @@ mod tests {
         assert!(Command::rebases_indexes(
             &Command::Restore(Restore::default()).to_entry_bytes()
         ));
+    }
+
+    #[test]
+    fn transaction_with_hidden_keys_requires_cluster_version_2() {
+        let version = |hidden_keys| {
+            Command::Txn(Txn {
+                hidden_keys,
+                ..Txn::default()
+            })
+            .min_cluster_version()
+        };
+
+        assert_eq!([vec![], vec!["a".into()]].map(version), [0, 2]);
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use crate::{KvRow, State};
+use crate::{KeySelector, KvRow, State, prefix_end};
 
 type Rows<'a> = Box<dyn Iterator<Item = &'a KvRow> + Send + 'a>;
 
@@ -28,6 +28,37 @@ impl<'a> KeyMask<'a> {
     pub fn hides_any(self, prefix: &[u8]) -> bool {
         let (is_hidden, boundaries) = self.boundaries(prefix, prefix);
         is_hidden || !boundaries.is_empty()
+    }
+
+    /// Returns the boundaries of a mask that hides only those of the hidden keys that `selectors` cover.
+    pub fn within<'s>(self, selectors: impl IntoIterator<Item = KeySelector<'s>>) -> Vec<Bytes> {
+        let named = selectors.into_iter().map(|selector| match selector {
+            KeySelector::Prefix(prefix) => (prefix, false),
+            KeySelector::Key(key) => (key, true),
+        });
+        let mut named: Vec<_> = named.collect();
+        // A prefix sorts just before the selectors that it covers, so the remaining ones are disjoint.
+        named.sort_unstable();
+        named.dedup_by(|next, kept| next == kept || (!kept.1 && next.0.starts_with(kept.0)));
+        let mut result = Vec::new();
+        for (name, is_key) in named {
+            let (is_hidden, inner) = self.boundaries(name, name);
+            if is_hidden && result.pop_if(|end: &mut Bytes| *end == *name).is_none() {
+                result.push(Bytes::copy_from_slice(name));
+            }
+            if !is_key {
+                result.extend_from_slice(inner);
+            }
+            if result.len() % 2 == 1 {
+                let end = if is_key {
+                    Some([name, &[0]].concat())
+                } else {
+                    prefix_end(name)
+                };
+                result.extend(end.map(Bytes::from));
+            }
+        }
+        result
     }
 
     /// Returns whether `from` is hidden, and the boundaries under `prefix` that sort after `from`.
@@ -106,9 +137,42 @@ mod tests {
     use lictor_proto::{Command, LogIndex, Term, v1};
 
     use super::*;
-    use crate::{Effects, KeySelector};
+    use crate::Effects;
 
     const NAMES: [&str; 8] = ["", "a", "a/", "a/1", "a/1/x", "a/2", "a0", "b"];
+
+    #[test]
+    fn restricted_mask_hides_exactly_the_selected_hidden_keys() {
+        let names = NAMES.map(str::as_bytes);
+        let selectors = [names.map(KeySelector::Key), names.map(KeySelector::Prefix)].concat();
+        let covers = |selector: &KeySelector<'_>, key: &[u8]| match selector {
+            KeySelector::Key(name) => key == *name,
+            KeySelector::Prefix(name) => key.starts_with(name),
+        };
+        let pairs = || {
+            selectors
+                .iter()
+                .flat_map(|a| selectors.iter().map(move |b| [*a, *b]))
+        };
+
+        for subset in 0..1_u32 << NAMES.len() {
+            let chosen = (0..).zip(NAMES).filter(|(bit, _)| (subset >> bit) & 1_u32 == 1);
+            let boundaries: Vec<Bytes> = chosen.map(|(_, name): (u32, _)| name.into()).collect();
+            for pair in pairs() {
+                let restricted = KeyMask(&boundaries).within(pair);
+                assert!(restricted.is_sorted_by(|a, b| a < b), "{restricted:?}");
+                for key in names.into_iter().chain([&b"a\0"[..], b"a/3", b"c"]) {
+                    let is_selected = pair.iter().any(|selector| covers(selector, key));
+                    let expected = is_selected && KeyMask(&boundaries).hides(key);
+                    assert_eq!(
+                        KeyMask(&restricted).hides(key),
+                        expected,
+                        "{boundaries:?} {restricted:?}"
+                    );
+                }
+            }
+        }
+    }
 
     #[test]
     fn masked_reads_equal_filtered_reads() {

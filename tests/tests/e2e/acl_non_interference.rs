@@ -425,6 +425,32 @@ fn hidden_values_do_not_count_towards_the_size_limit_of_a_transaction() -> Resul
 }
 
 #[test]
+fn write_transaction_carries_only_the_rules_for_the_keys_that_it_reads() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul has no limit on the rules that apply to a transaction");
+    }
+    let mut server = AclServer::start()?;
+    let mut rules: Vec<_> = (0..200)
+        .map(|at| format!(r#"key "many/{at:0200}" {{ policy = "deny" }}"#))
+        .collect();
+    rules.push(r#"key_prefix "" { policy = "write" } key "few/secret" { policy = "deny" }"#.to_owned());
+    let (token, _) = server.create_token("a", &rules.join("\n"))?;
+    server.request(MANAGEMENT_TOKEN, "PUT", "/v1/kv/few/secret", "x")?;
+
+    for (prefix, last, status) in [("few/", "set", 200), ("many/", "get", 200), ("many/", "set", 413)] {
+        let ops = json!([{"KV": {"Verb": "get-tree", "Key": prefix}}, {"KV": {"Verb": last, "Key": "a"}}]);
+        let response = server.request(&token, "PUT", "/v1/txn", &ops.to_string())?;
+        ensure!(
+            response.status == status && !response.text().contains("secret"),
+            "{prefix} {last}: {} {}",
+            response.status,
+            response.text()
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn alias_check_has_the_permissions_of_the_token_that_registered_it() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul's local alias checks ignore ACLs");

@@ -109,7 +109,7 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
         }
         return Ok(write_reply(failed_outcome(request.errors)));
     };
-    let command = ctx.with_author(Command::Txn(hidden_keys::restrict(ctx.authz(), request.txn)));
+    let command = ctx.with_author(Command::Txn(hidden_keys::restrict_write(ctx, request.txn)?));
     ctx.api.node.view().check_copy_limit(&command)?;
     match ctx.api.node.propose(&permit, command).await? {
         Ok(Outcome::Txn(mut outcome)) => {
