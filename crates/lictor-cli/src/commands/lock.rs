@@ -281,9 +281,9 @@ impl HeldLock {
         key: &str,
         name: &str,
     ) -> Result<Self, CommandError> {
-        /// Number of transient errors tolerated while monitoring the lock, as with the default
-        /// `lock -monitor-retry`.
-        const RETRIES: u32 = 3;
+        /// The monitor tolerates any number of transient errors, such as those during a server's restart. The
+        /// lock still counts as lost once its session has not been renewed for one TTL.
+        const RETRIES: u32 = u32::MAX;
         let mut client = client.with_new_connection();
         let session = Session::create(&mut client, name, false)
             .await
