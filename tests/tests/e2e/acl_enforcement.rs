@@ -467,13 +467,12 @@ fn pagination_cursor_does_not_reveal_hidden_keys() -> Result<()> {
     let rows: Vec<_> = (0..100_001)
         .map(|number| format!(r#"{{"key":"{number}"}}"#))
         .collect();
-    let import = acl_server.request(
-        MANAGEMENT_TOKEN,
-        "PUT",
-        "/v1/kv/secret/?import",
-        &format!("[{}]", rows.join(",")),
-    )?;
-    ensure!(import.status == 200, "{}", import.text());
+    // An import commits one batch after another, so a single request could outlast the client's timeout.
+    for rows in rows.chunks(2048) {
+        let body = format!("[{}]", rows.join(","));
+        let import = acl_server.request(MANAGEMENT_TOKEN, "PUT", "/v1/kv/secret/?import", &body)?;
+        ensure!(import.status == 200, "{}", import.text());
+    }
 
     for (token, has_cursor) in [(MANAGEMENT_TOKEN, true), (&token, false)] {
         for form in ["keys", "recurse", "count&recurse"] {

@@ -4,22 +4,22 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
-use lictor_tests::{Response, Server};
+use lictor_tests::{Response, Server, exchange};
 use serde_json::json;
 
 fn join_query(watch: JoinHandle<Result<Response>>) -> Result<Response> {
     watch.join().map_err(|_| anyhow!("the watcher thread panicked"))?
 }
 
-/// Starts a blocking query at the current index of `path`, and waits until the server has accepted the
-/// connection.
+/// Starts a blocking query at the current index of `path`, and returns after a later request has completed.
+/// The query has usually begun to wait by then, and its index makes it report the next change in any case.
 fn start_query(server: &Server, path: &str) -> Result<(u64, JoinHandle<Result<Response>>)> {
     let index = server.get(path)?.index()?;
     let separator = if path.contains('?') { '&' } else { '?' };
-    let before = server.open_connections()?;
-    let watch = server.spawn_get(format!("{path}{separator}index={index}&wait=60s"));
-    server.await_open_connections(before + 1)?;
-    Ok((index, watch))
+    let mut stream = server.send_get(&format!("{path}{separator}index={index}&wait=60s"))?;
+    stream.set_read_timeout(Some(Duration::from_secs(120)))?;
+    server.get(path)?;
+    Ok((index, std::thread::spawn(move || exchange(&mut stream, b""))))
 }
 
 #[test]
