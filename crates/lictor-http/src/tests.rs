@@ -10,6 +10,7 @@ mod invalid_requests;
 mod kv_extensions;
 mod kv_write_diagnostics;
 mod lock_endpoints;
+mod lock_queue_limits;
 mod openapi;
 mod operator_endpoints;
 mod raft_kv_demo_acl;

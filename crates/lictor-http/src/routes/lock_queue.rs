@@ -15,7 +15,8 @@ use crate::response::error::ApiError;
 pub(super) const X_FENCING_TOKEN: HeaderName = HeaderName::from_static("x-lictor-fencing-token");
 
 /// Waits for the outcome of a lock attempt. The request leaves the lock queue if the deadline `until` passes
-/// or the token loses write permission. It fails if this server loses its leader.
+/// or the token loses write permission, but still succeeds if its session got a KV lock in the meantime. It fails if
+/// this server loses its leader.
 pub(super) async fn wait_for_lock<E>(
     ctx: &RequestContext,
     permit: &Permit,
@@ -25,25 +26,16 @@ pub(super) async fn wait_for_lock<E>(
 where
     E: From<ProposeError> + From<ApiError>,
 {
-    // The command has been applied, so a request that need not wait must not be refused for lack of capacity.
-    if !attempt.is_waiting()
-        && let Some(outcome) = attempt.outcome()?
-    {
-        return Ok(outcome);
-    }
     let timeout = sleep_until(until);
     tokio::pin!(timeout);
-    // The request watches its queue entry and the ACL tables.
-    let _watches = ctx.api.admit_watches(ctx.authz(), 2)?;
-    let mut acl_watch = watch_acls(ctx).map_err(ApiError::from)?;
-    loop {
+    let (mut admitted, mut acl_watch) = (None, None);
+    let error = loop {
         // Check the permit before the outcome, so that a fair lock that was granted after the revocation is
         // given up.
         if attempt.is_waiting()
             && let Err(error) = permit.check()
         {
-            attempt.abandon().await?;
-            return Err(error.into());
+            break error;
         }
         if let Some(outcome) = attempt.outcome()? {
             return Ok(outcome);
@@ -58,6 +50,17 @@ where
             attempt.detach();
             return Err(ProposeError::OutcomeUnknown.into());
         }
+        // The command has been applied, so only a request that has to wait may be refused for lack of capacity.
+        if admitted.is_none() {
+            // The request watches its queue entry and the ACL tables.
+            match ctx.api.admit_watches(ctx.authz(), 2) {
+                Ok(charge) => admitted = Some(charge),
+                Err(error) => break error,
+            }
+            acl_watch = watch_acls(ctx).map_err(ApiError::from)?;
+            // Check the permit again, because a change before the registration does not wake the watch.
+            continue;
+        }
         let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
         tokio::select! {
             biased;
@@ -65,6 +68,12 @@ where
             () = timeout.as_mut() => return Ok(attempt.leave().await?),
             () = acls_changed(&mut acl_watch) => {}
         }
+    };
+    match attempt.abandon().await? {
+        // The grant of a KV lock committed before the removal from the queue, and has written the key. Releasing
+        // the lock would be unsafe: another request of the same session may have been told that it holds it.
+        Outcome::Explained(details) if details.done => Ok(Outcome::Explained(details)),
+        _ => Err(error.into()),
     }
 }
 
