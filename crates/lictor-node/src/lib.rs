@@ -80,6 +80,7 @@ pub use session::RenewalAuthorizer;
 pub use session::remaining_ttl::TTL_QUERY_MAX;
 pub use sim_node::SimNode;
 pub use snapshot::backup_log_stream::{LogTail, LogUnavailable};
+pub use snapshot::restore::RestoreAuthorizer;
 pub use snapshot::restore_error::RestoreError;
 pub use snapshot::staging_dir::SnapshotUpload;
 pub use state_hash_check::ConsistencyReport;

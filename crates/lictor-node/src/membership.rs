@@ -23,13 +23,14 @@ use lictor_state::Outcome;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
+use crate::clock::now;
 use crate::membership::bootstrap::Bootstrapper;
 use crate::published_state::Replica;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::leader_reply::new_refusal;
 use crate::transport::{Transport, rpc_kind};
-use crate::write::Proposer;
 use crate::write::pending_proposals::{ProposalClass, ResultDetail};
+use crate::write::{Precondition, Proposer};
 
 /// Changes and monitors the set of servers in the cluster.
 #[derive(Debug)]
@@ -94,15 +95,21 @@ impl Members {
 
     /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
     /// necessary. Does nothing if `id` is not a member.
-    pub(crate) async fn remove_member(&self, id: RaftId) -> Result<(), ProposeError> {
+    pub(crate) async fn remove_member(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        id: RaftId,
+    ) -> Result<(), ProposeError> {
         if id == self.replica.me && self.replica.was_removed() {
             return Ok(());
         }
+        let since = now();
         self.check_removal(id).await?;
+        let check = || self.proposer.recheck(precondition, since);
         let request = Leave { raft_id: id.0 };
         let local = || self.remove_on_leader(id);
         self.transport
-            .forward_to_leader(rpc_kind::LEAVE, &request, RetryPolicy::Idempotent, local)
+            .forward_to_leader_if(check, rpc_kind::LEAVE, &request, RetryPolicy::Idempotent, local)
             .await
     }
 

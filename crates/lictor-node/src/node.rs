@@ -474,9 +474,15 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Node::propose`].
-    pub async fn deregister(&self, node: &str) -> Result<(), ProposeError> {
-        self.propose(deregister_command(node)).await.map(drop)
+    /// Returns the same errors as [`Node::propose_if`].
+    pub async fn deregister(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        node: &str,
+    ) -> Result<(), ProposeError> {
+        self.propose_if(precondition, deregister_command(node), false)
+            .await
+            .map(drop)
     }
 }
 
@@ -503,13 +509,22 @@ mod tests {
                 .unwrap();
         };
 
-        let (revoked, allowed, ()) = tokio::join!(
+        let config = node.autopilot_config();
+
+        let (removal, transfer, autopilot, revoked, allowed, ()) = tokio::join!(
+            node.remove_member(Some(&|| false), RaftId(2)),
+            node.request_leadership_transfer(Some(&|| false), None),
+            node.set_autopilot(Some(&|| false), &config, None),
             node.propose_if(Some(&|| false), deregister_command("a"), false),
             node.propose_if(Some(&|| true), deregister_command("b"), false),
             start_late,
         );
 
-        assert!(matches!(revoked, Err(ProposeError::Refused(_))), "{revoked:?}");
+        for result in [removal, transfer, autopilot.map(drop), revoked.map(drop)] {
+            let is_denied =
+                matches!(&result, Err(ProposeError::Refused(text)) if text.contains("permission"));
+            assert!(is_denied, "{result:?}");
+        }
         allowed.unwrap();
         tokio::task::spawn_blocking(move || node.stop()).await.unwrap();
     }

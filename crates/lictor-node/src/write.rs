@@ -98,6 +98,11 @@ impl Proposer {
         let Some(holds) = precondition.filter(|_| now() - since >= RECHECK_AFTER) else {
             return Ok(());
         };
+        self.check(holds).await
+    }
+
+    /// Checks a precondition after catching up with the leader.
+    pub(crate) async fn check(&self, holds: &Precondition<'_>) -> Result<(), ProposeError> {
         if self.reads.try_read(Consistency::Default).is_none() {
             // Box this rarely needed future to keep the future of every write small.
             let read = Box::pin(self.reads.read(Consistency::Default)).await;

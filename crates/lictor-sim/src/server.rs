@@ -724,7 +724,7 @@ impl Process {
     pub(crate) fn remove_member(&mut self, id: u64) {
         let node = self.sim_node.node().clone();
         self.tasks.add(Box::pin(async move {
-            let _ = node.remove_member(RaftId(id)).await;
+            let _ = node.remove_member(None, RaftId(id)).await;
         }));
     }
 

@@ -506,3 +506,69 @@ fn revoked_waiter_does_not_get_a_fair_lock() -> Result<()> {
         })
     })
 }
+
+#[test]
+fn response_to_a_revoked_waiter_says_whether_its_session_got_the_kv_lock() -> Result<()> {
+    with_acl_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&cluster.all())?;
+        let (follower, leader) = (cluster.server(cluster.others(leader)[0]), cluster.server(leader));
+        let (token, accessor) = create_token(leader, "waiter", &rules("write"))?;
+        let holder = create(leader, "PUT /v1/session/create {}")?;
+        let session = create(leader, "PUT /v1/session/create {}")?;
+        manage(leader, &format!("PUT /v1/kv/l?acquire={holder}"))?;
+        let target = format!("/v1/kv/l?acquire={session}&queue&wait=5m");
+        let mut waiter = SlowRequest::start(follower, &token, ["PUT", &target], b"v")?;
+        waiter.stream.write_all(&std::mem::take(&mut waiter.body))?;
+        wait_until("the waiter to join the queue", TIMEOUT, || {
+            Ok(manage(follower, "GET /v1/locks")?
+                .text()
+                .contains(&session)
+                .then_some(()))
+        })?;
+
+        // The paused follower cannot remove the waiter before the lock is freed.
+        follower.pause()?;
+        let released = manage(leader, &format!("DELETE /v1/acl/token/{accessor}"))
+            .and_then(|_| manage(leader, &format!("PUT /v1/kv/l?release={holder}")));
+        follower.signal(Signal::CONT)?;
+        released?;
+
+        let response = waiter.finish()?;
+        let is_held = manage(leader, "GET /v1/kv/l")?.text().contains(&session);
+        ensure!(
+            response.is_true() == is_held,
+            "{} {}, lock held: {is_held}",
+            response.status,
+            response.text()
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn restore_through_a_follower_is_denied_if_revoked_after_the_transfer() -> Result<()> {
+    with_acl_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&cluster.all())?;
+        let others = cluster.others(leader);
+        let [leader, follower, slow] = [leader, others[0], others[1]].map(|at| cluster.server(at));
+        let (token, accessor) = create_token(leader, "restorer", &rules("write"))?;
+        let snapshot = manage(leader, "GET /v1/snapshot")?.body;
+        manage(leader, "PUT /v1/kv/after-the-snapshot 1")?;
+        let mut restore = SlowRequest::start(follower, &token, ["PUT", "/v1/snapshot"], &snapshot)?;
+
+        // The leader does not propose the restore while it tries to send the file to the paused server.
+        slow.pause()?;
+        restore.stream.write_all(&std::mem::take(&mut restore.body))?;
+        let revoked = wait_until("the leader to receive the file", TIMEOUT, || {
+            let files = std::fs::read_dir(leader.data_dir().join("restore"));
+            Ok(files.ok().and_then(|mut files| files.next()))
+        })
+        .and_then(|_| manage(leader, &format!("DELETE /v1/acl/token/{accessor}")));
+        slow.signal(Signal::CONT)?;
+        revoked?;
+
+        let response = restore.finish()?;
+        ensure!(response.status == 403, "{} {}", response.status, response.text());
+        manage(leader, "GET /v1/kv/after-the-snapshot").map(drop)
+    })
+}

@@ -124,6 +124,16 @@ impl Acl {
             }));
         }
         let weak = resolver.as_ref().map(Arc::downgrade);
+        node.set_restore_authorizer(Box::new(move |secret| {
+            let Some(weak) = &weak else { return true };
+            weak.upgrade().is_some_and(|resolver| {
+                let authz = AuthzState::new(&resolver, secret.to_owned().into(), Access::Write);
+                authz
+                    .check_permission(&Permission::new(Resource::Acl, Access::Write))
+                    .is_ok()
+            })
+        }));
+        let weak = resolver.as_ref().map(Arc::downgrade);
         node.set_renewal_authorizer(Box::new(move |secret, session| {
             let Some(weak) = &weak else { return Ok(()) };
             let resolver = weak

@@ -59,6 +59,25 @@ macro_rules! require_permit {
     )*};
 }
 
+/// Like `require_permit`, for inner methods that may wait for a leader, and so take a [`Precondition`].
+macro_rules! require_permit_on_retry {
+    ($(async fn $name:ident($($argument:ident: $type:ty),*) -> $output:ty;)*) => {$(
+        pub(crate) async fn $name(
+            &self,
+            permit: &Permit,
+            $($argument: $type),*
+        ) -> Result<Result<$output, ProposeError>, ApiError> {
+            permit.confirm().await?;
+            let precondition = precondition(permit);
+            let result = self.0.$name(precondition.as_deref(), $($argument),*).await;
+            if matches!(result, Err(ProposeError::Refused(_))) {
+                permit.check()?;
+            }
+            Ok(result)
+        }
+    )*};
+}
+
 impl GuardedNode {
     pub(crate) fn new(node: Node) -> Self {
         Self(node)
@@ -67,14 +86,17 @@ impl GuardedNode {
     require_permit! {
         async fn add_member(new_member: &NewMember) -> Result<(), AddMemberError>;
         async fn change_cluster_keys(change: KeyringChange) -> Vec<KeyringResponse>;
-        async fn deregister(node: &str) -> Result<(), ProposeError>;
         async fn join_at(contact: &str) -> Result<(), UpstreamError>;
         async fn join_wan(contact: &str) -> Result<(), WanJoinError>;
         async fn leave_as_client_agent() -> Result<(), UpstreamError>;
-        async fn remove_agent(node: NodeRow) -> Result<(), ProposeError>;
-        async fn remove_member(id: RaftId) -> Result<(), ProposeError>;
-        async fn request_leadership_transfer(to: Option<RaftId>) -> Result<(), ProposeError>;
-        async fn set_autopilot(config: &AutopilotConfig, cas: Option<u64>) -> Result<bool, ProposeError>;
+    }
+
+    require_permit_on_retry! {
+        async fn deregister(node: &str) -> ();
+        async fn remove_agent(node: NodeRow) -> ();
+        async fn remove_member(id: RaftId) -> ();
+        async fn request_leadership_transfer(to: Option<RaftId>) -> ();
+        async fn set_autopilot(config: &AutopilotConfig, cas: Option<u64>) -> bool;
     }
 
     pub(crate) fn propose(
@@ -115,14 +137,20 @@ impl GuardedNode {
         Ok(result)
     }
 
+    /// Restores a snapshot. If this server forwards the restore, the leader authorizes the token again.
     pub(crate) async fn restore(
         &self,
         permit: &Permit,
+        authz: &RequestAuthorizer,
         upload: SnapshotUpload,
     ) -> Result<Result<(), RestoreError>, ApiError> {
         permit.confirm().await?;
-        let result = self.0.restore_if(precondition(permit), upload).await;
-        if matches!(result, Err(RestoreError::Propose(ProposeError::Refused(_)))) {
+        let token = authz.secret_for_leader().map(str::to_owned);
+        let result = self.0.restore_if(precondition(permit), token, upload).await;
+        if matches!(
+            result,
+            Err(RestoreError::Propose(ProposeError::Refused(_)) | RestoreError::Leader(_))
+        ) {
             permit.check()?;
         }
         Ok(result)

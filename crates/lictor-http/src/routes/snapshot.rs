@@ -69,7 +69,7 @@ async fn restore(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         .and_then(|written| written);
     let upload = upload.map_err(|error| staging_error(&error))?;
     received?;
-    ctx.api.node.restore(&permit, upload).await??;
+    ctx.api.node.restore(&permit, ctx.authz(), upload).await??;
     let octets = HeaderValue::from_static("application/octet-stream");
     Ok(Reply::empty(StatusCode::OK).with_header(CONTENT_TYPE, octets))
 }

@@ -18,6 +18,7 @@ use crate::membership::Members;
 use crate::published_state::RPC_HOLD_TIMEOUT;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::rpc_kind;
+use crate::write::Precondition;
 
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Members {
     /// Returns the health of all members as seen by the leader.
     pub(crate) async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
-        match self.operator_rpc(Operation::GetHealth(true)).await? {
+        match self.operator_rpc(None, Operation::GetHealth(true)).await? {
             Done::Health(report) => Ok(report),
             Done::Done(_) => Err(ProposeError::NoLeader),
         }
@@ -59,15 +60,22 @@ impl Members {
 
     /// Asks the leader to transfer leadership, and waits until the leader has stepped down. The target is the
     /// server in `to`, or the most up-to-date voter if `to` is `None`.
-    pub(crate) async fn request_leadership_transfer(&self, to: Option<RaftId>) -> Result<(), ProposeError> {
+    pub(crate) async fn request_leadership_transfer(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        to: Option<RaftId>,
+    ) -> Result<(), ProposeError> {
         let to = to.map_or(0, |to| to.0);
-        self.operator_rpc(Operation::TransferTo(to)).await.map(|_| ())
+        self.operator_rpc(precondition, Operation::TransferTo(to))
+            .await
+            .map(|_| ())
     }
 
     /// Stores cluster-wide autopilot settings, and returns whether they were stored. If `cas` is set, its
     /// value must equal the modify index of the current settings (0 if never set).
     pub(crate) async fn set_autopilot(
         &self,
+        precondition: Option<&Precondition<'_>>,
         config: &AutopilotConfig,
         cas: Option<u64>,
     ) -> Result<bool, ProposeError> {
@@ -75,25 +83,31 @@ impl Members {
             autopilot: Some(config.into()),
             cas,
         };
-        let done = self.operator_rpc(Operation::SetAutopilot(set)).await?;
+        let done = self
+            .operator_rpc(precondition, Operation::SetAutopilot(set))
+            .await?;
         Ok(matches!(done, Done::Done(true)))
     }
 
     /// Executes an operator request on the leader.
-    async fn operator_rpc(&self, request: Operation) -> Result<Done, ProposeError> {
+    async fn operator_rpc(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        request: Operation,
+    ) -> Result<Done, ProposeError> {
         let retry = match request {
             Operation::GetHealth(_) => RetryPolicy::Idempotent,
             Operation::TransferTo(_) | Operation::SetAutopilot(_) => RetryPolicy::AtMostOnce,
         };
-        let (request, deadline) = (
-            OperatorRequest {
-                operation: Some(request),
-            },
-            now() + RPC_HOLD_TIMEOUT,
-        );
+        let request = OperatorRequest {
+            operation: Some(request),
+        };
+        let since = now();
+        let deadline = since + RPC_HOLD_TIMEOUT;
+        let check = || self.proposer.recheck(precondition, since);
         let reply = self
             .transport
-            .forward_to_leader(rpc_kind::OPERATOR, &request, retry, || {
+            .forward_to_leader_if(check, rpc_kind::OPERATOR, &request, retry, || {
                 self.handle_operator(request)
             })
             .await?;

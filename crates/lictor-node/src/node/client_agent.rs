@@ -12,6 +12,7 @@ use crate::client_agent::server_connection::{RejectAllHandler, Upstream, Upstrea
 use crate::client_agent::server_side::{AgentAuthorizer, Tunnel};
 use crate::node::Node;
 use crate::subsystem_wiring::Subsystems;
+use crate::write::Precondition;
 
 /// Methods for a node that runs as a client agent.
 impl Node {
@@ -184,9 +185,13 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Node::propose`].
-    pub async fn remove_agent(&self, node: NodeRow) -> Result<(), ProposeError> {
-        self.deregister(&node.node).await?;
+    /// Returns the same errors as [`Node::propose_if`].
+    pub async fn remove_agent(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        node: NodeRow,
+    ) -> Result<(), ProposeError> {
+        self.deregister(precondition, &node.node).await?;
         self.subsystems().agents.announce_left(node);
         Ok(())
     }

@@ -20,12 +20,14 @@ use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export::{self, QueueStats};
 use crate::node::Node;
 use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
+use crate::snapshot::restore::RestoreAuthorizer;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::SnapshotUpload;
 use crate::state_hash_check::ConsistencyReport;
 use crate::write::Precondition;
 
-/// Membership, keyrings and consistency checks.
+/// Membership, keyrings and consistency checks. A method with a [`Precondition`] fails with
+/// [`ProposeError::Refused`] if the condition stops holding while the method waits for a leader.
 impl Node {
     /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
     /// necessary. Does nothing if `id` is not a member.
@@ -34,8 +36,12 @@ impl Node {
     ///
     /// Returns the errors of [`Node::change_members`] and [`Node::check_removal`], and
     /// [`ProposeError::NoLeader`] on timeout.
-    pub async fn remove_member(&self, id: RaftId) -> Result<(), ProposeError> {
-        self.subsystems().members.remove_member(id).await
+    pub async fn remove_member(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        id: RaftId,
+    ) -> Result<(), ProposeError> {
+        self.subsystems().members.remove_member(precondition, id).await
     }
 
     /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the
@@ -153,8 +159,15 @@ impl Node {
     ///
     /// Returns [`ProposeError::Storage`] with the leader's message if the transfer fails, and
     /// [`ProposeError::OutcomeUnknown`] if the leader does not respond.
-    pub async fn request_leadership_transfer(&self, to: Option<RaftId>) -> Result<(), ProposeError> {
-        self.subsystems().members.request_leadership_transfer(to).await
+    pub async fn request_leadership_transfer(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        to: Option<RaftId>,
+    ) -> Result<(), ProposeError> {
+        self.subsystems()
+            .members
+            .request_leadership_transfer(precondition, to)
+            .await
     }
 
     /// Stores cluster-wide autopilot settings, and returns whether they were stored. If `cas` is set, its
@@ -165,10 +178,14 @@ impl Node {
     /// Returns the same errors as [`Self::propose`].
     pub async fn set_autopilot(
         &self,
+        precondition: Option<&Precondition<'_>>,
         config: &AutopilotConfig,
         cas: Option<u64>,
     ) -> Result<bool, ProposeError> {
-        self.subsystems().members.set_autopilot(config, cas).await
+        self.subsystems()
+            .members
+            .set_autopilot(precondition, config, cas)
+            .await
     }
 
     /// Returns the known servers of other datacenters, including failed ones.
@@ -247,7 +264,7 @@ impl Node {
     /// Returns a [`RestoreError`] if the snapshot is invalid, cannot be staged on a quorum, or cannot be
     /// committed.
     pub async fn restore(&self, upload: SnapshotUpload) -> Result<(), RestoreError> {
-        self.restore_if(None, upload).await
+        self.restore_if(None, None, upload).await
     }
 
     /// Restores a snapshot like [`Self::restore`].
@@ -255,13 +272,23 @@ impl Node {
     /// # Errors
     ///
     /// Also fails with [`ProposeError::Refused`] if `precondition` stops holding before this server proposes or
-    /// forwards the restore.
+    /// forwards the restore. A forwarded restore fails with [`RestoreError::Leader`] if the leader's
+    /// [`RestoreAuthorizer`] rejects `token`, the secret of an ACL token.
     pub async fn restore_if(
         &self,
         precondition: Option<Box<Precondition<'static>>>,
+        token: Option<String>,
         upload: SnapshotUpload,
     ) -> Result<(), RestoreError> {
-        self.subsystems().restorer.restore(precondition, upload).await
+        self.subsystems()
+            .restorer
+            .restore(precondition, token, upload)
+            .await
+    }
+
+    /// Installs the ACL check for restores that other servers forward. Only the first call has an effect.
+    pub fn set_restore_authorizer(&self, authorizer: RestoreAuthorizer) {
+        self.subsystems().restorer.set_authorizer(authorizer);
     }
 
     /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass

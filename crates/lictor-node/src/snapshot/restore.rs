@@ -15,10 +15,11 @@
 //! each server keeps the last two files for that purpose. A server that lags further fetches the whole state
 //! instead.
 
+use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, OnceLock};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use lictor_archive::{SnapshotMetadata, SnapshotServer, SnapshotWriter};
 use lictor_core::ProposeError;
@@ -33,6 +34,18 @@ use crate::snapshot::staging_dir::{SnapshotUpload, StagedSnapshot, StagingDir};
 use crate::transport::Transport;
 use crate::write::{Precondition, Proposer};
 
+/// Returns whether the ACL token with the given secret may restore a snapshot.
+pub type RestoreAuthorizer = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
+#[derive(Default)]
+struct AuthorizerSlot(OnceLock<RestoreAuthorizer>);
+
+impl fmt::Debug for AuthorizerSlot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AuthorizerSlot")
+    }
+}
+
 /// Saves snapshots, and restores them on the whole cluster.
 #[derive(Debug)]
 pub(crate) struct Restorer {
@@ -42,6 +55,7 @@ pub(crate) struct Restorer {
     pub(crate) staging: StagingDir,
     /// Serializes restores.
     restore_lock: tokio::sync::Mutex<()>,
+    authorizer: AuthorizerSlot,
 }
 
 impl Restorer {
@@ -57,7 +71,22 @@ impl Restorer {
             proposer: Arc::clone(proposer),
             staging: StagingDir::new(staging_dir),
             restore_lock: tokio::sync::Mutex::new(()),
+            authorizer: AuthorizerSlot::default(),
         })
+    }
+
+    /// Installs the ACL check for restores that other servers forward. Only the first call has an effect.
+    pub(crate) fn set_authorizer(&self, authorizer: RestoreAuthorizer) {
+        // Ignore the result: the HTTP server is the only caller and sets the authorizer once.
+        let _ = self.authorizer.0.set(authorizer);
+    }
+
+    /// Returns whether a token may restore a snapshot. No token may until the authorizer is installed.
+    pub(super) fn may_restore(&self, token: &str) -> bool {
+        self.authorizer
+            .0
+            .get()
+            .is_some_and(|is_allowed| is_allowed(token))
     }
 
     /// Starts the upload of a snapshot file for [`Self::restore`].
@@ -70,11 +99,15 @@ impl Restorer {
     pub(crate) async fn restore(
         self: &Arc<Self>,
         precondition: Option<Box<Precondition<'static>>>,
+        token: Option<String>,
         upload: SnapshotUpload,
     ) -> Result<(), RestoreError> {
         let restorer = Arc::clone(self);
-        let task =
-            tokio::spawn(async move { restorer.restore_via_leader(precondition.as_deref(), upload).await });
+        let task = tokio::spawn(async move {
+            restorer
+                .restore_via_leader(precondition.as_deref(), token.as_deref(), upload)
+                .await
+        });
         task.await
             .unwrap_or_else(|error| Err(io::Error::other(error).into()))
     }
@@ -82,6 +115,7 @@ impl Restorer {
     async fn restore_via_leader(
         self: &Arc<Self>,
         precondition: Option<&Precondition<'_>>,
+        token: Option<&str>,
         upload: SnapshotUpload,
     ) -> Result<(), RestoreError> {
         let since = now();
@@ -91,7 +125,7 @@ impl Restorer {
                 self.proposer.recheck(precondition, since).await?;
                 match leader {
                     None => Ok(None),
-                    Some(leader) => self.forward_restore(leader, upload).await.map(Some),
+                    Some(leader) => self.forward_restore(leader, token, upload).await.map(Some),
                 }
             }
         });
@@ -107,7 +141,6 @@ impl Restorer {
         precondition: Option<&Precondition<'_>>,
         upload: SnapshotUpload,
     ) -> Result<(), RestoreError> {
-        let since = now();
         let _restore_guard = self.restore_lock.lock().await;
         let restorer = Arc::clone(self);
         let staged =
@@ -115,7 +148,7 @@ impl Restorer {
                 .await;
         let (staged, version) = staged.map_err(io::Error::other)??;
         let restored = match self.replica.check_cluster_version(version) {
-            Ok(()) => self.distribute_and_propose(&staged, precondition, since).await,
+            Ok(()) => self.distribute_and_propose(&staged, precondition).await,
             Err(refused) => Err(refused.into()),
         };
         self.staging.unload();
@@ -130,7 +163,6 @@ impl Restorer {
         &self,
         staged: &StagedSnapshot,
         precondition: Option<&Precondition<'_>>,
-        since: Instant,
     ) -> Result<(), RestoreError> {
         let voters = self.replica.membership().members().voters().count();
         let staged_count = self.distribute(staged).await;
@@ -140,7 +172,9 @@ impl Restorer {
                  accepted it"
             )));
         }
-        self.proposer.recheck(precondition, since).await?;
+        if let Some(holds) = precondition {
+            self.proposer.check(holds).await?;
+        }
         let sha256 = staged.digest.to_vec().into();
         let outcome = self.proposer.propose(Command::Restore(Restore { sha256 })).await;
         match outcome {

@@ -41,9 +41,9 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 const CHUNK_BUFFER: usize = 4;
 const CHUNK_BYTES: usize = 256 * 1024;
 
-fn encode_head(digest: &SnapshotChecksum) -> Vec<u8> {
-    let sha256 = Bytes::copy_from_slice(digest);
-    SnapshotFileHeader { sha256 }.encode_to_vec()
+fn encode_head(digest: &SnapshotChecksum, token: Option<&str>) -> Vec<u8> {
+    let (sha256, token) = (Bytes::copy_from_slice(digest), token.map(str::to_owned));
+    SnapshotFileHeader { sha256, token }.encode_to_vec()
 }
 
 /// Writes the file to the stream and finishes the stream.
@@ -85,13 +85,14 @@ impl Restorer {
     pub(crate) async fn forward_restore(
         &self,
         leader: RaftId,
+        token: Option<&str>,
         upload: &SnapshotUpload,
     ) -> Result<Result<(), RestoreError>, ProposeError> {
         let sent = self
             .send_file(
                 leader,
                 rpc_kind::SNAPSHOT_RESTORE,
-                &upload.digest(),
+                &encode_head(&upload.digest(), token),
                 upload.path(),
             )
             .await;
@@ -113,14 +114,13 @@ impl Restorer {
         &self,
         to: RaftId,
         kind: u16,
-        digest: &SnapshotChecksum,
+        head: &[u8],
         path: &Path,
     ) -> Result<SnapshotFileReply, ProposeError> {
         let Some(net) = self.transport.net.get() else {
             return Err(ProposeError::NoLeader);
         };
-        let opened: Result<BulkStream, NotSentReason> =
-            net.peers.open_bulk_stream(to, kind, &encode_head(digest)).await;
+        let opened: Result<BulkStream, NotSentReason> = net.peers.open_bulk_stream(to, kind, head).await;
         let Ok(BulkStream {
             mut reader,
             mut writer,
@@ -185,8 +185,8 @@ impl Restorer {
         head: Bytes,
         mut stream: BulkStream,
     ) {
-        let digest = SnapshotFileHeader::decode(head).ok();
-        let Some(digest) = digest.and_then(|head| SnapshotChecksum::try_from(&*head.sha256).ok()) else {
+        let head = SnapshotFileHeader::decode(head).unwrap_or_default();
+        let Ok(digest) = SnapshotChecksum::try_from(&*head.sha256) else {
             return;
         };
         if kind == rpc_kind::SNAPSHOT_FETCH {
@@ -205,10 +205,11 @@ impl Restorer {
         }
         let refused = |error: io::Error| ProposeError::Refused(error.to_string());
         let done = match self.receive_file(&digest, &mut stream.reader).await {
-            Ok(upload) if kind == rpc_kind::SNAPSHOT_RESTORE => self
-                .restore_on_leader(None, upload)
-                .await
-                .map_err(to_forwarded_error),
+            Ok(upload) if kind == rpc_kind::SNAPSHOT_RESTORE => {
+                let is_allowed = || head.token.as_deref().is_none_or(|token| self.may_restore(token));
+                let restored = self.restore_on_leader(Some(&is_allowed), upload).await;
+                restored.map_err(to_forwarded_error)
+            }
             Ok(upload) => self.stage(upload).await.map_err(refused),
             Err(error) => Err(refused(error)),
         };
@@ -243,7 +244,12 @@ impl Restorer {
         let others = others.filter(|id| *id != self.replica.me);
         let sent = others.map(|to| async move {
             let sent = self
-                .send_file(to, rpc_kind::SNAPSHOT_STAGE, &staged.digest, &staged.path)
+                .send_file(
+                    to,
+                    rpc_kind::SNAPSHOT_STAGE,
+                    &encode_head(&staged.digest, None),
+                    &staged.path,
+                )
                 .await;
             if let Err(ProposeError::Refused(reason)) = &sent {
                 tracing::warn!(
@@ -299,7 +305,7 @@ impl Restorer {
     async fn fetch_from(self: &Arc<Self>, from: RaftId, digest: &SnapshotChecksum) -> io::Result<()> {
         let peers = self.transport.peers().ok_or(io::ErrorKind::NotConnected)?;
         let stream = peers
-            .open_bulk_stream(from, rpc_kind::SNAPSHOT_FETCH, &encode_head(digest))
+            .open_bulk_stream(from, rpc_kind::SNAPSHOT_FETCH, &encode_head(digest, None))
             .await;
         let mut stream = stream.map_err(io::Error::other)?;
         let upload = self.receive_file(digest, &mut stream.reader).await?;

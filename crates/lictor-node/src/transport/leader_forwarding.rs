@@ -44,8 +44,26 @@ impl Transport {
         retry: RetryPolicy,
         local: impl Fn() -> LocalFuture,
     ) -> Result<R, ProposeError> {
-        let local = &local;
+        self.forward_to_leader_if(|| std::future::ready(Ok(())), kind, request, retry, local)
+            .await
+    }
+
+    /// Like [`Self::forward_to_leader`], but calls `check` before each attempt and returns its error.
+    pub(crate) async fn forward_to_leader_if<
+        R: prost::Message + Default,
+        CheckFuture: Future<Output = Result<(), ProposeError>>,
+        LocalFuture: Future<Output = Result<R, ProposeError>>,
+    >(
+        &self,
+        check: impl Fn() -> CheckFuture,
+        kind: u16,
+        request: &impl prost::Message,
+        retry: RetryPolicy,
+        local: impl Fn() -> LocalFuture,
+    ) -> Result<R, ProposeError> {
+        let (check, local) = (&check, &local);
         self.retry_on_leader(|leader, deadline| async move {
+            check().await?;
             let Some(leader) = leader else {
                 return local().await;
             };

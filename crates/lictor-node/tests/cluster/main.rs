@@ -268,7 +268,7 @@ async fn concurrent_removals_through_follower_are_serialized() {
         .unwrap()
         .node;
 
-    let removals = (4..9).map(|id| node.remove_member(RaftId(id)));
+    let removals = (4..9).map(|id| node.remove_member(None, RaftId(id)));
     futures_util::future::try_join_all(removals).await.unwrap();
 
     node.read(Consistency::Default).await.unwrap();
@@ -582,8 +582,8 @@ async fn any_server_handles_operator_requests() {
         min_quorum: 3,
         ..AutopilotConfig::default()
     };
-    assert!(!node.set_autopilot(&wanted, Some(1)).await.unwrap());
-    assert!(node.set_autopilot(&wanted, Some(0)).await.unwrap());
+    assert!(!node.set_autopilot(None, &wanted, Some(1)).await.unwrap());
+    assert!(node.set_autopilot(None, &wanted, Some(0)).await.unwrap());
     for server in &servers {
         server.node.read(Consistency::Consistent).await.unwrap();
         assert_eq!(*server.node.autopilot_config(), wanted);
@@ -600,7 +600,7 @@ async fn any_server_handles_operator_requests() {
     };
     assert_eq!(tokio::time::timeout(TIMEOUT, receive).await.unwrap(), "hello");
 
-    node.request_leadership_transfer(Some(node.raft_id()))
+    node.request_leadership_transfer(None, Some(node.raft_id()))
         .await
         .unwrap();
 

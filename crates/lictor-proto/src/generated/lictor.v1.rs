@@ -1772,6 +1772,9 @@ pub struct StateHashReply {
 pub struct SnapshotFileHeader {
     #[prost(bytes = "bytes", tag = "1")]
     pub sha256: ::prost::bytes::Bytes,
+    /// For a restore, the secret of the ACL token that the leader must authorize. Unset if ACLs are disabled on the sender.
+    #[prost(string, optional, tag = "2")]
+    pub token: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The response to a streamed snapshot file, once the responder has stored it for a later restore, or restored it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

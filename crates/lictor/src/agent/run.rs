@@ -83,7 +83,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     agent.stop().await;
     if let Ok(Leave::Yes) = result
         && !node.membership().members().is_sole_voter(node.raft_id())
-        && let Err(error) = node.remove_member(node.raft_id()).await
+        && let Err(error) = node.remove_member(None, node.raft_id()).await
     {
         tracing::warn!(%error, "failed to leave the cluster before shutdown; remove this server with `lictor force-leave`");
     }
