@@ -395,7 +395,8 @@ fn write_is_denied_if_its_permission_is_revoked_during_the_upload() -> Result<()
 #[test]
 fn slow_write_at_a_lagging_follower_is_denied_after_revocation() -> Result<()> {
     with_acl_cluster(3, |cluster| {
-        for round in 0..5 {
+        // Many rounds, so that some of them complete within a few milliseconds.
+        for round in 0..50 {
             let leader = cluster.await_leader(&cluster.all())?;
             let (follower, leader) = (cluster.server(cluster.others(leader)[0]), cluster.server(leader));
             let (writer, accessor) = create_token(leader, &format!("writer-{round}"), &rules("write"))?;

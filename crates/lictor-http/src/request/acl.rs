@@ -27,7 +27,7 @@ mod visibility;
 pub(crate) use permit::Permit;
 pub(crate) use visibility::KeyFilter;
 
-/// Time after which a request synchronizes with the cluster again before it relies on its permissions.
+/// Time after which a request without a body synchronizes with the cluster again before it relies on its permissions.
 const SYNC_MAX_AGE: Duration = Duration::from_millis(5);
 
 /// The type of access that a request needs.
@@ -207,6 +207,8 @@ struct AuthzState {
     /// When the request last passed a read barrier or, on a client agent, fetched its token. `None` on routes that
     /// must work without a leader.
     synced_at: Mutex<Option<Instant>>,
+    /// Whether the request has a body. Its client may send that after a revocation, however recent `synced_at` is.
+    has_body: AtomicBool,
     /// For a read, the permissions checked so far. They are checked again when a blocking query wakes up.
     recheck: Option<Mutex<Vec<Permission<'static>>>>,
 }
@@ -297,6 +299,7 @@ impl AuthzState {
             resolved: RwLock::new(None),
             has_filtered: AtomicBool::new(false),
             synced_at: Mutex::new(None),
+            has_body: AtomicBool::new(false),
             recheck: (access == Access::Read).then(Mutex::default),
         })
     }
@@ -337,7 +340,7 @@ impl AuthzState {
     fn is_sync_due(&self) -> bool {
         self.synced_at
             .lock()
-            .is_some_and(|at| at.elapsed() >= SYNC_MAX_AGE)
+            .is_some_and(|at| self.has_body.load(Ordering::Relaxed) || at.elapsed() >= SYNC_MAX_AGE)
     }
 
     /// Brings this agent's knowledge of the token up to date: on a client agent, within `acl.token_ttl`.
@@ -391,6 +394,13 @@ impl RequestAuthorizer {
     pub(crate) fn mark_synced(&self) {
         if let Some(inner) = &self.0 {
             *inner.synced_at.lock() = Some(Instant::now());
+        }
+    }
+
+    /// Records that the request has a body, so that each of its effects synchronizes with the cluster first.
+    pub(crate) fn mark_has_body(&self) {
+        if let Some(inner) = &self.0 {
+            inner.has_body.store(true, Ordering::Relaxed);
         }
     }
 

@@ -501,6 +501,9 @@ impl RequestContext {
 
     /// Takes the body for streaming. Returns `None` if it has already been taken.
     pub(crate) fn take_body(&mut self) -> Option<Incoming> {
+        if self.content_length() != Some(0) {
+            self.authz.mark_has_body();
+        }
         self.body.as_mut().and_then(UnreadBody::take)
     }
 

@@ -94,8 +94,8 @@ impl Permit {
         self.0.is_some()
     }
 
-    /// Checks that the permit still holds. A request that has been slow first catches up with the cluster,
-    /// because this agent might not know of a revocation yet.
+    /// Checks that the permit still holds. A request that has a body or has been slow first catches up with
+    /// the cluster, because this agent might not know of a revocation yet.
     ///
     /// # Errors
     ///
