@@ -722,7 +722,7 @@ paths:
       summary: List KV locks, lock-delays and their waiters
       description: |
         Lists the held keys, ordered by session, and then the keys in a lock-delay. Keys without `key:read` are omitted. A
-        change to any key or lock queue wakes a blocking query.
+        change to any readable key, or to any lock queue or lock-delay, wakes a blocking query.
       parameters:
         - $ref: "#/components/parameters/index"
         - $ref: "#/components/parameters/wait"

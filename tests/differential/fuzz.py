@@ -251,17 +251,13 @@ NEVER_GENERATED = {
 }
 
 
-def reveals_less(path, a, b):
-    """Returns whether Lictor's response `b` differs from Consul's `a` only because `a` depends on unreadable rows."""
-    if a["status"] != 200 or b["status"] != 200:
-        return False
-    if path.startswith("catalog/node-services/") and a["body"] and a["body"]["Services"] is None:
-        return {**a, "body": {**a["body"], "Services": []}} == b
-    if path.startswith("catalog/services?node-meta"):
-        return all(set(tags) <= set(a["body"].get(name, [])) and name in a["body"] for name, tags in b["body"].items())
-    if a["body"] != b["body"]:
-        return False
-    return bool(re.search(r"\?tag=|^health/state/(?!any)" if b["filtered"] else r"\?node-meta=", path))
+def omits_unreadable_nodes(path, a, b):
+    """Returns whether Lictor's response `b` lists a subset of the services and tags in Consul's `a`, selected by node metadata.
+
+    Consul also tests the metadata of nodes that the token cannot read. Lictor does not, because the result would reveal it.
+    """
+    return (path.startswith("catalog/services?node-meta") and a["status"] == 200 and {**a, "body": 0} == {**b, "body": 0}
+            and all(name in a["body"] and set(tags) <= set(a["body"][name]) for name, tags in b["body"].items()))
 
 
 def is_known_difference(op, a, b):
@@ -269,7 +265,7 @@ def is_known_difference(op, a, b):
     statuses, path = (a["status"], b["status"]), op["path"]
     if op["method"] == "DELETE" and path.startswith("acl/") and statuses == (200, 404):
         return True  # Consul 1.20.6 returns 404 when the object to delete does not exist.
-    if "token" in op and op["method"] == "GET" and reveals_less(path, a, b):
+    if "token" in op and op["method"] == "GET" and omits_unreadable_nodes(path, a, b):
         return True
     generic_denial = (a["status"] == 200 or a["body"] == "ACL not found") and b["body"] == "Permission denied"
     return any(holds and name in AVOIDED for name, holds in {

@@ -109,6 +109,19 @@ impl State {
         ConsulIndex(known.max(self.visible_forgotten_index(prefix, mask)))
     }
 
+    /// Returns whether a key under `prefix` that `mask` hides was written or deleted after index `since`.
+    pub fn kv_has_hidden_changes(&self, prefix: &[u8], since: ConsulIndex, mask: KeyMask<'_>) -> bool {
+        let end = prefix_end(prefix);
+        mask.ranges(prefix, true).any(|(low, high)| {
+            let high = high.or(end.as_deref());
+            let rows = self.kv.rows.max_index_in(low, high);
+            let newest = rows
+                .max(self.kv.tombstones.max_index_in(low, high))
+                .max(self.kv.prefix_tombstones.max_index_in(low, high));
+            newest > since.0
+        })
+    }
+
     /// Like [`Self::forgotten_index`], for the keys under `prefix` that `mask` does not hide.
     fn visible_forgotten_index(&self, prefix: &[u8], mask: KeyMask<'_>) -> u64 {
         max_over_visible(prefix, mask, |low, high| {

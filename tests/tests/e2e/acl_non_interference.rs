@@ -336,6 +336,20 @@ impl World {
     }
 }
 
+fn has_flag(response: &Response) -> bool {
+    response
+        .headers
+        .iter()
+        .any(|(name, _)| name.eq_ignore_ascii_case(FILTERED))
+}
+
+/// Returns whether the probe selects by a tag, node metadata or a health state, on which the filtered flag depends.
+fn selects_before_acls(probe: &str) -> bool {
+    ["?tag=", "?node-meta=", "/state/passing", "/state/warning"]
+        .iter()
+        .any(|part| probe.contains(part))
+}
+
 /// Returns the parts of a response that must not depend on hidden rows.
 fn comparable(probe: &str, response: &Response, with_flag: bool) -> String {
     let has_own_index = probe.contains("kv-watch") || probe.contains("changed") || probe.contains("/event/");
@@ -347,6 +361,9 @@ fn comparable(probe: &str, response: &Response, with_flag: bool) -> String {
     let mut text = response.text();
     if !with_flag {
         text = text.replace("ByACLs\":true", "ByACLs\":false");
+        if has_flag(response) {
+            text = text.replace("\"Services\":[]", "\"Services\":null");
+        }
     }
     format!("{} {:?} {text}", response.status, headers.collect::<Vec<_>>())
 }
@@ -370,13 +387,14 @@ fn responses_do_not_depend_on_unreadable_rows() -> Result<()> {
         .flat_map(|pattern| expand(pattern))
         .collect();
 
-    // While the same hidden rows exist, not even the filtered flag may differ.
+    // While the same hidden rows exist, the filtered flag may differ only as it does in Consul.
     let mut leaks = BTreeMap::new();
     for absent in [0, 0, 0, 0, 2, 2, 4] {
         world.rewrite_hidden_rows(&mut rng, absent)?;
         for (request, response) in world.observe()? {
             let (caller, probe) = &request;
-            let with_flag = absent == 0 || ["no token", "anonymous secret"].contains(caller);
+            let with_flag = (absent == 0 && !selects_before_acls(probe))
+                || ["no token", "anonymous secret"].contains(caller);
             let [before, after] =
                 [&expected[&request], &response].map(|response| comparable(probe, response, with_flag));
             if before != after && (absent == 0 || !existence_probes.contains(probe)) {
@@ -393,6 +411,62 @@ fn responses_do_not_depend_on_unreadable_rows() -> Result<()> {
         leaks.len(),
         leaks.into_values().collect::<String>()
     );
+    Ok(())
+}
+
+#[test]
+fn index_of_the_lock_list_ignores_unreadable_keys() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul has no list of locks");
+    }
+    let mut server = AclServer::start()?;
+    let (token, _) = server.create_token("pub", r#"key_prefix "pub/" { policy = "read" }"#)?;
+    let session = server.admin_request("PUT", "/v1/session/create", &json!({}))?;
+    let session = session["ID"].as_str().context("no ID")?;
+    let mut index_after = |method: &str, target: &str| {
+        server.admin_request(method, &format!("/v1/kv/{target}"), &json!(1))?;
+        server.request(&token, "GET", "/v1/locks", "")?.index()
+    };
+    let first = index_after("PUT", &format!("pub/a?acquire={session}"))?;
+
+    assert_eq!(index_after("PUT", &format!("sec/a?acquire={session}"))?, first);
+    assert_eq!(index_after("DELETE", "sec/a")?, first);
+    assert!(index_after("DELETE", "pub/a")? > first);
+    Ok(())
+}
+
+#[test]
+fn streamed_list_of_changes_reports_a_hidden_change_at_its_end() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul has no list of changes");
+    }
+    let mut server = AclServer::start()?;
+    let rules = r#"key_prefix "a/" { policy = "read" } key_prefix "a/sec/" { policy = "deny" }"#;
+    let (token, _) = server.create_token("a", rules)?;
+    for key in ["a/sec/old", "a/first"] {
+        server.admin_request("PUT", &format!("/v1/kv/{key}"), &json!(1))?;
+    }
+    let since = server.request(&token, "GET", "/v1/kv/a/first", "")?.index()?;
+    server.admin_request("PUT", "/v1/kv/a/large", &json!("x".repeat(400_000)))?;
+    let flags = |server: &mut AclServer| {
+        ["kv/a/?recurse", "kv-watch?prefix=a/"].map(|path| {
+            let target = format!("/v1/{path}&changed&index={since}");
+            server
+                .request(&token, "GET", &target, "")
+                .ok()
+                .map(|response| has_flag(&response))
+        })
+    };
+    assert_eq!(flags(&mut server), [Some(false); 2]);
+
+    for (method, key) in [
+        ("PUT", "a/sec/x"),
+        ("DELETE", "a/sec/x"),
+        ("DELETE", "a/sec/?recurse"),
+    ] {
+        server.admin_request(method, &format!("/v1/kv/{key}"), &json!(1))?;
+        assert_eq!(flags(&mut server), [Some(true); 2], "{method} {key}");
+    }
     Ok(())
 }
 

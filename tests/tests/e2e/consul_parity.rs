@@ -480,12 +480,24 @@ fn acl_filtering_is_reported_as_in_consul() -> Result<()> {
         &json!({"Name": "c", "TTL": "1h"}),
     )?;
     server.admin_request("PUT", "/v1/kv/a", &json!(1))?;
+    let service = json!({"Service": "db", "Tags": ["a"]});
+    let hidden = json!({"Node": "y", "NodeMeta": {"m": "2"}, "Service": service});
+    server.admin_request("PUT", "/v1/catalog/register", &registration(hidden))?;
 
     for (target, is_filtered) in [
         ("/v1/agent/checks", true),
         ("/v1/health/state/any", true),
         ("/v1/health/state/any?node-meta=m:1", false),
         ("/v1/catalog/service/web?node-meta=m:1", false),
+        ("/v1/health/state/passing", true),
+        ("/v1/health/state/warning", false),
+        ("/v1/catalog/service/db?tag=a", true),
+        ("/v1/catalog/service/db?tag=b", false),
+        ("/v1/health/service/db?tag=b", false),
+        ("/v1/health/service/db?node-meta=m:2", true),
+        ("/v1/catalog/nodes?node-meta=m:2", true),
+        ("/v1/catalog/services?node-meta=m:1", false),
+        ("/v1/catalog/services?node-meta=m:2", true),
     ] {
         let response = server.request(&token, "GET", target, "")?;
         let has_header = response
@@ -496,6 +508,10 @@ fn acl_filtering_is_reported_as_in_consul() -> Result<()> {
     }
     let services = server.request(&token, "GET", "/v1/catalog/node-services/x", "")?;
     assert_eq!(services.json()?["Services"], json!([]));
+    let instance = json!({"Node": "x", "ServiceID": "s1"});
+    server.admin_request("PUT", "/v1/catalog/deregister", &instance)?;
+    let services = server.request(&token, "GET", "/v1/catalog/node-services/x", "")?;
+    assert_eq!(services.json()?["Services"], Value::Null);
     for (token, is_reported) in [(&*token, true), ("", false)] {
         let response = server.request(
             token,

@@ -89,12 +89,14 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
                 // This list needs no permission on nodes, so an unreadable node counts as one without content.
                 let blank = NodeRow::default();
                 for service in state.services() {
-                    let node = state.node(&service.node);
-                    let node = node
-                        .filter(|node| selects_nodes && selector.reader.can_see(Resource::Node(&node.node)));
-                    let node = node.map_or(&blank, |node| &**node);
-                    if selector.meta_matches(node)
+                    let stored = selects_nodes.then(|| state.node(&service.node)).flatten();
+                    let stored = stored.map_or(&blank, |node| &**node);
+                    let is_visible = selects_nodes && selector.reader.can_see(Resource::Node(&stored.node));
+                    let node = if is_visible { stored } else { &blank };
+                    // The stored metadata decides only whether the response is marked as filtered.
+                    if selector.meta_matches(stored)
                         && selector.reader.can_read(Resource::Service(&service.service))
+                        && selector.meta_matches(node)
                         && selector.matches(&catalog::CatalogService { node, service })
                     {
                         let tags = service.tags.iter().map(String::as_str);
@@ -198,12 +200,16 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
             let Some(node) = find_node(&ctx, state, &name) else {
                 return Reply::json_bytes(&b"{\"Node\":null,\"Services\":null}"[..]);
             };
-            // Consul returns `null` if there are no services, but `[]` if ACLs hide all of them. The difference
-            // would reveal hidden services, so a token that cannot read all services always gets `[]`.
-            let mut services = state.services_of_node(&node.node);
-            if ctx.authz().can_see_all(lictor_acl::Resource::Service)
-                && !services.any(|service| params.selector.matches(&**service))
-            {
+            // Consul returns `null` if there are no services, but `[]` if ACLs hide all of them. That reveals as
+            // much as the filtered flag, so an anonymous caller gets `null` in both cases.
+            let is_listed_or_reported = |service: &Arc<ServiceRow>| {
+                if ctx.authz().can_read(Resource::Service(&service.service)) {
+                    params.selector.matches(&**service)
+                } else {
+                    !ctx.authz().is_anonymous()
+                }
+            };
+            if !state.services_of_node(&node.node).any(is_listed_or_reported) {
                 let mut text = node_prefix(node, b'[');
                 text.truncate(text.len() - 1);
                 text.extend_from_slice(b"null}");
@@ -393,6 +399,9 @@ pub(super) struct ListParams {
 
 /// Selects the rows of a list by `?filter`, `?node-meta`, `?tag` and ACL permissions, and orders them by
 /// `?near`.
+///
+/// As in Consul, `?node-meta` and `?tag` apply before the ACLs, so that only a matching row marks the response as
+/// filtered. `?filter` must apply after the ACLs: with its patterns, that flag would spell out a hidden row.
 pub(super) struct CatalogFilter {
     filter: Filter,
     meta: Vec<(String, String)>,
@@ -528,29 +537,24 @@ impl CatalogFilter {
         required.all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
-    /// Returns whether the token may read `node` and the node passes `?node-meta`. The metadata of an unreadable
-    /// node matches nothing, so such a node does not mark the response to that parameter as filtered.
+    /// Returns whether `node` passes `?node-meta` and the token may read it.
     pub(super) fn includes_node(&self, node: &NodeRow) -> bool {
-        let resource = Resource::Node(&node.node);
-        if self.meta.is_empty() {
-            return self.reader.can_read(resource);
-        }
-        self.reader.can_see(resource) && self.meta_matches(node)
+        self.meta_matches(node) && self.reader.can_read(Resource::Node(&node.node))
     }
 
     fn includes_service(&self, service: &ServiceRow) -> bool {
         self.reader.can_read(Resource::Service(&service.service)) && self.matches(service)
     }
 
-    /// Returns the node of a service instance if the instance passes the ACL, node metadata and tag checks.
+    /// Returns the node of a service instance if the instance passes the tag, node metadata and ACL checks.
     /// The caller still applies `?filter`.
     pub(super) fn node_of<'a>(&self, state: &'a State, service: &ServiceRow) -> Option<&'a Arc<NodeRow>> {
         // Tag comparison is case-insensitive.
         let has = |required: &String| service.tags.iter().any(|tag| tag.eq_ignore_ascii_case(required));
         state.node(&service.node).filter(|node| {
-            self.includes_node(node)
+            self.tags.iter().all(has)
+                && self.includes_node(node)
                 && self.reader.can_read(Resource::Service(&service.service))
-                && self.tags.iter().all(has)
         })
     }
 

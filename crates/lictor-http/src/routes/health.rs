@@ -195,12 +195,13 @@ where
     json_list_encoder::json_array(async move |mut out: ListWriter| {
         for near in selector.passes() {
             for check in rows(&state) {
-                let is_included = state
-                    .node(&check.node)
-                    .is_some_and(|node| selector.is_in_pass(near, node) && selector.includes_node(node))
+                // As in Consul, a hidden check marks the response as filtered only if it has the status.
+                let is_included = status.as_ref().is_none_or(|status| check.status == *status)
+                    && state
+                        .node(&check.node)
+                        .is_some_and(|node| selector.is_in_pass(near, node) && selector.includes_node(node))
                     && (check.service_name.is_empty()
                         || selector.reader.can_read(Resource::Service(&check.service_name)))
-                    && status.as_ref().is_none_or(|status| check.status == *status)
                     && selector.matches(&**check);
                 out.row(is_included, |text| {
                     json::push(text, &wire::catalog_json::Check::for_list(check));

@@ -3,7 +3,7 @@
 pub(crate) mod remaining_time;
 
 use lictor_node::Topic;
-use lictor_state::{KvRow, State, WatchScope};
+use lictor_state::{KeySelector, KvRow, State, WatchScope};
 use std::sync::Arc;
 
 use crate::request::acl::Resource;
@@ -15,7 +15,8 @@ use crate::routes::blocking_query::{self, FnView};
 use crate::wire::json;
 
 /// Handles `GET /v1/locks`. Lists the held keys, ordered by session, and then the keys in a lock-delay. A
-/// change to any key wakes a blocking query.
+/// change to any readable key wakes a blocking query. So does a change to any lock queue or lock-delay, whose
+/// removal leaves no record of its key.
 pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
@@ -23,7 +24,9 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let view = FnView {
         index: |state: &State| {
             let waits = state.scope_index(WatchScope::LockQueues);
-            state.kv_table_index().max(waits).0
+            let filter = ctx.authz().key_filter();
+            let keys = state.kv_visible_change_index(KeySelector::Prefix(b""), filter.mask());
+            keys.max(waits).0
         },
         render: |state: &Arc<State>| {
             let (state, reader) = (Arc::clone(state), ctx.authz().clone());

@@ -1,7 +1,8 @@
 //! The part of the state that a token may see, and the identity under which it uses shared limits.
 //!
 //! A handler removes the rows that the token may not read before it selects by any other criterion. Otherwise an
-//! error, a page boundary or the header that reports filtering would reveal the content of those rows.
+//! error, a page boundary or the header that reports filtering would reveal the content of those rows. The
+//! exceptions are Consul's `?tag`, `?node-meta` and health state, which select the rows that this header reports.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use bytes::Bytes;
 use lictor_acl::{Access as Level, Resource as Kind};
 use lictor_agent::{AliasAuthorizer, AliasPermissions, AliasTarget};
 use lictor_auth::ResolvedToken;
+use lictor_proto::ConsulIndex;
 use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use lictor_state::{KeyMask, State};
 
@@ -58,6 +60,15 @@ impl RequestAuthorizer {
             inner.has_filtered.store(true, Ordering::Relaxed);
         }
         filter
+    }
+
+    /// Marks the response as filtered if a hidden key under `prefix` has changed after the index `since`.
+    pub(crate) fn report_hidden_changes(&self, state: &State, prefix: &[u8], since: ConsulIndex) {
+        if let Some(inner) = &self.0
+            && state.kv_has_hidden_changes(prefix, since, self.key_filter().mask())
+        {
+            inner.has_filtered.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Returns whether the token may read a key under `prefix`, and marks the response like

@@ -104,6 +104,12 @@ pub(crate) fn reply(
         let all = rows(state, spans, with_value, reader);
         return all.with_header(X_FULL, HeaderValue::from_static("true"));
     }
+    // A streamed list sends its headers before it has examined all changes.
+    for span in spans {
+        if let KeySelector::Prefix(prefix) = span {
+            reader.report_hidden_changes(state, prefix, since);
+        }
+    }
     let is_far_behind = state.consul_index(state.applied().0).0 - since.0 > INLINE_LAG_MAX;
     let (state, reader, spans) = (Arc::clone(state), reader.clone(), to_owned_spans(spans));
     json_list_encoder::json_array(async move |mut out: ListWriter| {
