@@ -303,11 +303,8 @@ impl LocalState {
         definition: &CheckDefinition,
         source: Source,
     ) -> Result<(), LocalError> {
-        // The catalog ignores the case of IDs. Only maintenance mode creates a check with a fixed status.
-        let id = definition.id.to_lowercase();
-        let is_reserved =
-            id == "serfhealth" || id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE_PREFIX);
-        if is_reserved && !matches!(definition.kind, CheckKind::Fixed) {
+        // Only maintenance mode creates a check with a fixed status.
+        if is_reserved(&definition.id) && !matches!(definition.kind, CheckKind::Fixed) {
             return Err(LocalError::ReservedCheckId(definition.id.clone()));
         }
         if !matches!(definition.kind, CheckKind::Script(_)) {
@@ -805,6 +802,20 @@ fn truncate_output(output: &str, max: usize) -> String {
         &output[..end],
         output.len()
     )
+}
+
+/// Returns whether `check_id` is reserved for one of an agent's own checks, other than the maintenance check of
+/// the service instance `service_id`. A permission on that service must not suffice to use such an ID.
+pub fn is_reserved_for_others(check_id: &str, service_id: &str) -> bool {
+    is_reserved(check_id)
+        && check_id.to_lowercase().strip_prefix(SERVICE_MAINTENANCE_PREFIX)
+            != Some(&*service_id.to_lowercase())
+}
+
+/// Returns whether `check_id` is the ID of one of an agent's own checks. The catalog ignores the case of IDs.
+fn is_reserved(check_id: &str) -> bool {
+    let id = check_id.to_lowercase();
+    id == "serfhealth" || id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE_PREFIX)
 }
 
 #[cfg(test)]

@@ -17,6 +17,14 @@ fn put_ok(server: &Server, target: &str, body: &Value) -> Result<()> {
     Ok(())
 }
 
+/// Check IDs that are reserved for the node or for another service than `web`.
+pub(crate) const FOREIGN_CHECK_IDS: [&str; 4] = [
+    "serfHealth",
+    "SERFHEALTH",
+    "_node_maintenance",
+    "_service_maintenance:db",
+];
+
 /// Returns the node's catalog entry, with its services, and its sessions.
 pub(crate) fn node_state(server: &Server, node: &str) -> Result<[Value; 2]> {
     let get = |path: &str| server.get(&format!("/v1/{path}/{node}?consistent"))?.json();
@@ -203,7 +211,7 @@ fn agent_serves_and_syncs_a_node_that_exceeds_the_rpc_size_limit() -> Result<()>
 }
 
 /// Runs a test on one server with ACLs enabled. Client agents get only the configuration that the test passes.
-fn with_acl_server(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+pub(crate) fn with_acl_server(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor client agents");
     }
@@ -215,6 +223,79 @@ fn with_acl_server(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> 
         cluster.start()?;
         cluster.set_hcl("");
         test(cluster)
+    })
+}
+
+#[test]
+fn reserved_check_ids_need_node_permission_in_the_catalog() -> Result<()> {
+    with_acl_server(|cluster| {
+        let server = cluster.server(0);
+        let rules = r#"service "web" { policy = "write" }"#;
+        let (service_token, _) = create_token(server, "service", rules)?;
+        let (node_token, _) = create_token(
+            server,
+            "node",
+            &format!(r#"{rules} node "x" {{ policy = "write" }}"#),
+        )?;
+        let put =
+            |token: &str, target: &str, body: &Value| request_with_token(server, token, "PUT", target, body);
+        let node = json!({"Node": "x", "Address": "192.0.2.1", "Service": {"Service": "web"}});
+        ensure!(put(&node_token, "/v1/catalog/register", &node)?.is_true());
+        let assert_statuses = |token: &str, id: &str, service: &str, expected: [u16; 2]| {
+            let check = json!({"Node": "x", "CheckID": id, "Name": "c", "ServiceID": service});
+            let register = json!({"Node": "x", "SkipNodeUpdate": true, "Check": check});
+            let txn = json!([{"Check": {"Verb": "set", "Check": check}}]);
+            let responses = [
+                put(token, "/v1/catalog/register", &register)?,
+                put(token, "/v1/txn", &txn)?,
+            ];
+            let statuses = responses.each_ref().map(|response| response.status);
+            ensure!(statuses == expected, "{id}: {responses:?}");
+            Ok(())
+        };
+
+        for id in FOREIGN_CHECK_IDS {
+            assert_statuses(&service_token, id, "web", [403, 409])?;
+        }
+        assert_statuses(&service_token, "_service_maintenance:web", "web", [200; 2])?;
+        for id in FOREIGN_CHECK_IDS {
+            assert_statuses(&node_token, id, "", [200; 2])?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn service_registration_cannot_replace_an_unsynced_check_of_another_service() -> Result<()> {
+    with_acl_server(|cluster| {
+        let hcl = r#"acl { enabled = true default_policy = "deny" token_ttl = "10m" }"#;
+        let (server, mut agent) = (cluster.server(0), cluster.launch_client_agent("web-1", hcl)?);
+        agent.await_ready()?;
+        let (web, _) = create_token(server, "web", r#"service "web" { policy = "write" }"#)?;
+        let (db, accessor) = create_token(server, "db", r#"service "db" { policy = "write" }"#)?;
+        let register = |token: &str, body: &Value| {
+            request_with_token(&agent, token, "PUT", "/v1/agent/service/register", body)
+        };
+        let manage = |agent: &Server, method: &str, target: &str| {
+            request_with_token(agent, MANAGEMENT_TOKEN, method, target, &Value::Null)?.json()
+        };
+        let with_check = |name: &str| json!({"Name": name, "Check": {"CheckID": "c", "TTL": "10m"}});
+        wait_until("the agent to cache the token", TIMEOUT, || {
+            Ok((register(&db, &json!({"Name": "db"}))?.status == 200).then_some(()))
+        })?;
+        // The agent still accepts the deleted token, but the server refuses to sync the check.
+        manage(server, "DELETE", &format!("/v1/acl/token/{accessor}"))?;
+        ensure!(register(&db, &with_check("db"))?.status == 200);
+        ensure!(manage(server, "GET", "/v1/health/checks/db")? == json!([]));
+
+        let response = register(&web, &with_check("web"))?;
+
+        ensure!(
+            response.status == 403 && response.text().contains(r#"on "db""#),
+            "{response:?}"
+        );
+        ensure!(manage(&agent, "GET", "/v1/agent/checks")?["c"]["ServiceID"] == "db");
+        Ok(())
     })
 }
 

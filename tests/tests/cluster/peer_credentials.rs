@@ -15,19 +15,22 @@ use bytes::Bytes;
 use lictor_peer::{
     AdmitError, BulkStream, Config, Handler, Identity, Limits, Peers, RawStream, RemotePeer, Security,
 };
-use lictor_proto::v1::{AgentProposal, ClientAgent, Deregister, KvDelete, NodeRow, Register};
+use lictor_proto::v1::{
+    AgentProposal, CheckRow, ClientAgent, Deregister, KvDelete, NodeRow, Register, ServiceRow,
+};
 use lictor_proto::{Command, RaftId};
 use lictor_tests::{Cluster, Server, free_port, join_address, skip, wait_until};
 use prost::Message as _;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 
 use crate::TIMEOUT;
 use crate::bootstrap::await_log_line;
+use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token, request_with_token};
 use crate::mutual_tls::TestCa;
-use crate::node_ownership::node_state;
+use crate::node_ownership::{FOREIGN_CHECK_IDS, node_state, with_acl_server};
 
 const PROPOSE: u16 = 1;
 const AGENT_HEARTBEAT: u16 = 60;
@@ -175,8 +178,12 @@ impl TestPeer {
     }
 
     fn propose_as_agent(&self, command: Command) -> Result<Bytes> {
+        self.propose_with_token("", command)
+    }
+
+    fn propose_with_token(&self, token: &str, command: Command) -> Result<Bytes> {
         let proposal = AgentProposal {
-            token: String::new(),
+            token: token.to_owned(),
             entry: command.to_entry_bytes().into(),
         };
         self.call(AGENT_PROPOSE, proposal.encode_to_vec())
@@ -326,6 +333,51 @@ fn compromised_agent_cannot_change_other_nodes_or_keys() -> Result<()> {
             ensure!(
                 agent.open(AGENT_TUNNEL)?.is_some() == (name == "web-1"),
                 "tunnel of {name}"
+            );
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn agent_cannot_sync_a_reserved_check_id_with_the_token_of_a_service() -> Result<()> {
+    with_acl_server(|cluster| {
+        let server = cluster.server(0);
+        let (token, _) = create_token(server, "web", r#"service "web" { policy = "write" }"#)?;
+        let agent = TestPeer::connect(server, "web-1", Security::plaintext())?;
+        let service = ServiceRow {
+            node: "web-1".to_owned(),
+            id: "web".to_owned(),
+            service: "web".to_owned(),
+            ..ServiceRow::default()
+        };
+
+        for id in ["_service_maintenance:web"].into_iter().chain(FOREIGN_CHECK_IDS) {
+            let check = CheckRow {
+                node: "web-1".to_owned(),
+                check_id: id.to_owned(),
+                service_id: "web".to_owned(),
+                ..CheckRow::default()
+            };
+            let register = Register {
+                node: Some(agent.own_node()),
+                service: Some(service.clone()),
+                checks: vec![check],
+                ..Register::default()
+            };
+            agent.propose_with_token(&token, Command::Register(register))?;
+
+            let checks = request_with_token(
+                server,
+                MANAGEMENT_TOKEN,
+                "GET",
+                "/v1/health/checks/web",
+                &Value::Null,
+            )?
+            .json()?;
+            ensure!(
+                checks[0]["CheckID"] == "_service_maintenance:web" && checks[1].is_null(),
+                "{id}: {checks}"
             );
         }
         Ok(())

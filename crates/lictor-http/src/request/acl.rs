@@ -419,7 +419,7 @@ impl RequestAuthorizer {
         for check in register
             .checks
             .iter()
-            .filter(|check| check.check_id != "serfHealth")
+            .filter(|check| check.check_id != "serfHealth" || !check.service_id.is_empty())
         {
             let service = match &register.service {
                 Some(service) if service.id == check.service_id => Some(&service.service),
@@ -429,6 +429,9 @@ impl RequestAuthorizer {
             };
             let resource = service.map_or(Resource::Node(node), |service| Resource::Service(service));
             self.authorize(resource, Access::Write)?;
+            if lictor_agent::is_reserved_for_others(&check.check_id, &check.service_id) {
+                self.authorize(Resource::Node(node), Access::Write)?;
+            }
         }
         Ok(())
     }

@@ -316,6 +316,7 @@ fn authorize_register(ctx: &RequestContext, register: &Register) -> Result<Optio
             ctx,
             name,
             &check.check_id,
+            &check.service_id,
             owner.map_or("", |service| &service.service),
         )?
         .add_to(&mut permit);

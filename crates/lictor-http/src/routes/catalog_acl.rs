@@ -35,11 +35,13 @@ pub(super) fn authorize_service(
     }
 }
 
-/// Authorizes writing a service check or, if `service` is empty, a node check.
+/// Authorizes writing a service check or, if `service` is empty, a node check. A service check with an ID that
+/// is reserved for the node or for another service also needs permission on the node.
 pub(super) fn authorize_check(
     ctx: &RequestContext,
     node: &str,
     id: &str,
+    service_id: &str,
     service: &str,
 ) -> Result<Permit, ApiError> {
     let view = ctx.api.node.view();
@@ -47,7 +49,10 @@ pub(super) fn authorize_check(
         "" => self::authorize_node(ctx, node, ""),
         service => ctx.permit(Resource::Service(service)),
     };
-    let permit = authorize(service)?;
+    let mut permit = authorize(service)?;
+    if lictor_agent::is_reserved_for_others(id, service_id) {
+        permit = permit.and(authorize_node(ctx, node, "")?);
+    }
     match view.check(node, id) {
         Some(existing) => Ok(permit.and(authorize(&existing.service_name)?)),
         None => Ok(permit),

@@ -188,7 +188,7 @@ fn authorize(ctx: &RequestContext, request: &mut request::TxnRequest) -> Result<
                     // against the service name in the request.
                     (_, None) => &*row.service_name,
                 };
-                catalog_acl::authorize_check(ctx, &row.node, &row.check_id, name).map(Some)
+                catalog_acl::authorize_check(ctx, &row.node, &row.check_id, &row.service_id, name).map(Some)
             }
             None => Ok(None),
         },

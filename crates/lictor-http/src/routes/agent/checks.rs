@@ -49,7 +49,8 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
         &check.id
     };
     let service = service.as_ref().map_or("", |service| &service.service);
-    let mut permit = catalog_acl::authorize_check(&ctx, &ctx.api.node.identity().node, id, service)?;
+    let node = &ctx.api.node.identity().node;
+    let mut permit = catalog_acl::authorize_check(&ctx, node, id, &check.service_id, service)?;
     // If this registration replaces a local check, the token also needs write permission for the old check,
     // which may not be in the catalog yet.
     if ctx.api.agent.check(id).is_some() {

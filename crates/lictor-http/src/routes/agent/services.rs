@@ -84,6 +84,7 @@ pub(crate) async fn register(mut ctx: RequestContext) -> Result<Reply, ApiError>
             &ctx,
             node,
             &check.id,
+            id,
             &service.name,
         )?);
         if ctx.api.agent.check(&check.id).is_some() {
