@@ -54,6 +54,28 @@ fn await_records(path: &Path, accessor: &str, last: &str) -> Result<Vec<Value>> 
 }
 
 #[test]
+fn listing_cluster_keys_is_recorded() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("audit logging requires Consul Enterprise");
+    }
+    let dir = tempfile::tempdir()?;
+    let log = dir.path().join("audit.json");
+    let key = "MTIzNDU2Nzg5MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTI=";
+    let mut acl_server = AclServer::start_with(&format!("encrypt = \"{key}\" {}", audit_hcl(&log, "", "")))?;
+    let (token, accessor) = acl_server.create_token("keys", r#"keyring = "write""#)?;
+
+    let listed = acl_server.request(&token, "GET", "/v1/operator/keyring", "")?;
+    acl_server.request(MANAGEMENT_TOKEN, "PUT", "/v1/kv/end", "")?;
+
+    ensure!(listed.status == 200 && listed.text().contains(key), "{listed:?}");
+    let records = await_records(&log, &accessor, "/v1/kv/end")?;
+    let endpoints: Vec<_> = records.iter().map(|line| &line["request"]["endpoint"]).collect();
+    assert_eq!(json!(endpoints), json!(["/v1/operator/keyring"]));
+    ensure!(!fs::read_to_string(&log)?.contains(key));
+    Ok(())
+}
+
+#[test]
 fn writes_and_denied_requests_are_recorded_with_accessor() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");
