@@ -7,6 +7,7 @@
 //! | `RELEASE` | the newest Lictor version that has written to the directory, such as `1.2.3` |
 //! | `CLUSTER` | the `BootstrapRecord`, which names the server's cluster; initially absent |
 //! | `KEYRING` | the cluster keys in hex, one per line, primary key first |
+//! | `MUTUAL_TLS` | empty; present once the agent has used certificates for peer connections |
 //! | `SHOWN` | the read and log watermarks, and the log positions that the members have acknowledged |
 //! | `BALLAST` | no data; holds space that is released when the disk is full |
 //! | `raft/` | the Raft log |
@@ -150,6 +151,25 @@ impl DataDir {
     /// Returns the file that stores the keyring: the shared keys that secure traffic within the cluster.
     pub fn keyring(&self) -> KeyringFile {
         KeyringFile(self.path.join("KEYRING"))
+    }
+
+    /// Returns the path of the file whose presence shows that the agent has used certificates for peer
+    /// connections.
+    pub fn mutual_tls_marker_path(&self) -> PathBuf {
+        self.path.join("MUTUAL_TLS")
+    }
+
+    /// Durably creates the file at [`Self::mutual_tls_marker_path`], unless it exists.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StoreError::Io`] if the file cannot be written.
+    pub fn mark_mutual_tls(&self) -> Result<(), StoreError> {
+        let path = self.mutual_tls_marker_path();
+        if path.exists() {
+            return Ok(());
+        }
+        write_atomic(&path, &[]).map_err(|cause| StoreError::Io { path, cause })
     }
 
     /// Returns the path of the file that records the highest log position served to readers (the read

@@ -507,3 +507,43 @@ fn stored_cluster_key_stays_in_force_without_encrypt() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn agent_that_has_used_certificates_does_not_start_without_authentication() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let ca = TestCa::new()?;
+    let file = ca.0.path().join("tls.hcl");
+    fs::write(&file, ca.issue(0)?)?;
+    Cluster::new(1, 1)?.run_test(|cluster| {
+        cluster.launch_with(0, |options| {
+            options.args = vec![format!("-config-file={}", file.display())];
+        })?;
+        cluster.await_ready()?;
+        let server = cluster.server_mut(0);
+        let marker = server.data_dir().join("MUTUAL_TLS");
+        ensure!(server.put("/v1/kv/a", "1")?.is_true());
+        let key = STANDARD.encode([1; 32]);
+
+        // A change to a cluster key needs no confirmation.
+        fs::write(&file, format!("encrypt = \"{key}\"\ndisable_keyring_file = true"))?;
+        server.crash_and_restart()?;
+        for config in ["ui = false", "disable_keyring_file = true"] {
+            fs::write(&file, config)?;
+            if !server.has_exited()? {
+                server.kill()?;
+            }
+            server.relaunch()?;
+            ensure!(server.await_ready().is_err(), "the server started with {config}");
+            ensure!(!server.await_exit()?.success());
+            await_log_line(server, &["mutual TLS", &format!("delete {}", marker.display())])?;
+        }
+
+        fs::remove_file(marker)?;
+        server.relaunch()?;
+        server.await_ready()?;
+        ensure!(server.get("/v1/kv/a?raw")?.text() == "1");
+        TestPeer::connect(server, "outsider", Security::plaintext()).map(drop)
+    })
+}

@@ -221,22 +221,42 @@ pub(super) fn peers_config(
 
 /// Returns how peer connections are authenticated and encrypted.
 ///
-/// The `encrypt` key is stored in the data directory at the first start. From then on, the stored keyring takes
-/// precedence, also if `encrypt` is removed, so that a lost setting cannot open the cluster.
+/// The data directory records the use of certificates, so that a lost `tls` block cannot open the cluster.
 fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
     if let Some(certificates) = certificates(config)? {
         if config.encrypt.is_some() {
             tracing::info!("ignoring the encryption key (encrypt) because peer connections use mutual TLS");
         }
+        dir.mark_mutual_tls()?;
         return Ok(certificates);
     }
+    if let Some(keys) = cluster_keys(config, dir)? {
+        return Ok(keys);
+    }
+    let marker = dir.mutual_tls_marker_path();
+    let has_used_certificates = marker.try_exists();
+    if has_used_certificates.with_context(|| format!("failed to check for {}", marker.display()))? {
+        bail!(
+            "refusing to start with unauthenticated peer connections because this agent has used mutual TLS; \
+             restore the tls block, or delete {} to turn authentication off",
+            marker.display()
+        );
+    }
+    Ok(Security::plaintext())
+}
+
+/// Loads the cluster keys for peer connections, if there are any.
+///
+/// The `encrypt` key is stored in the data directory at the first start. From then on, the stored keyring takes
+/// precedence, also if `encrypt` is removed, so that a lost setting cannot open the cluster.
+fn cluster_keys(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Option<Security>> {
     let decode = |key: &String| go_compat::decode_base64(key, |text| BASE64_STANDARD.decode(text));
     let configured_key = config.encrypt.as_ref().map(decode).transpose();
     let configured_key = configured_key.context("encrypt: the encryption key is not valid base64")?;
     let configured = configured_key.as_deref().map(Security::cluster_key).transpose();
     let configured = configured.context("encrypt: invalid encryption key")?;
     if !config.persist_keyring {
-        return Ok(configured.unwrap_or_else(Security::plaintext));
+        return Ok(configured);
     }
     let (file, path) = (dir.keyring(), dir.path().join("KEYRING"));
     let stored = file.load().with_context(|| {
@@ -247,7 +267,7 @@ fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
         )
     })?;
     let keys = match (stored, configured_key) {
-        (None, None) => return Ok(Security::plaintext()),
+        (None, None) => return Ok(None),
         (None, Some(key)) => {
             let keys = vec![key];
             let saved = file.save(&keys);
@@ -275,6 +295,7 @@ fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
         }
     };
     Security::keyring(&keys, move |keys| file.save(keys))
+        .map(Some)
         .with_context(|| format!("invalid encryption key in keyring file {}", path.display()))
 }
 
