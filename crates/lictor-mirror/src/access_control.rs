@@ -1,6 +1,7 @@
 //! Compares the access control of the source and the target, so that a copy does not expose protected data.
 
 use hyper::StatusCode;
+use lictor_acl::{Policy, Resource};
 use lictor_client::{ApiRequest, ClientError};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -10,6 +11,8 @@ use crate::remote_store::{RESPONSE_TIMEOUT, RemoteStore};
 
 /// Consul's limit on the permissions in one request to `/v1/internal/acl/authorize`.
 const PROBES_PER_REQUEST: usize = 64;
+/// The accessor ID of the anonymous token.
+const ANONYMOUS_ACCESSOR: &str = "00000000-0000-0000-0000-000000000002";
 
 /// A permission to test for requests without a token.
 #[derive(Debug, Serialize)]
@@ -36,11 +39,10 @@ pub(crate) async fn target_weakness(
     target: &mut RemoteStore,
     is_keys_only: bool,
 ) -> Result<Option<String>, StepError> {
-    let names = [
-        anonymous_key_rules(source).await?,
-        anonymous_key_rules(target).await?,
-    ]
-    .concat();
+    let source_names = anonymous_key_rules(source).await?;
+    let are_source_rules_known = source_names.is_some();
+    let names = [source_names, anonymous_key_rules(target).await?];
+    let names: Vec<_> = names.into_iter().flatten().flatten().collect();
     let others: &[_] = if is_keys_only {
         &["acl"]
     } else {
@@ -74,13 +76,20 @@ pub(crate) async fn target_weakness(
             .as_ref()
             .is_some_and(|all| all.get(at) == Some(&true))
     };
-    let mut results = in_target.iter().zip(allowed).enumerate();
-    let weaker = results.find(|&(at, (_, is_allowed))| is_allowed && !is_open_in_source(at));
-    Ok(weaker.map(|(_, (probe, _))| {
-        format!(
-            "requests without a token have {}:{} on {:?}",
+    let granted = in_target.iter().zip(allowed).enumerate();
+    let mut granted = granted.filter_map(|(at, (probe, is_allowed))| is_allowed.then_some((at, probe)));
+    Ok(granted.find_map(|(at, probe)| {
+        let caveat = if !is_open_in_source(at) {
+            ""
+        } else if probe.resource == "key" && !are_source_rules_known {
+            ", and the source's rules, which may deny some of these keys, could not be read (this requires acl:read)"
+        } else {
+            return None;
+        };
+        Some(format!(
+            "requests without a token have {}:{} on {:?}{caveat}",
             probe.resource, probe.access, probe.segment
-        )
+        ))
     }))
 }
 
@@ -101,32 +110,48 @@ fn probes(store: &RemoteStore, names: &[String], others: &[&'static str]) -> Vec
 }
 
 /// Returns the mirrored keys and prefixes that have their own rule for requests without a token, as relative
-/// names. Only Lictor lists a token's rules, so the result is empty for Consul.
-async fn anonymous_key_rules(store: &mut RemoteStore) -> Result<Vec<String>, StepError> {
-    let request = ApiRequest::get("acl/explain").anonymous();
-    let response = store.send(request, RESPONSE_TIMEOUT).await?;
-    let listed: Value = match response {
-        Ok(response) => response.json().unwrap_or_default(),
-        Err(ClientError::Status { status, .. }) if status.is_client_error() => Value::Null,
-        Err(error) => return Err(error.into()),
+/// names. Returns `None` if the rules cannot be read.
+async fn anonymous_key_rules(store: &mut RemoteStore) -> Result<Option<Vec<String>>, StepError> {
+    let Some(policies) = anonymous_policies(store).await? else {
+        return Ok(None);
     };
-    let name = |rule: &Value| {
-        let rule = rule["Rule"].as_str()?;
-        let quoted = rule
-            .strip_prefix("key_prefix ")
-            .or_else(|| rule.strip_prefix("key "))?;
-        let key: String = serde_json::Deserializer::from_str(quoted)
+    let rules = policies.iter().flat_map(|policy| &policy.rules);
+    let names = rules
+        .filter(|rule| rule.resource == Resource::Key)
+        .filter_map(|rule| store.relative_name(&rule.name));
+    Ok(Some(names.map(str::to_owned).collect()))
+}
+
+/// Returns the policies of requests without a token, or `None` if they cannot be read.
+async fn anonymous_policies(store: &mut RemoteStore) -> Result<Option<Vec<Policy>>, StepError> {
+    let parse = |list: &Value, field: &str| -> Option<Vec<Policy>> {
+        let texts = list
+            .as_array()
             .into_iter()
-            .next()?
-            .ok()?;
-        store.relative_name(&key).map(str::to_owned)
+            .flatten()
+            .map(|item| item[field].as_str());
+        texts.map(|text| Policy::parse(text?).ok()).collect()
     };
-    Ok(listed["Rules"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(name)
-        .collect())
+    // Lictor lists the caller's own rules, which requires no permission.
+    if let Some(explained) = get(store, ApiRequest::get("acl/explain").anonymous()).await? {
+        return Ok(parse(&explained["Rules"], "Rule"));
+    }
+    // Consul shows them only to a token with `acl:read`. Its agent may have a default token.
+    let own = get(store, ApiRequest::get("acl/token/self").anonymous()).await?;
+    let accessor = own.as_ref().and_then(|token| token["AccessorID"].as_str());
+    let path = format!("acl/token/{}", accessor.unwrap_or(ANONYMOUS_ACCESSOR));
+    let token = get(store, ApiRequest::get(&path).with("expanded", "true")).await?;
+    // Consul before 1.12 ignores the parameter.
+    Ok(token.and_then(|token| parse(token.get("ExpandedPolicies")?, "Rules")))
+}
+
+/// Returns the JSON response to `request`, or `None` if the request is rejected or the endpoint is unknown.
+async fn get(store: &mut RemoteStore, request: ApiRequest<'_>) -> Result<Option<Value>, StepError> {
+    match store.send(request, RESPONSE_TIMEOUT).await? {
+        Ok(response) => Ok(response.json().ok()),
+        Err(ClientError::Status { status, .. }) if status.is_client_error() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn inspect(store: &mut RemoteStore, probes: &[Probe]) -> Result<AccessControl, StepError> {

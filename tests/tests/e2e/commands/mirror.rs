@@ -443,6 +443,63 @@ fn target_with_weaker_access_control_is_refused() -> Result<()> {
 }
 
 #[test]
+fn target_that_lacks_a_deny_rule_of_the_source_is_refused() -> Result<()> {
+    const MANAGEMENT: &str = "c0ffee00-1111-4222-8333-444444444444";
+    const READ_ALL: &str = r#"key_prefix "" { policy = "read" }"#;
+    let start = |program, anonymous_rules: &str| {
+        let server = Server::start_with(ServerOptions {
+            program,
+            hcl: format!(
+                r#"acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT}" }} }}"#
+            ),
+            token: MANAGEMENT.to_owned(),
+            ..ServerOptions::default()
+        })?;
+        let policies = json!({"Policies": [{"Name": "open"}]});
+        for (path, body) in [
+            ("policy", json!({"Name": "open", "Rules": anonymous_rules})),
+            ("token/00000000-0000-0000-0000-000000000002", policies),
+            ("policy", json!({"Name": "keys", "Rules": READ_ALL})),
+        ] {
+            let response = server.put(&format!("/v1/acl/{path}?token={MANAGEMENT}"), body.to_string())?;
+            ensure!(response.status == 200, "{path}: {}", response.text());
+        }
+        Ok(server)
+    };
+    let rules = format!("{READ_ALL}\nkey_prefix \"app/private/\" {{ policy = \"deny\" }}");
+    let (weaker, equal) = (start(None, READ_ALL)?, start(None, &rules)?);
+
+    for program in std::iter::once(None).chain(lictor_tests::consul_binary()?.map(Some)) {
+        let is_consul = program.is_some();
+        let source = start(program, &rules)?;
+        let body = json!({"Policies": [{"Name": "keys"}]}).to_string();
+        let reader = source
+            .put(&format!("/v1/acl/token?token={MANAGEMENT}"), body)?
+            .json()?;
+        let reader = reader["SecretID"].as_str().context("the token has no secret")?;
+        let (from, token) = (
+            format!("-from=http://{}", source.http_addr()),
+            format!("-token={MANAGEMENT}"),
+        );
+
+        for secret in [MANAGEMENT, reader] {
+            let from_token = format!("-from-token={secret}");
+            let args = ["mirror", &from, &from_token, &token, "-dry-run"];
+
+            let (_, output) = Cli::lictor(&weaker)?.failure(&args)?;
+
+            if is_consul && secret == reader {
+                ensure!(output.contains("requires acl:read"), "{output}");
+            } else {
+                ensure!(output.contains("key:read on \"app/private/\""), "{output}");
+                Cli::lictor(&equal)?.output(&args)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
 fn exclusions_persist_and_second_mirror_must_target_excluded_prefix() -> Result<()> {
     let fixture = MirrorFixture::new(Server::start()?)?;
     fill(&fixture.source, "app/", 1)?;
