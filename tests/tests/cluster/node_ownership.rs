@@ -398,3 +398,37 @@ fn agent_without_acls_syncs_with_the_token_of_the_registration() -> Result<()> {
         await_check("service:web", None)
     })
 }
+
+#[test]
+fn taking_a_node_over_requires_write_permission_on_it() -> Result<()> {
+    with_acl_server(|cluster| {
+        let server = cluster.server(0);
+        let manage = |method: &str, target: &str, body: &Value| {
+            request_with_token(server, MANAGEMENT_TOKEN, method, target, body)?.json()
+        };
+        for (name, id, status) in [("failed", NODE_ID, "critical"), ("mirrored", "", "passing")] {
+            let check = json!({"CheckID": "serfHealth", "Status": status});
+            let node = json!({"Node": name, "ID": id, "Address": "192.0.2.1", "Check": check});
+            manage("PUT", "/v1/catalog/register", &node)?;
+            let read = || manage("GET", &format!("/v1/catalog/node/{name}"), &Value::Null);
+            let before = read()?;
+            let (token, _) = create_token(server, name, &format!(r#"node "{name}" {{ policy = "write" }}"#))?;
+
+            let mut stranger = cluster.launch_client_agent(name, "")?;
+            wait_until("the registration to be decided", TIMEOUT, || {
+                let is_denied = stranger.log().contains("lacks permission 'node:write'");
+                Ok((is_denied || read()? != before).then_some(()))
+            })?;
+            stranger.signal(Signal::TERM)?;
+            stranger.await_exit()?;
+            ensure!(read()? == before, "an agent without a token changed node {name}");
+
+            let hcl = format!(r#"acl {{ enabled = true tokens {{ agent = "{token}" }} }}"#);
+            let _successor = cluster.launch_client_agent(name, &hcl)?;
+            wait_until("the agent with a token to own the node", TIMEOUT, || {
+                Ok((read()?["Node"]["Address"] == "127.0.0.1").then_some(()))
+            })?;
+        }
+        Ok(())
+    })
+}

@@ -405,7 +405,8 @@ impl RequestAuthorizer {
     }
 
     /// Checks that the token permits a registration that a client agent proposes. The node row and its
-    /// `serfHealth` check need no permission, because they describe the agent itself.
+    /// `serfHealth` check need no permission, because they describe the agent itself, unless the agent takes the
+    /// node over from another one.
     fn authorize_registration(&self, command: &Command) -> Result<(), ApiError> {
         let Command::Register(register) = command else {
             return Ok(());
@@ -416,6 +417,11 @@ impl RequestAuthorizer {
         }
         let Some(inner) = &self.0 else { return Ok(()) };
         let view = inner.resolver.node().view();
+        if let (Some(claimed), Some(existing)) = (&register.node, view.node(node))
+            && !claimed.id.eq_ignore_ascii_case(&existing.id)
+        {
+            self.authorize(Resource::Node(&existing.node), Access::Write)?;
+        }
         for check in register
             .checks
             .iter()
