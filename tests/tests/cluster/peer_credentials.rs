@@ -266,6 +266,26 @@ fn client_certificate_permits_only_the_requests_of_a_client_agent() -> Result<()
     })
 }
 
+/// The outsider trusts the cluster's CA, so only the server's verification can end the handshake.
+#[test]
+fn certificate_from_another_ca_is_refused() -> Result<()> {
+    with_certificates(1, |cluster, ca| {
+        let (server, other) = (cluster.server(0), TestCa::new()?);
+        for role in ["server", "client"] {
+            other.issue_for(role, 0)?;
+            TestPeer::connect(server, "member", credentials(ca, ca, role)?)?;
+
+            let outsider = TestPeer::connect(server, "outsider", credentials(ca, &other, role)?);
+
+            ensure!(
+                outsider.is_err(),
+                "a {role} certificate from another CA was accepted"
+            );
+        }
+        Ok(())
+    })
+}
+
 #[test]
 fn client_certificate_cannot_change_the_address_of_a_server() -> Result<()> {
     with_certificates(2, |cluster, ca| {
