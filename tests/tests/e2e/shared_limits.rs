@@ -72,14 +72,16 @@ fn anonymous_streams_leave_room_for_tokens_and_backups() -> Result<()> {
 
     let held = exhaust(&server, "", "/v1/catalog/nodes", 10_000)?;
 
-    for target in ["/v1/snapshot?log", "/v1/snapshot", "/v1/catalog/nodes"] {
+    // Backups have their own limit, so they also work for a token that has used up its share of the streams.
+    let held_by_token = exhaust(&server, MANAGEMENT_TOKEN, "/v1/catalog/nodes", 1000)?;
+    for target in ["/v1/snapshot?log", "/v1/snapshot"] {
         assert_eq!(
             status(&send(&server, MANAGEMENT_TOKEN, target)?)?,
             200,
             "{target}"
         );
     }
-    assert_eq!(held.len(), 9000);
+    assert_eq!((held.len(), held_by_token.len()), (9000, 900));
     Ok(())
 }
 
