@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Cluster, Response, Server, exchange, skip, wait_until};
@@ -433,6 +434,18 @@ fn open_stream(server: &Server, token: &str, target: &str) -> Result<TcpStream> 
     Ok(stream)
 }
 
+/// Reads a stream to its end. The socket's timeout does not suffice, because an open stream may keep sending.
+fn read_until_closed(mut stream: TcpStream) -> Result<Vec<u8>> {
+    let (started, mut received, mut buffer) = (Instant::now(), Vec::new(), [0; 4096]);
+    while started.elapsed() < TIMEOUT {
+        match stream.read(&mut buffer)? {
+            0 => return Ok(received),
+            length => received.extend_from_slice(&buffer[..length]),
+        }
+    }
+    anyhow::bail!("the stream is still sending after {TIMEOUT:?}")
+}
+
 #[test]
 fn streams_end_when_their_permission_is_revoked() -> Result<()> {
     with_acl_cluster(1, |cluster| {
@@ -456,9 +469,8 @@ fn streams_end_when_their_permission_is_revoked() -> Result<()> {
             manage(server, "PUT /v1/kv/a written-after-revocation")?;
 
             for (target, stream) in targets.iter().zip(streams) {
-                let mut received = Vec::new();
-                let ended = stream?.read_to_end(&mut received);
-                ended.with_context(|| format!("{target} at {} did not end", at.node()))?;
+                let received = read_until_closed(stream?);
+                let received = received.with_context(|| format!("{target} at {} did not end", at.node()))?;
                 ensure!(
                     !String::from_utf8_lossy(&received).contains("written-after-revocation"),
                     "{target}"

@@ -458,6 +458,26 @@ fn no_endpoint_modifies_unwritable_data() -> Result<()> {
 /// The pagination cursor (`X-Lictor-Next`) must not reveal a key that the token may not read. The cursor is a
 /// key name, returned when a `?match` request stops after scanning 100,000 keys.
 #[test]
+fn recursive_delete_requires_permission_on_every_key_under_the_prefix() -> Result<()> {
+    let mut acl_server = AclServer::start()?;
+    let rules = r#"key_prefix "app/" { policy = "write" } key "app/secret" { policy = "deny" }"#;
+    let (token, _) = acl_server.create_token("app", rules)?;
+    acl_server.request(MANAGEMENT_TOKEN, "PUT", "/v1/kv/app/secret", "1")?;
+    let txn = r#"[{"KV": {"Verb": "delete-tree", "Key": "app/"}}]"#;
+
+    for (method, target, body) in [("DELETE", "/v1/kv/app/?recurse", ""), ("PUT", "/v1/txn", txn)] {
+        let text = acl_server.request(&token, method, target, body)?.text();
+        ensure!(text.contains("Permission denied"), "{target}: {text}");
+    }
+
+    let kept = acl_server.request(MANAGEMENT_TOKEN, "GET", "/v1/kv/app/secret", "")?;
+    ensure!(kept.status == 200, "the denied key was deleted");
+    let allowed = acl_server.request(&token, "DELETE", "/v1/kv/app/other/?recurse", "")?;
+    ensure!(allowed.is_true(), "{}", allowed.text());
+    Ok(())
+}
+
+#[test]
 fn pagination_cursor_does_not_reveal_hidden_keys() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul has no pagination");
