@@ -113,7 +113,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &["lictor-proto", "lictor-peer", "lictor-outbound"],
     ),
     ("lictor-config", &["lictor-proto", "lictor-hcl", "lictor-client"]),
-    ("lictor-mirror", &["lictor-proto", "lictor-client"]),
+    ("lictor-mirror", &["lictor-acl", "lictor-proto", "lictor-client"]),
     (
         "lictor-cli",
         &[
