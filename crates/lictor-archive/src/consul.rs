@@ -239,7 +239,7 @@ fn decode_kv(value: &Value) -> Option<KvRow> {
     }
     Some(KvRow::new(&KvFields {
         key,
-        value: value.field("Value").bytes()?,
+        value: value.field("Value").bytes()?.into(),
         flags: value.field("Flags").uint()?,
         session: Some(session).filter(|session| !session.is_empty()),
         acquire_index: 0,

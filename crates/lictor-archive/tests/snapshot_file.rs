@@ -305,7 +305,7 @@ fn imports_consul_keys_sessions_and_catalog() {
     let key = state.kv_get(b"app/a").unwrap();
     assert_eq!(
         (key.value(), key.flags(), key.create_index(), key.modify_index()),
-        (&b"hello"[..], 42, 7, 7)
+        (b"hello".into(), 42, 7, 7)
     );
     assert_eq!(state.kv_get(b"app/empty").unwrap().value(), b"");
     let held = state.kv_get(b"locks/l").unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use lictor_proto::LogIndex;
 use lictor_proto::v1::{BootstrapRecord, MetaRow};
-use lictor_state::{RowWrite, State};
+use lictor_state::{RowWrite, State, ValueError, ValueStore};
 
 use crate::DiskUsage;
 
@@ -35,6 +35,15 @@ pub enum CheckpointError {
     Failed(String),
 }
 
+impl From<ValueError> for CheckpointError {
+    fn from(error: ValueError) -> Self {
+        match error {
+            ValueError::DiskFull(_) => Self::Full(error.to_string()),
+            ValueError::Read(_) | ValueError::Write(_) => Self::Failed(error.to_string()),
+        }
+    }
+}
+
 /// Stores the checkpoint, the on-disk copy of the state machine. The rows of a [`WriteSet`] and its applied
 /// index become durable atomically.
 pub trait CheckpointStore: Send + 'static {
@@ -60,6 +69,12 @@ pub trait CheckpointStore: Send + 'static {
     ///
     /// Returns the same errors as [`Self::write`].
     fn flush(&mut self) -> Result<LogIndex, CheckpointError>;
+
+    /// Returns the store for large values, or `None` if they stay in memory. The caller makes a value durable there
+    /// before it passes a row with that value to [`Self::write`] or [`Self::install`].
+    fn value_store(&self) -> Option<Arc<dyn ValueStore>> {
+        None
+    }
 
     /// Returns the file system that holds the data directory, or `None` if the store uses no disk.
     fn volume(&self) -> Option<Arc<dyn Volume>> {

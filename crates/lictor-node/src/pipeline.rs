@@ -65,6 +65,14 @@ impl InitialState {
             read_watermark: ReadWatermark::default(),
         }
     }
+
+    /// Makes the state treat the values that belong in the value store of `checkpoint` as large.
+    fn for_store(mut self, checkpoint: &impl CheckpointStore) -> Self {
+        if let Some(values) = checkpoint.value_store() {
+            self.state.set_large_value_min_bytes(values.value_min_bytes());
+        }
+        self
+    }
 }
 
 /// The reason why a node failed to start.
@@ -111,7 +119,7 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
             membership,
             installed,
             read_watermark,
-        } = initial;
+        } = initial.for_store(&checkpoint);
         let (index, term) = state.applied();
         let mark = StateMetadata {
             applied: LogPosition { index, term },

@@ -72,7 +72,7 @@ async fn set(node: &Node, key: &str, value: &str) -> u64 {
 fn value(node: &Node, key: &str) -> Option<String> {
     let view = node.view();
     let row = view.kv_get(key.as_bytes())?;
-    Some(String::from_utf8_lossy(row.value()).into_owned())
+    Some(String::from_utf8_lossy(&row.value().read_cached().unwrap()).into_owned())
 }
 
 fn save_snapshot(node: &Node) -> Vec<u8> {

@@ -41,6 +41,10 @@ pub(crate) trait Row: Clone {
     fn index(&self) -> u64;
     /// Returns an estimate of the memory that the row occupies. The tree tracks the total of each subtree.
     fn size_bytes(&self) -> u64;
+    /// Returns the length of the row's large value, or 0. The tree tracks the total of each subtree.
+    fn large_value_bytes(&self) -> u64 {
+        0
+    }
 }
 
 /// A copy-on-write ordered map of rows. See the module documentation.
@@ -76,7 +80,12 @@ impl<R: Row> Tree<R> {
 
     /// Returns the total [`Row::size_bytes`] of all rows, in constant time.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.root.as_ref().map_or(0, |root| root.size_bytes)
+        self.root.as_ref().map_or(0, |root| root.size.memory_bytes)
+    }
+
+    /// Returns the total [`Row::large_value_bytes`] of all rows, in constant time.
+    pub(crate) fn large_value_bytes(&self) -> u64 {
+        self.root.as_ref().map_or(0, |root| root.size.large_value_bytes)
     }
 
     /// Returns the row with the given key.

@@ -4,7 +4,7 @@
 //! Applying a command is a pure function of the state, the index and the command. It uses no clock,
 //! randomness, I/O or unordered map. Rows are held in memory in ordered copy-on-write tables, so cloning a
 //! [`State`] takes constant time and yields a consistent snapshot. `lictor-store` persists the checkpoint.
-//! This crate starts no threads.
+//! Only the contents of a [`LargeValue`] may be on disk. This crate starts no threads.
 //!
 //! ```text
 //!                         ┌───────────── State ────────────┐
@@ -50,6 +50,7 @@ mod kv_changes;
 mod kv_write_details;
 mod loader;
 mod lock_queue;
+mod mem_value_store;
 mod restore;
 mod row;
 mod row_codec;
@@ -57,6 +58,7 @@ mod schema;
 mod size;
 pub mod snapshot;
 mod state_hash;
+mod value;
 
 pub use btree::prefix_end;
 pub use command_cost::{CopyLimitExceeded, bytes_copied_per_check};
@@ -69,11 +71,16 @@ pub use kv_changes::{KeySelector, KvChange};
 pub use kv_write_details::{KvWriteDetails, RefusalReason};
 pub use loader::{IndexMismatch, KvPartition, LoadError, Loader};
 pub use lock_queue::{QueueLease, QueueOutcome};
+pub use mem_value_store::MemValueStore;
 pub use restore::{InvalidRestoreState, RESTORE_INDEX_MAX};
 pub use row::{Author, IndexedKey, KvFields, KvRow};
 pub use row_codec::CodecError;
 pub use schema::{Table, TableRow};
 pub use size::Growth;
+pub use value::{
+    CachePolicy, LARGE_VALUE_MIN_BYTES, LargeValue, Value, ValueBytes, ValueError, ValueLoader, ValueStore,
+    ValueStub,
+};
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -109,6 +116,8 @@ pub struct State {
     fencing_floor: u64,
     /// The minimum session TTL in milliseconds, as last replicated by a leader; 0 if it has never been set.
     session_ttl_min_ms: u64,
+    /// This server's override of [`LARGE_VALUE_MIN_BYTES`]. It affects only where values are kept.
+    large_value_min_bytes: Option<usize>,
     indexes: TableIndexes,
     kv: KvTables,
     sessions: IndexedTable<SessionRow>,
@@ -138,6 +147,21 @@ impl State {
     /// unknown command.
     pub fn apply_empty(&mut self, log_index: LogIndex, term: Term) {
         self.applied = (log_index, term);
+    }
+
+    /// Sets the length from which the values of later writes are [`LargeValue`]s. The setting is not replicated.
+    pub fn set_large_value_min_bytes(&mut self, min_bytes: usize) {
+        self.large_value_min_bytes = Some(min_bytes);
+    }
+
+    /// Returns the length from which the value of a write is a [`LargeValue`].
+    pub fn large_value_min_bytes(&self) -> usize {
+        self.large_value_min_bytes.unwrap_or(LARGE_VALUE_MIN_BYTES)
+    }
+
+    /// Returns the large values of all rows. A value that several rows share is repeated.
+    pub fn large_values(&self) -> impl Iterator<Item = &LargeValue> {
+        self.kv.rows.iter().filter_map(KvRow::large_value)
     }
 
     /// Returns the index and term of the last applied entry.

@@ -7,7 +7,7 @@ use crate::btree::{Builder, Row, Tree};
 use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::Stored as _;
-use crate::{CodecError, State, Table, TableRow};
+use crate::{CodecError, State, Table, TableRow, ValueLoader};
 
 /// The error returned when rows cannot be loaded into the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +27,7 @@ pub enum LoadError {
 #[derive(Default)]
 pub struct Loader {
     pub(crate) state: State,
+    values: ValueLoader,
     kv: KvPartition,
     tombstones: Builder<IndexedKey>,
     prefix_tombstones: Builder<IndexedKey>,
@@ -43,14 +44,14 @@ pub struct KvPartition {
 }
 
 impl KvPartition {
-    /// Decodes and adds the next KV row.
+    /// Decodes and adds the next KV row. `values` takes its value if that is large.
     ///
     /// # Errors
     ///
     /// Returns [`LoadError::Codec`] if the row cannot be decoded, and [`LoadError::OutOfOrder`] if its key
     /// does not follow the previous key.
-    pub fn push_bytes(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
-        let in_order = self.add(KvRow::decode(Table::Kv, key, value)?);
+    pub fn push_bytes(&mut self, key: &[u8], value: &[u8], values: &ValueLoader) -> Result<(), LoadError> {
+        let in_order = self.add(KvRow::decode(Table::Kv, key, value, values)?);
         in_order.then_some(()).ok_or(LoadError::OutOfOrder(Table::Kv))
     }
 
@@ -82,13 +83,20 @@ impl Loader {
         }
     }
 
+    /// Sets where the large values of decoded rows go, instead of staying in memory.
+    #[must_use]
+    pub fn with_values(mut self, values: ValueLoader) -> Self {
+        self.values = values;
+        self
+    }
+
     /// Decodes and adds a row.
     ///
     /// # Errors
     ///
     /// Returns [`LoadError::Codec`] if the row cannot be decoded, and otherwise the errors of [`Self::push`].
     pub fn push_bytes(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
-        self.push(TableRow::decode(table, key, value)?)
+        self.push(TableRow::decode(table, key, value, &self.values)?)
     }
 
     /// Adds a row.
@@ -143,6 +151,7 @@ impl Loader {
     /// Builds the secondary indexes and returns the loaded state.
     pub fn finish(self) -> State {
         let mut state = self.state;
+        state.set_large_value_min_bytes(self.values.value_min_bytes());
         state.kv.rows = self.kv.rows.finish();
         state.kv.tombstones = self.tombstones.finish();
         state.kv.prefix_tombstones = self.prefix_tombstones.finish();

@@ -6,11 +6,14 @@ use lictor_proto::v1;
 use triomphe::ThinArc;
 
 use crate::btree::Row;
+use crate::value::{CachePolicy, LargeValue, Value, ValueError};
 
 /// Estimated memory that a tree uses per row for its own nodes, which are rarely full.
 const TREE_BYTES_PER_ROW: u64 = 16;
 /// Size of a `ThinArc`'s reference count, header and length.
 const THIN_ARC_BYTES: usize = 24;
+/// Estimated memory of a [`LargeValue`] that is on disk.
+const LARGE_VALUE_BYTES: u64 = 112;
 
 /// Returns the estimated memory of a tree row that consists of one allocation with `len` bytes of data. The
 /// allocator rounds each size up to one of four steps between two powers of two.
@@ -22,8 +25,8 @@ pub(crate) fn row_size_bytes(len: usize) -> u64 {
 
 /// A KV row. Cloning only increments a reference count.
 ///
-/// One allocation holds the reference count, the `ModifyIndex` and the bytes below. Fields that most rows do
-/// not need are omitted.
+/// One allocation holds the reference count, the `ModifyIndex`, a reference to the value if that is large, and
+/// the bytes below. Fields that most rows do not need are omitted.
 ///
 /// | length | field | present if |
 /// |---|---|---|
@@ -33,9 +36,9 @@ pub(crate) fn row_size_bytes(len: usize) -> u64 {
 /// | 16 | LockIndex and flags | either is non-zero |
 /// | 24 | the author | an author is recorded |
 /// | 9 + S | the index of the acquisition, length S, then the session ID as sent by the client | the key is locked |
-/// | rest | the value | |
+/// | rest | the value | it is not large |
 #[derive(Clone)]
-pub struct KvRow(ThinArc<u64, u8>);
+pub struct KvRow(ThinArc<(u64, Option<LargeValue>), u8>);
 
 const HEADER_BYTES: usize = 4;
 /// Maximum total size of the fixed-length fields.
@@ -95,7 +98,7 @@ pub struct KvFields<'a> {
     /// The full key.
     pub key: &'a [u8],
     /// The value, as opaque bytes.
-    pub value: &'a [u8],
+    pub value: Value<'a>,
     /// The opaque `Flags` that the client set.
     pub flags: u64,
     /// The ID of the session that holds the lock, as sent by the client. At most 255 bytes.
@@ -120,9 +123,13 @@ impl KvRow {
         let session = fields.session.unwrap_or_default().as_bytes();
         let mut header = u32::try_from((fields.key.len() as u64) << KEY_SHIFT).unwrap_or(0);
         let key = &fields.key[..(header >> KEY_SHIFT) as usize];
+        let (inline, large) = match fields.value {
+            Value::Inline(bytes) => (bytes, None),
+            Value::Large(value) => (&[][..], Some(value.clone())),
+        };
         // Assemble rows of typical size on the stack, to avoid a temporary allocation.
         let (mut stack, mut heap) = ([0; 512], Vec::new());
-        let max_len = FIXED_MAX_BYTES + key.len() + session.len() + fields.value.len();
+        let max_len = FIXED_MAX_BYTES + key.len() + session.len() + inline.len();
         let bytes = stack.get_mut(..max_len).unwrap_or_else(|| {
             heap.resize(max_len, 0);
             &mut heap
@@ -152,9 +159,12 @@ impl KvRow {
             put(&[len]);
             put(session);
         }
-        put(fields.value);
+        put(inline);
         bytes[..HEADER_BYTES].copy_from_slice(&header.to_ne_bytes());
-        Self(ThinArc::from_header_and_slice(fields.modify_index, &bytes[..len]))
+        Self(ThinArc::from_header_and_slice(
+            (fields.modify_index, large),
+            &bytes[..len],
+        ))
     }
 
     /// Returns the key.
@@ -162,11 +172,16 @@ impl KvRow {
         &self.0.slice[HEADER_BYTES..][..(self.header() >> KEY_SHIFT) as usize]
     }
     /// Returns the value.
-    pub fn value(&self) -> &[u8] {
-        match self.optional_field(HAS_SESSION) {
-            Some(rest) => &rest[9 + usize::from(rest[8])..],
-            None => self.bytes_from_field(HAS_SESSION),
+    pub fn value(&self) -> Value<'_> {
+        match (self.large_value(), self.optional_field(HAS_SESSION)) {
+            (Some(value), _) => Value::Large(value),
+            (None, Some(rest)) => Value::Inline(&rest[9 + usize::from(rest[8])..]),
+            (None, None) => Value::Inline(self.bytes_from_field(HAS_SESSION)),
         }
+    }
+    /// Returns the value unless it is part of the row.
+    pub fn large_value(&self) -> Option<&LargeValue> {
+        self.0.header.header.1.as_ref()
     }
     /// Returns the opaque `Flags` that the client set.
     pub fn flags(&self) -> u64 {
@@ -178,7 +193,7 @@ impl KvRow {
     }
     /// Returns the index at which the key was last modified.
     pub fn modify_index(&self) -> u64 {
-        self.0.header.header
+        self.0.header.header.0
     }
     /// Returns the number of times that the lock went from free to held.
     pub fn lock_index(&self) -> u64 {
@@ -213,6 +228,21 @@ impl KvRow {
             lock_index: self.lock_index(),
             author: self.author(),
         }
+    }
+
+    /// Returns an equal row that contains its value. This may block on the disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Value::read`].
+    pub fn with_inline_value(&self, cache: CachePolicy) -> Result<Self, ValueError> {
+        if self.large_value().is_none() {
+            return Ok(self.clone());
+        }
+        Ok(Self::new(&KvFields {
+            value: Value::Inline(&self.value().read(cache)?),
+            ..self.fields()
+        }))
     }
 
     fn header(&self) -> u32 {
@@ -258,7 +288,12 @@ impl Row for KvRow {
         self.modify_index()
     }
     fn size_bytes(&self) -> u64 {
-        row_size_bytes(self.0.slice.len())
+        let row_bytes = row_size_bytes(size_of::<Option<LargeValue>>() + self.0.slice.len());
+        row_bytes + self.large_value().map_or(0, |_| LARGE_VALUE_BYTES)
+    }
+    fn large_value_bytes(&self) -> u64 {
+        self.large_value()
+            .map_or(0, |value| Value::Large(value).len() as u64)
     }
 }
 
@@ -347,7 +382,7 @@ mod tests {
             let has = |bit: u32| bits >> bit & 1 == 1;
             let fields = KvFields {
                 key: b"a/b",
-                value: b"value",
+                value: b"value".into(),
                 flags: if has(0) { u64::MAX } else { 0 },
                 session: has(1).then_some("8A3BDA11-bf72-ec79-f42e-244e89801e8c"),
                 acquire_index: 5,
@@ -375,14 +410,14 @@ mod tests {
     }
 
     #[test]
-    fn plain_row_has_28_bytes_of_overhead() {
+    fn plain_row_has_36_bytes_of_overhead() {
         let row = KvRow::new(&KvFields::default());
 
-        // The 28 bytes of per-row overhead include the reference count. This overhead determines the memory
+        // The 36 bytes of per-row overhead include the reference count. This overhead determines the memory
         // usage of a store with many small keys.
         assert_eq!(
             size_of::<usize>() + size_of_val(&row.0.header) + row.0.slice.len(),
-            28
+            36
         );
         assert_eq!(size_of::<KvRow>(), size_of::<usize>());
     }

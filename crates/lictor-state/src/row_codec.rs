@@ -15,14 +15,14 @@
 //! | offset | length | field |
 //! |---|---|---|
 //! | 0 | 8 | CreateIndex |
-//! | 8 | 8 | ModifyIndex; bit 63 is set if an author follows, and bit 62 if an acquire index follows |
+//! | 8 | 8 | ModifyIndex; bit 63 is set if an author follows, bit 62 for an acquire index, and bit 61 for a stub |
 //! | 16 | 8 | LockIndex |
 //! | 24 | 8 | flags |
 //! | 32 | 1 | length S of the session ID; 0 if the key is not locked |
 //! | 33 | S | the session ID as sent by the client |
 //! | 33 + S | 24 | only with an author: the token's accessor ID (16 bytes) and Unix time in milliseconds |
 //! | next | 8 | only with an acquire index: the index at which the session acquired the lock |
-//! | next | rest | the value |
+//! | next | rest | the value, or in a checkpoint its [`ValueStub`] if the value store holds it |
 
 use std::sync::Arc;
 
@@ -31,6 +31,7 @@ use bytes::Bytes;
 use crate::Table;
 use crate::indexed_table::Keyed;
 use crate::row::{Author, IndexedKey, KvFields, KvRow};
+use crate::value::{CachePolicy, LargeValue, Value, ValueError, ValueLoader, ValueStub};
 
 const KV_HEADER_BYTES: usize = 33;
 /// The flag bit that is set in the stored `ModifyIndex` if the row records its author (the ACL token and time
@@ -38,8 +39,10 @@ const KV_HEADER_BYTES: usize = 33;
 const HAS_AUTHOR: u64 = 1 << 63;
 /// The flag bit that is set in the stored `ModifyIndex` if the row records when its lock was acquired.
 const HAS_ACQUIRE_INDEX: u64 = 1 << 62;
+/// The flag bit that is set in the stored `ModifyIndex` if the row has a stub in place of its value.
+const HAS_STUB: u64 = 1 << 61;
 
-/// The error returned when stored bytes are not a valid row.
+/// The error returned when stored bytes cannot be turned into a row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
@@ -57,6 +60,9 @@ pub enum CodecError {
         /// The table that contains the row.
         table: Table,
     },
+    /// The row is valid, but its value could not be written to the value store.
+    #[error(transparent)]
+    Value(#[from] ValueError),
 }
 
 /// A row that can be encoded as a key and a value.
@@ -64,7 +70,13 @@ pub(crate) trait Stored: Sized {
     fn key_bytes(&self) -> Bytes;
     fn value_bytes(&self) -> Vec<u8>;
     fn value_len(&self) -> usize;
-    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError>;
+    fn decode(table: Table, key: &[u8], value: &[u8], values: &ValueLoader) -> Result<Self, CodecError>;
+
+    /// Returns the KV row that this row is or contains, if any. The encoded value of such a row must be that of
+    /// the KV row.
+    fn kv_row(&self) -> Option<&KvRow> {
+        None
+    }
 }
 
 impl<T: Keyed> Stored for Arc<T> {
@@ -80,7 +92,7 @@ impl<T: Keyed> Stored for Arc<T> {
         self.encoded_len()
     }
 
-    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+    fn decode(table: Table, key: &[u8], value: &[u8], _: &ValueLoader) -> Result<Self, CodecError> {
         let row = T::decode(value).map_err(|error| corrupt_row(table, &error.to_string()))?;
         if *row.key() != *key || T::KEY_BYTES.is_some_and(|len| key.len() != len) {
             return Err(CodecError::KeyMismatch { table });
@@ -102,7 +114,7 @@ impl Stored for IndexedKey {
         size_of::<u64>()
     }
 
-    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+    fn decode(table: Table, key: &[u8], value: &[u8], _: &ValueLoader) -> Result<Self, CodecError> {
         let index = value
             .try_into()
             .map_err(|_| corrupt_row(table, "the Raft index stored in the row is not 8 bytes long"))?;
@@ -116,16 +128,29 @@ impl Stored for KvRow {
     }
 
     fn value_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(encoded_kv_len(self));
-        encode_kv(self, &mut bytes);
+        let mut bytes = Vec::with_capacity(self.value_len());
+        match self.value() {
+            Value::Inline(value) => encode_kv(self, 0, value, &mut bytes),
+            Value::Large(value) => match value.contents_or_stub() {
+                Ok(value) => encode_kv(self, 0, &value, &mut bytes),
+                Err(stub) => encode_kv(self, HAS_STUB, &stub.to_bytes(), &mut bytes),
+            },
+        }
         bytes
     }
 
     fn value_len(&self) -> usize {
-        encoded_kv_len(self)
+        match self.large_value().and_then(LargeValue::stub) {
+            Some(_) => encoded_kv_len(self) - self.value().len() + ValueStub::BYTES,
+            None => encoded_kv_len(self),
+        }
     }
 
-    fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+    fn kv_row(&self) -> Option<&KvRow> {
+        Some(self)
+    }
+
+    fn decode(table: Table, key: &[u8], value: &[u8], values: &ValueLoader) -> Result<Self, CodecError> {
         let corrupt = |detail| corrupt_row(table, detail);
         let (header, rest) = value
             .split_first_chunk::<KV_HEADER_BYTES>()
@@ -153,15 +178,21 @@ impl Stored for KvRow {
                 .ok_or_else(|| corrupt("truncated acquire index"))?;
             (u64::from_be_bytes(*index), value)
         };
-        let modify_index = number(1) & !(HAS_AUTHOR | HAS_ACQUIRE_INDEX);
+        let modify_index = number(1) & !(HAS_AUTHOR | HAS_ACQUIRE_INDEX | HAS_STUB);
         if acquire_index > modify_index {
             return Err(corrupt(
                 "the acquire index of a stored KV entry exceeds its ModifyIndex",
             ));
         }
+        let large = if number(1) & HAS_STUB == 0 {
+            values.load(value)?
+        } else {
+            let large = ValueStub::from_bytes(value).and_then(|stub| values.resolve(stub));
+            Some(large.ok_or_else(|| corrupt("invalid reference to a stored value"))?)
+        };
         Ok(Self::new(&KvFields {
             key,
-            value,
+            value: large.as_ref().map_or(Value::Inline(value), Value::Large),
             flags: number(3),
             session: Some(session),
             acquire_index,
@@ -173,21 +204,33 @@ impl Stored for KvRow {
     }
 }
 
-/// Returns the length of the encoded value of a KV row.
+/// Returns the number of bytes that [`encode_kv_with_value`] appends.
 pub(crate) fn encoded_kv_len(row: &KvRow) -> usize {
     let author = row.author().map_or(0, |_| Author::BYTES);
     let acquire_index = if row.acquire_index() == 0 { 0 } else { 8 };
     KV_HEADER_BYTES + row.session().unwrap_or_default().len() + author + acquire_index + row.value().len()
 }
 
-/// Appends the encoded value of a KV row to `bytes`.
-pub(crate) fn encode_kv(row: &KvRow, bytes: &mut Vec<u8>) {
+/// Appends the encoding of a KV row in a snapshot, which always contains the value. This may block on the disk.
+pub(crate) fn encode_kv_with_value(row: &KvRow, bytes: &mut Vec<u8>) -> Result<(), ValueError> {
+    encode_kv(row, 0, &row.value().read(CachePolicy::Bypass)?, bytes);
+    Ok(())
+}
+
+/// Appends the encoding of a KV row with the digest of its value, which does not depend on where the value is.
+pub(crate) fn encode_kv_with_digest(row: &KvRow, bytes: &mut Vec<u8>) {
+    encode_kv(row, 0, &row.value().sha256(), bytes);
+}
+
+/// Appends the fields of a KV row, with `value` in place of its value. `stub_bit` is [`HAS_STUB`] or 0.
+fn encode_kv(row: &KvRow, stub_bit: u64, value: &[u8], bytes: &mut Vec<u8>) {
     let session = row.session().unwrap_or_default().as_bytes();
     let author = row.author();
     let acquire_index = Some(row.acquire_index()).filter(|index| *index != 0);
     for number in [
         row.create_index(),
         row.modify_index()
+            | stub_bit
             | author.map_or(0, |_| HAS_AUTHOR)
             | acquire_index.map_or(0, |_| HAS_ACQUIRE_INDEX),
         row.lock_index(),
@@ -203,7 +246,7 @@ pub(crate) fn encode_kv(row: &KvRow, bytes: &mut Vec<u8>) {
     if let Some(index) = acquire_index {
         bytes.extend_from_slice(&index.to_be_bytes());
     }
-    bytes.extend_from_slice(row.value());
+    bytes.extend_from_slice(value);
 }
 
 pub(crate) fn corrupt_row(table: Table, detail: &str) -> CodecError {
@@ -218,11 +261,15 @@ mod tests {
     use super::*;
     use crate::TableRow;
 
+    fn decode_kv(bytes: &[u8]) -> Result<KvRow, CodecError> {
+        KvRow::decode(Table::Kv, b"a", bytes, &ValueLoader::default())
+    }
+
     #[test]
     fn kv_row_encoding_matches_the_documented_layout() {
         let row = KvRow::new(&KvFields {
             key: b"a",
-            value: b"xy",
+            value: b"xy".into(),
             flags: 4,
             session: Some("S"),
             acquire_index: 0,
@@ -239,7 +286,7 @@ mod tests {
         ];
         expected.extend([0, 0, 0, 0, 0, 0, 0, 4, 1, b'S', b'x', b'y']);
         assert_eq!(bytes, expected);
-        let decoded = TableRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        let decoded = TableRow::decode(Table::Kv, b"a", &bytes, &ValueLoader::default()).unwrap();
         assert_eq!(
             (decoded.key_bytes(), decoded.value_bytes()),
             (Bytes::from_static(b"a"), expected)
@@ -254,7 +301,7 @@ mod tests {
         };
         let row = KvRow::new(&KvFields {
             key: b"a",
-            value: b"xy",
+            value: b"xy".into(),
             modify_index: 3,
             author: Some(author),
             ..KvFields::default()
@@ -264,19 +311,19 @@ mod tests {
 
         assert_eq!((bytes.len(), encoded_kv_len(&row)), (33 + 24 + 2, 33 + 24 + 2));
         assert_eq!((bytes[8], &bytes[33..49]), (0x80, &[0xAB; 16][..]));
-        let decoded = KvRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        let decoded = decode_kv(&bytes).unwrap();
         assert_eq!(
             (decoded.author(), decoded.modify_index(), decoded.value()),
-            (Some(author), 3, &b"xy"[..])
+            (Some(author), 3, b"xy".into())
         );
-        assert!(KvRow::decode(Table::Kv, b"a", &bytes[..56]).is_err());
+        assert!(decode_kv(&bytes[..56]).is_err());
     }
 
     #[test]
     fn acquire_index_is_stored_with_a_locked_row() {
         let encode = |acquire_index| {
             let row = KvRow::new(&KvFields {
-                value: b"xy",
+                value: b"xy".into(),
                 session: Some("S"),
                 acquire_index,
                 modify_index: 9,
@@ -289,13 +336,13 @@ mod tests {
         let bytes = encode(7);
 
         assert_eq!((bytes[8], &bytes[33..]), (0x40, &b"S\0\0\0\0\0\0\0\x07xy"[..]));
-        let decoded = KvRow::decode(Table::Kv, b"a", &bytes).unwrap();
+        let decoded = decode_kv(&bytes).unwrap();
         assert_eq!(
             (decoded.acquire_index(), decoded.modify_index(), decoded.value()),
-            (7, 9, &b"xy"[..])
+            (7, 9, b"xy".into())
         );
-        assert!(KvRow::decode(Table::Kv, b"a", &bytes[..41]).is_err());
-        assert!(KvRow::decode(Table::Kv, b"a", &encode(10)).is_err());
+        assert!(decode_kv(&bytes[..41]).is_err());
+        assert!(decode_kv(&encode(10)).is_err());
     }
 
     #[test]
@@ -313,7 +360,10 @@ mod tests {
             (Table::LockWait, b"k\0\x01\0\0\0\0\0\0\0\x02", &[]),
             (Table::Meta, b"", &[]),
         ] {
-            assert!(TableRow::decode(table, key, value).is_err(), "{table:?}");
+            assert!(
+                TableRow::decode(table, key, value, &ValueLoader::default()).is_err(),
+                "{table:?}"
+            );
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::composite_key::{Key, fold_name, queue_entry_key};
 use crate::indexed_table::{Keyed, SecondaryIndex};
 use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::{Stored, corrupt_row};
-use crate::{CodecError, Loader, State};
+use crate::{CodecError, Loader, State, ValueLoader};
 
 /// Declares the tables, in the order of [`State::dump`]. Each line has:
 ///
@@ -84,7 +84,15 @@ macro_rules! tables {
                 }
             }
 
-            /// Returns the row's encoded value.
+            /// Returns the KV row that this row is or contains, if any.
+            pub fn kv_row(&self) -> Option<&KvRow> {
+                match self {
+                    $(Self::$table(row) => row.kv_row(),)+
+                }
+            }
+
+            /// Returns the row's encoded value for the checkpoint, in which a stub stands for a value that is in the
+            /// value store.
             pub fn value_bytes(&self) -> Vec<u8> {
                 match self {
                     $(Self::$table(row) => row.value_bytes(),)+
@@ -98,15 +106,15 @@ macro_rules! tables {
                 }
             }
 
-            /// Decodes a stored row.
+            /// Decodes a stored row. `values` takes its value if that is large.
             ///
             /// # Errors
             ///
-            /// Returns [`CodecError::Corrupt`] if the value is not valid for the table, and
-            /// [`CodecError::KeyMismatch`] if the key does not match the row.
-            pub fn decode(table: Table, key: &[u8], value: &[u8]) -> Result<Self, CodecError> {
+            /// Returns [`CodecError::Corrupt`] if the value is not valid for the table,
+            /// [`CodecError::KeyMismatch`] if the key does not match the row, and [`CodecError::Value`] if `values` fails.
+            pub fn decode(table: Table, key: &[u8], value: &[u8], values: &ValueLoader) -> Result<Self, CodecError> {
                 match table {
-                    $(Table::$table => Stored::decode(table, key, value).map(Self::$table),)+
+                    $(Table::$table => Stored::decode(table, key, value, values).map(Self::$table),)+
                     Table::Meta => Err(corrupt_row(table, "a row of the metadata table cannot be decoded as a row of a state machine table")),
                 }
             }

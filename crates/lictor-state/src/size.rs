@@ -63,8 +63,8 @@ impl<T: Keyed> IndexedTable<T> {
 }
 
 impl State {
-    /// Returns an estimate of the memory that all rows, tombstones and secondary indexes occupy. Takes constant
-    /// time.
+    /// Returns an estimate of the memory that all rows, tombstones and secondary indexes occupy, without the
+    /// contents of large values. Takes constant time.
     pub fn size_bytes(&self) -> u64 {
         let (kv, catalog, acl) = (&self.kv, &self.catalog, &self.acl);
         let tables = [
@@ -94,6 +94,11 @@ impl State {
             acl.bindings.size_bytes(),
         ];
         tables.into_iter().sum()
+    }
+
+    /// Returns the total length of [`Self::large_values`]. Takes constant time.
+    pub fn large_value_bytes(&self) -> u64 {
+        self.kv.rows.large_value_bytes()
     }
 
     /// Returns the estimated growth if `command` succeeds. A restore has none, because the command does not

@@ -6,6 +6,7 @@ use lictor_proto::Sha256;
 use prost::Message as _;
 
 use crate::State;
+use crate::row_codec::encode_kv_with_digest;
 
 /// Number of rows hashed between two calls of the `on_progress` callback.
 const ROWS_PER_CALLBACK: usize = 2048;
@@ -13,14 +14,20 @@ const ROWS_PER_CALLBACK: usize = 2048;
 impl State {
     /// Returns the SHA-256 hash of all rows (in [`State::dump`] order), table indexes and settings. Equal
     /// states have equal hashes, whether they were built by applying entries, from a snapshot or from disk.
+    /// The value of a key counts through its digest, so no value is read from disk.
     ///
     /// This reads every row and can be slow. `on_progress` is called every few thousand rows so that the
     /// caller can yield or cancel. Returns `None` if the caller cancels.
     pub fn state_hash(&self, mut on_progress: impl FnMut() -> ControlFlow<()>) -> Option<[u8; 32]> {
-        let mut hash = Sha256::default();
+        let (mut hash, mut encoded) = (Sha256::default(), Vec::new());
         for (count, row) in (1usize..).zip(self.dump()) {
             hash.update(row.table().number().to_le_bytes());
-            for part in [&row.key_bytes()[..], &row.value_bytes()[..]] {
+            encoded.clear();
+            match row.kv_row() {
+                Some(row) => encode_kv_with_digest(row, &mut encoded),
+                None => encoded = row.value_bytes(),
+            }
+            for part in [&row.key_bytes()[..], &encoded] {
                 hash.update((part.len() as u64).to_le_bytes());
                 hash.update(part);
             }

@@ -248,7 +248,7 @@ fn cas_compares_the_modify_index_and_zero_only_creates() {
     let row = harness.state.kv_get(b"k").unwrap();
     assert_eq!(
         (row.create_index(), row.modify_index(), row.value()),
-        (created, changed, &b"w"[..])
+        (created, changed, b"w".into())
     );
 }
 
@@ -344,7 +344,7 @@ fn destroying_a_session_releases_all_its_keys_at_one_index() {
     let row = harness.state.kv_get(b"a").unwrap();
     assert_eq!(
         (row.session(), row.value(), row.lock_index()),
-        (None, &b"locked"[..], 1)
+        (None, b"locked".into(), 1)
     );
     assert_eq!(harness.dirty_keys(), [b"a", b"b"]);
     assert!(
@@ -575,7 +575,7 @@ fn transaction_reads_its_own_writes_and_uses_one_index() {
             TxnResult::Kv {
                 row,
                 with_value: true,
-            } => String::from_utf8_lossy(row.value()).into_owned(),
+            } => String::from_utf8_lossy(&row.value().read_cached().unwrap()).into_owned(),
             TxnResult::Kv {
                 with_value: false, ..
             } => "-".to_owned(),

@@ -28,7 +28,7 @@ fn holder(harness: &Harness) -> Option<String> {
 fn value(harness: &Harness) -> String {
     let row = harness.state.kv_get(b"k");
     row.map_or_else(String::new, |row| {
-        String::from_utf8_lossy(row.value()).into_owned()
+        String::from_utf8_lossy(&value_of(row)).into_owned()
     })
 }
 

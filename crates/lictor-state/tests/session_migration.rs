@@ -64,7 +64,7 @@ fn sessions_are_imported_with_their_ids_and_locks() {
     let row = harness.state.kv_get(b"lock").unwrap();
     assert_eq!(
         (row.session(), row.lock_index(), row.value()),
-        (Some(&*session), 7, &b"mine"[..])
+        (Some(&*session), 7, b"mine".into())
     );
     assert!(harness.state.kv_get(b"gone").is_none());
     let other = harness.session(2, 0, SessionBehavior::Release);

@@ -144,7 +144,10 @@ impl ConsulExport {
         }
         self.write_acl_records(&mut put)?;
         for row in state.kv_list(b"") {
-            put(KVS, kv_record(row))?;
+            put(
+                KVS,
+                kv_record(row, &row.value().read(lictor_state::CachePolicy::Bypass)?),
+            )?;
         }
         for (key, index) in self.tombstones() {
             put(TOMBSTONE, tombstone_record(&key, index))?;
@@ -241,10 +244,10 @@ fn map<const N: usize>(fields: [(&str, Value); N]) -> Value {
     Value::Map(fields.map(|(name, value)| (Value::from(name), value)).into())
 }
 
-fn kv_record(row: &KvRow) -> Value {
+fn kv_record(row: &KvRow, value: &[u8]) -> Value {
     map([
         ("Key", Value::Bytes(row.key().to_vec())),
-        ("Value", Value::Bytes(row.value().to_vec())),
+        ("Value", Value::Bytes(value.to_vec())),
         ("Flags", Value::Uint(row.flags())),
         ("Session", Value::from(row.session().unwrap_or_default())),
         ("LockIndex", Value::Uint(row.lock_index())),

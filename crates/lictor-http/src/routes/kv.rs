@@ -252,7 +252,12 @@ impl KvView<'_> {
         match &self.mode {
             ReadMode::Single { raw } => match state.kv_get(self.key) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
-                Some(row) if *raw => Reply::raw(Bytes::copy_from_slice(row.value())),
+                Some(row) if *raw => Reply::raw(
+                    row.value()
+                        .read(lictor_state::CachePolicy::Fill)
+                        .expect("FIXME")
+                        .into_bytes(),
+                ),
                 Some(row) => {
                     let mut out = Vec::with_capacity(2 + row_len_bound(row));
                     out.push(b'[');

@@ -14,7 +14,6 @@ mod write_body;
 use std::fmt::Display;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
 use lictor_node::{AddMemberError, Consistency, NewMember, Node, ProposeError, ReadMeta};
@@ -139,7 +138,14 @@ async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     };
     let state = ctx.api.node.view();
     let reply = match state.kv_get(&key) {
-        Some(row) => Reply::text(StatusCode::OK, Bytes::copy_from_slice(row.value())).with_header(
+        Some(row) => Reply::text(
+            StatusCode::OK,
+            row.value()
+                .read(lictor_state::CachePolicy::Fill)
+                .expect("FIXME")
+                .into_bytes(),
+        )
+        .with_header(
             header::X_CONTENT_TYPE_OPTIONS,
             HeaderValue::from_static("nosniff"),
         ),

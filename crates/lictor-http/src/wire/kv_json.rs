@@ -25,7 +25,16 @@ pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow) {
 /// Appends a KV entry like [`push_row`], but writes `null` for the value unless `with_value` is set. Most
 /// transaction verbs return no value.
 pub(crate) fn push_row_with(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
-    let (key, value) = (row.key(), if with_value { row.value() } else { &[] });
+    let (key, value) = (
+        row.key(),
+        if with_value {
+            row.value()
+        } else {
+            lictor_state::Value::default()
+        }
+        .read(lictor_state::CachePolicy::Fill)
+        .expect("FIXME"),
+    );
     // Reserve once, so that a large value is not copied again for the fields that follow it.
     out.reserve(ROW_FIXED_BYTES + key.len() + value.len().div_ceil(3) * 4);
     out.extend_from_slice(b"{\"LockIndex\":");
@@ -38,7 +47,7 @@ pub(crate) fn push_row_with(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
         out.extend_from_slice(b",\"Value\":null");
     } else {
         out.extend_from_slice(b",\"Value\":\"");
-        base64_simd::STANDARD.encode_append(value, out);
+        base64_simd::STANDARD.encode_append(&*value, out);
         out.push(b'"');
     }
     if let Some(session) = row.session().filter(|id| !id.is_empty()) {

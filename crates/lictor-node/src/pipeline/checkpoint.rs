@@ -4,16 +4,20 @@
 //! No request waits for this thread unless its mailbox is full, which blocks the apply stage. Each flush
 //! allows the log to be compacted. When disk space is short, this thread also makes the checkpoint free its garbage.
 
+mod large_values;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lictor_core::{CheckpointError, CheckpointStore, DiskUsage, WriteSet};
+use lictor_proto::LogIndex;
 use lictor_raft::{DiskStatus, Input, LogPosition};
-use lictor_state::{RowWrite, State, TableRow};
+use lictor_state::{RowWrite, State};
 
 use crate::clock::now;
 use crate::mailbox::{DrainResult, Mailbox};
 use crate::pipeline::abort_on_failure::fatal;
+use crate::pipeline::checkpoint::large_values::LargeValues;
 use crate::published_state::Replica;
 use crate::snapshot::backup_log_stream::LogTails;
 use crate::snapshot::restore::Restorer;
@@ -88,6 +92,10 @@ pub(crate) struct CheckpointThread<C> {
 
     inbox: Arc<Mailbox<CheckpointWork>>,
     checkpoint: C,
+    /// `None` if large values stay in memory.
+    large_values: Option<LargeValues>,
+    /// The applied index of the durable checkpoint.
+    durable: LogIndex,
     /// Rows not yet written to the checkpoint, and their size in bytes.
     buffered: Option<(WriteSet, usize)>,
     unflushed: Unflushed,
@@ -117,8 +125,10 @@ pub(super) fn weight(write: &RowWrite) -> usize {
     /// Approximate fixed overhead of a row, in bytes.
     const ROW_OVERHEAD_BYTES: usize = 64;
     match write {
-        RowWrite::Put(TableRow::Kv(row)) => ROW_OVERHEAD_BYTES + row.key().len() + row.value().len(),
-        RowWrite::Put(row) => 2 * ROW_OVERHEAD_BYTES + row.value_len(),
+        RowWrite::Put(row) => {
+            let key_bytes = row.kv_row().map_or(ROW_OVERHEAD_BYTES, |row| row.key().len());
+            ROW_OVERHEAD_BYTES + key_bytes + row.value_len()
+        }
         RowWrite::Delete(_, key) | RowWrite::DeletePrefix(_, key) => ROW_OVERHEAD_BYTES + key.len(),
     }
 }
@@ -136,6 +146,8 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             log_tails: Arc::clone(&subsystems.log_tails),
 
             inbox,
+            large_values: checkpoint.value_store().map(LargeValues::new),
+            durable: subsystems.replica.view().applied().0,
             checkpoint,
             buffered: None,
             unflushed: Unflushed::default(),
@@ -191,7 +203,23 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         if self.is_flush_due() {
             self.flush();
         }
+        self.delete_released_values();
         self.reclaim_checkpoint_space();
+    }
+
+    fn delete_released_values(&mut self) {
+        let Some(values) = &mut self.large_values else {
+            return;
+        };
+        values.collect_released(|| self.replica.view().applied().0);
+        match values
+            .delete_released(self.durable)
+            .map_err(CheckpointError::from)
+        {
+            // The next call retries.
+            Ok(()) | Err(CheckpointError::Full(_)) => {}
+            Err(CheckpointError::Failed(error)) => fatal("failed to delete unused values", &error),
+        }
     }
 
     fn process_all(&mut self, work: &mut Vec<CheckpointWork>) {
@@ -235,8 +263,14 @@ impl<C: CheckpointStore> CheckpointThread<C> {
     fn install(&mut self, install: &InstallRequest) {
         let members = install.members.as_deref();
         let from = Instant::now();
-        let installed = self.retry_while_disk_full(|checkpoint| checkpoint.install(&install.state, members));
+        let installed = self.retry_while_disk_full(|checkpoint, values| {
+            if let Some(values) = values {
+                values.persist(install.state.large_values())?;
+            }
+            checkpoint.install(&install.state, members)
+        });
         let Some(applied) = installed else { return };
+        self.durable = applied;
         self.replica.metrics.checkpoint_install.observe(from.elapsed());
         self.unflushed = Unflushed::default();
         match install.source {
@@ -261,14 +295,14 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         self.replica.notify(durable);
     }
 
-    /// Calls the closure `work` on the checkpoint store, and retries while the disk is full. Returns `None`
+    /// Calls the closure `work` on the checkpoint store and the values, and retries while the disk is full. Returns `None`
     /// if the server shuts down first.
     fn retry_while_disk_full<T>(
         &mut self,
-        mut work: impl FnMut(&mut C) -> Result<T, CheckpointError>,
+        mut work: impl FnMut(&mut C, Option<&LargeValues>) -> Result<T, CheckpointError>,
     ) -> Option<T> {
         while !self.is_aborted {
-            match work(&mut self.checkpoint) {
+            match work(&mut self.checkpoint, self.large_values.as_ref()) {
                 Ok(done) => return Some(done),
                 Err(CheckpointError::Full(error)) if self.replica.raft_status.is_stopping() => {
                     tracing::warn!(
@@ -292,9 +326,16 @@ impl<C: CheckpointStore> CheckpointThread<C> {
     }
 
     fn write_buffered(&mut self) {
-        if let Some((set, _)) = self.buffered.take() {
-            self.retry_while_disk_full(|checkpoint| checkpoint.write(&set));
-        }
+        let Some((mut set, _)) = self.buffered.take() else {
+            return;
+        };
+        large_values::drop_overwritten(&mut set.writes);
+        self.retry_while_disk_full(|checkpoint, values| {
+            if let Some(values) = values {
+                values.persist(large_values::of_writes(&set.writes))?;
+            }
+            checkpoint.write(&set)
+        });
     }
 
     pub(crate) fn flush(&mut self) {
@@ -307,6 +348,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             Ok(applied) => {
                 self.replica.metrics.checkpoint_flush.observe(from.elapsed());
                 self.unflushed = Unflushed::default();
+                self.durable = applied;
                 self.reclaimed_with = None;
                 let compactable = self.log_tails.source.compactable_index(applied);
                 self.replica.notify(Input::Flushed(compactable));

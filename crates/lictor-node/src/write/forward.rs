@@ -89,7 +89,7 @@ impl Proposer {
                     applied: index.0,
                     applied_term: term.0,
                     entry_index: written,
-                    outcome: Some(outcome.to_message()),
+                    outcome: Some(outcome.to_message().expect("FIXME")),
                 })
             }
         }))

@@ -217,7 +217,7 @@ async fn get(node: &Node, key: &str) -> Option<String> {
     read.unwrap().unwrap();
     let view = node.view();
     let row = view.kv_get(key.as_bytes())?;
-    Some(String::from_utf8_lossy(row.value()).into_owned())
+    Some(String::from_utf8_lossy(&row.value().read_cached().unwrap()).into_owned())
 }
 
 async fn restore(node: &Node, snapshot: &[u8]) {
@@ -379,6 +379,8 @@ async fn restore_through_follower_reaches_all_servers() {
         .kv_get(b"k")
         .unwrap()
         .value()
+        .read_cached()
+        .unwrap()
         .to_vec();
     assert_eq!(
         stale, b"then",

@@ -86,7 +86,15 @@ async fn leader_read_is_never_older_than_learner_state() {
         }
     }
     writes.push(tokio::spawn(write(&leader.node, "k".to_owned(), b"new".to_vec())));
-    let value = |node: &Node| node.view().kv_get(b"k").unwrap().value().to_vec();
+    let value = |node: &Node| {
+        node.view()
+            .kv_get(b"k")
+            .unwrap()
+            .value()
+            .read_cached()
+            .unwrap()
+            .to_vec()
+    };
     wait_until("the learner to apply the write", || {
         value(&learner.node) == b"new"
     })

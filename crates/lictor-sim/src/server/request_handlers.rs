@@ -132,7 +132,11 @@ fn error_reply(error: &ProposeError) -> Reply {
 pub(crate) fn rows(state: &State, query: &Query) -> Vec<Row> {
     let row = |row: &KvRow| Row {
         key: Bytes::copy_from_slice(row.key()),
-        value: Bytes::copy_from_slice(row.value()),
+        value: row
+            .value()
+            .read(lictor_state::CachePolicy::Fill)
+            .expect("FIXME")
+            .into_bytes(),
         modify_index: row.modify_index(),
     };
     match query {

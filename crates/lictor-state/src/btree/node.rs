@@ -23,7 +23,7 @@ pub(super) struct Child<R> {
     pub(super) max: u64,
     /// The total size of the rows in the subtree. With this total, a range deletion need not read the rows
     /// that it removes.
-    pub(super) size_bytes: u64,
+    pub(super) size: Size,
     pub(super) node: Node<R>,
 }
 
@@ -61,13 +61,13 @@ impl<R: Row> Child<R> {
     fn new(node: Node<R>) -> Self {
         Self {
             max: node.max(),
-            size_bytes: node.size_bytes(),
+            size: node.size(),
             node,
         }
     }
 
     pub(super) fn insert(&mut self, row: R) -> Inserted<R> {
-        let (index, size_bytes) = (row.index(), row.size_bytes());
+        let (index, size) = (row.index(), Size::of(&row));
         let (old, split) = match &mut self.node {
             Node::Leaf(leaf) => Arc::make_mut(leaf).insert(row),
             Node::Inner(inner) => Arc::make_mut(inner).insert(row),
@@ -79,9 +79,9 @@ impl<R: Row> Child<R> {
         } else {
             self.max = self.max.max(index);
         }
-        self.size_bytes = match split {
-            Some(_) => self.node.size_bytes(),
-            None => self.size_bytes + size_bytes - old.as_ref().map_or(0, Row::size_bytes),
+        self.size = match split {
+            Some(_) => self.node.size(),
+            None => self.size.plus(size).without(old.as_ref()),
         };
         (old, split)
     }
@@ -95,7 +95,7 @@ impl<R: Row> Child<R> {
         if self.max > 0 && row.as_ref().is_some_and(|row| row.index() == self.max) {
             self.max = self.node.max();
         }
-        self.size_bytes -= row.as_ref().map_or(0, Row::size_bytes);
+        self.size = self.size.without(row.as_ref());
         row
     }
 
@@ -120,7 +120,7 @@ impl<R: Row> Child<R> {
         };
         if removed > 0 {
             self.max = self.node.max();
-            self.size_bytes = self.node.size_bytes();
+            self.size = self.node.size();
         }
         removed
     }
@@ -198,10 +198,15 @@ impl<R: Row> Node<R> {
         }
     }
 
-    pub(super) fn size_bytes(&self) -> u64 {
+    pub(super) fn size(&self) -> Size {
+        let zero = Size::default();
         match self {
-            Self::Leaf(leaf) => leaf.rows().iter().map(Row::size_bytes).sum(),
-            Self::Inner(inner) => inner.children.iter().map(|child| child.size_bytes).sum(),
+            Self::Leaf(leaf) => leaf.rows().iter().map(Size::of).fold(zero, Size::plus),
+            Self::Inner(inner) => inner
+                .children
+                .iter()
+                .map(|child| child.size)
+                .fold(zero, Size::plus),
         }
     }
 
@@ -351,7 +356,7 @@ impl<R: Row> Inner<R> {
         let right = self.children.remove(at + 1);
         let left = &mut self.children[at];
         left.max = left.max.max(right.max);
-        left.size_bytes += right.size_bytes;
+        left.size = left.size.plus(right.size);
         match (&mut left.node, right.node) {
             (Node::Leaf(left), Node::Leaf(right)) => {
                 Arc::make_mut(left).append(Arc::unwrap_or_clone(right));
@@ -371,5 +376,36 @@ impl<R: Row> Inner<R> {
     fn drop_seps(&mut self, at: usize, count: usize) {
         let seps = Separators::pack(self.seps.iter().take(at).chain(self.seps.iter().skip(at + count)));
         self.seps = seps;
+    }
+}
+
+/// The total size of some rows.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    pub(super) memory_bytes: u64,
+    pub(super) large_value_bytes: u64,
+}
+
+impl Size {
+    fn of(row: &impl Row) -> Self {
+        Self {
+            memory_bytes: row.size_bytes(),
+            large_value_bytes: row.large_value_bytes(),
+        }
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self {
+            memory_bytes: self.memory_bytes + other.memory_bytes,
+            large_value_bytes: self.large_value_bytes + other.large_value_bytes,
+        }
+    }
+
+    fn without(self, row: Option<&impl Row>) -> Self {
+        let removed = row.map(Self::of).unwrap_or_default();
+        Self {
+            memory_bytes: self.memory_bytes - removed.memory_bytes,
+            large_value_bytes: self.large_value_bytes - removed.large_value_bytes,
+        }
     }
 }

@@ -55,7 +55,7 @@ fn check_child<R: Row>(
     high: Option<&[u8]>,
     keys: &mut Vec<Vec<u8>>,
 ) -> u32 {
-    assert_eq!(child.size_bytes, child.node.size_bytes());
+    assert_eq!(child.size, child.node.size());
     match &child.node {
         Node::Leaf(leaf) => {
             leaf.check();

@@ -7,7 +7,7 @@ use super::Apply;
 use crate::btree::Tree;
 use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvFields, KvRow};
-use crate::{Dirty, Effect, Table, TableRow};
+use crate::{Dirty, Effect, LargeValue, Table, TableRow, Value};
 
 impl Apply<'_> {
     /// Writes a key (Consul's `set` and `cas` operations). The lock holder is preserved and `LockIndex` is
@@ -27,7 +27,7 @@ impl Apply<'_> {
             key,
             old.as_ref(),
             &KvFields {
-                value,
+                value: Value::Inline(value),
                 flags,
                 session,
                 ..KvFields::default()
@@ -39,17 +39,24 @@ impl Apply<'_> {
     /// Replaces `old`, the current row of `key`, with the value, flags, session and `LockIndex` of `new`.
     /// Does nothing if all four are unchanged.
     pub(super) fn kv_write(&mut self, key: &Bytes, old: Option<&KvRow>, new: &KvFields<'_>) {
-        let same = |old: KvFields<'_>| {
-            (old.flags, old.lock_index, old.session, old.value)
-                == (new.flags, new.lock_index, new.session, new.value)
+        let large = match new.value {
+            Value::Inline(bytes) => LargeValue::copy_if_large(bytes, self.state.large_value_min_bytes()),
+            Value::Large(_) => None,
         };
-        if old.is_some_and(|old| same(old.fields())) {
+        let value = large.as_ref().map_or(new.value, Value::Large);
+        // Reusing an equal value saves writing it to disk again.
+        let old_value = old.map(KvRow::value).filter(|old| *old == value);
+        let same = |old: KvFields<'_>| {
+            (old.flags, old.lock_index, old.session) == (new.flags, new.lock_index, new.session)
+        };
+        if old_value.is_some() && old.is_some_and(|old| same(old.fields())) {
             return;
         }
         let create_index = old.map_or(self.index, KvRow::create_index);
         let same_holder = old.filter(|old| old.session() == new.session);
         let row = KvRow::new(&KvFields {
             key,
+            value: old_value.unwrap_or(value),
             acquire_index: same_holder.map_or(self.index, KvRow::acquire_index),
             create_index,
             modify_index: self.index,

@@ -52,7 +52,7 @@ impl Apply<'_> {
         self.remove_lock_delay(key);
         self.clear_ttl(key);
         let new = KvFields {
-            value,
+            value: value.into(),
             flags,
             session: Some(session),
             lock_index,
@@ -89,7 +89,7 @@ impl Apply<'_> {
             key,
             Some(&old),
             &KvFields {
-                value,
+                value: value.into(),
                 flags,
                 lock_index,
                 ..KvFields::default()

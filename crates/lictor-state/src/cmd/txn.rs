@@ -193,7 +193,7 @@ fn kv_result(row: &KvRow, with_value: bool) -> Vec<TxnResult> {
 fn row_from_op(op: &KvTxnOp) -> KvRow {
     KvRow::new(&KvFields {
         key: &op.key,
-        value: &[],
+        value: crate::Value::default(),
         flags: op.flags,
         session: Some(&*op.session).filter(|session| !session.is_empty()),
         acquire_index: 0,

@@ -12,22 +12,31 @@ use lictor_proto::v1::{
 use prost::Message as _;
 
 use super::{ApplyError, Outcome, TxnError, TxnOutcome, TxnResult};
-use crate::{KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason};
+use crate::{CachePolicy, KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason, Value, ValueError};
 
 impl Outcome {
-    /// Converts this outcome to its protobuf message.
-    pub fn to_message(&self) -> OutcomeMessage {
+    /// Converts this outcome to its protobuf message. This blocks if the results of a transaction have values that
+    /// are on disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Value::read`].
+    pub fn to_message(&self) -> Result<OutcomeMessage, ValueError> {
         let kind = match self {
             Self::Bool(done) => outcome_message::Kind::Done(*done),
             Self::Txn(txn) => outcome_message::Kind::Txn(TxnOutcomeMessage {
-                results: txn.results.iter().map(result_to_message).collect(),
+                results: txn
+                    .results
+                    .iter()
+                    .map(result_to_message)
+                    .collect::<Result<_, _>>()?,
                 errors: txn.errors.iter().map(error_to_message).collect(),
             }),
             Self::Queue(outcome) => outcome_message::Kind::Queue(queue_outcome_to_message(*outcome)),
             Self::Failed(error) => outcome_message::Kind::Failed(failure_to_message(error)),
             Self::Explained(details) => outcome_message::Kind::Explained(details_to_message(details)),
         };
-        OutcomeMessage { kind: Some(kind) }
+        Ok(OutcomeMessage { kind: Some(kind) })
     }
 
     /// Converts a protobuf message to an outcome. Returns `None` if the message uses a variant that this
@@ -82,11 +91,17 @@ impl TxnResult {
 /// Upper bound on the bytes that integers, tags and length prefixes add to one row or error.
 const OVERHEAD_BYTES: usize = 96;
 
-fn result_to_message(result: &TxnResult) -> TxnResultMessage {
+fn result_to_message(result: &TxnResult) -> Result<TxnResultMessage, ValueError> {
     let row = match result {
         TxnResult::Kv { row, with_value } => txn_result_message::Row::Kv(TxnKvMessage {
             key: row.key().to_vec().into(),
-            value: if *with_value { row.value() } else { &[] }.to_vec().into(),
+            value: if *with_value {
+                row.value()
+            } else {
+                Value::default()
+            }
+            .read(CachePolicy::Bypass)?
+            .into_bytes(),
             flags: row.flags(),
             session: row.session().map(str::to_owned),
             create_index: row.create_index(),
@@ -98,7 +113,7 @@ fn result_to_message(result: &TxnResult) -> TxnResultMessage {
         TxnResult::Service(row) => txn_result_message::Row::Service((**row).clone()),
         TxnResult::Check(row) => txn_result_message::Row::Check((**row).clone()),
     };
-    TxnResultMessage { row: Some(row) }
+    Ok(TxnResultMessage { row: Some(row) })
 }
 
 fn result_from_message(message: TxnResultMessage) -> Option<TxnResult> {
@@ -106,7 +121,7 @@ fn result_from_message(message: TxnResultMessage) -> Option<TxnResult> {
         txn_result_message::Row::Kv(kv) => TxnResult::Kv {
             row: KvRow::new(&KvFields {
                 key: &kv.key,
-                value: &kv.value,
+                value: Value::Inline(&kv.value),
                 flags: kv.flags,
                 session: kv.session.as_deref(),
                 acquire_index: 0,
@@ -243,14 +258,15 @@ mod tests {
     use super::*;
 
     fn round_trip(outcome: &Outcome) -> Outcome {
-        Outcome::from_message(outcome.to_message()).expect("an outcome encoded by this build should decode")
+        Outcome::from_message(outcome.to_message().unwrap())
+            .expect("an outcome encoded by this build should decode")
     }
 
     #[test]
     fn transaction_outcome_round_trips() {
         let row = KvRow::new(&KvFields {
             key: b"k",
-            value: b"v",
+            value: b"v".into(),
             flags: 7,
             session: Some("S"),
             acquire_index: 0,
@@ -278,7 +294,7 @@ mod tests {
         let row = |key: &[u8], value: &[u8]| {
             KvRow::new(&KvFields {
                 key,
-                value,
+                value: value.into(),
                 flags: u64::MAX,
                 session: Some(&"s".repeat(36)),
                 acquire_index: 0,
@@ -301,7 +317,7 @@ mod tests {
         };
         let estimate = txn.message_bytes();
 
-        let actual = Outcome::Txn(txn).to_message().encoded_len();
+        let actual = Outcome::Txn(txn).to_message().unwrap().encoded_len();
 
         assert!(actual <= estimate, "actual size {actual}, estimate {estimate}");
         assert!(

@@ -12,7 +12,7 @@ use super::{
     FORMAT, FORMAT_MIN, FRAME_MAX_BYTES, KEY_TAG, MAGIC, SnapshotError, Summary, TABLE_TAG, TABLES,
     TRAILER_MAX_BYTES, VALUE_TAG,
 };
-use crate::{Loader, State, Table};
+use crate::{Loader, State, Table, ValueLoader};
 
 const HEADER_LEN: usize = MAGIC.len() + 4;
 const LENGTHS_LEN: usize = 8;
@@ -275,6 +275,7 @@ pub struct SnapshotLoader {
     decoder: Decoder,
     /// The meta row and the loader for the rows; `None` until the meta row has been read.
     loading: Option<(Box<MetaRow>, Loader)>,
+    values: ValueLoader,
 }
 
 /// The contents of a fully loaded snapshot.
@@ -294,7 +295,15 @@ impl SnapshotLoader {
         Self {
             decoder: Decoder::new(limit_bytes),
             loading: None,
+            values: ValueLoader::default(),
         }
+    }
+
+    /// Sets where large values go, instead of staying in memory.
+    #[must_use]
+    pub fn with_values(mut self, values: ValueLoader) -> Self {
+        self.values = values;
+        self
     }
 
     /// Consumes a chunk of any size.
@@ -303,11 +312,11 @@ impl SnapshotLoader {
     ///
     /// Returns a [`SnapshotError`] if the stream is invalid. The loader must not be used after an error.
     pub fn push(&mut self, bytes: &[u8]) -> Result<DecodeStatus, SnapshotError> {
-        let loading = &mut self.loading;
+        let (loading, values) = (&mut self.loading, &self.values);
         self.decoder
             .push(bytes, &mut |record| match (record, &mut *loading) {
                 (SnapshotRecord::Meta(meta), loading) => {
-                    let loader = Loader::new(&meta);
+                    let loader = Loader::new(&meta).with_values(values.clone());
                     *loading = Some((meta, loader));
                     Ok(())
                 }

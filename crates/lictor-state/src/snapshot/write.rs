@@ -9,8 +9,8 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use super::{FORMAT, FRAME_BYTES, FRAME_MAX_BYTES, KEY_TAG, MAGIC, Summary, TABLE_TAG, TABLES, VALUE_TAG};
 use crate::btree::Tree;
-use crate::row_codec::{encode_kv, encoded_kv_len};
-use crate::{KvRow, State, Table};
+use crate::row_codec::{encode_kv_with_value, encoded_kv_len};
+use crate::{KvRow, State, Table, ValueError};
 
 /// Computes part of the size of the stream that [`write()`] would produce, without writing it.
 ///
@@ -19,7 +19,8 @@ use crate::{KvRow, State, Table};
 ///
 /// # Errors
 ///
-/// Returns [`io::ErrorKind::InvalidData`] if a row is too large for a frame.
+/// Returns [`io::ErrorKind::InvalidData`] if a row is too large for a frame, and a [`ValueError`] as
+/// an I/O error.
 pub fn measure(state: &State, meta: &MetaRow, shard: usize, shard_count: usize) -> io::Result<u64> {
     let (mut len, mut buffer) = (0, Vec::new());
     let rows = for_each_frame(
@@ -49,8 +50,8 @@ pub fn measure(state: &State, meta: &MetaRow, shard: usize, shard_count: usize) 
 ///
 /// # Errors
 ///
-/// Returns any I/O error of `out`, or [`io::ErrorKind::InvalidData`] if a row is too large for a frame. No
-/// command creates such a row.
+/// Returns any I/O error of `out`, a [`ValueError`] as an I/O error, or [`io::ErrorKind::InvalidData`] if a row
+/// is too large for a frame. No command creates such a row.
 pub fn write(state: &State, meta: &MetaRow, out: &mut impl io::Write) -> io::Result<Summary> {
     let (mut digest, mut buffer) = (Sha256::default(), Vec::new());
     let mut put = |bytes: &[u8]| {
@@ -95,7 +96,7 @@ fn for_each_frame(
 ) -> io::Result<[u64; TABLES.len()]> {
     let (mut records, mut rows) = (meta.encode_length_delimited_to_vec(), [0; TABLES.len()]);
     let (mut frame_number, mut wanted, mut filled) = (0, is_wanted(0), records.len());
-    let mut add = |table: Table, len: usize, put: &dyn Fn(&mut Vec<u8>)| {
+    let mut add = |table: Table, len: usize, put: &dyn Fn(&mut Vec<u8>) -> Result<(), ValueError>| {
         if filled >= FRAME_BYTES {
             if wanted {
                 each(&records)?;
@@ -107,31 +108,35 @@ fn for_each_frame(
         filled += encoded_len_varint(len as u64) + len;
         if wanted {
             encode_varint(len as u64, &mut records);
-            put(&mut records);
+            put(&mut records)?;
         }
         io::Result::Ok(())
     };
-    // Fast path for KV rows, which are the vast majority: encode them directly, without cloning or
-    // intermediate copies.
+    // Fast path for KV rows, which are the vast majority: encode them without cloning.
     for row in state.kv.rows.iter() {
-        let lens = [row.key().len(), encoded_kv_len(row)];
-        let fields = lens.map(|len| 1 + encoded_len_varint(len as u64) + len);
-        // The table number is below 128, so its tag and value take 2 bytes.
-        add(Table::Kv, 2 + fields[0] + fields[1], &|records| {
-            put_kv_record(row, lens[1], records);
+        add(Table::Kv, kv_record_len(row.key(), row), &|records| {
+            put_kv_record(Table::Kv, row.key(), row, records)
         })?;
     }
     let mut rest = state.clone();
     rest.kv.rows = Tree::default();
     for row in rest.dump() {
+        let (table, key) = (row.table(), row.key_bytes());
+        if let Some(row) = row.kv_row() {
+            add(table, kv_record_len(&key, row), &|records| {
+                put_kv_record(table, &key, row, records)
+            })?;
+            continue;
+        }
         let record = SnapshotRow {
-            table: row.table().number(),
-            key: row.key_bytes(),
+            table: table.number(),
+            key,
             value: row.value_bytes().into(),
         };
         let record = record.encode_to_vec();
-        add(row.table(), record.len(), &|records| {
+        add(table, record.len(), &|records| {
             records.extend_from_slice(&record);
+            Ok(())
         })?;
     }
     if wanted {
@@ -140,16 +145,23 @@ fn for_each_frame(
     Ok(rows)
 }
 
+/// Returns the number of bytes that [`put_kv_record`] appends.
+fn kv_record_len(key: &[u8], row: &KvRow) -> usize {
+    let fields = [key.len(), encoded_kv_len(row)].map(|len| 1 + encoded_len_varint(len as u64) + len);
+    // The table number is below 128, so its tag and value take 2 bytes.
+    2 + fields[0] + fields[1]
+}
+
 /// Appends a KV row, encoded as a `SnapshotRow`.
-fn put_kv_record(row: &KvRow, value_len: usize, records: &mut Vec<u8>) {
+fn put_kv_record(table: Table, key: &[u8], row: &KvRow, records: &mut Vec<u8>) -> Result<(), ValueError> {
     records.push(TABLE_TAG);
-    encode_varint(Table::Kv.number().into(), records);
+    encode_varint(table.number().into(), records);
     records.push(KEY_TAG);
-    encode_varint(row.key().len() as u64, records);
-    records.extend_from_slice(row.key());
+    encode_varint(key.len() as u64, records);
+    records.extend_from_slice(key);
     records.push(VALUE_TAG);
-    encode_varint(value_len as u64, records);
-    encode_kv(row, records);
+    encode_varint(encoded_kv_len(row) as u64, records);
+    encode_kv_with_value(row, records)
 }
 
 /// Compresses the records into a frame, using `buffer` as storage.

@@ -416,3 +416,11 @@ impl SimCheckpoint {
             .collect()
     }
 }
+
+/// Returns the contents of a value that is in memory.
+pub(crate) fn value_of(row: &lictor_state::KvRow) -> Vec<u8> {
+    row.value()
+        .read_cached()
+        .expect("the value should be in memory")
+        .to_vec()
+}

@@ -584,7 +584,7 @@ fn assert_same_rows(state: &State, model: &Model) -> Result<(), TestCaseError> {
     let rows: BTreeMap<_, _> = state
         .kv_list(b"")
         .map(|row| {
-            let (value, session) = (row.value().to_vec(), row.session().unwrap_or_default().to_owned());
+            let (value, session) = (value_of(row), row.session().unwrap_or_default().to_owned());
             let (create, modify) = (row.create_index(), row.modify_index());
             let (flags, lock_index) = (row.flags(), row.lock_index());
             (

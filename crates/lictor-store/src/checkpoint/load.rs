@@ -104,7 +104,7 @@ impl CheckpointReader<'_> {
         let mut partition = KvPartition::default();
         self.scan(Table::Kv, range, |key, value| {
             partition
-                .push_bytes(key, value)
+                .push_bytes(key, value, &lictor_state::ValueLoader::default())
                 .map_err(|error| self.corrupt(error.to_string()))
         })?;
         Ok(partition)

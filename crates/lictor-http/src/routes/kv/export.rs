@@ -35,6 +35,9 @@ fn push(out: &mut Vec<u8>, row: &KvRow) {
         )
         .as_bytes(),
     );
-    base64_simd::STANDARD.encode_append(row.value(), out);
+    base64_simd::STANDARD.encode_append(
+        &*row.value().read(lictor_state::CachePolicy::Fill).expect("FIXME"),
+        out,
+    );
     out.extend_from_slice(b"\"\n\t}");
 }
