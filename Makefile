@@ -18,7 +18,7 @@
 # make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md;
 #                    needs Go, Python, Node and Maven
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
-# make bench         run the benchmark; CONSUL=/path/to/consul and ETCD=/path/to/etcd measure those in the same run
+# make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
 #
 # make dist          build tarballs, Debian packages and container images; scripts/dist-test tests them
 # make ui            rebuild ui/dist; needs Node
@@ -146,7 +146,7 @@ hcl:
 bench: build
 	$(CARGO) build --release -p lictor-bench
 	$(CARGO_TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) \
-	    $(if $(ETCD),--etcd $(ETCD)) $(ARGS)
+	    $(if $(ETCD),--etcd $(ETCD)) $(if $(BASELINE),--baseline $(BASELINE)) $(ARGS)
 
 dist: build
 	LICTOR_BIN=$(BIN) scripts/dist $(ARGS)

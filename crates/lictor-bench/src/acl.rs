@@ -9,13 +9,10 @@ use crate::http_client::{BlockingConnection, add_token, request};
 use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
 use crate::scenario_runner::{
-    Bench, CLIENTS, LIST, PAUSE, SETTLE_TIME, SMALL, Scripts, clients, percentiles,
+    Bench, CLIENTS, LIST, SETTLE_TIME, SMALL, Scripts, clients, in_round_order, percentiles,
 };
-use crate::scenarios::SCENARIOS;
 use crate::server_process::{Binary, Product, Server, ServerMode};
 
-/// Number of times each scenario is measured, alternating between the servers with and without ACLs.
-const ALTERNATIONS: usize = 10;
 const POLICIES: usize = 1_000;
 /// Number of ACL tokens that exist during the throughput scenarios. The memory scenario raises it to
 /// `TOKENS_MANY`.
@@ -27,72 +24,76 @@ const CHANGES: usize = 50;
 /// of parsing the header does not affect the comparison.
 const WORKER_TOKEN: &str = "5c0a7a4e-6a3d-4c57-8d6a-1b1f2f6f7c11";
 
-impl Bench {
-    pub(crate) fn run_acl_phase(&mut self, binary: &Binary) -> Result<()> {
-        let acl_server = Server::start(binary, ServerMode::WithAcls, &self.dir)?;
-        self.create_objects(&acl_server, create_policy_request, POLICIES)?;
-        self.create_objects(&acl_server, create_token_request, TOKENS)?;
-        let mut admin = BlockingConnection::open(acl_server.http())?;
-        let created_policy = put(&mut admin, "/v1/acl/policy", &worker_policy(0))?;
-        let worker = format!(r#"{{"SecretID":"{WORKER_TOKEN}","Policies":[{{"Name":"worker"}}]}}"#);
-        put(&mut admin, "/v1/acl/token", &worker)?;
+/// A server with ACLs and all test data.
+struct AclServer {
+    server: Server,
+    /// A server with the same keys and without ACLs. Only Lictor has one.
+    control: Option<Server>,
+    /// URL path of the policy of [`WORKER_TOKEN`].
+    policy: String,
+}
 
-        let plain_server = match binary.product {
-            Product::Lictor => Some(Server::start(binary, ServerMode::Durable, &self.dir)?),
-            Product::Consul | Product::Etcd => None,
-        };
-        for server in [&acl_server].into_iter().chain(&plain_server) {
-            self.load(server, SMALL)?;
-            self.load(server, LIST)?;
-        }
-        for turn in 0..ALTERNATIONS {
-            let scenarios = SCENARIOS.iter().map(|scenario| (scenario, scenario.id));
-            let throughput_scenarios =
-                scenarios.filter(|(_, id)| ["access-get", "access-put", "access-recurse"].contains(id));
-            for (_, id) in throughput_scenarios
-                .filter(|(scenario, _)| self.is_selected(scenario))
-                .collect::<Vec<_>>()
-            {
-                let measure = |server: &Server| {
-                    std::thread::sleep(PAUSE);
-                    run_load(server, worker_scripts(id), self.load_options, 1.0)
-                };
-                // The list scenario has no baseline: a server without ACLs filters out no keys and returns
-                // twice as many, so the results would not be comparable.
-                let baseline_server = plain_server.as_ref().filter(|_| id != "access-recurse");
-                let before = baseline_server
-                    .filter(|_| turn % 2 == 0)
-                    .map(measure)
-                    .transpose()?;
-                let mut with = measure(&acl_server)?;
-                let after = baseline_server
-                    .filter(|_| turn % 2 == 1)
-                    .map(measure)
-                    .transpose()?;
-                let without = before.or(after).and_then(|without| without.get(Metric::Cpu));
-                if let (Some(without), Some(cpu)) = (without, with.get(Metric::Cpu)) {
-                    with.set(Metric::BaselineRatio, without / cpu);
+impl Bench {
+    pub(crate) fn run_acl_phase(&mut self) -> Result<()> {
+        let binaries = [Product::Lictor, Product::Consul].map(|product| self.binary(product));
+        let servers = binaries
+            .iter()
+            .flatten()
+            .map(|binary| self.start_with_acls(binary));
+        let mut servers: Vec<AclServer> = servers.collect::<Result<_>>()?;
+        for round in 0..self.rounds {
+            for id in ["access-get", "access-put", "access-recurse"] {
+                if !self.is_id_selected(id) {
+                    continue;
                 }
-                self.record(id, binary.product, with);
+                for AclServer { server, control, .. } in in_round_order(&servers, round) {
+                    // The list scenario has no control: a server without ACLs filters out no keys and
+                    // returns twice as many, so the results would not be comparable.
+                    let control = control.as_ref().filter(|_| id != "access-recurse");
+                    let sample =
+                        self.measure_against_control(server, control, round, || worker_scripts(id))?;
+                    self.record(id, server.product(), sample);
+                }
             }
         }
         // Only Lictor is measured with `TOKENS_MANY` tokens, because Consul takes minutes to create them.
-        let wants_many = SCENARIOS
-            .iter()
-            .any(|scenario| scenario.id == "access-memory" && self.is_selected(scenario));
-        if binary.product == Product::Lictor && wants_many {
-            let id = created_policy.split('"').nth(3).unwrap_or_default();
-            self.measure_many_tokens(&acl_server, &mut admin, &format!("/v1/acl/policy/{id}"))?;
+        servers.retain(|acl| acl.server.product() == Product::Lictor);
+        if let Some(lictor) = servers.first()
+            && (self.is_id_selected("access-memory") || self.is_id_selected("access-change"))
+        {
+            self.measure_many_tokens(&lictor.server, &lictor.policy)?;
         }
         Ok(())
     }
 
-    fn measure_many_tokens(
-        &mut self,
-        server: &Server,
-        admin: &mut BlockingConnection,
-        policy: &str,
-    ) -> Result<()> {
+    fn start_with_acls(&self, binary: &Binary) -> Result<AclServer> {
+        let server = Server::start(binary, ServerMode::WithAcls, &self.dir)?;
+        self.create_objects(&server, create_policy_request, POLICIES)?;
+        self.create_objects(&server, create_token_request, TOKENS)?;
+        let mut admin = BlockingConnection::open(server.http())?;
+        let created_policy = put(&mut admin, "/v1/acl/policy", &worker_policy(0))?;
+        let policy = format!(
+            "/v1/acl/policy/{}",
+            created_policy.split('"').nth(3).unwrap_or_default()
+        );
+        let worker = format!(r#"{{"SecretID":"{WORKER_TOKEN}","Policies":[{{"Name":"worker"}}]}}"#);
+        put(&mut admin, "/v1/acl/token", &worker)?;
+
+        let control = (binary.product == Product::Lictor)
+            .then(|| Server::start(binary, ServerMode::Durable, &self.dir))
+            .transpose()?;
+        for server in [&server].into_iter().chain(&control) {
+            self.load(server, SMALL)?;
+            self.load(server, LIST)?;
+        }
+        Ok(AclServer {
+            server,
+            control,
+            policy,
+        })
+    }
+
+    fn measure_many_tokens(&mut self, server: &Server, policy: &str) -> Result<()> {
         std::thread::sleep(SETTLE_TIME);
         let before = server.resident_bytes()?;
         self.create_objects(server, create_token_request, TOKENS_MANY - TOKENS)?;
@@ -104,12 +105,13 @@ impl Bench {
             Sample::of(Metric::Memory, bytes_per_token),
         );
 
+        let mut admin = BlockingConnection::open(server.http())?;
         let mut worker = BlockingConnection::open(server.http())?;
         let mut get = request("GET", &format!("/v1/kv/{}", SMALL.name(0)), b"");
         add_token(&mut get, WORKER_TOKEN);
         let mut latencies = Vec::with_capacity(CHANGES);
         for change in 1..=CHANGES {
-            put(admin, policy, &worker_policy(change))?;
+            put(&mut admin, policy, &worker_policy(change))?;
             let started = Instant::now();
             ensure!(
                 worker.round_trip(&get)?.status == 200,

@@ -99,7 +99,7 @@ fn write_number(buf: &mut [u8], mut number: usize) {
     }
 }
 
-fn expect_true(response: &Response<'_>) -> Result<()> {
+pub(crate) fn expect_true(response: &Response<'_>) -> Result<()> {
     ensure!(
         response.status == 200 && response.body.trim_ascii() == b"true",
         "write was not acknowledged with \"true\": HTTP status {}: {}",
@@ -109,7 +109,7 @@ fn expect_true(response: &Response<'_>) -> Result<()> {
     Ok(())
 }
 
-fn expect_ok(response: &Response<'_>) -> Result<()> {
+pub(crate) fn expect_ok(response: &Response<'_>) -> Result<()> {
     ensure!(
         response.status == 200,
         "benchmark request failed with HTTP status {}: {}",

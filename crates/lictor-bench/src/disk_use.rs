@@ -79,7 +79,7 @@ fn rewrite(cluster: &Cluster) -> Result<Sample> {
 }
 
 /// Returns the space allocated to the files under `dir`. Files that are deleted during the scan are skipped.
-fn allocated_bytes(dir: &Path) -> u64 {
+pub(crate) fn allocated_bytes(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path()),

@@ -1,10 +1,7 @@
-//! Runs a single etcd server, and calls its lock service over gRPC as etcd's own clients do.
+//! Configures a single etcd server, and calls its KV and lock services over gRPC as etcd's own clients do.
 
-use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::net::SocketAddr;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -13,77 +10,53 @@ use hyper::Request;
 use prost::Message;
 use tokio::net::TcpStream;
 
-use crate::http_client::{BlockingConnection, request};
 use crate::lock_handoff::QueuedLock;
-use crate::server_process::{Ports, Product, create_server_dir};
 
-const START_DEADLINE: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The default quota of 2 GiB is too small for the large values. Without compaction, it has to cover all of
+/// their versions.
+const BACKEND_QUOTA_BYTES: u64 = 64 << 30;
 /// Longer than any measurement, so that no lease needs a renewal.
 const LEASE_TTL_SECONDS: i64 = 3600;
 /// A gRPC message starts with a compression flag (1 byte) and its length (4 bytes).
 const FRAME_HEADER_BYTES: usize = 5;
 
-/// A running etcd server. Dropping it kills the process and removes its data.
-pub(crate) struct Etcd {
-    child: Child,
-    addr: SocketAddr,
-    dir: PathBuf,
+/// Adds the arguments of a single-member cluster on loopback, except for the data directory.
+pub(crate) fn configure(command: &mut Command, client_port: u16, peer_port: u16) {
+    let [client, peer] = [client_port, peer_port].map(|port| format!("http://127.0.0.1:{port}"));
+    command.args([
+        format!("--listen-client-urls={client}"),
+        format!("--advertise-client-urls={client}"),
+        format!("--listen-peer-urls={peer}"),
+        format!("--initial-advertise-peer-urls={peer}"),
+        format!("--initial-cluster=default={peer}"),
+        format!("--quota-backend-bytes={BACKEND_QUOTA_BYTES}"),
+    ]);
 }
 
-impl Etcd {
-    /// Starts a server in a new directory under `parent`, and waits until it is healthy.
-    pub(crate) fn start(binary: &Path, parent: &Path) -> Result<Self> {
-        let (ports, dir) = (Ports::free()?, create_server_dir(parent, Product::Etcd)?);
-        let [client, peer] = [ports.http, ports.server].map(|port| format!("http://127.0.0.1:{port}"));
-        let child = Command::new(binary)
-            .args([
-                "--listen-client-urls",
-                &client,
-                "--advertise-client-urls",
-                &client,
-            ])
-            .args([
-                "--listen-peer-urls",
-                &peer,
-                "--initial-advertise-peer-urls",
-                &peer,
-            ])
-            .arg(format!("--initial-cluster=default={peer}"))
-            .arg("--data-dir")
-            .arg(dir.join("data"))
-            .stdin(Stdio::null())
-            .stderr(File::create(dir.join("log"))?)
-            .spawn()
-            .with_context(|| format!("failed to start {}", binary.display()))?;
-        let addr = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.http));
-        let (etcd, started) = (Self { child, addr, dir }, Instant::now());
-        let is_healthy = || -> Result<bool> {
-            let mut connection = BlockingConnection::open(addr)?;
-            Ok(connection.round_trip(&request("GET", "/health", b""))?.status == 200)
-        };
-        while !is_healthy().unwrap_or(false) {
-            ensure!(
-                started.elapsed() < START_DEADLINE,
-                "timed out waiting for etcd to start"
-            );
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(etcd)
-    }
-
-    pub(crate) fn addr(&self) -> SocketAddr {
-        self.addr
-    }
+#[derive(Message)]
+struct PutRequest {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(bytes = "vec", tag = "2")]
+    value: Vec<u8>,
 }
 
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        // `drop` cannot return errors. At worst, the directory remains under the one chosen with `--dir`.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = fs::remove_dir_all(&self.dir);
-    }
+#[derive(Message)]
+struct RangeRequest {
+    #[prost(string, tag = "1")]
+    key: String,
+}
+
+#[derive(Message)]
+struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+#[derive(Message)]
+struct KeyValue {
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
 }
 
 #[derive(Message)]
@@ -118,6 +91,27 @@ struct UnlockRequest {
     key: Bytes,
 }
 
+/// A client of etcd's KV service, with its own connection.
+pub(crate) struct EtcdKv(SendRequest<Bytes>);
+
+impl EtcdKv {
+    pub(crate) async fn connect(addr: SocketAddr) -> Result<Self> {
+        Ok(Self(connect(addr).await?))
+    }
+
+    pub(crate) async fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
+        let (key, value) = (key.to_owned(), value.to_vec());
+        call(&mut self.0, "etcdserverpb.KV/Put", &PutRequest { key, value }).await
+    }
+
+    /// Returns the value of `key`, read linearizably. A missing key is an error.
+    pub(crate) async fn get(&mut self, key: &str) -> Result<Bytes> {
+        let range = RangeRequest { key: key.to_owned() };
+        let mut found: RangeResponse = call(&mut self.0, "etcdserverpb.KV/Range", &range).await?;
+        Ok(found.kvs.pop().context("the key does not exist")?.value)
+    }
+}
+
 /// One client of an etcd lock, with its own connection and lease.
 pub(crate) struct EtcdLock {
     sender: SendRequest<Bytes>,
@@ -128,10 +122,7 @@ pub(crate) struct EtcdLock {
 
 impl EtcdLock {
     pub(crate) async fn connect(addr: SocketAddr, name: &str) -> Result<Self> {
-        let stream = TcpStream::connect(addr).await?;
-        stream.set_nodelay(true)?;
-        let (mut sender, connection) = h2::client::handshake(stream).await?;
-        tokio::spawn(connection);
+        let mut sender = connect(addr).await?;
         let grant = LeaseGrantRequest {
             ttl: LEASE_TTL_SECONDS,
         };
@@ -158,6 +149,14 @@ impl QueuedLock for EtcdLock {
         let key = std::mem::take(&mut self.owner_key);
         call(&mut self.sender, "v3lockpb.Lock/Unlock", &UnlockRequest { key }).await
     }
+}
+
+async fn connect(addr: SocketAddr) -> Result<SendRequest<Bytes>> {
+    let stream = TcpStream::connect(addr).await?;
+    stream.set_nodelay(true)?;
+    let (sender, connection) = h2::client::handshake(stream).await?;
+    tokio::spawn(connection);
+    Ok(sender)
 }
 
 /// Makes a unary gRPC call. A failed call has no response message.

@@ -123,11 +123,11 @@ pub(crate) fn run_load<'a>(
 }
 
 /// The measurement window, with the servers' resource usage at its start and end.
-struct MeasurementWindow {
-    start: Instant,
-    end: Instant,
-    before: ResourceUsage,
-    after: ResourceUsage,
+pub(crate) struct MeasurementWindow {
+    pub(crate) start: Instant,
+    pub(crate) end: Instant,
+    pub(crate) before: ResourceUsage,
+    pub(crate) after: ResourceUsage,
 }
 
 fn measure_window(
@@ -155,7 +155,8 @@ fn measure_window(
     })
 }
 
-fn sample(mut latencies: Vec<Duration>, window: &MeasurementWindow, units: f64) -> Result<Sample> {
+/// Computes the metrics of a window from the latencies of its operations.
+pub(crate) fn sample(mut latencies: Vec<Duration>, window: &MeasurementWindow, units: f64) -> Result<Sample> {
     latencies.sort_unstable();
     let percentile = |percent: usize| latencies.get(latencies.len() * percent / 100).copied();
     let p50 = percentile(50).context("no operation completed within the measurement window")?;

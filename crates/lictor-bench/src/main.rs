@@ -3,23 +3,26 @@
 //!
 //! The tool starts each server with an empty data directory on loopback ports, sends load over plain
 //! HTTP/1.1, reads the kernel's counters for the server processes, and prints Markdown tables. It validates
-//! responses only as far as correct results require: every write must be acknowledged and every list must be
-//! complete.
+//! responses only as far as correct results require: every write must be acknowledged, every list must be
+//! complete, and every large value must be the one that was written.
 //!
 //! ```text
 //! scenarios (workloads and targets) ──> phases (start servers, load data, run rounds)
 //!                                            │
 //! client_scripts (requests, no I/O) ──> load_generator (connections, timing) ──> metrics ──> report
-//! blocking_queries, lock_handoff, cluster (workloads with their own timing) ────────┘
+//! blocking_queries, lock_handoff, cluster, value_client (with their own timing) ────┘
 //! ```
 
 mod acl;
 mod blocking_queries;
+mod child_process;
 mod client_scripts;
 mod cluster;
 mod disk_use;
 mod etcd;
+mod history;
 mod http_client;
+mod large_values;
 mod load_generator;
 mod lock_handoff;
 mod metrics;
@@ -28,12 +31,13 @@ mod scenario_runner;
 mod scenarios;
 mod server_process;
 mod session_destroy;
+mod value_client;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
@@ -41,6 +45,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::large_values::ValueOptions;
 use crate::load_generator::LoadOptions;
 use crate::scenario_runner::Bench;
 use crate::server_process::{Binary, Product};
@@ -54,10 +59,13 @@ struct Options {
     /// Path of the Lictor binary to benchmark
     #[arg(long, env = "LICTOR_BIN")]
     lictor: Option<PathBuf>,
+    /// Path of an earlier Lictor binary, the reference for the targets that compare two builds
+    #[arg(long)]
+    baseline: Option<PathBuf>,
     /// Path of a Consul binary to benchmark for comparison
     #[arg(long, env = "CONSUL_BIN")]
     consul: Option<PathBuf>,
-    /// Path of an etcd binary, the reference for the handoff-queue scenario
+    /// Path of an etcd binary, which is measured in the handoff-queue and values-* scenarios
     #[arg(long, env = "ETCD_BIN")]
     etcd: Option<PathBuf>,
     /// Directory on the disk to measure, in which temporary data directories are created and removed
@@ -75,6 +83,8 @@ struct Options {
     /// Number of locks held by the session that the destroy-* scenarios destroy
     #[arg(long, default_value_t = 500_000)]
     locks: usize,
+    #[command(flatten)]
+    values: ValueOptions,
     /// Run only the scenarios whose ID starts with this prefix; may be repeated
     #[arg(long)]
     only: Vec<String>,
@@ -98,7 +108,7 @@ fn run(options: Options) -> Result<()> {
     let mut out = std::io::stdout().lock();
     if options.list {
         for scenario in scenarios::SCENARIOS {
-            writeln!(out, "{:18} {}", scenario.id, scenario.title)?;
+            writeln!(out, "{:24} {}", scenario.id, scenario.title)?;
         }
         return Ok(());
     }
@@ -107,23 +117,25 @@ fn run(options: Options) -> Result<()> {
         !window.is_zero() && options.rounds > 0,
         "--seconds and --rounds must be greater than 0"
     );
+    ensure!(
+        options.lictor.is_some() || options.consul.is_some() || options.etcd.is_some(),
+        "no binary to benchmark: specify --lictor PATH, --consul PATH or --etcd PATH"
+    );
     raise_descriptor_limit();
+    child_process::kill_all_on_signal()?;
     let paths = [
         (Product::Lictor, options.lictor),
+        (Product::Baseline, options.baseline),
         (Product::Consul, options.consul),
+        (Product::Etcd, options.etcd),
     ];
     let binaries: Vec<Binary> = paths
         .into_iter()
         .filter_map(|(product, path)| Some((product, path?)))
         .map(|(product, path)| Binary::copy(product, &path, &options.dir))
         .collect::<Result<_>>()?;
-    ensure!(
-        !binaries.is_empty(),
-        "no binary to benchmark: specify --lictor PATH, --consul PATH or both"
-    );
     let mut phases = Bench {
         binaries,
-        etcd: options.etcd,
         dir: options.dir,
         rounds: options.rounds,
         load_options: LoadOptions {
@@ -131,18 +143,21 @@ fn run(options: Options) -> Result<()> {
             window: Some(window),
         },
         locks: options.locks,
+        values: options.values,
         only: options.only,
         results: BTreeMap::new(),
+        notes: Vec::new(),
     };
     let outcome = phases.run();
     // Print the partial results even if the run failed.
-    writeln!(out, "{}", describe_environment(&phases))?;
-    writeln!(out, "{}", phases.report())?;
+    let printed = writeln!(out, "{}\n{}", describe_environment(&phases), phases.report());
     for binary in &phases.binaries {
         // Ignore a failure to delete the temporary copy of the binary: it then remains in the directory that
         // the user chose with `--dir`.
         let _ = fs::remove_file(&binary.path);
     }
+    ensure!(!child_process::is_interrupted(), "interrupted by a signal");
+    printed?;
     outcome
 }
 
@@ -186,7 +201,7 @@ fn describe_environment(phases: &Bench) -> String {
     );
     for binary in &phases.binaries {
         // Writing to a String cannot fail.
-        let _ = writeln!(lines, "{}: {}", binary.product.name(), version(&binary.path));
+        let _ = writeln!(lines, "{}: {}", binary.product.name(), version(binary));
     }
     let seconds = phases.load_options.window.unwrap_or_default().as_secs_f64();
     lines
@@ -196,8 +211,13 @@ fn describe_environment(phases: &Bench) -> String {
         )
 }
 
-fn version(binary: &Path) -> String {
-    let output = Command::new(binary).arg("version").output();
+fn version(binary: &Binary) -> String {
+    let argument = if binary.product == Product::Etcd {
+        "--version"
+    } else {
+        "version"
+    };
+    let output = Command::new(&binary.path).arg(argument).output();
     let text = output
         .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         .unwrap_or_default();

@@ -13,6 +13,10 @@ pub(crate) enum Metric {
     P99,
     /// CPU seconds used by the server per operation.
     Cpu,
+    /// CPU seconds per operation of the control: the same server without the feature under test.
+    ControlCpu,
+    /// [`Self::Cpu`] divided by [`Self::ControlCpu`].
+    CpuRatio,
     /// CPU seconds used by the load generator per operation.
     LoadCpu,
     /// Bytes that the server process wrote to disk per operation.
@@ -24,13 +28,17 @@ pub(crate) enum Metric {
     Flushes,
     /// Resident memory in bytes.
     Memory,
+    /// Resident memory in bytes, without mapped files.
+    AnonymousMemory,
+    /// Disk space of the data directory divided by the size of the current values.
+    DiskPerByte,
     /// Peak disk space of the largest data directory, in bytes.
     Disk,
     /// Duration of a one-time event in seconds.
     Time,
-    /// Performance with an additional load or feature, such as idle blocking queries or ACLs, divided by the
+    /// Performance with an additional load or feature, such as idle blocking queries or history, divided by the
     /// performance without it. 1.0 means no change.
-    BaselineRatio,
+    ControlRatio,
     /// Number of requests whose response status was not 200.
     Failed,
     /// Fraction of one CPU core that an idle server uses.
@@ -44,6 +52,10 @@ impl Metric {
             Self::P50 => "p50",
             Self::P99 => "p99",
             Self::Cpu => "server CPU",
+            Self::ControlCpu => "server CPU of control",
+            Self::CpuRatio => "server CPU relative to control",
+            Self::AnonymousMemory => "anonymous memory",
+            Self::DiskPerByte => "disk per live byte",
             Self::LoadCpu => "load CPU",
             Self::Written => "written",
             Self::Device => "device writes",
@@ -51,7 +63,7 @@ impl Metric {
             Self::Memory => "memory",
             Self::Disk => "peak disk use",
             Self::Time => "time",
-            Self::BaselineRatio => "relative to baseline",
+            Self::ControlRatio => "relative to control",
             Self::Failed => "failed",
             Self::IdleCpu => "idle CPU",
         }
@@ -61,9 +73,14 @@ impl Metric {
     pub(crate) fn format(self, value: f64) -> String {
         match self {
             Self::Rate | Self::Flushes => format!("{}/s", with_separators(value)),
-            Self::P50 | Self::P99 | Self::Cpu | Self::LoadCpu | Self::Time => format_seconds(value),
-            Self::Written | Self::Device | Self::Memory | Self::Disk => format_bytes(value),
-            Self::BaselineRatio | Self::IdleCpu => format!("{:.1} %", value * 100.0),
+            Self::P50 | Self::P99 | Self::Cpu | Self::ControlCpu | Self::LoadCpu | Self::Time => {
+                format_seconds(value)
+            }
+            Self::Written | Self::Device | Self::Memory | Self::AnonymousMemory | Self::Disk => {
+                format_bytes(value)
+            }
+            Self::ControlRatio | Self::CpuRatio | Self::IdleCpu => format!("{:.1} %", value * 100.0),
+            Self::DiskPerByte => format!("{value:.2}"),
             Self::Failed => format!("{value:.0}"),
         }
     }
@@ -165,16 +182,17 @@ fn median(values: &mut [f64]) -> f64 {
 /// A performance target for a metric. `goal` is the desired value and `floor` is the worst acceptable one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Target {
-    /// Lictor's value must be at least Consul's multiplied by `goal` (desired) or `floor` (worst acceptable).
+    /// Lictor's value must be at least the reference's multiplied by the bound.
     Multiple { goal: f64, floor: f64 },
-    /// Lictor's value must be at most Consul's divided by `goal` (desired) or `floor` (worst acceptable). A
-    /// `floor` of 0 accepts any value.
+    /// Lictor's value must be at most the reference's multiplied by the bound.
+    AtMostMultiple { goal: f64, floor: f64 },
+    /// Lictor's value must be at most the reference's divided by the bound. A `floor` of 0 accepts any value.
     Fraction { goal: f64, floor: f64 },
-    /// Lictor's value must be at most `goal` (desired) or `floor` (worst acceptable), independent of
-    /// Consul's.
+    /// Lictor's value must be at most the bound, independent of the reference's.
     AtMost { goal: f64, floor: f64 },
-    /// Lictor's ratio to its own baseline must differ from 1.0 by at most `goal` (desired) or `floor` (worst
-    /// acceptable).
+    /// Lictor's value must be at least the bound, independent of the reference's.
+    AtLeast { goal: f64, floor: f64 },
+    /// Lictor's ratio to its own control must differ from 1.0 by at most the bound.
     Unchanged { goal: f64, floor: f64 },
 }
 
@@ -206,19 +224,24 @@ impl Verdict {
 }
 
 impl Target {
-    /// Compares a value with the target. Returns `None` if the target is relative to Consul and Consul was
-    /// not measured.
-    pub(crate) fn evaluate(self, lictor: f64, consul: Option<f64>) -> Option<Verdict> {
+    /// Compares a value with the target. Returns `None` if the target is relative to a reference that
+    /// was not measured.
+    pub(crate) fn evaluate(self, lictor: f64, reference: Option<f64>) -> Option<Verdict> {
         Some(match self {
             Self::Multiple { goal, floor } => {
-                let ratio = lictor / consul?;
+                let ratio = lictor / reference?;
                 Verdict::from(ratio >= goal, ratio >= floor)
             }
+            Self::AtMostMultiple { goal, floor } => {
+                let ratio = lictor / reference?;
+                Verdict::from(ratio <= goal, ratio <= floor)
+            }
             Self::Fraction { goal, floor } => {
-                let part = consul? / lictor;
+                let part = reference? / lictor;
                 Verdict::from(part >= goal, part >= floor)
             }
             Self::AtMost { goal, floor } => Verdict::from(lictor <= goal, lictor <= floor),
+            Self::AtLeast { goal, floor } => Verdict::from(lictor >= goal, lictor >= floor),
             Self::Unchanged { goal, floor } => {
                 let deviation = (lictor - 1.0).abs();
                 Verdict::from(deviation <= goal, deviation <= floor)
@@ -233,24 +256,28 @@ impl Target {
             Self::Multiple { .. } => format!("{bound}x"),
             Self::Fraction { .. } => format!("1/{bound}"),
             Self::AtMost { .. } => format!("<= {}", metric.format(bound)),
+            Self::AtMostMultiple { .. } => format!("<= {bound}x"),
+            Self::AtLeast { .. } => format!(">= {}", metric.format(bound)),
             Self::Unchanged { .. } => format!("+-{:.0} %", bound * 100.0),
         };
         let (Self::Multiple { goal, floor }
         | Self::Fraction { goal, floor }
         | Self::AtMost { goal, floor }
+        | Self::AtMostMultiple { goal, floor }
+        | Self::AtLeast { goal, floor }
         | Self::Unchanged { goal, floor }) = self;
         (text(goal), text(floor))
     }
 
-    /// Formats the ratio of Lictor's value to Consul's in the notation of this target, such as `3.00x` or
+    /// Formats the ratio of Lictor's value to the reference's in the notation of this target, such as `3.00x` or
     /// `1/8.00`.
-    pub(crate) fn format_ratio(self, lictor: f64, consul: Option<f64>) -> String {
-        match (self, consul) {
+    pub(crate) fn format_ratio(self, lictor: f64, reference: Option<f64>) -> String {
+        match (self, reference) {
             (_, None) => "-".to_owned(),
-            (Self::Fraction { .. } | Self::AtMost { .. }, Some(consul)) => {
-                format!("1/{}", significant_digits(consul / lictor))
+            (Self::Fraction { .. } | Self::AtMost { .. }, Some(reference)) => {
+                format!("1/{}", significant_digits(reference / lictor))
             }
-            (_, Some(consul)) => format!("{}x", significant_digits(lictor / consul)),
+            (_, Some(reference)) => format!("{}x", significant_digits(lictor / reference)),
         }
     }
 }
@@ -317,6 +344,23 @@ mod tests {
             floor: 16.0,
         };
         assert_eq!(most.evaluate(17.0, None), Some(Verdict::BelowFloor));
+
+        let scaled = Target::AtMostMultiple {
+            goal: 1.3,
+            floor: 1.6,
+        };
+        assert_eq!(scaled.evaluate(5.0, Some(10.0)), Some(Verdict::Goal));
+        assert_eq!(scaled.evaluate(15.0, Some(10.0)), Some(Verdict::AboveFloor));
+        assert_eq!(scaled.evaluate(17.0, Some(10.0)), Some(Verdict::BelowFloor));
+        assert_eq!(scaled.evaluate(17.0, None), None);
+
+        let least = Target::AtLeast {
+            goal: 0.85,
+            floor: 0.7,
+        };
+        assert_eq!(least.evaluate(0.9, None), Some(Verdict::Goal));
+        assert_eq!(least.evaluate(0.8, None), Some(Verdict::AboveFloor));
+        assert_eq!(least.evaluate(0.6, None), Some(Verdict::BelowFloor));
 
         let same = Target::Unchanged {
             goal: 0.05,

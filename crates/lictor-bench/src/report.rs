@@ -15,12 +15,15 @@ impl Bench {
     }
 
     /// Returns two Markdown tables: one that compares metrics with their performance targets, and one that
-    /// lists all measured metrics.
+    /// lists all measured metrics. The notes follow.
     pub(crate) fn report(&self) -> String {
         let mut out = String::new();
         // Writing to a String cannot fail.
         let _ = self.write_goals(&mut out);
         let _ = self.write_metrics(&mut out);
+        for note in &self.notes {
+            let _ = write!(out, "\n* {note}");
+        }
         out
     }
 
@@ -34,11 +37,20 @@ impl Bench {
             let Some(lictor) = self.sample(scenario.id, Product::Lictor) else {
                 continue;
             };
-            let consul = self.sample(scenario.id, Product::Consul);
-            let reference = consul.or_else(|| self.sample(scenario.id, Product::Etcd));
-            for &(metric, target) in scenario.targets {
+            let peer = [Product::Consul, Product::Etcd]
+                .into_iter()
+                .find(|&product| self.results.contains_key(&(scenario.id, product)))
+                .unwrap_or(Product::Consul);
+            let against_peer = scenario.targets.iter().map(|target| (peer, target));
+            let against_baseline = scenario
+                .baseline_targets
+                .iter()
+                .map(|target| (Product::Baseline, target));
+            for (product, &(metric, target)) in against_peer.chain(against_baseline) {
                 let Some(value) = lictor.get(metric) else { continue };
-                let reference = reference.as_ref().and_then(|sample| sample.get(metric));
+                let reference = self
+                    .sample(scenario.id, product)
+                    .and_then(|sample| sample.get(metric));
                 let (goal, floor) = target.format(metric);
                 writeln!(
                     out,
@@ -46,7 +58,10 @@ impl Bench {
                     scenario.title,
                     metric.name(),
                     metric.format(value),
-                    reference.map_or_else(|| "-".to_owned(), |value| metric.format(value)),
+                    reference.map_or_else(
+                        || "-".to_owned(),
+                        |value| format!("{}: {}", product.name(), metric.format(value))
+                    ),
                     target.format_ratio(value, reference),
                     target.evaluate(value, reference).map_or("-", Verdict::name),
                 )?;
@@ -61,7 +76,7 @@ impl Bench {
             "\n| scenario | server | runs | metrics (medians) |\n|---|---|---|---|"
         )?;
         for scenario in SCENARIOS {
-            for product in [Product::Lictor, Product::Consul, Product::Etcd] {
+            for product in [Product::Lictor, Product::Baseline, Product::Consul, Product::Etcd] {
                 let Some(sample) = self.sample(scenario.id, product) else {
                     continue;
                 };
@@ -94,11 +109,11 @@ impl Bench {
     }
 }
 
-/// Formats the range of the `BaselineRatio` values across runs. Returns an empty string for other metrics.
+/// Formats the range of a ratio to the control across runs. Returns an empty string for other metrics.
 fn spread(metric: Metric, samples: &[Sample]) -> String {
     let all = || samples.iter().filter_map(|sample| sample.get(metric));
     match (all().min_by(f64::total_cmp), all().max_by(f64::total_cmp)) {
-        (Some(min), Some(max)) if metric == Metric::BaselineRatio && min < max => {
+        (Some(min), Some(max)) if matches!(metric, Metric::ControlRatio | Metric::CpuRatio) && min < max => {
             format!(" ({} to {})", metric.format(min), metric.format(max))
         }
         _ => String::new(),

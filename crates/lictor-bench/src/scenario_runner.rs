@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use crate::blocking_queries::Watchers;
+use crate::child_process::is_interrupted;
 use crate::client_scripts::{
     Get, KeyRange, List, LockCycle, Mixed, Put, Register, Rng, Script, SessionCycle, TXN_OPS, Txn, session_id,
 };
 use crate::cluster::{Cluster, Fault};
-use crate::etcd::{Etcd, EtcdLock};
+use crate::etcd::EtcdLock;
 use crate::http_client::{BlockingConnection, request};
+use crate::large_values::ValueOptions;
 use crate::load_generator::{Endpoints, LoadOptions, run_load};
 use crate::lock_handoff::{self, KvQueuedLock};
 use crate::metrics::{Metric, Sample, count_to_f64};
@@ -51,17 +53,18 @@ pub(crate) type Scripts = Vec<Box<dyn Script>>;
 /// The settings and results of a benchmark run.
 pub(crate) struct Bench {
     pub(crate) binaries: Vec<Binary>,
-    /// The etcd binary, if any.
-    pub(crate) etcd: Option<PathBuf>,
     /// Parent of the servers' data directories. It determines which disk is measured.
     pub(crate) dir: PathBuf,
     pub(crate) rounds: usize,
     pub(crate) load_options: LoadOptions,
     /// Number of locks held by the session that [`Phase::SessionDestroy`] destroys.
     pub(crate) locks: usize,
+    pub(crate) values: ValueOptions,
     /// ID prefixes of the scenarios to measure. If empty, all scenarios are measured.
     pub(crate) only: Vec<String>,
     pub(crate) results: BTreeMap<(&'static str, Product), Vec<Sample>>,
+    /// Remarks for the report, such as the reason why a scenario was skipped.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Bench {
@@ -74,6 +77,18 @@ impl Bench {
         for phase in [Phase::Small, Phase::Tree, Phase::ClientAgent] {
             self.run_alternating(phase)?;
         }
+        for (phase, run) in [
+            (
+                Phase::History,
+                Self::run_history_phase as fn(&mut Self) -> Result<()>,
+            ),
+            (Phase::Acl, Self::run_acl_phase),
+            (Phase::Values, Self::run_values_phase),
+        ] {
+            if !self.selected(phase).is_empty() {
+                run(self)?;
+            }
+        }
         for (phase, measure) in [
             (
                 Phase::Watch,
@@ -84,46 +99,69 @@ impl Bench {
             (Phase::SessionDestroy, Self::run_session_destroy_phase),
             (Phase::Startup, Self::run_startup_phase),
             (Phase::Services, Self::run_services_phase),
-            (Phase::Acl, Self::run_acl_phase),
             (Phase::Cluster, Self::run_cluster_phase),
             (Phase::Disk, Self::run_disk_phase),
             (Phase::ClusterMillion, Self::run_cluster_million_phase),
             (Phase::Large, Self::run_large_phase),
             (Phase::ClusterLarge, Self::run_cluster_large_phase),
         ] {
-            if SCENARIOS
-                .iter()
-                .any(|scenario| scenario.phase == phase && self.is_selected(scenario))
-            {
-                for round in 0..self.rounds {
-                    for binary in self.order(round) {
-                        measure(self, &binary)?;
-                    }
+            let binaries = self.participants(&self.selected(phase));
+            for round in 0..self.rounds {
+                for binary in in_round_order(&binaries, round) {
+                    measure(self, binary)?;
                 }
             }
         }
         Ok(())
     }
 
-    pub(crate) fn is_selected(&self, scenario: &Scenario) -> bool {
-        self.only.is_empty()
-            || self
-                .only
-                .iter()
-                .any(|prefix| scenario.id.starts_with(prefix.as_str()))
+    fn is_selected(&self, scenario: &Scenario) -> bool {
+        self.is_id_selected(scenario.id)
     }
 
-    /// Returns the server binaries (Lictor, Consul) in the order in which this round measures them. Odd
-    /// rounds reverse the order, so that neither always runs first.
-    fn order(&self, round: usize) -> Vec<Binary> {
-        let mut order = self.binaries.clone();
-        if round % 2 == 1 {
-            order.reverse();
-        }
-        order
+    pub(crate) fn is_id_selected(&self, id: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|prefix| id.starts_with(prefix.as_str()))
     }
 
+    fn selected(&self, phase: Phase) -> Vec<&'static Scenario> {
+        SCENARIOS
+            .iter()
+            .filter(|scenario| scenario.phase == phase && self.is_selected(scenario))
+            .collect()
+    }
+
+    pub(crate) fn binary(&self, product: Product) -> Option<Binary> {
+        self.binaries
+            .iter()
+            .find(|binary| binary.product == product)
+            .cloned()
+    }
+
+    /// Returns the binaries with Consul's API on which at least one of `scenarios` is measured.
+    fn participants(&self, scenarios: &[&Scenario]) -> Vec<Binary> {
+        let takes_part = |binary: &&Binary| {
+            scenarios.iter().any(|scenario| match binary.product {
+                Product::Lictor | Product::Consul => true,
+                Product::Baseline => !scenario.baseline_targets.is_empty(),
+                Product::Etcd => false,
+            })
+        };
+        self.binaries.iter().filter(takes_part).cloned().collect()
+    }
+
+    /// Prints a remark at once, and keeps it for the report.
+    pub(crate) fn note(&mut self, note: String) {
+        // This is only progress output, so a closed stderr must not abort the run.
+        let _ = writeln!(std::io::stderr(), "{note}");
+        self.notes.push(note);
+    }
+
+    /// Prints a sample at once, and keeps it for the report.
     pub(crate) fn record(&mut self, id: &'static str, product: Product, sample: Sample) {
+        // The server may have been killed during this measurement.
+        if is_interrupted() {
+            return;
+        }
         let metrics: Vec<String> = sample
             .metrics()
             .map(|(metric, value)| format!("{} {}", metric.name(), metric.format(value)))
@@ -131,7 +169,7 @@ impl Bench {
         // This is only progress output, so a closed stderr must not abort the run.
         let _ = writeln!(
             std::io::stderr(),
-            "{id:16} {:6} {}",
+            "{id:19} {:8} {}",
             product.name(),
             metrics.join(", ")
         );
@@ -140,15 +178,9 @@ impl Bench {
 
     /// Starts one server per binary and measures each scenario of `phase` on the servers alternately.
     fn run_alternating(&mut self, phase: Phase) -> Result<()> {
-        let scenarios: Vec<&Scenario> = SCENARIOS
-            .iter()
-            .filter(|scenario| scenario.phase == phase && self.is_selected(scenario))
-            .collect();
-        if scenarios.is_empty() {
-            return Ok(());
-        }
+        let scenarios = self.selected(phase);
         let mut servers = BTreeMap::new();
-        for binary in &self.binaries {
+        for binary in &self.participants(&scenarios) {
             let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
             for keys in if phase == Phase::Tree {
                 &[TREE][..]
@@ -162,7 +194,7 @@ impl Bench {
         }
         for round in 0..self.rounds {
             for scenario in &scenarios {
-                for binary in self.order(round) {
+                for binary in in_round_order(&self.participants(&[scenario]), round) {
                     std::thread::sleep(PAUSE);
                     let (server, agent) = &servers[&binary.product];
                     let sample = self
@@ -212,6 +244,38 @@ impl Bench {
             &sessions,
             self.load_options.window.unwrap_or_default(),
         )?))
+    }
+
+    /// Measures `scripts` on `server` and on its `control`, which lacks the feature under test, and adds the
+    /// ratios between the two to the sample. `round` determines which of them runs first.
+    pub(crate) fn measure_against_control(
+        &self,
+        server: &Server,
+        control: Option<&Server>,
+        round: usize,
+        scripts: impl Fn() -> Scripts,
+    ) -> Result<Sample> {
+        let measure = |server: &Server| {
+            std::thread::sleep(PAUSE);
+            run_load(server, scripts(), self.load_options, 1.0)
+        };
+        let Some(control) = control else {
+            return measure(server);
+        };
+        let (mut with, without) = if round.is_multiple_of(2) {
+            (measure(server)?, measure(control)?)
+        } else {
+            let without = measure(control)?;
+            (measure(server)?, without)
+        };
+        if let (Some(rate), Some(control_rate)) = (with.get(Metric::Rate), without.get(Metric::Rate)) {
+            with.set(Metric::ControlRatio, rate / control_rate);
+        }
+        if let (Some(cpu), Some(control_cpu)) = (with.get(Metric::Cpu), without.get(Metric::Cpu)) {
+            with.set(Metric::ControlCpu, control_cpu);
+            with.set(Metric::CpuRatio, cpu / control_cpu);
+        }
+        Ok(with)
     }
 
     /// Renews a session repeatedly while `readers` clients list all keys. In the sample, `Time` is the
@@ -317,7 +381,7 @@ impl Bench {
             without.get(Metric::Rate),
             again.get(Metric::Rate),
         ) {
-            with.set(Metric::BaselineRatio, f64::midpoint(first, again) / without);
+            with.set(Metric::ControlRatio, f64::midpoint(first, again) / without);
         }
         self.record("watch-put", binary.product, with);
         for _ in 0..WAKE_ALL_TIMES {
@@ -347,9 +411,11 @@ impl Bench {
         })?;
         self.record("handoff-queue", Product::Lictor, percentiles(latencies));
         drop(server);
-        let Some(path) = &self.etcd else { return Ok(()) };
-        let etcd = Etcd::start(path, &self.dir)?;
-        let addr = etcd.addr();
+        let Some(binary) = self.binary(Product::Etcd) else {
+            return Ok(());
+        };
+        let etcd = Server::start(&binary, ServerMode::Durable, &self.dir)?;
+        let addr = etcd.http();
         let connect = |_, name: String| async move { EtcdLock::connect(addr, &name).await };
         let latencies = lock_handoff::measure_queued(CONTENDERS, window, connect)?;
         self.record("handoff-queue", Product::Etcd, percentiles(latencies));
@@ -433,11 +499,7 @@ impl Bench {
         let mut cluster = Cluster::start(binary, &self.dir)?;
         let leader = cluster.leader()?;
         self.load(cluster.endpoints(&[&cluster.servers()[leader]]), SMALL)?;
-        let scenarios = SCENARIOS
-            .iter()
-            .filter(|scenario| scenario.phase == Phase::Cluster);
-        let scenarios: Vec<&Scenario> = scenarios.filter(|scenario| self.is_selected(scenario)).collect();
-        for scenario in scenarios {
+        for scenario in self.selected(Phase::Cluster) {
             std::thread::sleep(PAUSE);
             let sample = self.measure_cluster(scenario.id, &mut cluster).with_context(|| {
                 format!(
@@ -574,7 +636,7 @@ impl Bench {
         let mut sample = Sample::of(Metric::Time, elapsed?.as_secs_f64());
         if let (Some(baseline), Some(during)) = (baseline.get(Metric::P99), during?.get(Metric::P99)) {
             sample.set(Metric::P99, during);
-            sample.set(Metric::BaselineRatio, baseline / during);
+            sample.set(Metric::ControlRatio, baseline / during);
         }
         Ok(sample)
     }
@@ -602,6 +664,16 @@ impl Bench {
         );
         Ok(())
     }
+}
+
+/// Returns `items` in the order in which a round measures them. Odd rounds reverse the order, so that no server
+/// always runs first.
+pub(crate) fn in_round_order<T>(items: &[T], round: usize) -> Vec<&T> {
+    let mut order: Vec<&T> = items.iter().collect();
+    if round % 2 == 1 {
+        order.reverse();
+    }
+    order
 }
 
 /// Kills the server with SIGKILL, restarts it, and measures the time until it serves a consistent read of the

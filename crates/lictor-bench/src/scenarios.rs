@@ -1,8 +1,10 @@
 //! The benchmark scenarios and their performance targets, most of them relative to Consul on the same
 //! machine.
 
-use crate::metrics::Metric::{self, BaselineRatio, Cpu, IdleCpu, Memory, P50, Rate, Time, Written};
-use crate::metrics::Target::{self, AtMost, Fraction, Multiple, Unchanged};
+use crate::metrics::Metric::{
+    self, ControlRatio, Cpu, CpuRatio, DiskPerByte, IdleCpu, Memory, P50, Rate, Time, Written,
+};
+use crate::metrics::Target::{self, AtLeast, AtMost, AtMostMultiple, Fraction, Multiple, Unchanged};
 
 /// A group of scenarios that share servers and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,9 +29,13 @@ pub(crate) enum Phase {
     Startup,
     /// Scenarios on 10,000 services with 20,000 health checks. Each measurement round starts new servers.
     Services,
-    /// Scenarios on 10,000 keys, 10,000 ACL tokens and 1,000 policies. Each measurement round starts new
-    /// servers, including a baseline server without ACLs.
+    /// Scenarios on 10,000 keys, 10,000 ACL tokens and 1,000 policies. The servers, including a control
+    /// without ACLs, keep running and are measured alternately.
     Acl,
+    /// Two Lictor servers with 10,000 keys, one with history and one without, that are measured alternately.
+    History,
+    /// Scenarios on gigabytes of 16 KiB values. Each server is loaded once.
+    Values,
     /// Scenarios on a three-server cluster with 10,000 keys. Each measurement round starts a new cluster.
     Cluster,
     /// A three-server cluster with one large key. Each measurement round starts a new cluster.
@@ -50,7 +56,19 @@ pub(crate) struct Scenario {
     pub(crate) id: &'static str,
     pub(crate) title: &'static str,
     pub(crate) phase: Phase,
+    /// Targets that are absolute or relative to Consul, or to etcd where Consul lacks the feature.
     pub(crate) targets: &'static [(Metric, Target)],
+    /// Targets that are relative to an earlier build of Lictor.
+    pub(crate) baseline_targets: &'static [(Metric, Target)],
+}
+
+impl Scenario {
+    const fn against_baseline(self, baseline_targets: &'static [(Metric, Target)]) -> Self {
+        Self {
+            baseline_targets,
+            ..self
+        }
+    }
 }
 
 const fn scenario(
@@ -64,6 +82,7 @@ const fn scenario(
         title,
         phase,
         targets,
+        baseline_targets: &[],
     }
 }
 
@@ -73,6 +92,14 @@ const fn times(goal: f64, floor: f64) -> Target {
 
 const fn at_most(goal: f64, floor: f64) -> Target {
     AtMost { goal, floor }
+}
+
+const fn at_most_times(goal: f64, floor: f64) -> Target {
+    AtMostMultiple { goal, floor }
+}
+
+const fn at_least(goal: f64, floor: f64) -> Target {
+    AtLeast { goal, floor }
 }
 
 const fn fraction(goal: f64, floor: f64) -> Target {
@@ -88,10 +115,8 @@ const PUT_MANY: &[(Metric, Target)] = &[
     (Written, fraction(5.0, NO_FLOOR)),
 ];
 
-const SAME_CPU: Target = Unchanged {
-    goal: 0.03,
-    floor: 0.07,
-};
+const CPU_OF_CONTROL: (Metric, Target) = (CpuRatio, at_most(1.03, 1.07));
+const CPU_OF_BASELINE: &[(Metric, Target)] = &[(Cpu, at_most_times(1.03, 1.07))];
 
 /// All scenarios, in the order of the report.
 pub(crate) static SCENARIOS: &[Scenario] = &[
@@ -100,44 +125,52 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "durable PUT 100 B, 1 client",
         Phase::Small,
         &[(Rate, times(2.0, 1.5))],
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "put-8",
         "durable PUT 100 B, 8 clients",
         Phase::Small,
         &[(Rate, times(4.5, 2.7))],
-    ),
-    scenario("put-64", "durable PUT 100 B, 64 clients", Phase::Small, PUT_MANY),
+    )
+    .against_baseline(CPU_OF_BASELINE),
+    scenario("put-64", "durable PUT 100 B, 64 clients", Phase::Small, PUT_MANY)
+        .against_baseline(CPU_OF_BASELINE),
     scenario(
         "put-256",
         "durable PUT 100 B, 256 clients",
         Phase::Small,
         PUT_MANY,
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "get-1",
         "GET, 1 client, 10 k keys",
         Phase::Small,
         &[(Rate, times(2.6, 2.0))],
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "get-64",
         "GET, 64 clients, 10 k keys",
         Phase::Small,
         &[(Rate, times(3.8, 2.5)), (Cpu, fraction(6.0, NO_FLOOR))],
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "get-consistent",
         "GET ?consistent, 64 clients",
         Phase::Small,
         &[(Rate, times(4.5, 2.7))],
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "recurse",
         "?recurse of 1,000 keys, 8 clients",
         Phase::Small,
         &[(Rate, times(2.4, 1.8)), (Cpu, fraction(4.0, NO_FLOOR))],
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "keys-separator",
         "?keys&separator=/ over 100,000 keys with 1,000 results",
@@ -215,13 +248,15 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "txn of 64 sets, 64 clients (CPU per key)",
         Phase::Small,
         &[(Rate, times(6.0, 3.6))],
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "mixed",
         "90 % GET 10 % PUT, 64 clients",
         Phase::Small,
         &[(Rate, times(4.0, 2.5))],
-    ),
+    )
+    .against_baseline(CPU_OF_BASELINE),
     scenario(
         "watch-memory",
         "memory per idle watcher, 10,000 watchers on distinct keys",
@@ -239,7 +274,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "PUT to unwatched keys with 10,000 idle watchers, 64 clients",
         Phase::Watch,
         &[(
-            BaselineRatio,
+            ControlRatio,
             Unchanged {
                 goal: 0.05,
                 floor: 0.15,
@@ -286,14 +321,16 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "destroy-renew",
         "slowest unrelated renewal while a session with 500,000 locks is destroyed",
         Phase::SessionDestroy,
-        &[(Time, fraction(100.0, 30.0))],
-    ),
+        &[],
+    )
+    .against_baseline(&[(Time, fraction(100.0, 30.0))]),
     scenario(
         "destroy-write",
         "slowest unrelated write while a session with 500,000 locks is destroyed",
         Phase::SessionDestroy,
-        &[(Time, fraction(10.0, 4.0))],
-    ),
+        &[],
+    )
+    .against_baseline(&[(Time, fraction(10.0, 4.0))]),
     scenario(
         "empty-memory",
         "empty server: resident memory",
@@ -338,21 +375,21 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "access-get",
-        "ACLs: GET with a 50-rule token among 10,000 tokens, 64 clients (baseline: CPU without ACLs)",
+        "ACLs: GET with a 50-rule token among 10,000 tokens, 64 clients (control: no ACLs)",
         Phase::Acl,
-        &[(BaselineRatio, SAME_CPU), (Cpu, fraction(5.0, 4.0))],
+        &[CPU_OF_CONTROL, (Cpu, fraction(5.0, 4.0))],
     ),
     scenario(
         "access-put",
-        "ACLs: PUT with a 50-rule token among 10,000 tokens, 64 clients (baseline: CPU without ACLs)",
+        "ACLs: PUT with a 50-rule token among 10,000 tokens, 64 clients (control: no ACLs)",
         Phase::Acl,
-        &[(BaselineRatio, SAME_CPU), (Cpu, fraction(6.0, 4.0))],
+        &[CPU_OF_CONTROL, (Cpu, fraction(6.0, 4.0))],
     ),
     scenario(
         "access-recurse",
         "ACLs: ?recurse of 1,000 keys of which half are readable, 8 clients",
         Phase::Acl,
-        &[(Cpu, fraction(5.0, 3.0))],
+        &[(Cpu, fraction(5.0, 4.0))],
     ),
     scenario(
         "access-memory",
@@ -365,6 +402,59 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "ACLs: first request after a policy update, 100,000 tokens",
         Phase::Acl,
         &[(P50, at_most(0.001, 0.005))],
+    ),
+    scenario(
+        "history-put",
+        "durable PUT 100 B with history, 64 clients (control: rate without history)",
+        Phase::History,
+        &[(ControlRatio, at_least(0.85, 0.7))],
+    ),
+    // The baseline of the `values` scenarios is a Lictor build that keeps all values in memory.
+    scenario(
+        "values-load",
+        "16 KiB values: load, 64 clients",
+        Phase::Values,
+        &[],
+    ),
+    scenario(
+        "values-memory",
+        "16 KiB values: resident memory after reading all of them",
+        Phase::Values,
+        &[],
+    )
+    .against_baseline(&[(Memory, fraction(7.0, 5.0))]),
+    scenario(
+        "values-get-cached",
+        "16 KiB values: GET of 256 hot keys, 64 clients",
+        Phase::Values,
+        &[],
+    )
+    .against_baseline(&[(Cpu, at_most_times(1.3, 1.6))]),
+    scenario(
+        "values-get-uncached",
+        "16 KiB values: GET of all keys, 64 clients",
+        Phase::Values,
+        &[],
+    )
+    .against_baseline(&[(Cpu, at_most_times(3.0, 5.0))]),
+    scenario(
+        "values-restart",
+        "16 KiB values: kill -9 to first consistent read",
+        Phase::Values,
+        &[],
+    )
+    .against_baseline(&[(Time, fraction(10.0, 4.0))]),
+    scenario(
+        "values-disk-writes",
+        "16 KiB values: overwrite, 64 clients",
+        Phase::Values,
+        &[],
+    ),
+    scenario(
+        "values-disk",
+        "16 KiB values: disk use at rest after overwriting all of them twice",
+        Phase::Values,
+        &[(DiskPerByte, at_most(1.5, 2.0))],
     ),
     scenario(
         "cluster-put-64",
@@ -426,13 +516,14 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Cluster,
         &[(P50, at_most(0.6, 1.0))],
     ),
-    // This target is relative to a Lictor build that retains the log by entry count, passed as `--consul`.
+    // This target is relative to a Lictor build that retains the log by entry count.
     scenario(
         "disk-rewrite",
         "three servers: peak disk use while one 100 KB key is rewritten 20,000 times",
         Phase::Disk,
-        &[(Metric::Disk, fraction(15.0, 8.0))],
-    ),
+        &[],
+    )
+    .against_baseline(&[(Metric::Disk, fraction(15.0, 8.0))]),
     scenario(
         "cluster-snapshot-save",
         "three servers, 1 M keys: snapshot save",

@@ -5,13 +5,15 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
+use crate::child_process::ChildProcess;
+use crate::etcd;
 use crate::http_client::{BlockingConnection, request};
 
 /// Maximum startup time, including the time to load a large data directory.
@@ -41,8 +43,10 @@ const CLOCK_TICKS_PER_SECOND: f64 = 100.0;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Product {
     Lictor,
+    /// An earlier build of Lictor. It is measured only where a target is relative to it.
+    Baseline,
     Consul,
-    /// Measured only in [`crate::scenarios::Phase::LockQueue`].
+    /// Measured only in [`crate::scenarios::Phase::LockQueue`] and [`crate::scenarios::Phase::Values`].
     Etcd,
 }
 
@@ -50,6 +54,7 @@ impl Product {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Lictor => "Lictor",
+            Self::Baseline => "baseline",
             Self::Consul => "Consul",
             Self::Etcd => "etcd",
         }
@@ -98,7 +103,7 @@ pub(crate) enum ServerMode {
 pub(crate) struct Server {
     binary: Binary,
     mode: ServerMode,
-    child: Child,
+    child: ChildProcess,
     ports: Ports,
     config: String,
     dir: PathBuf,
@@ -122,7 +127,7 @@ impl Server {
     ) -> Result<Self> {
         let dir = create_server_dir(parent, binary.product)?;
         let config = config(ports, others);
-        let (child, launched) = spawn(binary, mode, &dir, &config)?;
+        let (child, launched) = spawn(binary, mode, &dir, ports, &config)?;
         Ok(Self {
             binary: binary.clone(),
             mode,
@@ -152,6 +157,10 @@ impl Server {
     }
 
     fn ready(mut self) -> Result<Self> {
+        if self.product() == Product::Etcd {
+            self.wait_for_success("GET", "/health", b"")?;
+            return Ok(self);
+        }
         self.wait_for_first_write()?;
         self.wait_for_success("PUT", "/v1/session/create", b"{\"TTL\":\"10s\"}")?;
         Ok(self)
@@ -225,29 +234,25 @@ impl Server {
     pub(crate) fn kill_and_relaunch(&mut self) -> Result<()> {
         let killed = Instant::now();
         self.kill()?;
-        (self.child, _) = spawn(&self.binary, self.mode, &self.dir, &self.config)?;
+        (self.child, _) = spawn(&self.binary, self.mode, &self.dir, self.ports, &self.config)?;
         self.launched = killed;
         Ok(())
     }
 
     /// Restarts a killed server with the same data and ports.
     pub(crate) fn relaunch(&mut self) -> Result<()> {
-        (self.child, self.launched) = spawn(&self.binary, self.mode, &self.dir, &self.config)?;
+        (self.child, self.launched) = spawn(&self.binary, self.mode, &self.dir, self.ports, &self.config)?;
         Ok(())
     }
 
     /// Sends a signal to the process, such as SIGSTOP or SIGCONT.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        Ok(kill_process(Pid::from_child(&self.child), signal)?)
+        self.child.signal(signal)
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
-        if self.child.try_wait()?.is_none() {
-            kill_process(Pid::from_child(&self.child), Signal::KILL)?;
-            self.child.wait()?;
-        }
-        Ok(())
+        self.child.kill()
     }
 
     /// Returns the last lines of the log for an error message, because the log file is removed when the
@@ -260,11 +265,20 @@ impl Server {
 
     /// Returns the resident memory of the process in bytes.
     pub(crate) fn resident_bytes(&self) -> Result<f64> {
+        self.status_bytes("VmRSS:")
+    }
+
+    /// Returns the resident memory of the process in bytes, without mapped files.
+    pub(crate) fn anonymous_bytes(&self) -> Result<f64> {
+        self.status_bytes("RssAnon:")
+    }
+
+    fn status_bytes(&self, field: &str) -> Result<f64> {
         let status = fs::read_to_string(self.proc_file("status"))?;
         let line = status
             .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .context("no VmRSS field in /proc/PID/status")?;
+            .find_map(|line| line.strip_prefix(field))
+            .with_context(|| format!("no {field} line in /proc/PID/status"))?;
         let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
         Ok(kib * 1024.0)
     }
@@ -389,7 +403,7 @@ fn device(dir: &Path) -> Option<DeviceStats> {
     })
 }
 
-pub(crate) fn create_server_dir(parent: &Path, product: Product) -> Result<PathBuf> {
+fn create_server_dir(parent: &Path, product: Product) -> Result<PathBuf> {
     let parent = std::path::absolute(parent)?;
     fs::create_dir_all(&parent)
         .with_context(|| format!("failed to create directory {}", parent.display()))?;
@@ -472,9 +486,34 @@ fn config(own: Ports, others: &[Ports]) -> String {
     )
 }
 
-fn spawn(binary: &Binary, mode: ServerMode, dir: &Path, config: &str) -> Result<(Child, Instant)> {
+fn spawn(
+    binary: &Binary,
+    mode: ServerMode,
+    dir: &Path,
+    ports: Ports,
+    config: &str,
+) -> Result<(ChildProcess, Instant)> {
     let log = File::options().create(true).append(true).open(dir.join("log"))?;
     let mut command = Command::new(&binary.path);
+    if binary.product == Product::Etcd {
+        etcd::configure(&mut command, ports.http, ports.server);
+        command.arg("--data-dir").arg(dir.join("data"));
+    } else {
+        configure_agent(&mut command, mode, dir, config);
+    }
+    command
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        .current_dir(dir);
+    let launched = Instant::now();
+    let child = ChildProcess::spawn(&mut command)
+        .with_context(|| format!("failed to start {}", binary.path.display()))?;
+    Ok((child, launched))
+}
+
+/// Adds the arguments of a Lictor or Consul agent.
+fn configure_agent(command: &mut Command, mode: ServerMode, dir: &Path, config: &str) {
     command.args([
         "agent",
         "-bind",
@@ -490,19 +529,9 @@ fn spawn(binary: &Binary, mode: ServerMode, dir: &Path, config: &str) -> Result<
         ServerMode::WithAcls => command.args(["-server", "-bootstrap-expect=1", "-hcl", ACL_CONFIG]),
         ServerMode::InitialMember => command.args(["-server", "-bootstrap-expect=3"]),
         ServerMode::Joining => command.arg("-server"),
-        ServerMode::ClientAgent => &mut command,
+        ServerMode::ClientAgent => &mut *command,
     };
     if mode != ServerMode::Dev {
         command.arg("-data-dir").arg(dir.join("data"));
     }
-    command
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .current_dir(dir);
-    let launched = Instant::now();
-    let child = command
-        .spawn()
-        .with_context(|| format!("failed to start {}", binary.path.display()))?;
-    Ok((child, launched))
 }

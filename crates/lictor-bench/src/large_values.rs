@@ -1,0 +1,245 @@
+//! Measures memory, read cost, restart time and disk use with gigabytes of 16 KiB values.
+//!
+//! Each server is loaded once. Lictor and the baseline run together, so that their reads can alternate. Consul
+//! and etcd follow one at a time, because each holds the data in memory and does long background work.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::child_process::is_interrupted;
+use crate::client_scripts::Rng;
+use crate::disk_use::allocated_bytes;
+use crate::metrics::{Metric, Sample, count_to_f64};
+use crate::scenario_runner::{Bench, PAUSE, SETTLE_TIME, in_round_order};
+use crate::server_process::{Binary, Product, Server, ServerMode};
+use crate::value_client::{self, KEYS, LARGE_VALUE_BYTES, Operation};
+
+/// Number of keys that the cached reads choose from: 4 MiB of values.
+const HOT_KEYS: usize = 256;
+/// After the restart, one key in this many is verified.
+const RESTART_VERIFY_STRIDE: usize = 64;
+/// Number of times each value is overwritten, which is also its last version.
+const OVERWRITES: usize = 2;
+/// Maximum time to wait for the size of the data directory to become stable.
+const REST_DEADLINE: Duration = Duration::from_secs(100);
+const REST_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A size is stable while it changes by at most this fraction. An idle server still appends to its logs.
+const STABLE_TOLERANCE: f64 = 0.01;
+
+/// The servers on which `values-disk` is measured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Overwrite {
+    None,
+    Lictor,
+    All,
+}
+
+/// Settings of the `values` scenarios.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct ValueOptions {
+    /// Total size in MiB of the 16 KiB values of the values-* scenarios
+    #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u16).range(1..))]
+    values_mib: u16,
+    /// Servers on which values-disk overwrites all values twice
+    #[arg(long, value_enum, default_value_t = Overwrite::Lictor)]
+    overwrite: Overwrite,
+    /// Seconds for which the size of a data directory must be stable before values-disk records it
+    #[arg(long, default_value_t = 30)]
+    stable_seconds: u64,
+}
+
+impl ValueOptions {
+    fn live_bytes(self) -> usize {
+        usize::from(self.values_mib) << 20
+    }
+
+    fn keys(self) -> usize {
+        self.live_bytes() / LARGE_VALUE_BYTES
+    }
+
+    fn overwrites(self, product: Product) -> bool {
+        match self.overwrite {
+            Overwrite::None => false,
+            Overwrite::Lictor => product == Product::Lictor,
+            Overwrite::All => true,
+        }
+    }
+}
+
+impl Bench {
+    /// Measures all products. A failure of one group of servers does not skip the following groups.
+    pub(crate) fn run_values_phase(&mut self) -> Result<()> {
+        self.note(format!("values: {} MiB per server", self.values.values_mib));
+        let mut outcome = Ok(());
+        for products in [
+            &[Product::Lictor, Product::Baseline][..],
+            &[Product::Consul],
+            &[Product::Etcd],
+        ] {
+            let binaries: Vec<Binary> = products.iter().filter_map(|&one| self.binary(one)).collect();
+            if binaries.is_empty() || is_interrupted() {
+                continue;
+            }
+            if let Err(error) = self.measure_values(&binaries) {
+                self.note(format!("values: incomplete: {error:#}"));
+                outcome = outcome.and(Err(error));
+            }
+        }
+        outcome
+    }
+
+    fn measure_values(&mut self, binaries: &[Binary]) -> Result<()> {
+        let keys = self.values.keys();
+        let mut servers = Vec::new();
+        for binary in binaries {
+            let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
+            let loaded = run(&server, Operation::Write(0), 0..keys)?;
+            self.record("values-load", binary.product, loaded);
+            servers.push(server);
+        }
+        std::thread::sleep(SETTLE_TIME);
+        for server in &servers {
+            let mut sample = run(server, Operation::Read(0), 0..keys)?;
+            sample.set(Metric::Memory, server.resident_bytes()?);
+            sample.set(Metric::AnonymousMemory, server.anonymous_bytes()?);
+            self.record("values-memory", server.product(), sample);
+        }
+        for (id, keys) in [
+            ("values-get-cached", HOT_KEYS.min(keys)),
+            ("values-get-uncached", keys),
+        ] {
+            if self.is_id_selected(id) {
+                self.measure_reads(id, &servers, keys)?;
+            }
+        }
+        if self.is_id_selected("values-restart") {
+            for server in &mut servers {
+                let sample = restart(server, keys)?;
+                self.record("values-restart", server.product(), sample);
+            }
+        }
+        servers
+            .retain(|server| self.is_id_selected("values-disk") && self.values.overwrites(server.product()));
+        for server in servers {
+            self.measure_disk_at_rest(&server)?;
+        }
+        Ok(())
+    }
+
+    /// Reads keys that are chosen uniformly from the first `keys`, alternating between the servers.
+    fn measure_reads(&mut self, id: &'static str, servers: &[Server], keys: usize) -> Result<()> {
+        let window = self.load_options.window.unwrap_or_default();
+        for round in 0..self.rounds {
+            for server in in_round_order(servers, round) {
+                std::thread::sleep(PAUSE);
+                // This warm-up brings the hot keys into the cache.
+                run(server, Operation::Read(0), 0..HOT_KEYS.min(keys))?;
+                let (mut rng, mut started) = (Rng::new(round), None);
+                let random = std::iter::from_fn(move || {
+                    (started.get_or_insert_with(Instant::now).elapsed() < window).then(|| rng.below(keys))
+                });
+                let sample = run(server, Operation::Read(0), random)?;
+                self.record(id, server.product(), sample);
+            }
+        }
+        Ok(())
+    }
+
+    fn measure_disk_at_rest(&mut self, server: &Server) -> Result<()> {
+        let (keys, name) = (self.values.keys(), server.product().name());
+        for version in 1..=OVERWRITES {
+            let sample = run(server, Operation::Write(version), 0..keys)?;
+            self.record("values-disk-writes", server.product(), sample);
+        }
+        let (dir, live_bytes) = (server.dir().join("data"), count_to_f64(self.values.live_bytes()));
+        let measure =
+            || -> Result<f64> { Ok(count_to_f64(usize::try_from(allocated_bytes(&dir))?) / live_bytes) };
+        let (initial, started) = (measure()?, Instant::now());
+        let mut plateau = Plateau::new(initial);
+        while plateau.observe(measure()?, started.elapsed()).as_secs() < self.values.stable_seconds {
+            ensure!(!is_interrupted(), "the benchmark was interrupted");
+            if started.elapsed() >= REST_DEADLINE {
+                self.note(format!(
+                    "values-disk: the size was not stable on {name} at the deadline"
+                ));
+                break;
+            }
+            std::thread::sleep(REST_POLL_INTERVAL);
+        }
+        self.record(
+            "values-disk",
+            server.product(),
+            Sample::of(Metric::DiskPerByte, measure()?),
+        );
+        self.note(format!(
+            "values-disk: {name} used {initial:.2} bytes per live byte after the last write; the size last changed {} s later",
+            plateau.since.as_secs()
+        ));
+        run(server, Operation::Read(OVERWRITES), 0..keys)?;
+        Ok(())
+    }
+}
+
+fn run(server: &Server, operation: Operation, keys: impl Iterator<Item = usize> + 'static) -> Result<Sample> {
+    value_client::run(server, operation, keys)
+        .with_context(|| format!("failed to access the large values on {}", server.product().name()))
+}
+
+/// Kills the server with SIGKILL, restarts it, and measures the time until it serves a consistent read of the
+/// last key.
+fn restart(server: &mut Server, keys: usize) -> Result<Sample> {
+    let last = KEYS.name(keys - 1);
+    server.kill_and_relaunch()?;
+    let elapsed = if server.product() == Product::Etcd {
+        // A range request is linearizable by default.
+        let range = format!(r#"{{"key":"{}"}}"#, base64_simd::STANDARD.encode_to_string(last));
+        server.wait_for_success("POST", "/v3/kv/range", range.as_bytes())?
+    } else {
+        server.wait_for_success("GET", &format!("/v1/kv/{last}?consistent"), b"")?
+    };
+    run(
+        server,
+        Operation::Read(0),
+        (0..keys).rev().step_by(RESTART_VERIFY_STRIDE),
+    )?;
+    Ok(Sample::of(Metric::Time, elapsed.as_secs_f64()))
+}
+
+/// The size around which a data directory has stayed, and the time at which it reached that size.
+struct Plateau {
+    size: f64,
+    since: Duration,
+}
+
+impl Plateau {
+    fn new(size: f64) -> Self {
+        Self {
+            size,
+            since: Duration::ZERO,
+        }
+    }
+
+    /// Records the size at time `now`, and returns for how long the size has been stable.
+    fn observe(&mut self, size: f64, now: Duration) -> Duration {
+        if (size - self.size).abs() > self.size * STABLE_TOLERANCE {
+            *self = Self { size, since: now };
+        }
+        now.saturating_sub(self.since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_shrinking_is_not_stable() {
+        let mut plateau = Plateau::new(1000.0);
+        let mut observe = |size, seconds| plateau.observe(size, Duration::from_secs(seconds)).as_secs();
+
+        assert_eq!(observe(994.0, 10), 10);
+        assert_eq!(observe(988.0, 20), 0);
+        assert_eq!(observe(989.0, 50), 30);
+    }
+}
