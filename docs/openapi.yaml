@@ -1805,7 +1805,8 @@ components:
             See https://www.consul.io/docs/agent/config/config-files#kv_max_value_size.
     TooManyRequests:
       description: |
-        The request exceeds `limits.request_limits`, or the server has too many writes, blocking queries or streams in flight.
+        The request exceeds `limits.request_limits`, or the server has too many writes, blocking queries, streams or disk reads
+        in flight.
       headers:
         Retry-After:
           description: Seconds to wait before a retry.
@@ -1818,12 +1819,17 @@ components:
       description: |
         The cluster has no leader, `dc` names another datacenter, or the request is invalid in a way that Consul reports with
         500. After `outcome unknown: leadership changed`, the write may or may not have been applied.
+
+        The server also responds with 500 if it cannot read a value from its disk. If a long response has already begun, the
+        server aborts the body instead. After `transaction was applied`, the transaction has committed and must not be retried.
       content:
         text/plain:
           schema: {type: string}
           examples:
             noLeader:
               value: No cluster leader
+            unreadableValue:
+              value: 'failed to read a value from disk: Corruption: block checksum mismatch'
             unknownSession:
               value: 'raft apply failed: invalid session "x"'
             sessionTtl:

@@ -187,6 +187,9 @@ pub enum ProposeError {
          leader; read the keys separately"
     )]
     ResultsTooLarge(usize),
+    /// The transaction was applied, but its results cannot be returned for this reason, such as an unreadable value.
+    #[error("transaction was applied, but its results are unavailable; do not retry it: {0}")]
+    ResultsUnavailable(String),
     /// The leader rejected the command, with Consul's error text where Consul has one. Nothing was proposed.
     #[error("{0}")]
     Refused(String),

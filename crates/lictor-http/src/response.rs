@@ -7,3 +7,4 @@ pub(crate) mod error;
 pub(crate) mod json_list_encoder;
 pub(crate) mod quota;
 pub(crate) mod reply;
+pub(crate) mod value_reader;

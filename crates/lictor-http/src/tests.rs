@@ -18,6 +18,7 @@ mod raw_http_client;
 mod resource_limits;
 mod snapshots;
 mod streamed_lists;
+mod values_on_disk;
 mod web_ui;
 
 use std::mem::size_of;

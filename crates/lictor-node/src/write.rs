@@ -46,6 +46,8 @@ pub(crate) struct Proposer {
     session_ttl_min: Mutex<Duration>,
     /// Limits the work of the unapplied client commands, in the units of [`CLEANUP_ROWS_MAX`].
     work_permits: Semaphore,
+    /// Limits the threads and the memory with which the results of forwarded transactions are read from disk.
+    result_reads: Arc<Semaphore>,
 }
 
 impl Proposer {
@@ -58,6 +60,7 @@ impl Proposer {
             quota: StateQuota::default(),
             session_ttl_min: Mutex::new(SESSION_TTL_MIN),
             work_permits: Semaphore::new(CLEANUP_ROWS_MAX),
+            result_reads: Arc::new(Semaphore::new(forward::RESULT_READS_MAX)),
         })
     }
 

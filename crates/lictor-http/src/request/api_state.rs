@@ -1,11 +1,13 @@
 //! State shared by all requests: API options, resource limits, and handles to the node and the agent.
 
+use std::future::ready;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use futures_util::future::Either;
 use hyper::StatusCode;
 use lictor_agent::Agent;
 use lictor_node::{Node, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
@@ -23,7 +25,7 @@ use super::response_cache::ResponseCache;
 use crate::response::encoder_thread_pool::WriterPool;
 use crate::response::error::ApiError;
 use crate::response::quota::{CallerId, Charge, Quota};
-use crate::response::reply::AclPolicyHeader;
+use crate::response::reply::{AclPolicyHeader, Reply};
 
 /// Maximum number of concurrent server-sent event streams on this server.
 pub(crate) const STREAMS_MAX: usize = 10_000;
@@ -32,6 +34,10 @@ pub(crate) const STREAMS_MAX: usize = 10_000;
 const BACKUPS_MAX: usize = 256;
 /// Maximum number of clients that stream this agent's log.
 const MONITORS_MAX: usize = 32;
+/// Maximum memory of the responses that wait for the disk before they have begun.
+const DISK_WAITS_MAX_BYTES: usize = 256 * 1024 * 1024;
+/// The memory that each of those responses counts in addition to its buffer. It limits them to 32,768.
+const DISK_WAIT_BYTES: usize = 8 * 1024;
 
 /// State shared by all requests.
 pub(crate) struct ApiState {
@@ -49,6 +55,7 @@ pub(crate) struct ApiState {
     watches: Quota,
     backups: Quota,
     monitors: Quota,
+    disk_waits: Quota,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) writer_pool: WriterPool,
     pub(crate) rate_limiter: RateLimiter,
@@ -85,6 +92,7 @@ impl ApiState {
             watches: Quota::default(),
             backups: Quota::default(),
             monitors: Quota::default(),
+            disk_waits: Quota::default(),
             metrics: Arc::new(Metrics::new(routes)),
             writer_pool: WriterPool::start()?,
             rate_limiter,
@@ -142,6 +150,39 @@ impl ApiState {
         self.metrics.responses_refused.inc();
         let text = "too many large responses are being streamed by this server, try again later\n";
         Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
+    }
+
+    /// Reads values from disk until the body of `reply` is complete, or long enough to be streamed. The future is
+    /// small and allocates only if the reply needs the disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns 500 if a value is unreadable, and 429 if too many responses are waiting for the disk.
+    pub(crate) fn read_values<'a>(
+        &'a self,
+        reply: Reply,
+        reader: &'a RequestAuthorizer,
+    ) -> impl Future<Output = Result<Reply, ApiError>> + Send + 'a {
+        if reply.waiting_bytes().is_none() {
+            return Either::Left(ready(Ok(reply)));
+        }
+        Either::Right(Box::pin(self.wait_for_disk(reply, reader.caller_id())))
+    }
+
+    async fn wait_for_disk(&self, mut reply: Reply, caller: Option<CallerId>) -> Result<Reply, ApiError> {
+        while let Some(bytes) = reply.waiting_bytes() {
+            let charge = self
+                .disk_waits
+                .try_charge(caller, DISK_WAIT_BYTES + bytes, DISK_WAITS_MAX_BYTES);
+            let Some(_charge) = charge else {
+                self.metrics.responses_refused.inc();
+                let text =
+                    "too many requests are waiting for values on this server's disk, try again later\n";
+                return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text));
+            };
+            reply = reply.read_next_value(self.writer_pool.values()).await?;
+        }
+        Ok(reply)
     }
 
     /// Returns the value of the `X-Consul-Default-ACL-Policy` response header.

@@ -1,11 +1,15 @@
 //! Response cache for blocking queries. When a change wakes ten thousand identical queries, their response is
-//! encoded only once.
+//! encoded only once. The cache holds no state and no row, so it keeps no value on disk alive.
 
+use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use lictor_proto::LogIndex;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
+use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, Reply};
 
 /// The most recent responses to blocking queries.
@@ -13,11 +17,18 @@ use crate::response::reply::{BodyFormat, Reply};
 pub(crate) struct ResponseCache {
     /// The cached responses, oldest first. The lock is held only to look up or insert one, not while a
     /// response is encoded.
-    entries: Mutex<Vec<(ResponseCacheKey, Reply)>>,
+    entries: Mutex<Vec<(ResponseCacheKey, Cached)>>,
+}
+
+#[derive(Debug, Clone)]
+enum Cached {
+    Ready(Reply),
+    /// A query is waiting for the disk. It closes the channel if it has no reply to share.
+    Rendering(watch::Receiver<Option<Reply>>),
 }
 
 /// The request properties that determine the response bytes.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ResponseCacheKey {
     pub(crate) route: &'static str,
     /// The path parameter and raw query, and the length of the parameter.
@@ -38,25 +49,73 @@ impl ResponseCache {
     /// Maximum number of cached responses. A few are enough, because the queries woken by one change arrive
     /// together.
     const ENTRIES_MAX: usize = 8;
-    /// Maximum body size of a cached response.
-    const BODY_MAX_BYTES: usize = 1024 * 1024;
+    /// Maximum total size of the cached bodies.
+    const BODIES_MAX_BYTES: usize = 16 * 1024 * 1024;
 
-    /// Returns the cached reply for `key`, or else renders, formats and caches a new one.
-    pub(crate) fn get_or_render(&self, key: ResponseCacheKey, render: impl FnOnce() -> Reply) -> Reply {
+    /// Returns the cached reply for `key`, or else awaits `render`, and formats and caches its reply. While one
+    /// query waits for the disk, identical ones wait for its reply.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `render`, which is never cached.
+    pub(crate) async fn get_or_render(
+        &self,
+        key: ResponseCacheKey,
+        render: impl Future<Output = Result<Reply, ApiError>>,
+    ) -> Result<Reply, ApiError> {
+        match self.get(&key) {
+            Some(Cached::Ready(reply)) => return Ok(reply),
+            Some(Cached::Rendering(mut rendered)) => {
+                if let Ok(reply) = rendered.wait_for(Option::is_some).await
+                    && let Some(reply) = &*reply
+                {
+                    return Ok(reply.clone());
+                }
+                // The other query has failed, was cancelled, or has a streamed reply.
+            }
+            None => {}
+        }
+        let mut render = pin!(render);
+        let (reply, waiting) = if let Some(reply) = render.as_mut().now_or_never() {
+            (reply, None)
+        } else {
+            let (waiting, rendered) = watch::channel(None);
+            self.insert(key.clone(), Cached::Rendering(rendered));
+            (render.await, Some(waiting))
+        };
+        let reply = reply?.formatted(key.format);
+        if reply.body_len() <= Self::BODIES_MAX_BYTES {
+            self.insert(key, Cached::Ready(reply.clone()));
+            if let Some(waiting) = waiting {
+                waiting.send_replace(Some(reply.clone()));
+            }
+        }
+        Ok(reply)
+    }
+
+    fn get(&self, key: &ResponseCacheKey) -> Option<Cached> {
         let entries = self.entries.lock();
-        if let Some((_, reply)) = entries.iter().rev().find(|(cached_key, _)| *cached_key == key) {
-            return reply.clone();
-        }
-        drop(entries);
-        let reply = render().formatted(key.format);
-        if reply.body_len() > Self::BODY_MAX_BYTES {
-            return reply;
-        }
+        let found = entries.iter().rev().find(|(cached_key, _)| cached_key == key);
+        found.map(|(_, cached)| cached.clone())
+    }
+
+    fn insert(&self, key: ResponseCacheKey, cached: Cached) {
         let mut entries = self.entries.lock();
-        if entries.len() == Self::ENTRIES_MAX {
+        if let Some(at) = entries.iter().position(|(cached_key, _)| *cached_key == key) {
+            if matches!(entries[at].1, Cached::Ready(_)) {
+                return;
+            }
+            entries.remove(at);
+        }
+        entries.push((key, cached));
+        let body_bytes = |(_, cached): &(_, Cached)| match cached {
+            Cached::Ready(reply) => reply.body_len(),
+            Cached::Rendering(_) => 0,
+        };
+        while entries.len() > Self::ENTRIES_MAX
+            || entries.iter().map(body_bytes).sum::<usize>() > Self::BODIES_MAX_BYTES
+        {
             entries.remove(0);
         }
-        entries.push((key, reply.clone()));
-        reply
     }
 }

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lictor_state::ValueError;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -20,6 +21,7 @@ use super::compress::{CachedChunk, ChunkCache, ChunkEncoder};
 use super::json_list_encoder::{CHUNK_BYTES, ListEncoder, ListStep};
 use super::quota::{CallerId, Charge, Quota};
 use super::reply::BodyFormat;
+use super::value_reader::ValueReader;
 
 /// A dedicated tokio runtime for encoding streamed responses and for other expensive request work.
 #[derive(Debug)]
@@ -27,6 +29,7 @@ pub(crate) struct WriterPool {
     /// The pool's tokio runtime. `None` only while the pool is being dropped.
     runtime: Option<Runtime>,
     load: Arc<StreamingLoad>,
+    values: Arc<ValueReader>,
 }
 
 /// State shared by the streamed responses in flight.
@@ -53,6 +56,7 @@ impl WriterPool {
             .enable_time()
             .build()?;
         Ok(Self {
+            values: Arc::new(ValueReader::new(runtime.handle().clone())),
             runtime: Some(runtime),
             load: Arc::default(),
         })
@@ -62,8 +66,12 @@ impl WriterPool {
         &self.load
     }
 
-    /// Streams a list at the client's pace. The stream is aborted if the client reads nothing for
-    /// `stall_timeout`.
+    pub(crate) fn values(&self) -> &ValueReader {
+        &self.values
+    }
+
+    /// Streams a list at the client's pace. The stream is aborted if a value is unreadable, or if the client reads
+    /// nothing for `stall_timeout`.
     pub(crate) fn stream_list(
         &self,
         list: ListEncoder,
@@ -75,6 +83,7 @@ impl WriterPool {
         let (chunks, receiver) = mpsc::channel(2);
         let task = ListStreamTask {
             in_flight: InFlightGuard::new(&self.load, list.caller),
+            values: Arc::clone(&self.values),
             list,
             format,
             encoder: ChunkEncoder::new(format),
@@ -173,6 +182,7 @@ impl Drop for InFlightGuard {
 
 struct ListStreamTask {
     list: ListEncoder,
+    values: Arc<ValueReader>,
     format: BodyFormat,
     encoder: ChunkEncoder,
     /// Number of chunks that `list` has produced.
@@ -190,7 +200,19 @@ impl ListStreamTask {
         loop {
             match timeout(stall_timeout, chunks.reserve()).await {
                 Ok(Ok(permit)) => {
-                    let (chunk, is_last) = self.next().await;
+                    let next = tokio::select! {
+                        biased;
+                        next = self.next() => next,
+                        () = chunks.closed() => return,
+                    };
+                    let (chunk, is_last) = match next {
+                        Ok(next) => next,
+                        Err(error) => {
+                            tracing::error!(%error, "aborted a streamed HTTP response");
+                            error_slot.send(Err(error.into()));
+                            return;
+                        }
+                    };
                     permit.send(Ok(chunk));
                     if is_last {
                         return;
@@ -207,7 +229,7 @@ impl ListStreamTask {
         }
     }
 
-    async fn next(&mut self) -> (Bytes, bool) {
+    async fn next(&mut self) -> Result<(Bytes, bool), ValueError> {
         let load = Arc::clone(&self.in_flight.load);
         let name = self.list.cache_key.clone();
         let cache_key = name.map(|name| (name, self.format, self.sent));
@@ -219,14 +241,16 @@ impl ListStreamTask {
                 self.written += 1;
                 self.encoder.skip(text);
             }
-            return (chunk.bytes, chunk.is_last);
+            return Ok((chunk.bytes, chunk.is_last));
         }
         loop {
             let (text, is_last) = match self.list.step() {
                 ListStep::Chunk(text) => (text, false),
                 ListStep::Last(text) => (text, true),
                 ListStep::Pending => {
-                    tokio::task::yield_now().await;
+                    if !self.list.read_wanted_value(&self.values).await? {
+                        tokio::task::yield_now().await;
+                    }
                     continue;
                 }
             };
@@ -243,7 +267,7 @@ impl ListStreamTask {
                 let bytes = bytes.clone();
                 load.cache.insert(cache_key, CachedChunk { bytes, is_last });
             }
-            return (bytes, is_last);
+            return Ok((bytes, is_last));
         }
     }
 }

@@ -6,7 +6,7 @@ use hyper::StatusCode;
 use lictor_auth::{LoginError, TokenError};
 use lictor_filter::FilterError;
 use lictor_node::{ProposeError, ReadError, TooManyWaiters};
-use lictor_state::{ApplyError, CopyLimitExceeded};
+use lictor_state::{ApplyError, CopyLimitExceeded, ValueError};
 
 use crate::response::reply::{QueryHeaders, Reply};
 
@@ -75,6 +75,15 @@ impl ApiError {
         self
     }
 
+    /// Turns a failure to send the results of a transaction into a 500 that says that the transaction was applied.
+    pub(crate) fn after_commit(self) -> Self {
+        ProposeError::ResultsUnavailable(self.text.trim_end().to_owned()).into()
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        self.status
+    }
+
     pub(crate) fn into_text(self) -> String {
         self.text.into_owned()
     }
@@ -127,6 +136,12 @@ impl From<TooManyWaiters> for ApiError {
 
 impl From<ApplyError> for ApiError {
     fn from(error: ApplyError) -> Self {
+        Self::internal(error.to_string())
+    }
+}
+
+impl From<ValueError> for ApiError {
+    fn from(error: ValueError) -> Self {
         Self::internal(error.to_string())
     }
 }

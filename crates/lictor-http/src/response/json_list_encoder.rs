@@ -9,6 +9,9 @@
 //! a large list are ever buffered in full. Encoding starts on the request's thread. Most lists finish there
 //! and are sent as one buffer with `Content-Length`; the rest continue on a dedicated thread pool
 //! (`WriterPool`).
+//!
+//! The loop also yields at a value that is on disk. The owner of the [`ListEncoder`] then reads the value, or drops
+//! the encoder if that fails, so a loop can neither block nor complete a list with a value missing.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,10 +22,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_state::{CachePolicy, LargeValue, Value, ValueError};
 use parking_lot::Mutex;
 
 use super::quota::CallerId;
 use super::reply::Reply;
+use super::value_reader::{LoadedValue, ValueReader};
 
 /// Maximum size of a list that is sent as a single buffer.
 const BUFFERED_MAX_BYTES: usize = 256 * 1024;
@@ -45,11 +50,18 @@ pub(crate) struct ListWriter {
     /// Time at which encoding must next yield to other tasks. `None` until the clock is first read in this
     /// time slice.
     slice_end: Option<Instant>,
-    output: Arc<Mutex<EncodedChunks>>,
+    exchange: Arc<Mutex<Exchange>>,
 }
 
-/// Encoded JSON and the offsets of its chunk boundaries.
-type EncodedChunks = (Vec<u8>, Vec<usize>);
+/// The data that passes between a [`ListWriter`] and its [`ListEncoder`].
+#[derive(Default)]
+struct Exchange {
+    /// Encoded JSON and the offsets of its chunk boundaries.
+    output: (Vec<u8>, Vec<usize>),
+    /// The value that the writer is waiting for, and the size of the writer's buffer.
+    wanted: Option<(LargeValue, usize)>,
+    loaded: Option<LoadedValue>,
+}
 
 impl ListWriter {
     /// Appends an entry as compact JSON, preceded by a comma unless it is the first. The caller must await
@@ -76,8 +88,39 @@ impl ListWriter {
         self.flush_threshold_bytes = CHUNK_BYTES;
         let next = Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
         let text = std::mem::replace(&mut self.buffer, next);
-        *self.output.lock() = (text, std::mem::take(&mut self.chunk_ends));
+        self.exchange.lock().output = (text, std::mem::take(&mut self.chunk_ends));
         YieldPoint(true)
+    }
+
+    /// Appends an entry like [`Self::entry`], and passes the contents of `value` to `write`. If the value is on disk,
+    /// the list pauses until it has been read.
+    pub(crate) async fn entry_with_value(
+        &mut self,
+        value: Value<'_>,
+        write: impl FnOnce(&mut Vec<u8>, &[u8]),
+    ) {
+        let large = match value {
+            Value::Inline(bytes) => return self.entry(|out| write(out, bytes)).await,
+            Value::Large(large) => large,
+        };
+        // Drop the contents before the pause, which lasts until the client reads.
+        let pause = if let Some(bytes) = value.read_cached() {
+            self.entry(|out| write(out, &bytes))
+        } else {
+            let bytes = self.wait_for_disk(large).await;
+            self.entry(|out| write(out, &bytes))
+        };
+        pause.await;
+    }
+
+    async fn wait_for_disk(&mut self, value: &LargeValue) -> LoadedValue {
+        self.exchange.lock().wanted = Some((value.clone(), self.buffer.capacity()));
+        loop {
+            self.yield_now().await;
+            if let Some(loaded) = self.exchange.lock().loaded.take() {
+                return loaded;
+            }
+        }
     }
 
     /// Appends an entry if `is_visible` is set; otherwise counts the row as skipped.
@@ -134,12 +177,14 @@ pub(crate) struct ListEncoder {
     /// Chunks that have been encoded but not yet consumed.
     ready_chunks: VecDeque<Vec<u8>>,
     encoding: Pin<Box<dyn Future<Output = ()> + Send>>,
-    output: Arc<Mutex<EncodedChunks>>,
+    exchange: Arc<Mutex<Exchange>>,
     /// Key under which this list's encoded chunks are cached and shared with concurrent responses. Lists with
     /// the same key must encode to the same bytes.
     pub(super) cache_key: Option<Arc<str>>,
     /// The caller whose share of the limits on streamed responses this list uses.
     pub(crate) caller: Option<CallerId>,
+    /// Whether the list holds the results of a committed transaction.
+    pub(crate) is_committed: bool,
 }
 
 impl fmt::Debug for ListEncoder {
@@ -152,7 +197,8 @@ impl fmt::Debug for ListEncoder {
 pub(crate) enum ListStep {
     Chunk(Vec<u8>),
     Last(Vec<u8>),
-    /// The time slice ended before a chunk was complete. The caller should yield.
+    /// No chunk is complete. The caller must call [`ListEncoder::read_wanted_value`], and should yield if that reads
+    /// nothing, because the time slice has ended.
     Pending,
 }
 
@@ -174,13 +220,7 @@ pub(crate) fn embedded_json_array<F>(
 where
     F: Future<Output = ListWriter> + Send + 'static,
 {
-    let mut list = ListEncoder::new(head.into(), tail.into(), walk);
-    match list.step() {
-        ListStep::Last(text) => return Reply::json_bytes(text),
-        ListStep::Chunk(text) => list.ready_chunks.push_front(text),
-        ListStep::Pending => {}
-    }
-    Reply::list(list)
+    ListEncoder::new(head.into(), tail.into(), walk).into_reply()
 }
 
 impl ListEncoder {
@@ -188,7 +228,7 @@ impl ListEncoder {
     where
         F: Future<Output = ListWriter> + Send + 'static,
     {
-        let output = Arc::<Mutex<EncodedChunks>>::default();
+        let exchange = Arc::<Mutex<Exchange>>::default();
         let walking = walk(ListWriter {
             buffer: head,
             flush_threshold_bytes: BUFFERED_MAX_BYTES,
@@ -196,20 +236,51 @@ impl ListEncoder {
             has_entries: false,
             rows: 0,
             slice_end: None,
-            output: Arc::clone(&output),
+            exchange: Arc::clone(&exchange),
         });
         let encoding = async move {
             let mut writer = walking.await;
             writer.buffer.extend_from_slice(&tail);
-            *writer.output.lock() = (writer.buffer, Vec::new());
+            writer.exchange.lock().output = (writer.buffer, Vec::new());
         };
         Self {
             ready_chunks: VecDeque::new(),
             encoding: Box::pin(encoding),
-            output,
+            exchange,
             cache_key: None,
             caller: None,
+            is_committed: false,
         }
+    }
+
+    /// Encodes one step, and returns a buffered reply if that completes the list.
+    pub(super) fn into_reply(mut self) -> Reply {
+        match self.step() {
+            ListStep::Last(text) => return Reply::json_bytes(text),
+            ListStep::Chunk(text) => self.ready_chunks.push_front(text),
+            ListStep::Pending => {}
+        }
+        Reply::list(self)
+    }
+
+    /// If the list is waiting for a value on disk, returns the size of its buffer in bytes.
+    pub(super) fn waiting_bytes(&self) -> Option<usize> {
+        self.exchange.lock().wanted.as_ref().map(|(_, bytes)| *bytes)
+    }
+
+    /// Reads the value that the list is waiting for, and returns whether there was one. The caller must then call
+    /// [`Self::step`] without delay.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`ValueReader::read`]. The list cannot be completed afterwards.
+    pub(super) async fn read_wanted_value(&mut self, values: &ValueReader) -> Result<bool, ValueError> {
+        let Some((value, _)) = self.exchange.lock().wanted.take() else {
+            return Ok(false);
+        };
+        let loaded = values.read(&value, CachePolicy::Bypass).await?;
+        self.exchange.lock().loaded = Some(loaded);
+        Ok(true)
     }
 
     /// Splits an already encoded body into chunks.
@@ -239,7 +310,7 @@ impl ListEncoder {
             .encoding
             .as_mut()
             .poll(&mut Context::from_waker(Waker::noop()));
-        let (text, chunk_ends) = std::mem::take(&mut *self.output.lock());
+        let (text, chunk_ends) = std::mem::take(&mut self.exchange.lock().output);
         match polled {
             Poll::Ready(()) => ListStep::Last(text),
             Poll::Pending if text.is_empty() => ListStep::Pending,

@@ -1,6 +1,7 @@
 //! [`Reply`], the value that handlers return, and its conversion to an HTTP response. The common response
 //! headers are set here.
 
+use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,12 +9,14 @@ use http_body_util::Full;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use lictor_node::ReadMeta;
+use lictor_state::{CachePolicy, KvRow, LargeValue, Value, ValueBytes, ValueError};
 use parking_lot::Mutex;
 
 use super::body::{Body, ChunkReceiver};
 use super::compress;
 use super::json_list_encoder::ListEncoder;
 use super::quota::CallerId;
+use super::value_reader::ValueReader;
 use crate::wire::json;
 
 /// Bodies smaller than this are never compressed, as in Consul.
@@ -91,6 +94,8 @@ enum Payload {
     Html(Bytes),
     /// A list that is too large for one buffer. Clones share it, so only one clone can be sent.
     List(Arc<Mutex<Option<ListEncoder>>>, BodyFormat),
+    /// A body that needs one value from disk. See [`Reply::with_value`].
+    Unread(Arc<UnreadValue>),
     /// A web UI asset with its `Content-Type`, already compressed if that is worthwhile.
     File(HeaderValue, Bytes),
     /// A raw KV value, sent with headers that stop a browser from executing it.
@@ -99,6 +104,18 @@ enum Payload {
     Chunked(ChunkReceiver),
     /// An open-ended stream that lasts until the client disconnects.
     Stream(ChunkReceiver),
+}
+
+/// A value on disk, and the function that renders a reply from its contents.
+struct UnreadValue {
+    value: LargeValue,
+    render: Box<dyn Fn(Bytes) -> Reply + Send + Sync>,
+}
+
+impl fmt::Debug for UnreadValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.value.fmt(f)
+    }
 }
 
 /// The body of a reply as compact, single-line JSON.
@@ -124,6 +141,8 @@ pub(crate) struct Reply {
     is_gzip_deferred: bool,
     /// The caller whose share of the limits the body uses if it is streamed.
     caller: Option<CallerId>,
+    /// Whether the reply is the result of a committed write.
+    is_committed: bool,
 }
 
 impl Reply {
@@ -136,6 +155,7 @@ impl Reply {
             is_formatted: false,
             is_gzip_deferred: false,
             caller: None,
+            is_committed: false,
         }
     }
 
@@ -167,6 +187,61 @@ impl Reply {
         Self::new(StatusCode::OK, Payload::List(list, BodyFormat::default()))
     }
 
+    /// Creates a 200 reply whose body `render` builds from the value of `row`. If the value is on disk, the reply
+    /// waits for it: see [`Self::waiting_bytes`]. `render` must set no status and no headers.
+    pub(crate) fn with_value(
+        row: &KvRow,
+        render: impl Fn(&KvRow, ValueBytes<'_>) -> Self + Send + Sync + 'static,
+    ) -> Self {
+        let value = match row.value() {
+            Value::Inline(bytes) => return render(row, ValueBytes::Borrowed(bytes)),
+            Value::Large(value) => value,
+        };
+        if let Some(bytes) = row.value().read_cached() {
+            return render(row, bytes);
+        }
+        let (value, row) = (value.clone(), row.clone());
+        let render = Box::new(move |bytes| render(&row, ValueBytes::Shared(bytes)));
+        Self::new(
+            StatusCode::OK,
+            Payload::Unread(Arc::new(UnreadValue { value, render })),
+        )
+    }
+
+    /// If the reply is waiting for a value on disk, returns the size of its body so far in bytes. Such a reply must
+    /// pass through `ApiState::read_values` before it is formatted.
+    pub(crate) fn waiting_bytes(&self) -> Option<usize> {
+        match &self.payload {
+            Payload::Unread(_) => Some(0),
+            Payload::List(list, _) => list.lock().as_ref()?.waiting_bytes(),
+            _ => None,
+        }
+    }
+
+    /// Reads the value that the reply is waiting for, and continues to encode the body. A list may then wait for
+    /// another value.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`ValueReader::read`].
+    pub(crate) async fn read_next_value(mut self, values: &ValueReader) -> Result<Self, ValueError> {
+        match &self.payload {
+            Payload::Unread(unread) => {
+                let loaded = values.read(&unread.value, CachePolicy::Fill).await?;
+                self.payload = (unread.render)(Bytes::clone(&loaded)).payload;
+            }
+            Payload::List(list, _) => {
+                let list = list.lock().take();
+                if let Some(mut list) = list {
+                    list.read_wanted_value(values).await?;
+                    self.payload = list.into_reply().payload;
+                }
+            }
+            _ => {}
+        }
+        Ok(self)
+    }
+
     /// Sets the key under which the encoded chunks of a streamed list are cached, so that concurrent
     /// responses with the same key share them.
     pub(crate) fn with_cache_key(self, key: impl FnOnce() -> String) -> Self {
@@ -184,6 +259,16 @@ impl Reply {
         if self.body_len() >= GZIP_MIN_BYTES {
             self.caller = Some(caller());
         }
+        self
+    }
+
+    pub(crate) fn is_streamed_list(&self) -> bool {
+        matches!(self.payload, Payload::List(..))
+    }
+
+    /// Marks the reply as the result of a committed write, which must not be replaced with a 429.
+    pub(crate) fn committed(mut self) -> Self {
+        self.is_committed = true;
         self
     }
 
@@ -320,7 +405,7 @@ impl Reply {
     pub(crate) fn body_len(&self) -> usize {
         match &self.payload {
             Payload::Empty => 0,
-            Payload::List(..) | Payload::Chunked(_) | Payload::Stream(_) => usize::MAX,
+            Payload::List(..) | Payload::Unread(_) | Payload::Chunked(_) | Payload::Stream(_) => usize::MAX,
             Payload::Json(body)
             | Payload::Text(body)
             | Payload::Html(body)
@@ -399,6 +484,11 @@ impl Reply {
                 let list = list.lock().take();
                 list.map_or_else(Body::default, |list| Body::PendingList(Box::new(list), format))
             }
+            Payload::Unread(_) => {
+                let text = "the response was sent before its value was read from disk; this is a bug";
+                let reply = Self::text(StatusCode::INTERNAL_SERVER_ERROR, text);
+                return reply.into_response(headers, policy, configured);
+            }
             Payload::Chunked(chunks) => Body::Chunked(chunks),
             Payload::Stream(chunks) => Body::Stream(chunks),
             Payload::Text(body) => {
@@ -422,11 +512,9 @@ impl Reply {
         };
         if let Body::PendingList(list, _) = &mut body {
             list.caller = self.caller;
+            list.is_committed = self.is_committed;
         }
-        if let Some(value) = policy.value() {
-            headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-            headers.insert(X_DEFAULT_ACL_POLICY, value);
-        }
+        insert_policy(&mut headers, policy);
         if let Some(meta) = self.meta {
             insert_meta(&mut headers, meta);
         }
@@ -440,6 +528,13 @@ impl Reply {
         *response.status_mut() = self.status;
         *response.headers_mut() = headers;
         response
+    }
+}
+
+fn insert_policy(headers: &mut HeaderMap, policy: AclPolicyHeader) {
+    if let Some(value) = policy.value() {
+        headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+        headers.insert(X_DEFAULT_ACL_POLICY, value);
     }
 }
 

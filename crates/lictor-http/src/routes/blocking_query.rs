@@ -106,7 +106,8 @@ impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply> View for FnView<I, R> {
 ///
 /// # Errors
 ///
-/// Fails if there is no leader, the token is invalid, or too many blocking queries are already waiting.
+/// Fails if there is no leader, the token is invalid, too many blocking queries are already waiting, or a value
+/// cannot be read.
 pub(crate) async fn read(
     ctx: &RequestContext,
     options: ReadOptions,
@@ -118,13 +119,43 @@ pub(crate) async fn read(
         .check_token()
         .map_err(ApiError::with_failed_read_headers)?;
     if options.cursor.index == 0 {
-        let state = ctx.api.node.view();
-        let reply = view
-            .render_for(&state, meta)
-            .unwrap_or_else(|| view.render(&state));
-        return Ok(with_headers(reply, ctx, view, &state, meta));
+        let reply = {
+            let state = ctx.api.node.view();
+            let reply = view
+                .render_for(&state, meta)
+                .unwrap_or_else(|| view.render(&state));
+            ctx.api
+                .read_values(with_headers(reply, ctx, view, &state, meta), ctx.authz())
+        };
+        return reply.await;
     }
-    block(ctx, &options, topics, view).await
+    let due = block(ctx, &options, topics, view).await?;
+    // Box this future to keep a sleeping query small.
+    Box::pin(respond(ctx, view, due)).await
+}
+
+/// Renders the response of a blocking query whose wait has ended.
+async fn respond(ctx: &RequestContext, view: &impl View, due: Due) -> Result<Reply, ApiError> {
+    let (api, state) = (&*ctx.api, &due.state);
+    let meta = api.node.leader_contact();
+    let render = async {
+        let reply = api
+            .read_values(view.render_since(state, due.since), ctx.authz())
+            .await?;
+        Ok(ctx.authz().mark_if_filtered(reply))
+    };
+    let reply = if !due.is_changed && ctx.is_stream() {
+        Reply::unchanged()
+    } else if let Some(reply) = view.render_for(state, meta) {
+        reply
+    } else if due.has_slept {
+        // Identical queries that were woken by the same change share one rendered response.
+        let key = ctx.cache_key(state, due.index, due.since);
+        api.response_cache.get_or_render(key, render).await?
+    } else {
+        render.await?
+    };
+    Ok(with_headers(reply, ctx, view, state, meta))
 }
 
 /// Waits until the query must respond. As a separate future, it shares its memory with the read barrier's.
@@ -133,12 +164,12 @@ async fn block(
     options: &ReadOptions,
     topics: &[Topic<'_>],
     view: &impl View,
-) -> Result<Reply, ApiError> {
+) -> Result<Due, ApiError> {
     let mut wait = Wait::register(ctx, options.wait, topics)?;
     let mut seen = Seen::new(options.cursor, ctx.api.node.view().replaced_at());
     loop {
-        if let Some(reply) = seen.respond(ctx, options.consistency, view, &wait) {
-            return Ok(reply);
+        if let Some(due) = seen.evaluate(ctx, options.consistency, view, &wait) {
+            return Ok(due);
         }
         wait.sleep(ctx, options.wait).await;
         if options.consistency != Consistency::Stale {
@@ -246,6 +277,16 @@ fn with_headers(
     }
 }
 
+/// The result with which a blocking query must respond.
+struct Due {
+    state: Arc<State>,
+    index: u64,
+    /// The argument of [`View::render_since`].
+    since: u64,
+    is_changed: bool,
+    has_slept: bool,
+}
+
 /// The version of the result that the client of a blocking query has.
 #[derive(Debug)]
 struct Seen {
@@ -267,15 +308,14 @@ impl Seen {
     }
 
     /// Evaluates the query on the current state. Returns `None` if it should keep waiting.
-    fn respond(
+    fn evaluate(
         &mut self,
         ctx: &RequestContext,
         consistency: Consistency,
         view: &impl View,
         wait: &Wait,
-    ) -> Option<Reply> {
-        let api = &*ctx.api;
-        let state = api.node.view();
+    ) -> Option<Due> {
+        let state = ctx.api.node.view();
         let index = view.index(&state).max(1);
         let is_foreign =
             self.is_foreign(ctx, consistency, view, &state, index) || state.replaced_at() != self.replaced_at;
@@ -283,22 +323,14 @@ impl Seen {
         if !is_changed && !wait.is_over(ctx) {
             return None;
         }
-        let meta = api.node.leader_contact();
         let has_base = view.kind() == ViewKind::Changes && !is_foreign;
-        let since = if has_base { self.cursor.index } else { 0 };
-        let reply = if !is_changed && ctx.is_stream() {
-            Reply::unchanged()
-        } else if let Some(reply) = view.render_for(&state, meta) {
-            reply
-        } else if wait.timer.is_some() {
-            // Identical queries that were woken by the same change share one rendered response.
-            let render = || ctx.authz().mark_if_filtered(view.render_since(&state, since));
-            api.response_cache
-                .get_or_render(ctx.cache_key(&state, index, since), render)
-        } else {
-            view.render_since(&state, since)
-        };
-        Some(with_headers(reply, ctx, view, &state, meta))
+        Some(Due {
+            state: Arc::clone(&state),
+            index,
+            since: if has_base { self.cursor.index } else { 0 },
+            is_changed,
+            has_slept: wait.timer.is_some(),
+        })
     }
 
     /// Returns whether the client's result is from another history than `state`, so that their indexes cannot

@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::request::context::{RequestContext, StreamRead};
 use crate::request::kv_extensions;
@@ -160,20 +160,24 @@ struct EventStream {
     _slot: Charge,
 }
 
-/// Error returned when the client of an event stream has disconnected or stopped reading.
-struct ClientGone;
+/// Error returned when the client of an event stream has disconnected or stopped reading, or an event has failed.
+struct StreamEnded;
 
 impl EventStream {
     /// Sends `update`, which follows `cursor`, and then all later updates.
-    async fn run(&self, mut cursor: Cursor, mut update: Update) -> Result<(), ClientGone> {
+    async fn run(&self, mut cursor: Cursor, mut update: Update) -> Result<(), StreamEnded> {
         loop {
+            let previous = cursor;
             // The cursor advances without events too, or it would fall behind the retained tombstones. It must
             // not go back, which a stale read on a lagging server could make it do.
             if update.data.is_some() || update.position.index >= cursor.index {
                 cursor = update.position.into();
             }
             match update.data {
-                Some(data) => self.send_event(update.position, data, update.is_full).await?,
+                Some(data) => {
+                    self.send_event(previous, update.position, data, update.is_full)
+                        .await?;
+                }
                 None => self.send(Bytes::from_static(b":\n\n")).await?,
             }
             if self.ctx.api.is_stopping() {
@@ -185,7 +189,7 @@ impl EventStream {
                 .handle(self.ctx.for_stream(StreamRead { cursor, wait }));
             let result = tokio::select! {
                 result = read => result,
-                () = self.chunks.closed() => return Err(ClientGone),
+                () = self.chunks.closed() => return Err(StreamEnded),
             };
             let next = result
                 .ok()
@@ -202,8 +206,14 @@ impl EventStream {
     }
 
     /// Sends one event. `is_full` marks a complete list sent instead of a list of changes; the client must
-    /// then discard its local copy.
-    async fn send_event(&self, id: Position, text: JsonBody, is_full: bool) -> Result<(), ClientGone> {
+    /// then discard its local copy. If the event cannot be completed, it becomes an error event at `previous`.
+    async fn send_event(
+        &self,
+        previous: Cursor,
+        id: Position,
+        text: JsonBody,
+        is_full: bool,
+    ) -> Result<(), StreamEnded> {
         let event = if is_full { "event: full\n" } else { "" };
         let head = format!("id: {id}\n{event}");
         match text {
@@ -219,31 +229,51 @@ impl EventStream {
                 self.send(format!("{head}data: ").into()).await?;
                 let api = &self.ctx.api;
                 list.caller = self.ctx.authz().caller_id();
-                // An open stream cannot be rejected with 429, so it waits for its share of the limits.
+                let chunk_timeout = api.limits.chunk_timeout();
+                let deadline = Instant::now() + chunk_timeout;
+                // An open stream cannot be rejected with 429, so it waits for its share of the limits. The wait is
+                // bounded, because the list keeps the values of an old state on disk.
                 while list.caller.is_some() && !api.can_stream_response(list.caller) {
+                    if Instant::now() >= deadline {
+                        return self.fail_event(previous).await;
+                    }
                     if timeout(CAPACITY_POLL_INTERVAL, self.chunks.closed())
                         .await
                         .is_ok()
                     {
-                        return Err(ClientGone);
+                        return Err(StreamEnded);
                     }
                 }
-                let chunk_timeout = api.limits.chunk_timeout();
                 let chunks = api
                     .writer_pool
                     .stream_list(*list, BodyFormat::default(), chunk_timeout);
                 while let Some(chunk) = chunks.next().await {
-                    self.send(chunk.map_err(|_| ClientGone)?).await?;
+                    match chunk {
+                        Ok(chunk) => self.send(chunk).await?,
+                        Err(_) => return self.fail_event(previous).await,
+                    }
                 }
                 self.send(Bytes::from_static(b"\n\n")).await
             }
         }
     }
 
-    async fn send(&self, bytes: Bytes) -> Result<(), ClientGone> {
+    /// Turns a partly sent event into an error event, and ends the stream. Later `id` and `event` lines replace
+    /// earlier ones, so the client reconnects at `previous` and misses no change.
+    async fn fail_event(&self, previous: Cursor) -> Result<(), StreamEnded> {
+        let Cursor { history, index } = previous;
+        let id = history.map_or_else(
+            || index.to_string(),
+            |history| Position { history, index }.to_string(),
+        );
+        self.send(format!("\nid: {id}\nevent: error\n\n").into()).await?;
+        Err(StreamEnded)
+    }
+
+    async fn send(&self, bytes: Bytes) -> Result<(), StreamEnded> {
         match timeout(self.ctx.api.limits.write_timeout, self.chunks.send(Ok(bytes))).await {
             Ok(Ok(())) => Ok(()),
-            _ => Err(ClientGone),
+            _ => Err(StreamEnded),
         }
     }
 }

@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use hyper::header::HeaderMap;
 use lictor_node::{LockRequest, ProposeError, Topic};
 use lictor_proto::{Command, v1};
-use lictor_state::{KeySelector, Outcome, State};
+use lictor_state::{KeySelector, KvRow, Outcome, State};
 use tokio::time::Instant;
 
 use crate::request::acl::{Access, Permit, RequestAuthorizer, Resource};
@@ -23,7 +23,7 @@ use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::blocking_query::{self, View, ViewKind};
 use crate::routes::lock_queue;
 use crate::routes::route_table::HandlerFuture;
-use crate::wire::kv_json::{push_row, push_row_with, row_len_bound};
+use crate::wire::kv_json::{push_row, row_len_bound};
 use lictor_proto::go_compat;
 
 pub(crate) mod changes_since_index;
@@ -39,8 +39,8 @@ pub(crate) const PATH: &str = "/v1/kv/";
 /// checked only against `Content-Length`.
 const CHUNKED_SLACK_BYTES: usize = 64 * 1024;
 
-/// Serves a KV read synchronously, or returns `None` if it has to wait, for example for a change or for the
-/// leader. This is the server's hottest path.
+/// Serves a KV read synchronously, or returns `None` if it has to wait, for example for a change, the leader
+/// or the disk. This is the server's hottest path.
 pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
     let parsed_headers = ParsedHeaders::parse(headers);
     let planned = context::read_options(query, parsed_headers, &api.limits).and_then(|options| {
@@ -72,6 +72,9 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
     let reply = view
         .render(&state)
         .with_meta(QueryHeaders::new(view.index(&state), read_meta));
+    if reply.waiting_bytes().is_some() {
+        return None;
+    }
     let reply = view.reader.finish(reply).unwrap_or_else(ApiError::into_reply);
     Some(reply.formatted(context::body_format(query, parsed_headers, api)))
 }
@@ -252,19 +255,14 @@ impl KvView<'_> {
         match &self.mode {
             ReadMode::Single { raw } => match state.kv_get(self.key) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
-                Some(row) if *raw => Reply::raw(
-                    row.value()
-                        .read(lictor_state::CachePolicy::Fill)
-                        .expect("FIXME")
-                        .into_bytes(),
-                ),
-                Some(row) => {
+                Some(row) if *raw => Reply::with_value(row, |_, value| Reply::raw(value.into_bytes())),
+                Some(row) => Reply::with_value(row, |row, value| {
                     let mut out = Vec::with_capacity(2 + row_len_bound(row));
                     out.push(b'[');
-                    push_row(&mut out, row);
+                    push_row(&mut out, row, &value);
                     out.push(b']');
                     Reply::json_bytes(out)
-                }
+                }),
             },
             ReadMode::Recurse | ReadMode::Keys { .. } if self.reader.can_read_any_under(state, self.key) => {
                 self.list().page(state)
@@ -282,15 +280,7 @@ impl KvView<'_> {
             ReadMode::Single { raw: true } if !extensions.no_value => self.render_plain(state),
             ReadMode::Single { .. } => match state.kv_get(self.key) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
-                Some(row) => {
-                    let mut out = vec![b'['];
-                    push_row_with(&mut out, row, !extensions.no_value);
-                    if extensions.explain {
-                        write_diagnostics::push_details(&mut out, row, state, &self.reader);
-                    }
-                    out.push(b']');
-                    Reply::json_bytes(out)
-                }
+                Some(row) => self.render_row(row, state, extensions),
             },
             ReadMode::Recurse if extensions.is_changed => {
                 let spans = [KeySelector::Prefix(self.key)];
@@ -300,6 +290,26 @@ impl KvView<'_> {
             _ if extensions.is_count => self.list().count(state),
             _ => self.list().page(state),
         }
+    }
+
+    /// Renders a single key with `?novalue` or `?explain`.
+    fn render_row(&self, row: &KvRow, state: &State, extensions: &KvExtensions<'_>) -> Reply {
+        let mut end = vec![b'}'];
+        if extensions.explain {
+            write_diagnostics::push_details(&mut end, row, state, &self.reader);
+        }
+        end.push(b']');
+        let render = move |row: &KvRow, value: &[u8]| {
+            let mut out = vec![b'['];
+            push_row(&mut out, row, value);
+            out.pop();
+            out.extend_from_slice(&end);
+            Reply::json_bytes(out)
+        };
+        if extensions.no_value {
+            return render(row, &[]);
+        }
+        Reply::with_value(row, move |row, value| render(row, &value))
     }
 
     fn list(&self) -> list::KvList {

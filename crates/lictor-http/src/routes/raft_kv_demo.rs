@@ -136,22 +136,19 @@ async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
             ));
         }
     };
-    let state = ctx.api.node.view();
-    let reply = match state.kv_get(&key) {
-        Some(row) => Reply::text(
-            StatusCode::OK,
-            row.value()
-                .read(lictor_state::CachePolicy::Fill)
-                .expect("FIXME")
-                .into_bytes(),
-        )
-        .with_header(
-            header::X_CONTENT_TYPE_OPTIONS,
-            HeaderValue::from_static("nosniff"),
-        ),
-        None => Reply::empty(StatusCode::NOT_FOUND),
+    let Some(row) = ctx.api.node.view().kv_get(&key).cloned() else {
+        return Ok(Reply::empty(StatusCode::NOT_FOUND).with_meta(meta(read_meta)));
     };
-    Ok(reply.with_meta(meta(read_meta)))
+    let reply = Reply::with_value(&row, |_, value| Reply::text(StatusCode::OK, value.into_bytes()));
+    Ok(match ctx.api.read_values(reply, ctx.authz()).await {
+        Ok(reply) => reply
+            .with_header(
+                header::X_CONTENT_TYPE_OPTIONS,
+                HeaderValue::from_static("nosniff"),
+            )
+            .with_meta(meta(read_meta)),
+        Err(error) => error_response(error.status(), error.into_text()),
+    })
 }
 
 fn meta(read_meta: ReadMeta) -> QueryHeaders {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lictor_node::{ProposeError, ReadMeta};
 use lictor_proto::limits::TXN_OPS_MAX;
 use lictor_proto::{Command, v1};
-use lictor_state::{Outcome, TxnError, TxnOutcome, TxnResult};
+use lictor_state::{CachePolicy, Outcome, TxnError, TxnOutcome, TxnResult};
 
 use crate::request::acl::{Access, Permit, Resource};
 use crate::request::body;
@@ -75,19 +75,19 @@ async fn read(ctx: &RequestContext, mut request: request::TxnRequest) -> Result<
     let state = Arc::clone(&ctx.api.node.view());
     let txn = hidden_keys::restrict(ctx.authz(), request.txn);
     let hides_keys = hidden_keys::affect_results(&state, &txn);
-    if !txn.ops.iter().any(reads_tree) {
-        let mut outcome = state.txn_read(&txn);
-        let is_filtered = filter(ctx, &mut outcome, hides_keys);
-        return Ok(read_reply(outcome, 1, meta, is_filtered));
-    }
-    // A `get-tree` operation can return many keys. Run the transaction off the HTTP thread, so that it does
-    // not delay small requests.
-    let read = ctx.api.writer_pool.run_blocking(move || state.txn_read(&txn));
-    let mut outcome = read
-        .await
-        .ok_or_else(|| ApiError::internal("the server is shutting down"))?;
+    let mut outcome = if txn.ops.iter().any(reads_tree) {
+        // A `get-tree` operation can return many keys. Run the transaction off the HTTP thread, so that it does
+        // not delay small requests.
+        let read = ctx.api.writer_pool.run_blocking(move || state.txn_read(&txn));
+        read.await
+            .ok_or_else(|| ApiError::internal("the server is shutting down"))?
+    } else {
+        state.txn_read(&txn)
+    };
     let is_filtered = filter(ctx, &mut outcome, hides_keys);
-    Ok(read_reply(outcome, 1, meta, is_filtered))
+    ctx.api
+        .read_values(read_reply(outcome, 1, meta, is_filtered), ctx.authz())
+        .await
 }
 
 fn reads_tree(op: &v1::TxnOp) -> bool {
@@ -114,7 +114,7 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
     match ctx.api.node.propose(&permit, command).await? {
         Ok(Outcome::Txn(mut outcome)) => {
             filter(ctx, &mut outcome, false);
-            Ok(write_reply(outcome))
+            applied_reply(ctx, outcome).await.map_err(ApiError::after_commit)
         }
         Ok(Outcome::Failed(error)) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         Ok(outcome) => {
@@ -130,6 +130,25 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Renders the outcome of a transaction that went through the log. The caller must report any error as one that
+/// occurred after the commit.
+async fn applied_reply(ctx: &RequestContext, outcome: TxnOutcome) -> Result<Reply, ApiError> {
+    let is_applied = outcome.errors.is_empty();
+    let values: Vec<_> = outcome.large_values().cloned().collect();
+    let reply = ctx.api.read_values(write_reply(outcome), ctx.authz()).await?;
+    if reply.is_streamed_list() {
+        // An aborted body could not tell the client that the transaction was applied, so check the values first.
+        for value in values.iter().filter(|value| value.stub().is_some()) {
+            ctx.api
+                .writer_pool
+                .values()
+                .read(value, CachePolicy::Bypass)
+                .await?;
+        }
+    }
+    Ok(if is_applied { reply.committed() } else { reply })
 }
 
 fn lock_delay_error(op_index: usize, key: &[u8]) -> TxnError {
@@ -265,7 +284,8 @@ fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
         let tail = [&b"],\"Errors\":null"[..], end].concat();
         return json_list_encoder::embedded_json_array(head, tail, async move |mut out: ListWriter| {
             for result in &outcome.results {
-                out.entry(|text| push_result(text, result)).await;
+                out.entry_with_value(result.value(), |text, value| push_result(text, result, value))
+                    .await;
             }
             out
         });
@@ -287,11 +307,11 @@ fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
     Reply::json_bytes(out).with_status(hyper::StatusCode::CONFLICT)
 }
 
-fn push_result(out: &mut Vec<u8>, result: &TxnResult) {
+fn push_result(out: &mut Vec<u8>, result: &TxnResult, value: &[u8]) {
     match result {
-        TxnResult::Kv { row, with_value } => {
+        TxnResult::Kv { row, .. } => {
             out.extend_from_slice(b"{\"KV\":");
-            wire::kv_json::push_row_with(out, row, *with_value);
+            wire::kv_json::push_row(out, row, value);
         }
         TxnResult::Node(row) => {
             out.extend_from_slice(b"{\"Node\":");

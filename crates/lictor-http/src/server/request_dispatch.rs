@@ -483,6 +483,12 @@ fn start_streaming(api: &ApiState, response: Response<Body>) -> Response<Body> {
     if let Body::PendingList(list, _) = response.body()
         && let Err(rejection) = api.admit_streamed_response(list.caller)
     {
+        // Clients retry after a 429, which would apply a transaction twice.
+        let rejection = if list.is_committed {
+            rejection.after_commit()
+        } else {
+            rejection
+        };
         let configured = &api.options().response_headers;
         return rejection
             .into_reply()

@@ -91,7 +91,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.send_request_with(method, target, &[], body).await;
     }
 
-    async fn send_request_with(&mut self, method: &str, target: &str, headers: &[(&str, &str)], body: &str) {
+    pub(super) async fn send_request_with(
+        &mut self,
+        method: &str,
+        target: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) {
         let len = body.len();
         let lines = headers.iter().map(|(name, value)| [name, ": ", value, "\r\n"]);
         let headers: String = lines.flatten().collect();
@@ -166,6 +172,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(super) async fn closed(&mut self) {
         while self.fill().await {}
         assert_eq!(String::from_utf8_lossy(&self.rest), "");
+    }
+
+    /// Returns all bytes that arrive until the server closes the connection.
+    pub(super) async fn read_until_closed(&mut self) -> Vec<u8> {
+        while self.fill().await {}
+        std::mem::take(&mut self.rest)
     }
 
     async fn fill(&mut self) -> bool {

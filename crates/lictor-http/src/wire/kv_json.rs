@@ -1,6 +1,6 @@
 //! JSON encoding of KV entries in Consul's format.
 
-use lictor_state::KvRow;
+use lictor_state::{KvRow, Value};
 
 use super::json;
 
@@ -16,25 +16,15 @@ pub(crate) fn row_len_bound(row: &KvRow) -> usize {
     ROW_FIXED_BYTES + json::str_len_bound(row.key()) + row.value().len().div_ceil(3) * 4 + session
 }
 
-/// Appends a KV entry in Consul's field order. `Session` is present only while the key is locked, and an
-/// empty value is `null`.
-pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow) {
-    push_row_with(out, row, true);
+/// Returns the value of `row` if the response includes it, and otherwise an empty value, which needs no read.
+pub(crate) fn sent_value(row: &KvRow, with_value: bool) -> Value<'_> {
+    if with_value { row.value() } else { Value::default() }
 }
 
-/// Appends a KV entry like [`push_row`], but writes `null` for the value unless `with_value` is set. Most
-/// transaction verbs return no value.
-pub(crate) fn push_row_with(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
-    let (key, value) = (
-        row.key(),
-        if with_value {
-            row.value()
-        } else {
-            lictor_state::Value::default()
-        }
-        .read(lictor_state::CachePolicy::Fill)
-        .expect("FIXME"),
-    );
+/// Appends a KV entry with the contents `value`, in Consul's field order. `Session` is present only while the key
+/// is locked, and an empty value is `null`.
+pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow, value: &[u8]) {
+    let key = row.key();
     // Reserve once, so that a large value is not copied again for the fields that follow it.
     out.reserve(ROW_FIXED_BYTES + key.len() + value.len().div_ceil(3) * 4);
     out.extend_from_slice(b"{\"LockIndex\":");
@@ -47,7 +37,7 @@ pub(crate) fn push_row_with(out: &mut Vec<u8>, row: &KvRow, with_value: bool) {
         out.extend_from_slice(b",\"Value\":null");
     } else {
         out.extend_from_slice(b",\"Value\":\"");
-        base64_simd::STANDARD.encode_append(&*value, out);
+        base64_simd::STANDARD.encode_append(value, out);
         out.push(b'"');
     }
     if let Some(session) = row.session().filter(|id| !id.is_empty()) {

@@ -439,6 +439,7 @@ impl AgentService {
     pub(crate) async fn handle_agent_proposal(&self, agent: &Identity, proposal: AgentProposal) -> Bytes {
         self.proposer
             .encode_write_reply(self.propose(agent, proposal).await, 0)
+            .await
     }
 
     async fn propose(&self, agent: &Identity, proposal: AgentProposal) -> Result<Outcome, ProposeError> {

@@ -4,17 +4,18 @@
 //! carries the leader's applied index, and the follower waits until it has applied that index too. This gives
 //! read-your-writes consistency to clients of the follower.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::ProposeError;
-use lictor_proto::v1::{ProposeReply, RefusalKind};
+use lictor_proto::v1::{OutcomeMessage, ProposeReply, RefusalKind};
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_raft::LogPosition;
 use lictor_state::{Outcome, TxnError, TxnOutcome};
 use lictor_telemetry::request_trace;
 
-use crate::clock::now;
+use crate::clock::{Clock, now};
 use crate::transport::{leader_reply, rpc_kind};
 use crate::write::Proposer;
 use crate::write::pending_proposals::ResultDetail;
@@ -22,6 +23,8 @@ use crate::write::pending_proposals::ResultDetail;
 /// Maximum size of the transaction results that the leader returns to a follower. It is below the size limit
 /// of an RPC response.
 const RESULTS_MAX_BYTES: usize = 15 * 1024 * 1024;
+/// Maximum number of forwarded transactions whose results are read from disk at a time.
+pub(super) const RESULT_READS_MAX: usize = 4;
 /// Maximum time that a follower waits for its own apply stage after a lock queue command. The entry's TTL is
 /// running on the leader, and a longer wait would delay the client's next renewal or the report of the waiter.
 const LOCK_QUEUE_CATCH_UP_MAX: Duration = Duration::from_millis(250);
@@ -72,27 +75,57 @@ impl Proposer {
                 .view()
                 .txn_first_oversized_read(txn, RESULTS_MAX_BYTES)
         {
-            return self.encode_write_reply(Ok(Outcome::Txn(results_too_large(op_index))), 0);
+            return self
+                .encode_write_reply(Ok(Outcome::Txn(results_too_large(op_index))), 0)
+                .await;
         }
         let (result, trace) = request_trace::with_new_trace(self.propose_local(command, detail)).await;
-        self.encode_write_reply(result, trace.index)
+        self.encode_write_reply(result, trace.index).await
     }
 
-    pub(crate) fn encode_write_reply(&self, result: Result<Outcome, ProposeError>, written: u64) -> Bytes {
-        leader_reply::encode(result.and_then(|outcome| match outcome {
-            Outcome::Txn(txn) if txn.message_bytes() > RESULTS_MAX_BYTES => {
-                Err(ProposeError::ResultsTooLarge(txn.message_bytes()))
-            }
-            outcome => {
-                let (index, term) = self.replica.view().applied();
-                Ok(ProposeReply {
-                    applied: index.0,
-                    applied_term: term.0,
-                    entry_index: written,
-                    outcome: Some(outcome.to_message().expect("FIXME")),
-                })
-            }
+    pub(crate) async fn encode_write_reply(
+        &self,
+        result: Result<Outcome, ProposeError>,
+        written: u64,
+    ) -> Bytes {
+        let (index, term) = self.replica.view().applied();
+        let outcome = match result {
+            Ok(outcome) => self.outcome_message(outcome).await,
+            Err(error) => Err(error),
+        };
+        leader_reply::encode(outcome.map(|outcome| ProposeReply {
+            applied: index.0,
+            applied_term: term.0,
+            entry_index: written,
+            outcome: Some(outcome),
         }))
+    }
+
+    /// Converts an outcome, on a blocking thread if it has values that may be on disk.
+    async fn outcome_message(&self, outcome: Outcome) -> Result<OutcomeMessage, ProposeError> {
+        let may_block = match &outcome {
+            Outcome::Txn(txn) if txn.message_bytes() > RESULTS_MAX_BYTES => {
+                return Err(ProposeError::ResultsTooLarge(txn.message_bytes()));
+            }
+            // The simulator has one thread, and its disk never blocks.
+            Outcome::Txn(txn) => {
+                txn.large_values().next().is_some() && matches!(self.replica.clock, Clock::System(_))
+            }
+            _ => false,
+        };
+        let convert = move || outcome.to_message().map_err(|error| error.to_string());
+        let message = if may_block {
+            // The thread owns the permit, because it keeps running if the request is cancelled.
+            let permit = Arc::clone(&self.result_reads).acquire_owned().await;
+            let read = tokio::task::spawn_blocking(move || (convert(), permit)).await;
+            read.map_or_else(
+                |_| Err(ProposeError::Stopping.to_string()),
+                |(message, _)| message,
+            )
+        } else {
+            convert()
+        };
+        message.map_err(ProposeError::ResultsUnavailable)
     }
 }
 

@@ -12,7 +12,9 @@ use lictor_proto::v1::{
 use prost::Message as _;
 
 use super::{ApplyError, Outcome, TxnError, TxnOutcome, TxnResult};
-use crate::{CachePolicy, KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason, Value, ValueError};
+use crate::{
+    CachePolicy, KvFields, KvRow, KvWriteDetails, LargeValue, QueueOutcome, RefusalReason, Value, ValueError,
+};
 
 impl Outcome {
     /// Converts this outcome to its protobuf message. This blocks if the results of a transaction have values that
@@ -64,6 +66,14 @@ impl Outcome {
 }
 
 impl TxnOutcome {
+    /// Returns the large values that the results include. They may be on disk.
+    pub fn large_values(&self) -> impl Iterator<Item = &LargeValue> {
+        self.results.iter().filter_map(|result| match result.value() {
+            Value::Large(value) => Some(value),
+            Value::Inline(_) => None,
+        })
+    }
+
     /// Returns a close upper bound on the size of the encoded message, without encoding it.
     pub fn message_bytes(&self) -> usize {
         let results: usize = self.results.iter().map(TxnResult::message_bytes).sum();
@@ -73,13 +83,21 @@ impl TxnOutcome {
 }
 
 impl TxnResult {
+    /// Returns the value that the client receives. It is empty for most verbs.
+    pub fn value(&self) -> Value<'_> {
+        match self {
+            Self::Kv {
+                row,
+                with_value: true,
+            } => row.value(),
+            _ => Value::default(),
+        }
+    }
+
     /// Returns a close upper bound on the encoded size of this row.
     pub(crate) fn message_bytes(&self) -> usize {
         let payload_bytes = match self {
-            Self::Kv { row, with_value } => {
-                let value = if *with_value { row.value().len() } else { 0 };
-                row.key().len() + value + row.session().map_or(0, str::len)
-            }
+            Self::Kv { row, .. } => row.key().len() + self.value().len() + row.session().map_or(0, str::len),
             Self::Node(row) => row.encoded_len(),
             Self::Service(row) => row.encoded_len(),
             Self::Check(row) => row.encoded_len(),
@@ -95,13 +113,7 @@ fn result_to_message(result: &TxnResult) -> Result<TxnResultMessage, ValueError>
     let row = match result {
         TxnResult::Kv { row, with_value } => txn_result_message::Row::Kv(TxnKvMessage {
             key: row.key().to_vec().into(),
-            value: if *with_value {
-                row.value()
-            } else {
-                Value::default()
-            }
-            .read(CachePolicy::Bypass)?
-            .into_bytes(),
+            value: result.value().read(CachePolicy::Bypass)?.into_bytes(),
             flags: row.flags(),
             session: row.session().map(str::to_owned),
             create_index: row.create_index(),

@@ -10,7 +10,7 @@ use crate::request::acl::{RequestAuthorizer, Resource};
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
-use crate::wire::kv_json::push_row_with;
+use crate::wire::kv_json::{push_row, sent_value};
 
 /// Response header that marks a list of all current keys, sent instead of a list of changes because the
 /// change history no longer reaches back to the client's cursor. The client must discard its local copy.
@@ -45,11 +45,23 @@ fn to_owned_spans(spans: &[KeySelector<'_>]) -> Vec<OwnedKeySelector> {
     owned.collect()
 }
 
-fn push_change(out: &mut Vec<u8>, change: &KvChange, with_value: bool) {
+/// Appends a KV entry to a list, with `null` for its value unless `with_value` is set.
+async fn write_row(out: &mut ListWriter, row: &KvRow, with_value: bool) {
+    out.entry_with_value(sent_value(row, with_value), |text, value| {
+        push_row(text, row, value);
+    })
+    .await;
+}
+
+/// Appends a change to a list.
+async fn write_change(out: &mut ListWriter, change: &KvChange, with_value: bool) {
     match change {
-        KvChange::Written(row) => push_row_with(out, row, with_value),
-        KvChange::Deleted { key, index } => push_delete(out, "Key", key, *index),
-        KvChange::TreeDeleted { prefix, index } => push_delete(out, "Prefix", prefix, *index),
+        KvChange::Written(row) => write_row(out, row, with_value).await,
+        KvChange::Deleted { key, index } => out.entry(|text| push_delete(text, "Key", key, *index)).await,
+        KvChange::TreeDeleted { prefix, index } => {
+            out.entry(|text| push_delete(text, "Prefix", prefix, *index))
+                .await;
+        }
     }
 }
 
@@ -83,7 +95,7 @@ pub(crate) fn rows(
                 KeySelector::Prefix(prefix) => state.kv_list_visible(prefix, prefix, mask),
             };
             for row in rows {
-                out.entry(|text| push_row_with(text, row, with_value)).await;
+                write_row(&mut out, row, with_value).await;
             }
         }
         out
@@ -123,8 +135,11 @@ pub(crate) fn reply(
                 KvChange::Deleted { key, .. } => Resource::Key(key),
                 KvChange::TreeDeleted { prefix, .. } => Resource::KeyPrefix(prefix),
             });
-            out.row(is_readable, |text| push_change(text, &change, with_value))
-                .await;
+            if is_readable {
+                write_change(&mut out, &change, with_value).await;
+            } else {
+                out.skip_row().await;
+            }
         }
         out
     })

@@ -19,14 +19,15 @@ pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: &RequestAuthorize
     let (state, prefix, filter) = (Arc::clone(state), prefix.to_vec(), reader.key_filter());
     let walk = async move |mut out: ListWriter| {
         for row in state.kv_list_visible(&prefix, &prefix, filter.mask()) {
-            out.entry(|text| push(text, row)).await;
+            out.entry_with_value(row.value(), |text, value| push(text, row, value))
+                .await;
         }
         out
     };
     json_list_encoder::embedded_json_array("[", end, walk).verbatim()
 }
 
-fn push(out: &mut Vec<u8>, row: &KvRow) {
+fn push(out: &mut Vec<u8>, row: &KvRow, value: &[u8]) {
     let key = serde_json::Value::from(String::from_utf8_lossy(row.key()));
     out.extend_from_slice(
         format!(
@@ -35,9 +36,6 @@ fn push(out: &mut Vec<u8>, row: &KvRow) {
         )
         .as_bytes(),
     );
-    base64_simd::STANDARD.encode_append(
-        &*row.value().read(lictor_state::CachePolicy::Fill).expect("FIXME"),
-        out,
-    );
+    base64_simd::STANDARD.encode_append(value, out);
     out.extend_from_slice(b"\"\n\t}");
 }

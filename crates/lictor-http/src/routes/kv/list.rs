@@ -12,7 +12,7 @@ use crate::request::key_glob::Glob;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
-use crate::wire::kv_json::push_row_with;
+use crate::wire::kv_json::{push_row, sent_value};
 
 /// Response header with the `?after` value for the next page. Absent on the last page.
 const X_NEXT: HeaderName = HeaderName::from_static("x-lictor-next");
@@ -73,10 +73,18 @@ impl KvList {
                 if remaining == 0 {
                     break;
                 }
-                let is_included = self.matches(name);
-                remaining -= usize::from(is_included);
-                out.row(is_included, |text| self.push(text, row, name, &state))
-                    .await;
+                if !self.matches(name) {
+                    out.skip_row().await;
+                    continue;
+                }
+                remaining -= 1;
+                if self.separator.is_some() {
+                    out.entry(|text| json::push_str(text, name)).await;
+                } else {
+                    let value = sent_value(row, !self.no_value);
+                    out.entry_with_value(value, |text, value| self.push(text, row, value, &state))
+                        .await;
+                }
             }
             out
         })
@@ -101,12 +109,8 @@ impl KvList {
         self.matching.as_ref().is_none_or(|glob| glob.is_match(name))
     }
 
-    fn push(&self, out: &mut Vec<u8>, row: &KvRow, name: &[u8], state: &State) {
-        if self.separator.is_some() {
-            json::push_str(out, name);
-            return;
-        }
-        push_row_with(out, row, !self.no_value);
+    fn push(&self, out: &mut Vec<u8>, row: &KvRow, value: &[u8], state: &State) {
+        push_row(out, row, value);
         if self.is_explained {
             write_diagnostics::push_details(out, row, state, &self.reader);
         }
