@@ -145,6 +145,8 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         replica.view.store(Arc::new(state.clone()));
         replica.raft_status.set_applied(index);
         let checkpoint_inbox = Arc::new(Mailbox::new(BACKLOG_BYTES));
+        // Pushing cannot fail, because the mailbox is new.
+        let _ = checkpoint_inbox.push(CheckpointWork::MoveLoadedValues(Box::new(state.clone())));
         let checkpoint_thread = CheckpointThread::new(subsystems, Arc::clone(&checkpoint_inbox), checkpoint);
         core.set_disk_budget(replica.measure_disk().1);
         let apply = ApplyWorker::new(

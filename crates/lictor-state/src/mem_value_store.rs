@@ -53,6 +53,21 @@ impl MemValueStore {
         self.contents().values.keys().copied().collect()
     }
 
+    /// Returns whether a crash would keep a value: it has been flushed, and not deleted since.
+    pub fn is_durable(&self, id: u64) -> bool {
+        let contents = self.contents();
+        contents.flushed.contains_key(&id) && contents.values.contains_key(&id)
+    }
+
+    /// Returns the total length of the stored values.
+    pub fn size_bytes(&self) -> u64 {
+        self.contents()
+            .values
+            .values()
+            .map(|value| value.len() as u64)
+            .sum()
+    }
+
     /// Makes all reads fail, or succeed again.
     pub fn set_unreadable(&self, is_unreadable: bool) {
         self.contents().is_unreadable = is_unreadable;

@@ -59,6 +59,7 @@ impl State {
         // The minimum session TTL is a setting of the current cluster, so it is not restored from the
         // snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
+        state.set_large_value_min_bytes(self.large_value_min_bytes());
         let mut delays = IndexedTable::default();
         for delay in state.kv.lock_delays.iter() {
             delays.add(&Arc::new(LockDelayRow {

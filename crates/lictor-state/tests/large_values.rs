@@ -147,3 +147,12 @@ fn only_a_checkpoint_may_contain_stubs() {
     assert!(load(&ValueLoader::default()).is_err());
     assert!(load(&ValueLoader::writing_to(fixture.store())).is_err());
 }
+
+#[test]
+fn restore_keeps_the_local_threshold() {
+    let restored = Fixture::new()
+        .state
+        .restored(State::default(), LogIndex(1), Term(1));
+
+    assert_eq!(restored.large_value_min_bytes(), MIN_BYTES);
+}

@@ -5,6 +5,8 @@
 //! allows the log to be compacted. When disk space is short, this thread also makes the checkpoint free its garbage.
 
 mod large_values;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 use lictor_core::{CheckpointError, CheckpointStore, DiskUsage, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_raft::{DiskStatus, Input, LogPosition};
-use lictor_state::{RowWrite, State};
+use lictor_state::{KvRow, LargeValue, RowWrite, State, TableRow};
 
 use crate::clock::now;
 use crate::mailbox::{DrainResult, Mailbox};
@@ -55,6 +57,9 @@ pub(crate) enum CheckpointWork {
     Write(WriteSet, usize),
     /// Replace the whole checkpoint.
     Install(Box<InstallRequest>),
+    /// Move the large values that the checkpoint still contains to the value store. Holds the state that was loaded
+    /// from it, and must be the first item.
+    MoveLoadedValues(Box<State>),
     /// Drop a large value, such as an old copy of the state machine, that would be slow to free on another
     /// pipeline thread.
     Drop(Arc<dyn std::fmt::Debug + Send + Sync>),
@@ -98,6 +103,8 @@ pub(crate) struct CheckpointThread<C> {
     durable: LogIndex,
     /// Rows not yet written to the checkpoint, and their size in bytes.
     buffered: Option<(WriteSet, usize)>,
+    /// Number of rows at the start of `buffered` that [`Self::move_new_values`] has handled.
+    moved_rows: usize,
     unflushed: Unflushed,
     /// The latest measurement of the disk, and the time of the next one.
     usage: DiskUsage,
@@ -105,7 +112,8 @@ pub(crate) struct CheckpointThread<C> {
     measure_at: Instant,
     /// Earliest time at which to reclaim the checkpoint's space again.
     reclaim_at: Instant,
-    /// The free space when the checkpoint's space was last reclaimed; `None` if there has been a flush since.
+    /// The free space when the checkpoint's space was last reclaimed; `None` if there has been a flush or a deletion
+    /// of values since.
     reclaimed_with: Option<u64>,
     /// Set if the server is shutting down with a full disk. The next start replays the missing rows from the
     /// Raft log.
@@ -150,6 +158,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             durable: subsystems.replica.view().applied().0,
             checkpoint,
             buffered: None,
+            moved_rows: 0,
             unflushed: Unflushed::default(),
             usage: DiskUsage::default(),
             status: DiskStatus::Ok,
@@ -211,13 +220,21 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         let Some(values) = &mut self.large_values else {
             return;
         };
-        values.collect_released(|| self.replica.view().applied().0);
+        if values.collect_released(|| self.replica.view().applied().0) {
+            // A resync can replace the state without changing its index. The apply stage queues the new checkpoint
+            // before it releases the old values, so install that checkpoint first.
+            self.step();
+        }
+        let Some(values) = self.large_values.as_mut().filter(|_| !self.is_aborted) else {
+            return;
+        };
         match values
             .delete_released(self.durable)
             .map_err(CheckpointError::from)
         {
-            // The next call retries.
-            Ok(()) | Err(CheckpointError::Full(_)) => {}
+            Ok(true) => self.reclaimed_with = None,
+            // After an error, the next call retries.
+            Ok(false) | Err(CheckpointError::Full(_)) => {}
             Err(CheckpointError::Failed(error)) => fatal("failed to delete unused values", &error),
         }
     }
@@ -226,6 +243,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         for work in work.drain(..) {
             match work {
                 CheckpointWork::Write(set, bytes) => self.buffer(set, bytes),
+                CheckpointWork::MoveLoadedValues(state) => self.move_loaded_values(&state),
                 CheckpointWork::Drop(old) => drop(old),
                 CheckpointWork::Wake => {}
                 CheckpointWork::Install(install) => {
@@ -237,6 +255,59 @@ impl<C: CheckpointStore> CheckpointThread<C> {
                 }
             }
         }
+        self.move_new_values();
+    }
+
+    /// Rewrites the rows that were written before an upgrade or under a higher threshold. Otherwise their values
+    /// would stay in memory until clients overwrite them.
+    fn move_loaded_values(&mut self, state: &State) {
+        let is_in_memory = |value: &LargeValue| value.stub().is_none();
+        if self.large_values.is_none() || !state.large_values().any(is_in_memory) {
+            return;
+        }
+        let writes = || {
+            let is_wanted = |row: &TableRow| {
+                row.kv_row()
+                    .and_then(KvRow::large_value)
+                    .is_some_and(is_in_memory)
+            };
+            state.dump().filter(is_wanted).map(RowWrite::Put)
+        };
+        let bytes: u64 = writes().map(|write| weight(&write) as u64).sum();
+        self.measure();
+        // The old copies take up space until the checkpoint is compacted.
+        if bytes > self.usage.spare_bytes() {
+            tracing::warn!(
+                bytes,
+                "failed to move large values out of memory because the disk has too little free space; \
+                 free some and restart the server"
+            );
+            return;
+        }
+        // Rows can share a value, so select all of them before the first one is moved.
+        for write in writes().collect::<Vec<_>>() {
+            let bytes = weight(&write);
+            let set = WriteSet {
+                meta: state.meta(),
+                members: None,
+                writes: vec![write],
+            };
+            self.buffer(set, bytes);
+        }
+    }
+
+    /// Moves the values of the rows that were buffered since the last call out of memory, but only the last of each key.
+    fn move_new_values(&mut self) {
+        let (Some(values), Some((set, _))) = (&self.large_values, &mut self.buffered) else {
+            return;
+        };
+        let moved = values.move_from(&mut set.writes, self.moved_rows);
+        self.moved_rows = set.writes.len();
+        match moved.map_err(CheckpointError::from) {
+            // Writing the buffer retries.
+            Ok(()) | Err(CheckpointError::Full(_)) => {}
+            Err(CheckpointError::Failed(error)) => fatal("failed to write a large value", &error),
+        }
     }
 
     /// Merges small write sets into large ones. This does not affect durability, which starts only at the
@@ -247,7 +318,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         self.unflushed.bytes += bytes;
         self.unflushed.since.get_or_insert_with(now);
         match &mut self.buffered {
-            None => self.buffered = Some((set, bytes)),
+            None => (self.buffered, self.moved_rows) = (Some((set, bytes)), 0),
             Some((buffered, all_bytes)) => {
                 buffered.writes.extend(set.writes);
                 buffered.meta = set.meta;
@@ -403,6 +474,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         self.measure();
         self.step();
         self.flush();
+        self.delete_released_values();
         if self.status == DiskStatus::Ok || self.unflushed.since.is_some() {
             self.reclaim_at = now() + NEARLY_FULL_FLUSH_AFTER;
             return;

@@ -32,6 +32,18 @@ impl LargeValues {
         }
     }
 
+    /// Moves the values of `writes[start..]` out of memory, after applying [`drop_overwritten`] to that range. They are
+    /// not durable until [`Self::persist`].
+    pub(super) fn move_from(&self, writes: &mut Vec<RowWrite>, start: usize) -> Result<(), ValueError> {
+        if of_writes(&writes[start..]).next().is_none() {
+            return Ok(());
+        }
+        let mut recent = writes.split_off(start);
+        drop_overwritten(&mut recent);
+        writes.append(&mut recent);
+        of_writes(&writes[start..]).try_for_each(|value| value.move_to(&self.store))
+    }
+
     /// Moves `values` out of memory and makes them durable.
     pub(super) fn persist<'a>(&self, values: impl Iterator<Item = &'a LargeValue>) -> Result<(), ValueError> {
         let mut values = values.peekable();
@@ -42,24 +54,28 @@ impl LargeValues {
         self.store.flush()
     }
 
-    /// Takes over the values that were released so far. `published` returns the applied index of the published state.
+    /// Takes over the values that were released so far, and returns whether there were any. `published` returns the
+    /// applied index of the published state.
     ///
     /// That state holds a reference to each of its values. A released value is therefore absent from any state that
     /// is published after the release, so the index must be read after the values are taken.
-    pub(super) fn collect_released(&mut self, published: impl FnOnce() -> LogIndex) {
+    pub(super) fn collect_released(&mut self, published: impl FnOnce() -> LogIndex) -> bool {
         let stubs = self.store.take_released();
-        if !stubs.is_empty() {
-            self.released.push_back((published(), stubs));
+        if stubs.is_empty() {
+            return false;
         }
+        self.released.push_back((published(), stubs));
+        true
     }
 
-    /// Deletes the released values that a checkpoint at index `durable` cannot refer to.
-    pub(super) fn delete_released(&mut self, durable: LogIndex) -> Result<(), ValueError> {
+    /// Deletes the released values that a checkpoint at index `durable` cannot refer to. Returns whether there were any.
+    pub(super) fn delete_released(&mut self, durable: LogIndex) -> Result<bool, ValueError> {
+        let groups = self.released.len();
         while let Some((_, stubs)) = self.released.front().filter(|(index, _)| *index <= durable) {
             self.store.delete(stubs)?;
             self.released.pop_front();
         }
-        Ok(())
+        Ok(self.released.len() < groups)
     }
 }
 
