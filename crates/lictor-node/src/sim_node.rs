@@ -253,11 +253,15 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     }
 
     /// Returns the ID and the encoded contents of the Raft snapshot that follower `to` requests, or `None` if
-    /// the leader has already released it.
+    /// the leader has already released it or fails to read it.
     pub fn encode_snapshot(&self, to: RaftId, head: &[u8]) -> Option<(u64, Vec<u8>)> {
         let (snapshot_id, state, members) = self.node.subsystems().raft_snapshots.start_transfer(to, head)?;
         let mut rows = Vec::new();
-        write_state(&state, members, &mut rows).ok()?;
+        if write_state(&state, members, &mut rows).is_err() {
+            let failed = Event::SnapshotFetchFinished(snapshot_id, false);
+            self.node.replica().notify(failed);
+            return None;
+        }
         Some((snapshot_id, rows))
     }
 

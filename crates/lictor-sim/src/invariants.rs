@@ -12,6 +12,7 @@ mod lock_queues;
 mod locks;
 mod raft;
 mod reference_model;
+mod values;
 
 pub(crate) use acl::{AclChecker, INITIAL_MANAGEMENT};
 pub(crate) use disk_space::{DiskChecker, Probe, check_disk_fits};
@@ -23,6 +24,7 @@ pub use locks::LockChecker;
 pub use raft::RaftChecker;
 pub use reference_model::ReferenceModel;
 pub(crate) use reference_model::state_hash;
+pub(crate) use values::{check_value_read, check_values_at_rest, check_values_durable};
 
 /// A description of a violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

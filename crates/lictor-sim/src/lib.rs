@@ -7,7 +7,8 @@
 //! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, with simulated threads and a simulated disk
 //!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way)
 //!                    ├─ faults: power loss, kills, pauses, slow disks, stalled apply, clock drift, lost machines,
-//!                    │          full disks, truncated and corrupt files, long delays, snapshot restores
+//!                    │          full disks, truncated and corrupt files, long delays, snapshot restores,
+//!                    │          slow and failing reads of values
 //!                    ├─ clients: registers, counters, transfers, locks, fair locks, key TTLs, blocking queries
 //!                    └─ checkers: after every step, and over all histories at the end
 //! ```
@@ -27,9 +28,11 @@
 //! * The total of the bank accounts is constant.
 //! * A blocking query is woken when its result changes.
 //! * A server's files fit its disk, and essential requests succeed when the disks are nearly full.
+//! * Every value that the checkpoint or a reader refers to is in the value store, and apply reads none of them.
 //!
-//! After the faults end, the cluster must recover, expire all sessions and have a linearizable history for
-//! every key. Finally, new servers must bootstrap exactly one cluster under faults, using the same seed.
+//! After the faults end, the cluster must recover, expire all sessions, delete all unused values and have a
+//! linearizable history for every key. Finally, new servers must bootstrap exactly one cluster under faults, using
+//! the same seed.
 //!
 //! ```
 //! let report = lictor_sim::run(7, false).expect("no invariant should be violated");

@@ -12,8 +12,10 @@ pub(crate) mod corruption;
 mod disk;
 pub(crate) mod request_handlers;
 mod restore;
+mod stats;
 mod tasks;
 mod transport;
+pub(crate) mod values;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -39,8 +41,10 @@ use crate::invariants::{
 };
 use crate::request::{PeerMessage, Reply, Request};
 use disk::{LogEvent, LogEvents, RecordingLog, SimCheckpoint};
+pub use stats::RunStats;
 use tasks::Tasks;
 use transport::SimTransport;
+use values::{Reader, SimValueStore};
 use volume::SimVolume;
 
 /// A time or duration in microseconds on the simulator's drift-free clock.
@@ -97,115 +101,14 @@ pub(crate) enum ServerAction {
     },
 }
 
-/// Counters of the events in a simulation run. Tests check them to ensure that elections, crashes, lock
-/// handoffs and so on actually occurred.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RunStats {
-    /// Number of terms in which a leader was elected.
-    pub elections: u64,
-    /// Number of Raft snapshots sent.
-    pub snapshots: u64,
-    /// Number of reads served immediately under a leader lease.
-    pub lease_reads: u64,
-    /// Number of reads that waited for a ReadIndex request or for a leader.
-    pub read_index_reads: u64,
-    /// Number of sessions that expired.
-    pub sessions_expired: u64,
-    /// Number of locks acquired without waiting.
-    pub locks_acquired: u64,
-    /// Number of distinct log entries applied.
-    pub entries: u64,
-    /// Number of client requests that completed with a definite result.
-    pub requests_completed: u64,
-    /// Number of process crashes.
-    pub crashes: u64,
-    /// Number of times that an apply thread was stalled.
-    pub apply_stalls: u64,
-    /// Number of periods in which all disks were slow.
-    pub slow_disk_periods: u64,
-    /// Number of session renewals that reached a leader with a valid lease.
-    pub renewals_at_leader: u64,
-    /// Number of times that another program filled a disk.
-    pub disks_filled: u64,
-    /// Number of runs that served essential requests on nearly full disks and then accepted writes again.
-    pub disk_recoveries: u64,
-    /// Number of servers that were lost and replaced.
-    pub replaced: u64,
-    /// Number of servers restored from a stale disk image.
-    pub restored: u64,
-    /// Number of times that a server's log was truncated or one of its files was corrupted.
-    pub corruptions: u64,
-    /// Number of servers that started with a log that had lost its end, and waited for a leader to resend it.
-    pub lost_log_ends: u64,
-    /// Number of corrupt servers that rejoined under a new Raft ID.
-    pub self_repairs: u64,
-    /// Number of server upgrades and downgrades.
-    pub version_changes: u64,
-    /// Number of Raft log entries whose command requires a cluster version (feature level) above 0, so that
-    /// older builds cannot decode it.
-    pub versioned_entries: u64,
-    /// Number of blocking queries that returned.
-    pub blocking_queries: u64,
-    /// Number of times that a fair lock (etcd-style FIFO lock with a TTL) was handed to a queued waiter.
-    pub fair_lock_grants: u64,
-    /// Number of times that the lock on a KV key was handed to a session waiting in its queue.
-    pub queued_lock_grants: u64,
-    /// Number of lock requests that took the position of an earlier request with the same session or value.
-    pub lock_retries: u64,
-    /// Number of snapshot restores that were applied.
-    pub snapshot_restores: u64,
-    /// Number of periods in which messages were delayed by seconds.
-    pub long_delay_periods: u64,
-    /// Number of client requests that were delayed in those periods.
-    pub delayed_requests: u64,
-    /// Number of keys deleted by TTL expiry.
-    pub keys_expired: u64,
-    /// Number of expired ACL tokens that were reaped.
-    pub tokens_reaped: u64,
-}
-
-impl RunStats {
-    /// Adds the counters of another run.
-    pub fn add(&mut self, other: &Self) {
-        self.elections += other.elections;
-        self.snapshots += other.snapshots;
-        self.lease_reads += other.lease_reads;
-        self.read_index_reads += other.read_index_reads;
-        self.sessions_expired += other.sessions_expired;
-        self.locks_acquired += other.locks_acquired;
-        self.entries += other.entries;
-        self.requests_completed += other.requests_completed;
-        self.crashes += other.crashes;
-        self.apply_stalls += other.apply_stalls;
-        self.slow_disk_periods += other.slow_disk_periods;
-        self.renewals_at_leader += other.renewals_at_leader;
-        self.disks_filled += other.disks_filled;
-        self.disk_recoveries += other.disk_recoveries;
-        self.replaced += other.replaced;
-        self.restored += other.restored;
-        self.corruptions += other.corruptions;
-        self.lost_log_ends += other.lost_log_ends;
-        self.self_repairs += other.self_repairs;
-        self.version_changes += other.version_changes;
-        self.versioned_entries += other.versioned_entries;
-        self.blocking_queries += other.blocking_queries;
-        self.fair_lock_grants += other.fair_lock_grants;
-        self.queued_lock_grants += other.queued_lock_grants;
-        self.lock_retries += other.lock_retries;
-        self.snapshot_restores += other.snapshot_restores;
-        self.long_delay_periods += other.long_delay_periods;
-        self.delayed_requests += other.delayed_requests;
-        self.keys_expired += other.keys_expired;
-        self.tokens_reaped += other.tokens_reaped;
-    }
-}
-
 /// The simulation state that a server can access while it handles an event.
 pub(crate) struct SimContext<'a> {
     pub(crate) now: Micros,
     /// The start of the run on tokio's clock.
     pub(crate) epoch: Instant,
     pub(crate) random: &'a mut SplitMix,
+    /// Whether the servers of this run have a low threshold for large values.
+    pub(crate) has_values_on_disk: bool,
     pub(crate) raft: &'a mut RaftChecker,
     pub(crate) model: &'a mut ReferenceModel,
     pub(crate) locks: &'a mut LockChecker,
@@ -271,6 +174,7 @@ pub(crate) struct Process {
     sim_node: SimNode<RecordingLog<MemLog>, SimCheckpoint>,
     tasks: Tasks,
     transport: Arc<SimTransport>,
+    values: Arc<SimValueStore>,
     log_events: LogEvents,
     /// The scheduled time of the next Raft step.
     next_step_at: Micros,
@@ -379,6 +283,8 @@ impl SimServer {
         };
         let raft = self.volume.configure(raft);
         self.checkpoint.volume = Arc::clone(&self.volume);
+        let values = Arc::new(self.checkpoint.values.reopen(self.volume.is_finite(), context));
+        self.checkpoint.values = Arc::clone(&values);
         let mut initial = match self.checkpoint.open().map_err(|error| start_failed(&error))? {
             Some((state, membership, installed)) => InitialState {
                 raft,
@@ -401,11 +307,14 @@ impl SimServer {
             },
         };
         initial.read_watermark = self.watermark.after_restart();
-        let applied = initial.state.applied().0;
         self.reload_entries();
         let log_events = LogEvents::default();
         let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
-        let transport = Arc::new(SimTransport::new(self.incarnation, self.max_version));
+        let transport = Arc::new(SimTransport::new(
+            self.incarnation,
+            self.max_version,
+            values.loader(),
+        ));
         let link = Arc::clone(&transport);
         let sim_node = SimNode::start(
             node_options(id),
@@ -414,22 +323,12 @@ impl SimServer {
             initial,
             log,
             self.checkpoint.clone(),
-            restore::staged(context.model),
+            restore::staged(context.model, &values)?,
         );
         let mut sim_node = sim_node.map_err(|error| start_failed(&error))?;
         configure(&mut sim_node, id, context.epoch);
         self.volume.track_log(sim_node.log_reader());
-        self.process = Some(Process {
-            sim_node,
-            tasks: Tasks::default(),
-            transport,
-            log_events,
-            next_step_at: NEVER,
-            is_poll_scheduled: false,
-            applied,
-            seen: [0; 3],
-            restored_index: 0,
-        });
+        self.process = Some(Process::new(sim_node, transport, values, log_events));
         let pause = 200_000 + context.random.below(1_500_000);
         context.schedule(ServerEvent::Checkpoint, pause);
         self.after_step(context)
@@ -472,6 +371,7 @@ impl SimServer {
                 context.schedule(ServerEvent::Checkpoint, pause);
                 process.sim_node.checkpoint();
                 self.watermark = process.sim_node.read_watermark();
+                self.checkpoint.check_flushed_values();
             }
             ServerEvent::PollTasks => {
                 process.is_poll_scheduled = false;
@@ -505,7 +405,8 @@ impl SimServer {
     ) -> CheckResult {
         if let Some(process) = &mut self.process {
             let node = process.sim_node.node().clone();
-            process.tasks.serve(node, client, request_id, request);
+            let values = Arc::clone(&process.values);
+            process.tasks.serve(node, values, client, request_id, request);
         }
         self.after_step(context)
     }
@@ -520,6 +421,7 @@ impl SimServer {
     /// Runs after every step: checks the invariants, emits outgoing messages and replies, and schedules
     /// follow-up work.
     pub(crate) fn after_step(&mut self, context: &mut SimContext<'_>) -> CheckResult {
+        self.checkpoint.values.report(self.id, context.stats)?;
         self.check_log(context)?;
         self.check_durability(context)?;
         self.check_state(context)?;
@@ -608,7 +510,9 @@ impl SimServer {
         let applied = view.applied().0;
         if applied != process.applied {
             process.applied = applied;
-            ReferenceModel::check_server(context, self.id, &self.entries, &view)?;
+            process.values.read_as(Reader::Checker, || {
+                ReferenceModel::check_server(context, self.id, &self.entries, &view)
+            })?;
             process.check_monotonic_indexes(self.id, &view)?;
             process.tasks.check_no_missed_wakeups(self.id, &view)?;
         }
@@ -694,6 +598,7 @@ impl SimServer {
         written.map_err(|error| {
             InvariantViolation(format!("failed to write the Raft log during a crash: {error}"))
         })?;
+        self.checkpoint.values.crash(context);
         if power_loss {
             self.disk.crash(context.random.next_u64());
         } else {
@@ -704,6 +609,27 @@ impl SimServer {
 }
 
 impl Process {
+    fn new(
+        sim_node: SimNode<RecordingLog<MemLog>, SimCheckpoint>,
+        transport: Arc<SimTransport>,
+        values: Arc<SimValueStore>,
+        log_events: LogEvents,
+    ) -> Self {
+        let applied = sim_node.node().view().applied().0;
+        Self {
+            sim_node,
+            tasks: Tasks::default(),
+            transport,
+            values,
+            log_events,
+            next_step_at: NEVER,
+            is_poll_scheduled: false,
+            applied,
+            seen: [0; 3],
+            restored_index: 0,
+        }
+    }
+
     pub(crate) fn node(&self) -> &Node {
         self.sim_node.node()
     }
@@ -772,7 +698,9 @@ impl Process {
                 }));
             }
             PeerMessage::Fetch { request_id, head } => {
-                let response = self.sim_node.encode_snapshot(RaftId(from), &head);
+                let response = self.values.read_as(Reader::Snapshot, || {
+                    self.sim_node.encode_snapshot(RaftId(from), &head)
+                });
                 if let Some((view, _)) = response {
                     context.schedule(ServerEvent::SnapshotSent(view), 1000);
                 }

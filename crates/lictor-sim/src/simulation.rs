@@ -8,6 +8,7 @@ mod long_delays;
 mod recovery;
 mod snapshot_restore;
 mod stalls;
+mod values;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -88,6 +89,8 @@ enum Event {
     Fault,
     /// Runs the checkpoint threads, faults and checks of a run with finite disks.
     DiskTick,
+    /// Runs the checkpoint threads and injects read faults, in a run that keeps values on disk.
+    ValueTick,
     /// Partitions a follower from the leader.
     PartitionFollower {
         leader: u64,
@@ -129,6 +132,7 @@ pub(crate) struct World {
     operator: Operator,
     lifetimes: Lifetimes,
     disks: disk_space::Disks,
+    has_values_on_disk: bool,
     /// Clients send no requests before this time.
     quiet_until: Micros,
     /// The time at which all faults end.
@@ -220,6 +224,7 @@ impl World {
             operator: Operator::default(),
             lifetimes: Lifetimes::default(),
             disks: disk_space::Disks::default(),
+            has_values_on_disk: values::are_on_disk(seed),
             quiet_until: 0,
             heals_at: (5 + random.below(10)) * SECOND,
             healed: false,
@@ -244,6 +249,9 @@ impl World {
             self.schedule(at, Event::Client(client));
         }
         self.choose_disks();
+        if self.has_values_on_disk {
+            self.schedule(0, Event::ValueTick);
+        }
         if has_restore {
             let at = SECOND + self.random.below(3 * SECOND);
             self.schedule(at, Event::SnapshotRestore);
@@ -339,6 +347,7 @@ impl World {
             Event::SnapshotRestore => self.save_or_restore_snapshot(),
             Event::Fault => self.fault(),
             Event::DiskTick => self.tick_disks(),
+            Event::ValueTick => self.tick_values(),
             Event::PartitionFollower { .. } if self.healed => Ok(()),
             Event::PartitionFollower { leader, challenger } => {
                 self.network.reconnect();
@@ -419,6 +428,7 @@ impl World {
             now: self.now,
             epoch: self.epoch,
             random: &mut self.random,
+            has_values_on_disk: self.has_values_on_disk,
             raft: &mut self.raft,
             model: &mut self.model,
             locks: &mut self.locks,

@@ -46,6 +46,12 @@ fn invariants_hold_under_faults() {
         && stats.delayed_requests > RUNS / 2
         && stats.keys_expired > RUNS
         && stats.tokens_reaped > RUNS
+        && stats.stored_value_reads > stats.memory_value_reads
+        && stats.stored_value_reads > 100 * RUNS
+        && stats.outdated_value_reads > RUNS / 3
+        && stats.failed_value_reads > RUNS
+        && stats.failed_snapshots > 0
+        && stats.values_lost > RUNS
         && stats.requests_completed > 100 * RUNS;
     assert!(
         enough,

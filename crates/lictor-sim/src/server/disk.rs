@@ -1,4 +1,4 @@
-//! The simulated storage that survives a process crash: the state checkpoint, and a Raft log that records its
+//! The simulated storage that survives a process crash: the state checkpoint with its values, and a Raft log that records its
 //! writes for the checkers.
 
 use std::collections::BTreeMap;
@@ -12,16 +12,30 @@ use lictor_raft::{
     LogEntry, LogError, LogPosition, LogStore, LogTask, LogWriter, MemLog, MemReader, MemWriter,
     RecoveredLog, SimDisk,
 };
-use lictor_state::{LoadError, Loader, RowWrite, State, Table};
+use lictor_state::{LoadError, Loader, RowWrite, State, Table, TableRow, ValueLoader, ValueStore};
 use parking_lot::Mutex;
 
+use super::values::SimValueStore;
 use super::volume::SimVolume;
 
 /// The rows and metadata of a checkpoint, the persisted copy of the state machine.
 #[derive(Debug, Clone, Default)]
 struct CheckpointData {
     meta: MetaRow,
-    rows: BTreeMap<(Table, Bytes), Vec<u8>>,
+    /// The encoded rows, each with the ID of the stored value that it refers to.
+    rows: BTreeMap<(Table, Bytes), (Vec<u8>, Option<u64>)>,
+}
+
+impl CheckpointData {
+    fn put(&mut self, row: &TableRow) {
+        let stub = row.kv_row().and_then(|row| row.large_value()?.stub());
+        let encoded = (row.value_bytes(), stub.map(|stub| stub.id));
+        self.rows.insert((row.table(), row.key_bytes()), encoded);
+    }
+
+    fn value_ids(&self) -> impl Iterator<Item = u64> {
+        self.rows.values().filter_map(|(_, id)| *id)
+    }
 }
 
 /// An in-memory checkpoint store, which holds the persisted copy of the state machine. A clone shares the
@@ -30,6 +44,7 @@ struct CheckpointData {
 pub(super) struct SimCheckpoint {
     flushed: Arc<Mutex<CheckpointData>>,
     written: CheckpointData,
+    pub(super) values: Arc<SimValueStore>,
     pub(super) volume: Arc<SimVolume>,
 }
 
@@ -38,6 +53,7 @@ impl Clone for SimCheckpoint {
         Self {
             flushed: Arc::clone(&self.flushed),
             written: self.flushed.lock().clone(),
+            values: Arc::clone(&self.values),
             volume: Arc::clone(&self.volume),
         }
     }
@@ -46,19 +62,29 @@ impl Clone for SimCheckpoint {
 impl SimCheckpoint {
     /// Loads the flushed state and membership, and whether that state was written as a whole (from a snapshot
     /// or at bootstrap) rather than by applying log entries. Returns `None` before the first flush.
+    ///
+    /// Also removes the stored values that the state does not refer to, as a real server does at startup.
     pub(super) fn open(&self) -> Result<Option<(State, ClusterMembership, bool)>, LoadError> {
-        let CheckpointData { meta, rows } = &*self.flushed.lock();
+        self.check_flushed_values();
+        let flushed = self.flushed.lock();
+        self.values.retain(&flushed.value_ids().collect());
+        let CheckpointData { meta, rows } = &*flushed;
         let Some(membership) =
             ClusterMembership::decode(&meta.conf_state).filter(|_| !meta.conf_state.is_empty())
         else {
             return Ok(None);
         };
-        let mut loader = Loader::new(meta);
-        for ((table, key), value) in rows {
+        let mut loader = Loader::new(meta).with_values(ValueLoader::for_checkpoint(self.values.as_store()));
+        for ((table, key), (value, _)) in rows {
             loader.push_bytes(*table, key, value)?;
         }
         let is_installed = meta.installed_index == meta.applied_index;
         Ok(Some((loader.finish(), membership, is_installed)))
+    }
+
+    /// Checks that the values of the flushed checkpoint are durable.
+    pub(super) fn check_flushed_values(&self) {
+        self.values.check_durable(self.flushed.lock().value_ids());
     }
 
     /// Returns an independent copy of the flushed data.
@@ -66,6 +92,7 @@ impl SimCheckpoint {
         let flushed = Arc::new(Mutex::new(self.flushed.lock().clone()));
         Self {
             flushed,
+            values: Arc::new(self.values.image()),
             ..Self::default()
         }
     }
@@ -78,23 +105,28 @@ impl SimCheckpoint {
     fn replace(&mut self, state: &State, members: Bytes) {
         let meta = state.meta();
         self.written = CheckpointData {
-            rows: state
-                .dump()
-                .map(|row| ((row.table(), row.key_bytes()), row.value_bytes()))
-                .collect(),
+            rows: BTreeMap::new(),
             meta: MetaRow {
                 installed_index: meta.applied_index,
                 conf_state: members,
                 ..meta
             },
         };
+        state.dump().for_each(|row| self.written.put(&row));
+        self.make_durable();
+    }
+
+    /// Flushes the written data. A crash just before or after that must find the values of its checkpoint.
+    fn make_durable(&mut self) {
+        self.check_flushed_values();
         *self.flushed.lock() = self.written.clone();
+        self.check_flushed_values();
     }
 }
 
 impl CheckpointStore for SimCheckpoint {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
-        let CheckpointData { meta, rows } = &mut self.written;
+        let meta = &mut self.written.meta;
         *meta = MetaRow {
             installed_index: meta.installed_index,
             conf_state: match &set.members {
@@ -105,17 +137,19 @@ impl CheckpointStore for SimCheckpoint {
         };
         for write in &set.writes {
             match write {
-                RowWrite::Put(row) => {
-                    rows.insert((row.table(), row.key_bytes()), row.value_bytes());
-                }
+                RowWrite::Put(row) => self.written.put(row),
                 RowWrite::Delete(table, key) => {
-                    rows.remove(&(*table, key.clone()));
+                    self.written.rows.remove(&(*table, key.clone()));
                 }
                 RowWrite::DeletePrefix(table, prefix) => {
-                    rows.retain(|(row_table, key), _| row_table != table || !key.starts_with(prefix));
+                    self.written
+                        .rows
+                        .retain(|(row_table, key), _| row_table != table || !key.starts_with(prefix));
                 }
             }
         }
+        // RocksDB may flush these rows by itself at any time.
+        self.values.check_durable(self.written.value_ids());
         Ok(())
     }
 
@@ -126,8 +160,12 @@ impl CheckpointStore for SimCheckpoint {
     }
 
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
-        *self.flushed.lock() = self.written.clone();
+        self.make_durable();
         Ok(LogIndex(self.written.meta.applied_index))
+    }
+
+    fn value_store(&self) -> Option<Arc<dyn ValueStore>> {
+        Some(self.values.as_store())
     }
 
     fn volume(&self) -> Option<Arc<dyn Volume>> {
@@ -139,8 +177,8 @@ impl CheckpointStore for SimCheckpoint {
         let sizes = flushed
             .rows
             .iter()
-            .map(|((_, key), value)| key.len() + value.len());
-        sizes.sum::<usize>() as u64
+            .map(|((_, key), (value, _))| key.len() + value.len());
+        sizes.sum::<usize>() as u64 + self.values.size_bytes()
     }
 }
 

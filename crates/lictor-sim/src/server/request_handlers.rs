@@ -5,9 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_node::{Consistency, LockRequest, Node, ProposeError, Topic};
 use lictor_proto::Command;
-use lictor_state::{KvRow, Outcome, State, WatchScope};
+use lictor_state::{CachePolicy, KvFields, KvRow, Outcome, State, ValueError, WatchScope};
 
 use super::RunStats;
+use super::values::{Reader, SimValueStore};
 use crate::request::{Query, ReadMode, Reply, Request, ResultVersion, Row};
 
 /// Timeout of a blocking query.
@@ -31,43 +32,83 @@ impl CompletedRequest {
     }
 }
 
-pub(super) async fn serve(node: &Node, request: Request) -> (Reply, Option<bool>) {
+/// The result of a request, before its values are read.
+pub(super) enum Response {
+    Complete(Reply),
+    Rows(Vec<KvRow>),
+    /// The result of a blocking query.
+    Changed(Vec<KvRow>),
+}
+
+impl Response {
+    /// Reads the values. During a slow read, only the rows keep their values from being deleted.
+    pub(super) async fn into_reply(self, node: &Node, values: &SimValueStore) -> Reply {
+        let (rows, version) = match self {
+            Self::Complete(reply) => return reply,
+            Self::Rows(rows) => (rows, None),
+            Self::Changed(rows) => {
+                let version = version_of(&rows);
+                (rows, Some(version))
+            }
+        };
+        let is_stored = |row: &&KvRow| row.large_value().is_some_and(|value| value.stub().is_some());
+        let stored: Vec<_> = rows.iter().filter(is_stored).collect();
+        if let Some(delay) = stored.first().and_then(|_| values.next_delay()) {
+            tokio::time::sleep(delay).await;
+            let view = node.view();
+            let is_outdated = |row: &KvRow| {
+                view.kv_get(row.key())
+                    .is_none_or(|now| now.value() != row.value())
+            };
+            let outdated = stored.iter().filter(|row| is_outdated(row)).count();
+            values.count(|stats| stats.outdated_value_reads += outdated as u64);
+        }
+        values.count_reads(&rows);
+        match (values.read_as(Reader::Client, || read_values(&rows)), version) {
+            (Ok(rows), None) => Reply::Rows(rows),
+            (Ok(rows), Some(version)) => Reply::Changed(rows, version),
+            (Err(_), _) => Reply::Rejected,
+        }
+    }
+}
+
+pub(super) async fn serve(node: &Node, request: Request) -> (Response, Option<bool>) {
     let reply = match request {
         Request::Read(query, mode) => return read(node, &query, mode).await,
-        Request::Watch(query, known) => watch(node, &query, known).await,
+        Request::Watch(query, known) => return (watch(node, &query, known).await, None),
         Request::Write(command) => write(node, *command).await,
         Request::Renew(id) => match node.renew_session(id).await {
             Ok(session) => Reply::Renewed(session.is_some()),
             Err(error) => error_reply(&error),
         },
     };
-    (reply, None)
+    (Response::Complete(reply), None)
 }
 
-async fn read(node: &Node, query: &Query, mode: ReadMode) -> (Reply, Option<bool>) {
+async fn read(node: &Node, query: &Query, mode: ReadMode) -> (Response, Option<bool>) {
     let consistency = match mode {
         ReadMode::Stale => Consistency::Stale,
         ReadMode::Default => Consistency::Default,
         ReadMode::Consistent => Consistency::Consistent,
     };
     let immediate = node.try_read(consistency).is_some();
-    let reply = match node.read(consistency).await {
-        Ok(_) => Reply::Rows(rows(&node.view(), query)),
-        Err(_) => Reply::Rejected,
+    let response = match node.read(consistency).await {
+        Ok(_) => Response::Rows(select(&node.view(), query)),
+        Err(_) => Response::Complete(Reply::Rejected),
     };
-    (reply, (mode != ReadMode::Stale).then_some(immediate))
+    (response, (mode != ReadMode::Stale).then_some(immediate))
 }
 
 /// Runs a blocking query: registers for change notifications, yields once so that a write can intervene, and
 /// then waits while the result's keys and modify indexes equal `known`.
-async fn watch(node: &Node, query: &Query, known: ResultVersion) -> Reply {
+async fn watch(node: &Node, query: &Query, known: ResultVersion) -> Response {
     let topic = match query {
         Query::Key(key) => Topic::Key(key),
         Query::Prefix(prefix) => Topic::Prefix(prefix),
         Query::Policy(_) => Topic::Row(WatchScope::AclPolicies, b""),
     };
     let Ok(mut waiter) = node.watches().register(&[topic]) else {
-        return Reply::Rejected;
+        return Response::Complete(Reply::Rejected);
     };
     tokio::task::yield_now().await;
     let deadline = tokio::time::Instant::now() + QUERY_TIMEOUT;
@@ -75,9 +116,8 @@ async fn watch(node: &Node, query: &Query, known: ResultVersion) -> Reply {
     loop {
         {
             let state = node.view();
-            let version = version(&state, query);
-            if version != known || timed_out {
-                return Reply::Changed(rows(&state, query), version);
+            if version(&state, query) != known || timed_out {
+                return Response::Changed(select(&state, query));
             }
         }
         timed_out = tokio::time::timeout_at(deadline, waiter.changed()).await.is_err();
@@ -128,34 +168,44 @@ fn error_reply(error: &ProposeError) -> Reply {
     }
 }
 
-/// Returns the rows that match `query`.
-pub(crate) fn rows(state: &State, query: &Query) -> Vec<Row> {
-    let row = |row: &KvRow| Row {
-        key: Bytes::copy_from_slice(row.key()),
-        value: row
-            .value()
-            .read(lictor_state::CachePolicy::Fill)
-            .expect("FIXME")
-            .into_bytes(),
-        modify_index: row.modify_index(),
-    };
+/// Returns the rows that match `query`. An ACL policy is returned as a row whose value is its rules.
+pub(crate) fn select(state: &State, query: &Query) -> Vec<KvRow> {
     match query {
-        Query::Key(key) => state.kv_get(key).map(row).into_iter().collect(),
-        Query::Prefix(prefix) => state.kv_list(prefix).map(row).collect(),
+        Query::Key(key) => state.kv_get(key).cloned().into_iter().collect(),
+        Query::Prefix(prefix) => state.kv_list(prefix).cloned().collect(),
         Query::Policy(name) => {
             let policy = state.acl_policy_by_name(&String::from_utf8_lossy(name));
-            let row = policy.map(|policy| Row {
-                key: name.clone(),
-                value: policy.rules.clone().into(),
-                modify_index: policy.modify_index,
+            let row = policy.map(|policy| {
+                KvRow::new(&KvFields {
+                    key: name,
+                    value: policy.rules.as_bytes().into(),
+                    modify_index: policy.modify_index,
+                    ..KvFields::default()
+                })
             });
             row.into_iter().collect()
         }
     }
 }
 
+/// Reads the values of all rows, and fails if any of them is unreadable.
+pub(crate) fn read_values(rows: &[KvRow]) -> Result<Vec<Row>, ValueError> {
+    let read = |row: &KvRow| {
+        Ok(Row {
+            key: Bytes::copy_from_slice(row.key()),
+            value: row.value().read(CachePolicy::Fill)?.into_bytes(),
+            modify_index: row.modify_index(),
+        })
+    };
+    rows.iter().map(read).collect()
+}
+
 /// Returns the keys and modify indexes that match `query`, which suffice to detect a change.
 pub(super) fn version(state: &State, query: &Query) -> ResultVersion {
-    let rows = rows(state, query).into_iter();
-    rows.map(|row| (row.key, row.modify_index)).collect()
+    version_of(&select(state, query))
+}
+
+fn version_of(rows: &[KvRow]) -> ResultVersion {
+    let version = |row: &KvRow| (Bytes::copy_from_slice(row.key()), row.modify_index());
+    rows.iter().map(version).collect()
 }

@@ -2,8 +2,8 @@
 //! only after they are woken.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Wake, Waker};
 
 use futures_util::future::BoxFuture;
@@ -12,6 +12,7 @@ use lictor_state::State;
 use parking_lot::Mutex;
 
 use super::request_handlers::{CompletedRequest, serve, version};
+use super::values::SimValueStore;
 use crate::invariants::{CheckResult, ensure};
 use crate::request::{Query, Request, ResultVersion};
 
@@ -29,8 +30,9 @@ struct Task {
     future: BoxFuture<'static, ()>,
     wake_state: Arc<TaskWaker>,
     waker: Waker,
-    /// If the task is a blocking query: the query, and the keys and modify indexes that its client last saw.
-    watches: Option<(Query, ResultVersion)>,
+    /// While the task is a blocking query without a result: the query, and the keys and modify indexes that its
+    /// client last saw.
+    watches: Weak<(Query, ResultVersion)>,
 }
 
 /// The waker of one task.
@@ -65,20 +67,30 @@ impl Tasks {
             future,
             waker: Waker::from(Arc::clone(&wake_state)),
             wake_state,
-            watches: None,
+            watches: Weak::new(),
         };
         self.all.insert(self.last, task);
         self.last
     }
 
-    pub(super) fn serve(&mut self, node: Node, client: usize, request_id: u64, request: Request) {
+    pub(super) fn serve(
+        &mut self,
+        node: Node,
+        values: Arc<SimValueStore>,
+        client: usize,
+        request_id: u64,
+        request: Request,
+    ) {
         let watches = match &request {
-            Request::Watch(query, known) => Some((query.clone(), known.clone())),
+            Request::Watch(query, known) => Some(Arc::new((query.clone(), known.clone()))),
             _ => None,
         };
+        let while_waiting = watches.as_ref().map(Arc::downgrade).unwrap_or_default();
         let completed = Arc::clone(&self.completed);
         let task = self.add(Box::pin(async move {
-            let (reply, immediate) = serve(&node, request).await;
+            let (response, immediate) = serve(&node, request).await;
+            drop(watches);
+            let reply = response.into_reply(&node, &values).await;
             completed.lock().push(CompletedRequest {
                 client,
                 request_id,
@@ -88,7 +100,7 @@ impl Tasks {
         }));
         self.requests.insert((client, request_id), task);
         if let Some(task) = self.all.get_mut(&task) {
-            task.watches = watches;
+            task.watches = while_waiting;
         }
     }
 
@@ -136,7 +148,8 @@ impl Tasks {
     /// Checks that every blocking query whose result has changed in `state` has been woken.
     pub(super) fn check_no_missed_wakeups(&self, server: u64, state: &State) -> CheckResult {
         for task in self.all.values() {
-            let Some((query, known)) = &task.watches else {
+            let watches = task.watches.upgrade();
+            let Some((query, known)) = watches.as_deref() else {
                 continue;
             };
             if task.wake_state.is_woken.load(Ordering::Relaxed) {

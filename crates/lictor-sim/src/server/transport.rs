@@ -10,6 +10,7 @@ use lictor_node::PeerTransport;
 use lictor_peer::{NotSentReason, RaftSendError, ResponseLost, RpcError};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
+use lictor_state::ValueLoader;
 use lictor_state::snapshot::{LoadedSnapshot, SnapshotLoader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -17,7 +18,7 @@ use tokio::sync::oneshot;
 use crate::request::PeerMessage;
 
 /// Maximum size of a serialized state in a Raft snapshot.
-const STATE_MAX_BYTES: u64 = 64 << 20;
+pub(super) const STATE_MAX_BYTES: u64 = 64 << 20;
 /// Timeout for fetching a Raft snapshot.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,6 +38,8 @@ struct TransportState {
     last_contact: BTreeMap<u64, (tokio::time::Instant, u32)>,
     /// The highest cluster version (feature level) that this server's build supports.
     max_version: u32,
+    /// Takes the values of the snapshots that this server fetches.
+    values: ValueLoader,
 }
 
 impl std::fmt::Debug for TransportState {
@@ -50,10 +53,11 @@ impl std::fmt::Debug for TransportState {
 impl SimTransport {
     /// Creates the transport. Request IDs include `incarnation`, the number of process starts, so that a
     /// response to an RPC from before a restart never matches a new RPC.
-    pub(super) fn new(incarnation: u64, max_version: u32) -> Self {
+    pub(super) fn new(incarnation: u64, max_version: u32, values: ValueLoader) -> Self {
         Self(Mutex::new(TransportState {
             last_request_id: incarnation << 32,
             max_version,
+            values,
             ..TransportState::default()
         }))
     }
@@ -143,6 +147,7 @@ impl PeerTransport for SimTransport {
 
     fn fetch(&self, from: RaftId, _kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
         let response = self.start_rpc(from, |request_id| PeerMessage::Fetch { request_id, head });
+        let values = self.0.lock().values.clone();
         Box::pin(async move {
             let rows = tokio::time::timeout(FETCH_TIMEOUT, response).await;
             let Ok(Ok(Some(rows))) = rows else {
@@ -151,7 +156,9 @@ impl PeerTransport for SimTransport {
                      snapshot",
                 ));
             };
-            let received = SnapshotLoader::new(STATE_MAX_BYTES).read(&mut rows.as_ref());
+            let received = SnapshotLoader::new(STATE_MAX_BYTES)
+                .with_values(values)
+                .read(&mut rows.as_ref());
             received.map_err(io::Error::other)
         })
     }

@@ -53,6 +53,10 @@ impl SimVolume {
         self.0.lock().capacity = bytes;
     }
 
+    pub(super) fn is_finite(&self) -> bool {
+        self.0.lock().capacity > 0
+    }
+
     /// Lets another program take all free space except `left` bytes.
     pub(crate) fn fill(&self, left: u64) {
         let mut space = self.0.lock();
@@ -66,7 +70,7 @@ impl SimVolume {
 
     /// Adapts the Raft settings to a finite disk: bytes limit the log, as in production, and not entries.
     pub(super) fn configure(&self, raft: Config) -> Config {
-        if self.0.lock().capacity == 0 {
+        if !self.is_finite() {
             return raft;
         }
         let production = Config::new(raft.id, raft.incarnation);
@@ -112,12 +116,15 @@ impl SimServer {
             return Ok(());
         };
         process.sim_node.maintain_disk();
+        self.checkpoint.check_flushed_values();
         let (used, capacity) = {
             let mut space = self.volume.0.lock();
             space.checkpoint = self.checkpoint.size_bytes();
             (space.data_bytes(), space.capacity)
         };
-        check_disk_fits(self.id, used, capacity)?;
+        if self.volume.is_finite() {
+            check_disk_fits(self.id, used, capacity)?;
+        }
         self.after_step(context)
     }
 
@@ -128,7 +135,7 @@ impl SimServer {
             .map(|process| process.sim_node.disk_status())
     }
 
-    /// Returns the size of the flushed checkpoint.
+    /// Returns the size of the flushed checkpoint and the stored values.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         self.checkpoint.size_bytes()
     }

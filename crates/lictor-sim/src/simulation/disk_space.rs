@@ -98,11 +98,7 @@ impl World {
 
     pub(super) fn tick_disks(&mut self) -> CheckResult {
         self.schedule(TICK, Event::DiskTick);
-        for id in self.servers.keys().copied().collect::<Vec<_>>() {
-            if self.random.below(2) == 0 {
-                self.with_server(id, SimServer::maintain_disk)?;
-            }
-        }
+        self.run_checkpoint_threads()?;
         for (probe, sent_at) in std::mem::take(&mut *self.disks.succeeded.lock()) {
             self.disks.checker.on_success(probe, sent_at);
         }

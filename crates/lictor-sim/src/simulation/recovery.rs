@@ -3,14 +3,16 @@
 
 use bytes::Bytes;
 use lictor_proto::CLUSTER_VERSION_MAX;
+use lictor_state::State;
 
 use super::{Event, SECOND, World};
 use crate::client::check_total;
 use crate::invariants::linearizability::{self, Action, Operation, Verdict};
 use crate::invariants::{CheckResult, InvariantViolation, ensure, state_hash};
 use crate::request::{Query, Row};
-use crate::server::request_handlers::rows;
-use crate::server::{Micros, SimServer};
+use crate::server::Micros;
+use crate::server::request_handlers::{read_values, select};
+use crate::server::values::ReadFault;
 
 /// Maximum time for the cluster to recover, expire all sessions and reap all ACL tokens that expire.
 const RECOVERY_TIMEOUT: Micros = 30 * SECOND;
@@ -25,6 +27,7 @@ impl World {
             self.schedule(after, Event::Start(id));
             if let Some(server) = self.servers.get_mut(&id) {
                 server.slow_until = 0;
+                server.set_read_fault(ReadFault::None);
                 let incarnation = server.incarnation;
                 self.schedule(0, Event::Resume { id, incarnation });
             }
@@ -34,9 +37,10 @@ impl World {
 
     /// Ends the run if the cluster has recovered, and fails it if the recovery timeout has passed.
     pub(super) fn check_recovery(&mut self) -> CheckResult {
-        self.done = !self.is_testing_disks() && self.has_recovered() && !self.start_testing_disks();
+        let has_recovered = !self.is_testing_disks() && self.has_recovered() && !self.start_testing_disks();
+        self.done = has_recovered && self.are_values_at_rest()?;
         let is_late = !self.is_testing_disks() && self.now >= self.heals_at + RECOVERY_TIMEOUT;
-        ensure(self.done || !is_late, || {
+        ensure(has_recovered || !is_late, || {
             format!(
                 "the cluster did not recover after the faults ended: {}",
                 self.describe()
@@ -97,9 +101,10 @@ impl World {
 
     /// Runs the end-of-run checks. Returns the number of keys whose linearizability could not be decided.
     pub(super) fn final_checks(&mut self) -> Result<u64, InvariantViolation> {
-        let mut expected_hash = None;
+        let (mut expected_hash, mut last_state) = (None, State::default());
         for server in self.servers.values() {
-            let Some(state) = server.state() else { continue };
+            let Some(process) = &server.process else { continue };
+            let state = process.copy_state()?;
             let now = state_hash(&state)?;
             ensure(*expected_hash.get_or_insert(now) == now, || {
                 format!(
@@ -107,23 +112,15 @@ impl World {
                     server.id
                 )
             })?;
+            last_state = state;
         }
-        self.check_counters()?;
-        self.check_accounts()?;
-        self.check_histories()
+        self.check_counters(&last_state)?;
+        check_total(&rows(&last_state, &prefix(b"bank/"))?)?;
+        self.check_histories(&last_state)
     }
 
-    fn rows(&self, prefix: &[u8]) -> Vec<Row> {
-        let state = self
-            .servers
-            .values()
-            .find_map(SimServer::state)
-            .unwrap_or_default();
-        rows(&state, &Query::Prefix(Bytes::copy_from_slice(prefix)))
-    }
-
-    fn check_counters(&self) -> CheckResult {
-        for row in self.rows(b"count/") {
+    fn check_counters(&self, state: &State) -> CheckResult {
+        for row in rows(state, &prefix(b"count/"))? {
             let (_, count) = crate::client::parse_value(&row)?;
             let (min, max) = self.histories.counters.get(&row.key).copied().unwrap_or_default();
             ensure((min..=max).contains(&count), || {
@@ -136,20 +133,11 @@ impl World {
         Ok(())
     }
 
-    fn check_accounts(&self) -> CheckResult {
-        check_total(&self.rows(b"bank/"))
-    }
-
     /// Checks each key's history for linearizability, after appending a read of the key's final value.
-    fn check_histories(&mut self) -> Result<u64, InvariantViolation> {
+    fn check_histories(&mut self, state: &State) -> Result<u64, InvariantViolation> {
         let mut undecided = 0;
-        let mut all = self.rows(b"");
-        let state = self
-            .servers
-            .values()
-            .find_map(SimServer::state)
-            .unwrap_or_default();
-        all.extend(rows(&state, &Query::Policy(Bytes::from_static(b"policy"))));
+        let mut all = rows(state, &prefix(b""))?;
+        all.extend(rows(state, &Query::Policy(Bytes::from_static(b"policy")))?);
         for (key, history) in &mut self.histories.keys {
             let row = all.iter().find(|row| row.key == *key);
             let value = row
@@ -178,4 +166,12 @@ impl World {
         }
         Ok(undecided)
     }
+}
+
+fn prefix(prefix: &'static [u8]) -> Query {
+    Query::Prefix(Bytes::from_static(prefix))
+}
+
+fn rows(state: &State, query: &Query) -> Result<Vec<Row>, InvariantViolation> {
+    read_values(&select(state, query)).map_err(|error| InvariantViolation(error.to_string()))
 }

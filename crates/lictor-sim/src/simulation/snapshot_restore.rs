@@ -6,7 +6,7 @@
 use super::{Event, SECOND, World};
 use crate::client::Client;
 use crate::invariants::CheckResult;
-use crate::server::{Process, SimServer};
+use crate::server::Process;
 
 /// One run in this many restores a snapshot.
 pub(super) const RESTORE_ONE_IN: u64 = 6;
@@ -31,9 +31,8 @@ impl World {
             self.trace(|| format!("restoring the snapshot through server {leader}"));
             return self.with_process(leader, Process::restore_snapshot);
         }
-        let state = leader
-            .and_then(|id| self.servers.get(&id))
-            .and_then(SimServer::state);
+        let process = leader.and_then(|id| self.servers.get(&id)?.process.as_ref());
+        let state = process.map(Process::copy_state).transpose()?;
         // A snapshot without the built-in ACL objects would make the leader create them a second time.
         let Some(state) = state.filter(|state| self.model.acl.check_settled(state).is_ok()) else {
             self.schedule(SECOND / 5, Event::SnapshotRestore);
@@ -41,9 +40,9 @@ impl World {
         };
         self.trace(|| format!("saving a snapshot at index {}", state.applied().0));
         for process in self.servers.values().filter_map(|server| server.process.as_ref()) {
-            process.stage_snapshot(&state);
+            process.stage_snapshot(&state)?;
         }
-        self.model.saved_snapshot = Some((*state).clone());
+        self.model.saved_snapshot = Some(state);
         let after = self.random.below(3 * SECOND);
         self.schedule(after, Event::SnapshotRestore);
         Ok(())

@@ -1,0 +1,308 @@
+//! The value store of a simulated machine. It injects read faults, and checks each read as it happens.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use lictor_raft::SplitMix;
+use lictor_state::{
+    CachePolicy, KvRow, LARGE_VALUE_MIN_BYTES, MemValueStore, ValueError, ValueLoader, ValueStore, ValueStub,
+};
+use parking_lot::Mutex;
+
+use super::{RunStats, SimContext, SimServer};
+use crate::invariants::{
+    CheckResult, InvariantViolation, check_value_read, check_values_at_rest, check_values_durable,
+};
+
+/// The longest delay of a slow read, in microseconds. It outlasts the interval between checkpoint flushes, but not the
+/// client's timeout.
+const READ_DELAY_MAX: u64 = 1_900_000;
+
+/// The fault that currently affects the reads of a value store.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum ReadFault {
+    #[default]
+    None,
+    /// One request in eight waits for the disk.
+    Slow,
+    /// One read in four fails, so that lists and snapshots usually fail after some of their values.
+    Failing,
+}
+
+/// The parties that may read values. Any other read, such as one by apply or for a lock or an expiry, is a violation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reader {
+    Client,
+    Snapshot,
+    /// The simulator itself, which is exempt from faults.
+    Checker,
+}
+
+/// The value store of one process.
+#[derive(Debug)]
+pub(super) struct SimValueStore {
+    values: MemValueStore,
+    value_min_bytes: usize,
+    has_values_on_disk: bool,
+    state: Mutex<StoreState>,
+}
+
+#[derive(Debug)]
+struct StoreState {
+    random: SplitMix,
+    fault: ReadFault,
+    reader: Option<Reader>,
+    /// The events and the first violation since the last [`SimValueStore::report`].
+    stats: Option<RunStats>,
+    violation: Option<InvariantViolation>,
+}
+
+impl Default for SimValueStore {
+    fn default() -> Self {
+        Self::new(MemValueStore::new(LARGE_VALUE_MIN_BYTES))
+    }
+}
+
+impl SimValueStore {
+    fn new(values: MemValueStore) -> Self {
+        Self {
+            values,
+            value_min_bytes: LARGE_VALUE_MIN_BYTES,
+            has_values_on_disk: false,
+            state: Mutex::new(StoreState {
+                random: SplitMix(0),
+                fault: ReadFault::None,
+                reader: None,
+                stats: None,
+                violation: None,
+            }),
+        }
+    }
+
+    /// Returns an independent copy of the flushed values.
+    pub(super) fn image(&self) -> Self {
+        Self::new(self.values.after_crash())
+    }
+
+    /// Returns the store of the next process. Each process has its own threshold, as if the operator changed it.
+    /// On a finite disk it stays the same, because values stay in memory if a lower one finds the disk full.
+    pub(super) fn reopen(&self, is_disk_finite: bool, context: &mut SimContext<'_>) -> Self {
+        let mut store = self.image();
+        if context.has_values_on_disk {
+            store.has_values_on_disk = true;
+            store.value_min_bytes = match context.random.below(16) {
+                _ if is_disk_finite => 1,
+                0 => LARGE_VALUE_MIN_BYTES,
+                // The clients' values have about 2 to 6 bytes.
+                1 => 5,
+                _ => 1,
+            };
+            store.state.get_mut().random = SplitMix(context.random.next_u64());
+        }
+        store
+    }
+
+    /// Ends the process. The unflushed changes are lost, unless RocksDB has just flushed them by itself.
+    pub(super) fn crash(&self, context: &mut SimContext<'_>) {
+        if self.has_values_on_disk && context.random.below(3) == 0 {
+            self.record(
+                self.flush()
+                    .map_err(|error| InvariantViolation(error.to_string())),
+            );
+        }
+        let lost = self
+            .values
+            .ids()
+            .into_iter()
+            .filter(|id| !self.values.is_durable(*id));
+        context.stats.values_lost += lost.count() as u64;
+    }
+
+    /// Deletes all values except those with the IDs `referenced`.
+    pub(super) fn retain(&self, referenced: &BTreeSet<u64>) {
+        let unused = self
+            .values
+            .ids()
+            .into_iter()
+            .filter(|id| !referenced.contains(id));
+        let stub = |id| ValueStub {
+            id,
+            len_bytes: 0,
+            sha256: [0; 32],
+        };
+        let deleted = self.delete(&unused.map(stub).collect::<Vec<_>>());
+        self.record(deleted.map_err(|error| InvariantViolation(error.to_string())));
+    }
+
+    pub(super) fn as_store(self: &Arc<Self>) -> Arc<dyn ValueStore> {
+        Arc::<Self>::clone(self)
+    }
+
+    /// Returns a loader that writes the values of a snapshot to this store.
+    pub(super) fn loader(self: &Arc<Self>) -> ValueLoader {
+        ValueLoader::writing_to(self.as_store())
+    }
+
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.values.size_bytes()
+    }
+
+    /// Runs `work`, and attributes its reads to `reader`.
+    pub(super) fn read_as<T>(&self, reader: Reader, work: impl FnOnce() -> T) -> T {
+        self.state.lock().reader = Some(reader);
+        let result = work();
+        self.state.lock().reader = None;
+        result
+    }
+
+    /// Returns the time for which the next request waits for its values, if it is slow.
+    pub(super) fn next_delay(&self) -> Option<Duration> {
+        let mut state = self.state.lock();
+        let is_slow = state.fault == ReadFault::Slow && state.random.below(8) == 0;
+        is_slow.then(|| Duration::from_micros(state.random.below(READ_DELAY_MAX)))
+    }
+
+    pub(super) fn count(&self, update: impl FnOnce(&mut RunStats)) {
+        update(self.state.lock().stats.get_or_insert_default());
+    }
+
+    /// Counts where the values are that a client is about to read. Only the keys of the KV store count.
+    pub(super) fn count_reads(&self, rows: &[KvRow]) {
+        let is_counted =
+            |row: &&KvRow| self.has_values_on_disk && !row.value().is_empty() && row.create_index() > 0;
+        for row in rows.iter().filter(is_counted) {
+            match row.large_value().and_then(lictor_state::LargeValue::stub) {
+                Some(_) => self.count(|stats| stats.stored_value_reads += 1),
+                None => self.count(|stats| stats.memory_value_reads += 1),
+            }
+        }
+    }
+
+    /// Checks that the values with the IDs `referenced` would survive a crash.
+    pub(super) fn check_durable(&self, referenced: impl Iterator<Item = u64>) {
+        self.record(check_values_durable(&self.values, referenced));
+    }
+
+    /// Adds the events since the last call to `stats`, and returns the first violation among them.
+    pub(super) fn report(&self, server: u64, stats: &mut RunStats) -> CheckResult {
+        let mut state = self.state.lock();
+        if let Some(recent) = state.stats.take() {
+            stats.add(&recent);
+        }
+        state
+            .violation
+            .take()
+            .map_or(Ok(()), |violation| Err(on_server(server, &violation)))
+    }
+
+    fn record(&self, result: CheckResult) {
+        if let Err(violation) = result {
+            self.state.lock().violation.get_or_insert(violation);
+        }
+    }
+
+    /// Returns the current reader, and records a violation if there is none.
+    fn reader(&self, stub: &ValueStub) -> Option<Reader> {
+        let reader = self.state.lock().reader;
+        self.record(reader.map(drop).ok_or_else(|| {
+            InvariantViolation(format!(
+                "value {} was read, but not for a client or a snapshot",
+                stub.id
+            ))
+        }));
+        reader
+    }
+
+    fn next_read_fails(&self) -> bool {
+        let mut state = self.state.lock();
+        state.fault == ReadFault::Failing && state.random.below(4) == 0
+    }
+}
+
+impl ValueStore for SimValueStore {
+    fn value_min_bytes(&self) -> usize {
+        self.value_min_bytes
+    }
+
+    fn put(&self, value: &[u8], sha256: &[u8; 32]) -> Result<u64, ValueError> {
+        self.values.put(value, sha256)
+    }
+
+    fn get_cached(&self, stub: &ValueStub) -> Option<Bytes> {
+        self.reader(stub);
+        None
+    }
+
+    fn get(&self, stub: &ValueStub, cache: CachePolicy) -> Result<Bytes, ValueError> {
+        let result = self.values.get(stub, cache);
+        self.record(check_value_read(stub, result.as_deref()));
+        match self.reader(stub) {
+            Some(Reader::Client) if self.next_read_fails() => {
+                self.count(|stats| stats.failed_value_reads += 1)
+            }
+            Some(Reader::Snapshot) if self.next_read_fails() => {
+                self.count(|stats| stats.failed_snapshots += 1)
+            }
+            _ => return result,
+        }
+        Err(ValueError::Read("injected fault".to_owned()))
+    }
+
+    fn release(&self, stub: ValueStub) {
+        self.values.release(stub);
+    }
+
+    fn take_released(&self) -> Vec<ValueStub> {
+        self.values.take_released()
+    }
+
+    fn delete(&self, stubs: &[ValueStub]) -> Result<(), ValueError> {
+        self.values.delete(stubs)
+    }
+
+    fn flush(&self) -> Result<(), ValueError> {
+        self.values.flush()
+    }
+}
+
+impl SimServer {
+    /// Sets the fault of the value store's reads until the process ends.
+    pub(crate) fn set_read_fault(&self, fault: ReadFault) {
+        self.checkpoint.values.state.lock().fault = fault;
+    }
+
+    /// Checks that the value store holds exactly the large values of the published state.
+    pub(crate) fn check_values_at_rest(&self) -> CheckResult {
+        let state = self.state().unwrap_or_default();
+        check_values_at_rest(&self.checkpoint.values.values, &state)
+            .map_err(|violation| on_server(self.id, &violation))
+    }
+}
+
+fn on_server(id: u64, violation: &InvariantViolation) -> InvariantViolation {
+    InvariantViolation(format!("on server {id}, {}", violation.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn read_outside_a_request_or_a_snapshot_is_a_violation() {
+        let store = Arc::new(SimValueStore::default());
+        let value = store.loader().load(&[0; LARGE_VALUE_MIN_BYTES]).unwrap().unwrap();
+        let read = || {
+            lictor_state::Value::Large(&value)
+                .read(CachePolicy::Fill)
+                .map(drop)
+        };
+
+        store.read_as(Reader::Client, read).unwrap();
+        assert_eq!(store.report(1, &mut RunStats::default()), Ok(()));
+
+        read().unwrap();
+        assert!(store.report(1, &mut RunStats::default()).is_err());
+    }
+}
