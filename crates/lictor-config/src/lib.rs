@@ -23,6 +23,7 @@ mod resolve_settings;
 mod runtime_config;
 pub mod schema;
 mod schema_validation;
+mod storage;
 mod tls;
 mod watches;
 
@@ -32,7 +33,8 @@ pub use error::{ConfigError, SourceLocation};
 pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};
 pub use runtime_config::{
     AclConfig, AuditConfig, AutopilotSettings, DataDir, DownPolicy, Limits, LogFileSettings, LogSettings,
-    PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig, TlsFiles,
+    PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig,
+    StorageSettings, TlsFiles,
 };
 pub use tls::read_pem;
 pub use watches::{WatchConfig, WatchHandler};

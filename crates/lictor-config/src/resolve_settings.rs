@@ -23,7 +23,7 @@ use crate::runtime_config::{
 };
 use crate::tls;
 use crate::watches::WatchConfig;
-use crate::{acl, audit, cors, log_file_and_socket_owner};
+use crate::{acl, audit, cors, log_file_and_socket_owner, storage};
 
 /// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. It
 /// also ensures that a KV value fits in a Raft log entry.
@@ -64,7 +64,6 @@ pub(crate) fn resolve(
         tls::check_rpc_port_protected(&merged)?;
     }
     let https = https(&merged, ports, tls.is_some(), &mut warnings)?;
-    let limits = limits(&merged)?;
     let datacenter = datacenter(&merged, "datacenter")?.unwrap_or_default();
     let scripts = merged.is_enabled("enable_script_checks");
     Ok(RuntimeConfig {
@@ -101,7 +100,8 @@ pub(crate) fn resolve(
         audit: audit::resolve_audit(&merged)?,
         record_modified_by: merged.is_enabled("audit.modified_by"),
         raft_kv_demo: None,
-        limits,
+        limits: limits(&merged)?,
+        storage: storage::resolve_storage(&merged)?,
         raft_multiplier: merged.number("performance.raft_multiplier", (1, 10))?,
         autopilot: autopilot(&merged)?,
         retry_join: retry_join(&merged)?,

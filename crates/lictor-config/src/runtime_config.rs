@@ -93,6 +93,8 @@ pub struct RuntimeConfig {
     pub raft_kv_demo: Option<RaftKvDemoConfig>,
     /// Size, rate and time limits.
     pub limits: Limits,
+    /// Settings for large values.
+    pub storage: StorageSettings,
     /// Factor from 1 to 10 by which the Raft timeouts are multiplied.
     pub raft_multiplier: u32,
     /// Autopilot settings.
@@ -288,6 +290,15 @@ pub enum RateLimitMode {
     Permissive,
     /// Excess requests are rejected and logged.
     Enforcing,
+}
+
+/// The settings for the values that a server keeps on disk (`storage`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StorageSettings {
+    /// Length in bytes from which a value is kept on disk. At least 1.
+    pub large_value_min_bytes: usize,
+    /// Capacity of the cache in bytes. If `None`, the server derives it from its memory limit.
+    pub value_cache_bytes: Option<usize>,
 }
 
 /// Configurable size, rate and time limits.

@@ -286,6 +286,7 @@ pub(crate) const ROOT: &[Key] = &[
          longer than this; `0s` disables these messages (Lictor extension)")
         .default("1s").reloadable(),
     key("start_join", Texts, "alias of `retry_join`: addresses of servers to join at startup").flag("join", "ADDRESS"),
+    key("storage", Object(STORAGE), ""),
     key("tls", Object(TLS), ""),
     key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloadable(),
     key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloadable(),
@@ -547,6 +548,16 @@ const LIMITS: &[Key] = &[
     ignored("rpc_max_burst"),
     ignored("rpc_max_conns_per_client"),
     ignored("rpc_rate"),
+];
+
+#[rustfmt::skip]
+const STORAGE: &[Key] = &[
+    key("large_value_min_bytes", Int,
+        "size in bytes from which a server keeps a KV value [on disk](../operations/cluster.md#memory) instead of in memory, \
+         at least 1 (Lictor extension)")
+        .default("4096"),
+    key("value_cache_bytes", Int, "size in bytes of the cache for the values on disk (Lictor extension)")
+        .default_description("256 MiB, or an eighth of the memory limit if that is less"),
 ];
 
 #[rustfmt::skip]
