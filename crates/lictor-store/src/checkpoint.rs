@@ -10,6 +10,7 @@
 //! applied twice.
 
 mod directory_switch;
+mod large_values;
 mod load;
 mod open;
 mod reclaim;
@@ -24,17 +25,22 @@ use bytes::Bytes;
 use lictor_core::{CheckpointError, CheckpointStore, DiskUsage, Volume, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::MetaRow;
-use lictor_state::{RowWrite, State, Table, TableRow, prefix_end};
+use lictor_state::{RowWrite, State, Table, TableRow, ValueLoader, ValueStore, prefix_end};
 use prost::Message;
 use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, WriteBatch, WriteOptions};
 
+pub(crate) use self::open::{has_current, to_store_error};
+use crate::values::Inventory;
 use crate::volume::DataVolume;
-use crate::{StoreError, corruption};
+use crate::{FORMAT, RocksValueStore, StoreError, ValueOptions, corruption};
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
 /// The size of each write batch when a complete state is installed.
 const INSTALL_BATCH_BYTES: usize = 1 << 20;
+/// The format in the meta row of a checkpoint that may contain stubs. A build without a value store rejects it, and
+/// can still open a checkpoint of a server that has never stored a large value.
+const FORMAT_WITH_STUBS: u32 = 4;
 
 /// The checkpoint store: keeps the on-disk copy of the state machine in RocksDB. The checkpoint thread owns
 /// this store.
@@ -51,6 +57,32 @@ pub struct StateStore {
     /// The last value passed to [`CheckpointStore::conserve_space`]. `None` after an existing checkpoint was
     /// opened, while compaction is suspended until the free space is known.
     is_conserving: Option<bool>,
+    /// Shared with the checkpoint that replaces this one.
+    values: Arc<OwnedValueStore>,
+}
+
+/// Closes the value store together with the checkpoint, because rows may refer to the store until the process exits.
+struct OwnedValueStore(Arc<RocksValueStore>);
+
+impl OwnedValueStore {
+    fn shared(&self) -> Arc<dyn ValueStore> {
+        Arc::<RocksValueStore>::clone(&self.0)
+    }
+}
+
+impl Drop for OwnedValueStore {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+/// A checkpoint that was read without modifying any file.
+struct LoadedCheckpoint {
+    /// `None` if there is no checkpoint, or if it was never flushed.
+    meta: Option<MetaRow>,
+    state: State,
+    values: OwnedValueStore,
+    inventory: Inventory,
 }
 
 /// The data that [`StateStore::open`] loaded from the checkpoint.
@@ -66,7 +98,7 @@ pub struct OpenedState {
 }
 
 impl StateStore {
-    /// Opens or creates the checkpoint store and loads the state.
+    /// Opens or creates the checkpoint store and loads the state, with [`ValueOptions::OFFLINE`].
     ///
     /// # Errors
     ///
@@ -80,11 +112,25 @@ impl StateStore {
     /// Verifies all rows without modifying the checkpoint, and returns its meta row. Returns `None` if there
     /// is no checkpoint.
     pub(crate) fn inspect(base_path: &Path) -> Result<Option<MetaRow>, StoreError> {
-        Ok(Self::read(base_path)?.map(|(meta, _)| meta))
+        Ok(Self::read(base_path, ValueOptions::OFFLINE)?.meta)
     }
 
-    /// Loads the checkpoint without modifying it. Returns `None` if there is none, or if it was never flushed.
-    fn read(base_path: &Path) -> Result<Option<(MetaRow, State)>, StoreError> {
+    /// Loads the checkpoint and compares its stubs with the value store, without modifying either.
+    fn read(base_path: &Path, options: ValueOptions) -> Result<LoadedCheckpoint, StoreError> {
+        let values = RocksValueStore::new(base_path.with_file_name("values"), options);
+        let values = OwnedValueStore(Arc::new(values));
+        let loader = ValueLoader::for_checkpoint(values.shared());
+        let (meta, state) = Self::read_rows(base_path, &loader)?.unzip();
+        Ok(LoadedCheckpoint {
+            meta,
+            state: state.unwrap_or_default(),
+            inventory: values.0.inspect(&loader.stubs())?,
+            values,
+        })
+    }
+
+    /// Returns `None` if there is no checkpoint, or if it was never flushed.
+    fn read_rows(base_path: &Path, values: &ValueLoader) -> Result<Option<(MetaRow, State)>, StoreError> {
         let path = directory_switch::resolve(base_path)?;
         if !open::has_current(&path)? {
             return Ok(None);
@@ -94,7 +140,7 @@ impl StateStore {
         if db.live_files().is_ok_and(|files| files.is_empty()) {
             return Ok(None);
         }
-        load::load(&db, &path).map(Some)
+        load::load(&db, &path, values).map(Some)
     }
 
     /// Returns the meta row if it is readable, even if other rows are corrupt.
@@ -107,23 +153,23 @@ impl StateStore {
     /// Like [`Self::open`], but modifies nothing unless all rows are intact and `verify` accepts the meta row.
     pub(crate) fn open_after(
         base_path: &Path,
+        options: ValueOptions,
         verify: impl FnOnce(&MetaRow) -> Result<(), StoreError>,
     ) -> Result<(Self, OpenedState), StoreError> {
-        let (meta, state) = Self::read(base_path)?.unwrap_or_default();
-        verify(&meta)?;
-        Self::open_loaded(base_path, open::MEMTABLES_BYTES, meta, state)
+        let loaded = Self::read(base_path, options)?;
+        verify(&loaded.meta.clone().unwrap_or_default())?;
+        Self::open_loaded(base_path, open::MEMTABLES_BYTES, loaded)
     }
 
     fn open_with(base_path: &Path, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
-        let (meta, state) = Self::read(base_path)?.unwrap_or_default();
-        Self::open_loaded(base_path, memtables_bytes, meta, state)
+        let loaded = Self::read(base_path, ValueOptions::OFFLINE)?;
+        Self::open_loaded(base_path, memtables_bytes, loaded)
     }
 
     fn open_loaded(
         base_path: &Path,
         memtables_bytes: usize,
-        meta: MetaRow,
-        state: State,
+        loaded: LoadedCheckpoint,
     ) -> Result<(Self, OpenedState), StoreError> {
         let path = &directory_switch::resolve_and_clean_up(base_path)?;
         let volume = DataVolume::containing(base_path);
@@ -132,11 +178,13 @@ impl StateStore {
             tracing::warn!(%error, "failed to check the free disk space before opening the checkpoint");
         }
         let (db, existed) = open::open(path, memtables_bytes)?;
+        loaded.values.0.open(&loaded.inventory)?;
+        let (meta, state) = (loaded.meta.unwrap_or_default(), loaded.state);
         let members = (!meta.conf_state.is_empty()).then(|| meta.conf_state.to_vec());
         let is_installed = meta.installed_index != 0 && meta.installed_index == meta.applied_index;
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
-        let store = Self {
+        let mut store = Self {
             db,
             base_path: base_path.to_owned(),
             path: path.clone(),
@@ -144,13 +192,39 @@ impl StateStore {
             meta,
             write_options,
             is_conserving: (!existed).then_some(false),
+            values: Arc::new(loaded.values),
         };
+        match store.move_inline_values(&state) {
+            Ok(()) => {}
+            Err(CheckpointError::Full(error)) => tracing::warn!(
+                error,
+                "failed to move large values out of the checkpoint; they stay in memory until the next startup"
+            ),
+            Err(CheckpointError::Failed(error)) => {
+                let (path, cause) = (path.clone(), io::Error::other(error));
+                return Err(StoreError::Io { path, cause });
+            }
+        }
         let opened = OpenedState {
             state,
             members,
             is_installed,
         };
         Ok((store, opened))
+    }
+
+    /// Returns the store for large values.
+    pub fn values(&self) -> &Arc<RocksValueStore> {
+        &self.values.0
+    }
+
+    /// Returns the format to record in the meta row.
+    fn format(&self) -> u32 {
+        if self.values().is_used() {
+            FORMAT_WITH_STUBS
+        } else {
+            FORMAT
+        }
     }
 
     /// Durably records the initial membership of a new cluster.
@@ -180,7 +254,7 @@ impl StateStore {
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
         let mut meta = state.meta();
-        meta.format = crate::data_dir::FORMAT;
+        meta.format = self.format();
         meta.installed_index = meta.applied_index;
         meta.conf_state = match members {
             Some(members) => Bytes::copy_from_slice(members),
@@ -194,6 +268,7 @@ impl StateStore {
             meta,
             write_options,
             is_conserving: Some(false),
+            values: Arc::clone(&self.values),
         };
         checkpoint.write_all_rows(state)?;
         checkpoint.flush()?;
@@ -234,7 +309,7 @@ impl StateStore {
 impl CheckpointStore for StateStore {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         let mut meta = set.meta.clone();
-        meta.format = crate::data_dir::FORMAT;
+        meta.format = self.format();
         meta.conf_state = match &set.members {
             Some(members) => members.clone().into(),
             None => self.meta.conf_state.clone(),
@@ -305,15 +380,20 @@ impl CheckpointStore for StateStore {
         Ok(LogIndex(self.meta.applied_index))
     }
 
+    fn value_store(&self) -> Option<Arc<dyn ValueStore>> {
+        Some(self.values.shared())
+    }
+
     fn volume(&self) -> Option<Arc<dyn Volume>> {
         Some(Arc::new(DataVolume::containing(&self.base_path)))
     }
 
     fn size_bytes(&self) -> u64 {
-        self.file_bytes()
+        self.file_bytes() + self.values().file_bytes()
     }
 
     fn conserve_space(&mut self, is_conserving: bool) -> Result<(), CheckpointError> {
+        self.values().conserve_space(is_conserving);
         // Changing options costs several fsyncs.
         if self.is_conserving != Some(is_conserving) {
             self.set_kv_compaction(is_conserving)?;
@@ -323,6 +403,7 @@ impl CheckpointStore for StateStore {
     }
 
     fn reclaim_space(&mut self, usage: &DiskUsage) {
+        // The value store's collector reclaims its space in the background.
         self.compact_tables(usage);
     }
 }
@@ -380,11 +461,14 @@ fn from_io_error(error: &io::Error) -> CheckpointError {
 }
 
 fn from_error_text(text: &str) -> CheckpointError {
-    let text = text.to_owned();
-    // RocksDB reports a full disk as a generic I/O error or, during automatic recovery, with the subcode
-    // `NoSpace`.
-    if text.contains("No space left") || text.contains("NoSpace") || text.contains("Space limit") {
-        return CheckpointError::Full(text);
+    if is_disk_full(text) {
+        return CheckpointError::Full(text.to_owned());
     }
-    CheckpointError::Failed(text)
+    CheckpointError::Failed(text.to_owned())
+}
+
+/// Returns whether the text of an error reports a full disk. RocksDB does so with a generic I/O error or, during
+/// automatic recovery, with the subcode `NoSpace`.
+pub(crate) fn is_disk_full(text: &str) -> bool {
+    text.contains("No space left") || text.contains("NoSpace") || text.contains("Space limit")
 }

@@ -12,6 +12,7 @@
 //! | `BALLAST` | no data; holds space that is released when the disk is full |
 //! | `raft/` | the Raft log |
 //! | `state/`, `state-N/` | the checkpoint; after it has been replaced, `state.at` names the current directory |
+//! | `values/` | large values; absent until the first one is stored |
 //! | `restore/` | snapshot files that are being saved or restored |
 //! | `corrupt/` | the files that the latest repair moved aside |
 //!
@@ -307,7 +308,7 @@ fn ensure_empty(path: &Path) -> Result<(), StoreError> {
     };
     for entry in fs::read_dir(path).map_err(io_error)? {
         let name = entry.map_err(io_error)?.file_name();
-        if name == "raft" || name.to_string_lossy().starts_with("state") {
+        if name == "raft" || name == "values" || name.to_string_lossy().starts_with("state") {
             return Err(corrupt(
                 path,
                 "the FORMAT file is missing, although the data directory contains a Raft log or state",

@@ -1,4 +1,4 @@
-//! Lictor's on-disk storage: the data directory, the Raft log and the checkpoint of the state.
+//! Lictor's on-disk storage: the data directory, the Raft log, the checkpoint of the state and large values.
 //!
 //! This is the only crate that depends on RocksDB, and it exposes no RocksDB types. It contains no policy:
 //! `lictor-raft` decides which writes must be durable before they are acknowledged, and `lictor-node` decides
@@ -7,6 +7,7 @@
 //! ```text
 //! log thread ─────────> log::RocksLog   one batch and one fsync for all queued writes    DIR/raft
 //! checkpoint thread ──> StateStore      no WAL; atomic flush with the applied index      DIR/state
+//! any thread ─────────> RocksValueStore no WAL; blob files behind one cache              DIR/values
 //! startup ────────────> DataDir         lock, format, identity                           DIR/FORMAT, DIR/LOCK
 //! ```
 
@@ -21,6 +22,8 @@ pub mod log;
 #[cfg(feature = "rocksdb")]
 mod quorum_recovery;
 mod read_watermark_file;
+#[cfg(feature = "rocksdb")]
+mod values;
 #[cfg(feature = "rocksdb")]
 mod verification;
 #[cfg(feature = "rocksdb")]
@@ -37,8 +40,10 @@ pub use error::StoreError;
 #[cfg(feature = "rocksdb")]
 pub use quorum_recovery::{RecoverError, SurvivingServer};
 pub use read_watermark_file::WatermarkFile;
+#[cfg(feature = "rocksdb")]
+pub use values::{RocksValueStore, ValueOptions};
 
-/// Returns the options that both RocksDB databases start from.
+/// Returns the options that all RocksDB databases start from.
 #[cfg(feature = "rocksdb")]
 fn base_options() -> rocksdb::Options {
     // By default, RocksDB allocates up to 70 MB for a file before writing to it, however little it then writes.

@@ -7,21 +7,25 @@ use lictor_proto::v1::MetaRow;
 use lictor_raft::{LogError, LogPosition, MemLog, OpenError, StateMetadata};
 
 use crate::log::RocksLog;
-use crate::{DataDir, OpenedState, StateStore, StoreError, WatermarkFile};
+use crate::{DataDir, OpenedState, StateStore, StoreError, ValueOptions, WatermarkFile};
 
 impl DataDir {
     /// Verifies the checkpoint and every entry of the Raft log, and then opens the checkpoint. Open the log with
-    /// [`RocksLog::open_verified`] afterwards.
+    /// [`RocksLog::open_verified`] afterwards. Corrupt or missing values are no error; see
+    /// [`crate::RocksValueStore::corruption`].
     ///
     /// # Errors
     ///
     /// Returns [`StoreError::Corrupt`] if the server cannot start from this data, and another [`StoreError`] if
     /// the data cannot be accessed or is from another version. Nothing has been modified then.
-    pub fn verify_and_open_state(&self) -> Result<(StateStore, OpenedState), StoreError> {
+    pub fn verify_and_open_state(
+        &self,
+        options: ValueOptions,
+    ) -> Result<(StateStore, OpenedState), StoreError> {
         if self.has_interrupted_repair() {
             return Err(self.corrupt("an earlier repair was interrupted".to_owned()));
         }
-        self.open_state_after(|meta| self.verify_log(&self.state_metadata(meta)?))
+        self.open_state_after(options, |meta| self.verify_log(&self.state_metadata(meta)?))
     }
 
     /// Returns the RPC addresses of the other servers, as far as the directory is still readable.

@@ -7,28 +7,29 @@ use lictor_proto::v1::MetaRow;
 
 use lictor_fs::write_atomic;
 
-use crate::{DataDir, OpenedState, StateStore, StoreError};
+use crate::{DataDir, OpenedState, StateStore, StoreError, ValueOptions};
 
 /// The version of this build.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 impl DataDir {
-    /// Opens the checkpoint, creating it if necessary.
+    /// Opens the checkpoint with [`ValueOptions::OFFLINE`], creating it if necessary.
     ///
     /// # Errors
     ///
     /// Returns a [`StoreError`] if the checkpoint cannot be loaded. Unreadable data from a newer build is
     /// reported as [`StoreError::NewerVersion`], not as corruption.
     pub fn open_state(&self) -> Result<(StateStore, OpenedState), StoreError> {
-        self.open_state_after(|_| Ok(()))
+        self.open_state_after(ValueOptions::OFFLINE, |_| Ok(()))
     }
 
     /// Like [`Self::open_state`], but modifies nothing unless `verify` accepts the checkpoint's meta row.
     pub(crate) fn open_state_after(
         &self,
+        options: ValueOptions,
         verify: impl FnOnce(&MetaRow) -> Result<(), StoreError>,
     ) -> Result<(StateStore, OpenedState), StoreError> {
-        let opened = StateStore::open_after(&self.checkpoint_path(), verify)
+        let opened = StateStore::open_after(&self.checkpoint_path(), options, verify)
             .map_err(|error| self.attribute_to_newer_version(error))?;
         if parse_version(&self.recorded_version()) < parse_version(VERSION) {
             // Record this version in the `RELEASE` file. The file only improves the error messages of older

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use lictor_core::{CheckpointError, CheckpointStore, DiskUsage, WriteSet};
 use lictor_proto::LogIndex;
 use lictor_raft::{DiskStatus, Input, LogPosition};
-use lictor_state::{KvRow, LargeValue, RowWrite, State, TableRow};
+use lictor_state::{KvRow, LargeValue, RowWrite, State, TableRow, Value};
 
 use crate::clock::now;
 use crate::mailbox::{DrainResult, Mailbox};
@@ -40,6 +40,9 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Size at which the buffered rows are written to the checkpoint.
 const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
+/// Large values count this many times less toward [`BUFFER_MAX_BYTES`], because each write of them creates a file in
+/// the value store and costs several fsyncs.
+const LARGE_VALUE_DISCOUNT: usize = 3;
 /// Interval between checks of the free disk space.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// After reclaiming the checkpoint's space, the thread waits this many times as long before it does so again.
@@ -101,7 +104,7 @@ pub(crate) struct CheckpointThread<C> {
     large_values: Option<LargeValues>,
     /// The applied index of the durable checkpoint.
     durable: LogIndex,
-    /// Rows not yet written to the checkpoint, and their size in bytes.
+    /// Rows not yet written to the checkpoint, and their size toward [`BUFFER_MAX_BYTES`].
     buffered: Option<(WriteSet, usize)>,
     /// Number of rows at the start of `buffered` that [`Self::move_new_values`] has handled.
     moved_rows: usize,
@@ -317,6 +320,10 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         self.unflushed.rows += set.writes.len();
         self.unflushed.bytes += bytes;
         self.unflushed.since.get_or_insert_with(now);
+        let large_bytes: usize = large_values::of_writes(&set.writes)
+            .map(|value| Value::Large(value).len())
+            .sum();
+        let bytes = bytes.saturating_sub(large_bytes) + large_bytes / LARGE_VALUE_DISCOUNT;
         match &mut self.buffered {
             None => (self.buffered, self.moved_rows) = (Some((set, bytes)), 0),
             Some((buffered, all_bytes)) => {

@@ -7,12 +7,12 @@ use std::path::Path;
 use std::thread;
 
 use lictor_proto::v1::MetaRow;
-use lictor_state::{KvPartition, Loader, State, Table};
+use lictor_state::{KvPartition, Loader, State, Table, ValueLoader};
 use prost::Message;
 use rocksdb::ReadOptions;
 
-use super::Db;
 use super::open::to_store_error;
+use super::{Db, FORMAT_WITH_STUBS};
 use crate::{FORMAT, StoreError};
 
 const READAHEAD_BYTES: usize = 2 << 20;
@@ -25,11 +25,11 @@ type KeyRange<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 const FULL_RANGE: KeyRange<'static> = (None, None);
 
 /// Loads the meta row and the state. A checkpoint that has never been flushed yields the empty state.
-pub(super) fn load(db: &Db, path: &Path) -> Result<(MetaRow, State), StoreError> {
-    let reader = CheckpointReader { db, path };
+pub(super) fn load(db: &Db, path: &Path, values: &ValueLoader) -> Result<(MetaRow, State), StoreError> {
+    let reader = CheckpointReader { db, path, values };
     let found = reader.meta()?;
     let meta = found.clone().unwrap_or_default();
-    let mut loader = Loader::new(&meta);
+    let mut loader = Loader::new(&meta).with_values(values.clone());
     reader.push_all(&mut loader)?;
     let state = loader.finish();
     if found.is_none() && state.dump().next().is_some() {
@@ -43,6 +43,7 @@ pub(super) fn load(db: &Db, path: &Path) -> Result<(MetaRow, State), StoreError>
 struct CheckpointReader<'a> {
     db: &'a Db,
     path: &'a Path,
+    values: &'a ValueLoader,
 }
 
 impl CheckpointReader<'_> {
@@ -52,13 +53,13 @@ impl CheckpointReader<'_> {
             let row = MetaRow::decode(value).map_err(|error| {
                 self.corrupt(format!("failed to decode the checkpoint's metadata row: {error}"))
             })?;
-            if row.format != FORMAT {
+            if !(FORMAT..=FORMAT_WITH_STUBS).contains(&row.format) {
                 let found = row.format.to_string();
                 let path = self.path.to_owned();
                 return Err(StoreError::UnsupportedFormat {
                     path,
                     found,
-                    expected: FORMAT,
+                    expected: FORMAT_WITH_STUBS,
                 });
             }
             meta = Some(row);
@@ -104,7 +105,7 @@ impl CheckpointReader<'_> {
         let mut partition = KvPartition::default();
         self.scan(Table::Kv, range, |key, value| {
             partition
-                .push_bytes(key, value, &lictor_state::ValueLoader::default())
+                .push_bytes(key, value, self.values)
                 .map_err(|error| self.corrupt(error.to_string()))
         })?;
         Ok(partition)

@@ -82,7 +82,7 @@ fn reject_unknown_tables(path: &Path, options: &Options) -> Result<(), StoreErro
 /// Data files without `CURRENT` are reported as corruption, because RocksDB would silently create an empty
 /// database next to them. `MANIFEST-000001` alone is only the leftover of an interrupted creation: RocksDB
 /// starts a second manifest as soon as the first is active.
-pub(super) fn has_current(path: &Path) -> Result<bool, StoreError> {
+pub(crate) fn has_current(path: &Path) -> Result<bool, StoreError> {
     let io_error = |cause: io::Error| StoreError::Io {
         path: path.to_owned(),
         cause,
@@ -127,7 +127,7 @@ fn options(memtables_bytes: usize) -> Options {
     options
 }
 
-pub(super) fn to_store_error(path: &Path, error: &rocksdb::Error) -> StoreError {
+pub(crate) fn to_store_error(path: &Path, error: &rocksdb::Error) -> StoreError {
     let detail = error.to_string();
     match error.kind() {
         ErrorKind::IOError if !detail.contains("No such file") => StoreError::Io {

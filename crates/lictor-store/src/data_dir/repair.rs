@@ -29,8 +29,8 @@ impl DataDir {
         self.repair_path().exists()
     }
 
-    /// Moves the Raft log, the checkpoint and the watermarks to [`Self::corrupt_files_path`], replacing the files
-    /// of an earlier repair. The directory then belongs to the new member `raft_id` of the cluster in `record`.
+    /// Moves the Raft log, the checkpoint, the values and the watermarks to [`Self::corrupt_files_path`], replacing
+    /// the files of an earlier repair. The directory then belongs to the new member `raft_id` of the cluster in `record`.
     /// The node ID, the keyring and the agent's files are kept.
     ///
     /// The cluster must already have removed the old Raft ID.
@@ -50,7 +50,8 @@ impl DataDir {
             sync_parent(&aside)?;
             for entry in fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()? {
                 let name = entry.file_name();
-                if name == "raft" || name == "SHOWN" || name.to_string_lossy().starts_with("state") {
+                let is_replicated = ["raft", "values", "SHOWN"].iter().any(|known| name == *known);
+                if is_replicated || name.to_string_lossy().starts_with("state") {
                     let target = aside.join(name);
                     fs::rename(entry.path(), &target)?;
                     sync_parent(&target)?;
@@ -94,7 +95,13 @@ mod tests {
             cluster_id: "c".to_owned(),
         };
         let mut dir = DataDir::open(root.path(), identity).unwrap();
-        for name in ["corrupt/earlier", "corrupt.new/raft", "state-2", "agent/services"] {
+        for name in [
+            "corrupt/earlier",
+            "corrupt.new/raft",
+            "state-2",
+            "values",
+            "agent/services",
+        ] {
             fs::create_dir_all(root.path().join(name)).unwrap();
         }
         dir.keyring().save(&[vec![1]]).unwrap();
@@ -111,9 +118,15 @@ mod tests {
         );
         let exists = |name: &str| root.path().join(name).exists();
         assert!(
-            ["corrupt/raft", "corrupt/state-2", "agent/services", "KEYRING"]
-                .into_iter()
-                .all(exists)
+            [
+                "corrupt/raft",
+                "corrupt/state-2",
+                "corrupt/values",
+                "agent/services",
+                "KEYRING"
+            ]
+            .into_iter()
+            .all(exists)
         );
         assert!(
             !["corrupt.new", "corrupt/earlier", "state-2"]

@@ -1,4 +1,4 @@
-//! Finds the memory that this process may use, and derives the default state quota from it.
+//! Finds the memory that this process may use, and derives the default state quota and cache size from it.
 
 use std::path::Path;
 
@@ -13,6 +13,21 @@ pub(super) fn state_quota(config: &RuntimeConfig) -> Option<u64> {
         Some(0) => None,
         Some(bytes) => Some(bytes),
         None => memory_limit(&|path| std::fs::read_to_string(path).ok()).map(default_quota),
+    }
+}
+
+/// Returns the capacity of the cache for large values in bytes.
+#[cfg(feature = "durable")]
+pub(super) fn value_cache_bytes(config: &RuntimeConfig) -> usize {
+    const DEFAULT_MAX_BYTES: usize = 256 << 20;
+    let memory_bytes = memory_limit(&|path| std::fs::read_to_string(path).ok());
+    let memory_bytes = memory_bytes
+        .and_then(|bytes| usize::try_from(bytes).ok())
+        .unwrap_or(usize::MAX);
+    match config.storage.value_cache_bytes {
+        // RocksDB aborts the process if it cannot map the table of a cache that is far too large.
+        Some(bytes) => bytes.min(memory_bytes),
+        None => DEFAULT_MAX_BYTES.min(memory_bytes / 8),
     }
 }
 

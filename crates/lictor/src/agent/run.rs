@@ -44,6 +44,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
+    let value_repair = backend.value_repair();
     let server = PendingServer::open(config, &dir, backend).await?;
     let node = server.node.clone();
     node.set_slow_threshold(config.log.slow_threshold);
@@ -77,7 +78,8 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     context.announce_ready();
     let peers = node.peers().cloned();
     let reloader = Reloader::new(&context, &node, &agent, &http, tls_sender, peers.clone());
-    let result = serve_until_stop(&context, reloader, Some(bootstrap_task)).await;
+    let serving = serve_until_stop(&context, reloader, Some(bootstrap_task));
+    let result = value_repair.during(&node, Box::pin(serving)).await;
 
     http.shutdown().await;
     agent.stop().await;

@@ -1,4 +1,4 @@
-//! Repairs a server whose Raft log or checkpoint is corrupt, by replacing it with a new member.
+//! Repairs a server whose Raft log, checkpoint or values are corrupt, by replacing it with a new member.
 //!
 //! ```text
 //! corruption while running ── the process restarts itself ─┐
@@ -9,6 +9,9 @@
 //! The leader responds to the join request once it has committed a membership change that removes the old Raft
 //! ID. The corrupt server takes no part in that, so the response proves that the other servers have a quorum,
 //! and with it every committed entry.
+//!
+//! A server with corrupt values can still vote and serve all other keys. It therefore restarts for a repair only while
+//! the others have a quorum without it.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +26,7 @@ use lictor_node::{BootstrapStore, Bootstrapper, JoinRetry, Node, NodeOptions};
 use lictor_peer::{ClusterId, Peers};
 use lictor_proto::RaftId;
 use lictor_proto::v1::BootstrapRecord;
-use lictor_store::{DataDir, StoreError};
+use lictor_store::{DataDir, RocksValueStore, StoreError};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -33,6 +36,11 @@ use super::storage_backend::Backend;
 /// How long a corrupt server waits for a leader. It covers an election and the time after which the leader
 /// considers the old member dead.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval between checks for corrupt values.
+const VALUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The range of the random delay between finding a corrupt value and a repair, in milliseconds. The failed request gets
+/// its response meanwhile, and two servers with corrupt values are unlikely to leave at the same time.
+const VALUE_REPAIR_DELAY_MS: (u64, u64) = (1000, 3000);
 /// The environment variable in which a process passes the description of the corruption to its next start.
 /// Startup reads only live data, so it would not find every corrupt block again.
 const CORRUPTION_VARIABLE: &str = "LICTOR_CORRUPTION";
@@ -48,6 +56,48 @@ pub(super) fn open_backend(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Res
         Err(Ok(error)) => Err(error.into()),
         Err(Err(error)) => Err(error),
     }
+}
+
+/// Waits until `values` has corrupt values and the cluster can do without this server. Returns the description of the
+/// corruption.
+pub(super) async fn repairable_corruption(node: &Node, values: &RocksValueStore) -> String {
+    let mut is_postponed = false;
+    loop {
+        tokio::time::sleep(VALUE_CHECK_INTERVAL).await;
+        if values.corruption().is_none() {
+            continue;
+        }
+        let (min_ms, max_ms) = VALUE_REPAIR_DELAY_MS;
+        let delay_ms = min_ms + Uuid::new_v4().as_u64_pair().1 % (max_ms - min_ms);
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        if others_have_quorum(node).await {
+            if let Some(detail) = values.corruption() {
+                return detail;
+            }
+        } else if node.membership().servers().count() > 1 && !std::mem::replace(&mut is_postponed, true) {
+            tracing::warn!(
+                "postponing the repair of corrupt values until the other servers have a quorum without this one"
+            );
+        }
+    }
+}
+
+/// Returns whether the healthy voters other than this server are a quorum.
+async fn others_have_quorum(node: &Node) -> bool {
+    let membership = node.membership();
+    let voters: Vec<_> = membership.members().voters().collect();
+    let Ok(health) = node.server_health().await else {
+        return false;
+    };
+    let mut available = 0;
+    for server in health.servers.iter().filter(|server| server.healthy) {
+        let id = RaftId(server.raft_id);
+        // The report does not show a failure of the last moments.
+        if id != node.raft_id() && voters.contains(&id) && node.is_alive(id).await.unwrap_or(false) {
+            available += 1;
+        }
+    }
+    !membership.members().is_joint() && available > voters.len() / 2
 }
 
 /// Replaces the process with a new start of the same command, which then repairs the server. Like a crash, this

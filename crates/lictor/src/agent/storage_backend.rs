@@ -18,6 +18,33 @@ pub(super) enum Backend {
     Disk(Box<DiskBackend>),
 }
 
+/// Watches the value store, if there is one, for corruption.
+#[derive(Default)]
+pub(super) struct ValueRepair {
+    #[cfg(feature = "durable")]
+    values: Option<std::sync::Arc<lictor_store::RocksValueStore>>,
+}
+
+impl ValueRepair {
+    /// Runs `serving` to its end, unless the process restarts for a repair first.
+    #[cfg_attr(
+        not(feature = "durable"),
+        expect(unused_variables, reason = "there is no value store")
+    )]
+    pub(super) async fn during<T>(self, node: &Node, serving: impl Future<Output = T>) -> T {
+        #[cfg(feature = "durable")]
+        if let Some(values) = self.values {
+            tokio::select! {
+                done = serving => return done,
+                detail = super::self_repair::repairable_corruption(node, &values) => {
+                    super::self_repair::restart_for_repair(&detail)
+                }
+            }
+        }
+        serving.await
+    }
+}
+
 /// Rejects a server that needs persistent storage if this binary was built without the `durable` feature.
 pub(super) fn check(config: &RuntimeConfig) -> anyhow::Result<()> {
     if cfg!(feature = "durable") || !config.server || config.data_dir == config::DataDir::Temporary {
@@ -46,7 +73,7 @@ impl Backend {
             #[cfg(feature = "durable")]
             config::DataDir::Persistent(_) => {
                 crate::recover::recover_from_peers_json(dir)?;
-                DiskBackend::open(dir).map(Box::new).map(Self::Disk)
+                DiskBackend::open(config, dir).map(Box::new).map(Self::Disk)
             }
             _ => Ok(Self::Memory),
         }
@@ -59,6 +86,17 @@ impl Backend {
             Self::Memory => None,
             #[cfg(feature = "durable")]
             Self::Disk(disk) => disk.members(),
+        }
+    }
+
+    /// Returns the task that repairs the server if this backend finds corrupt values.
+    pub(super) fn value_repair(&self) -> ValueRepair {
+        match self {
+            Self::Memory => ValueRepair::default(),
+            #[cfg(feature = "durable")]
+            Self::Disk(disk) => ValueRepair {
+                values: Some(std::sync::Arc::clone(disk.store.values())),
+            },
         }
     }
 
@@ -101,22 +139,26 @@ mod disk {
     use anyhow::Context as _;
     use lictor_raft::LogPosition;
     use lictor_store::log::{LogOptions, RocksLog};
-    use lictor_store::{OpenedState, StateStore, WatermarkFile};
+    use lictor_store::{OpenedState, StateStore, ValueOptions, WatermarkFile};
 
     use super::{
-        BootstrapOutcome, ClusterMembership, DataDir, InitialState, Node, ReadWatermark, initial_state,
+        BootstrapOutcome, ClusterMembership, DataDir, InitialState, Node, ReadWatermark, RuntimeConfig,
+        initial_state,
     };
 
     pub(crate) struct DiskBackend {
-        store: StateStore,
+        pub(super) store: StateStore,
         opened: OpenedState,
         log: PathBuf,
         watermark: PathBuf,
     }
 
     impl DiskBackend {
-        pub(super) fn open(dir: &DataDir) -> anyhow::Result<Self> {
-            let (store, opened) = dir.verify_and_open_state()?;
+        pub(super) fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
+            let (store, opened) = dir.verify_and_open_state(ValueOptions {
+                cache_bytes: crate::agent::memory_limit::value_cache_bytes(config),
+                value_min_bytes: config.storage.large_value_min_bytes,
+            })?;
             lictor_store::set_corruption_handler(crate::agent::self_repair::restart_for_repair);
             Ok(Self {
                 store,
