@@ -117,12 +117,16 @@ paths:
         | `count` | the number of entries that `recurse` or `keys` would return |
         | `changed` | the changes under the prefix since `index` |
         | `export` | the entries under the prefix, in the format of `lictor kv export` |
+        | `at` | the key or list as it was right after an index |
+        | `history` | the versions of one key, newest first |
+        | `deleted` | the deleted keys under the prefix that have retained versions |
 
         These combinations get 400:
 
-        * `limit`, `after`, `reverse`, `count`, `match` or `changed` without `recurse` or `keys`
+        * `limit`, `after`, `reverse`, `count`, `match` or `changed` without `recurse` or `keys`, except as noted below
         * `changed` with `keys`, `limit`, `after`, `reverse`, `count`, `match` or `export`
         * `export` with `keys`, `limit`, `after`, `reverse`, `count`, `match` or `novalue`
+        * `at`, `history`, `deleted` or `each` with one another, with `export`, or without a retention rule
 
         Reading one key requires `key:read`. A list omits the keys that the token cannot read, and requires `key:list` on the
         prefix if `acl.enable_key_list_policy` is set.
@@ -188,6 +192,25 @@ paths:
             `audit.modified_by` recorded them.
           allowEmptyValue: true
           schema: {$ref: "#/components/schemas/Flag"}
+        - name: at
+          in: query
+          description: Extension. Reads the state right after this index. A future index, or `index` as well, gets 400.
+          schema: {$ref: "#/components/schemas/Uint64"}
+        - name: history
+          in: query
+          description: Extension. Returns the versions of one key. Accepts `limit`, and an index as `after`.
+          allowEmptyValue: true
+          schema: {$ref: "#/components/schemas/Flag"}
+        - name: deleted
+          in: query
+          description: Extension. Lists the deleted keys under the prefix. Accepts the parameters of a list.
+          allowEmptyValue: true
+          schema: {$ref: "#/components/schemas/Flag"}
+        - name: each
+          in: query
+          description: Extension. With `changed`, returns every version. Accepts `limit`, which never splits a transaction.
+          allowEmptyValue: true
+          schema: {$ref: "#/components/schemas/Flag"}
         - $ref: "#/components/parameters/novalue"
         - $ref: "#/components/parameters/changed"
         - $ref: "#/components/parameters/position"
@@ -200,7 +223,7 @@ paths:
         - $ref: "#/components/parameters/Last-Event-ID"
       responses:
         "200":
-          description: The result. With an extension parameter, an empty list is `[]` rather than 404.
+          description: The result. With an extension parameter, an empty list is `[]` rather than 404, except with `at` alone.
           headers:
             X-Consul-Index: {$ref: "#/components/headers/X-Consul-Index"}
             X-Consul-KnownLeader: {$ref: "#/components/headers/X-Consul-KnownLeader"}
@@ -208,6 +231,7 @@ paths:
             X-Consul-Query-Backend: {$ref: "#/components/headers/X-Consul-Query-Backend"}
             X-Consul-Results-Filtered-By-ACLs: {$ref: "#/components/headers/X-Consul-Results-Filtered-By-ACLs"}
             X-Lictor-Next: {$ref: "#/components/headers/X-Lictor-Next"}
+            X-Lictor-Floor: {$ref: "#/components/headers/X-Lictor-Floor"}
             X-Lictor-Full: {$ref: "#/components/headers/X-Lictor-Full"}
             X-Lictor-Position: {$ref: "#/components/headers/X-Lictor-Position"}
             X-Content-Type-Options:
@@ -260,6 +284,13 @@ paths:
         "307": {$ref: "#/components/responses/ReadRedirect"}
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
+        "410":
+          description: The index in `at` is below the floor of the retention rule.
+          headers:
+            X-Lictor-Floor: {$ref: "#/components/headers/X-Lictor-Floor"}
+          content:
+            text/plain:
+              schema: {type: string}
         "404":
           description: |
             The key does not exist, or no readable key has the prefix. The body is empty. `/v1/kv/?keys` responds with `[]`
@@ -391,6 +422,11 @@ paths:
           description: Atomically deletes all keys that start with the prefix. With `cas`, the request gets 400.
           allowEmptyValue: true
           schema: {$ref: "#/components/schemas/Flag"}
+        - name: nohistory
+          in: query
+          description: Extension. Purges each retention rule whose `MaxBytes` a recursive delete exceeds, instead of responding with 413.
+          allowEmptyValue: true
+          schema: {$ref: "#/components/schemas/Flag"}
         - name: cas
           in: query
           description: Deletes only if the key's `ModifyIndex` equals this value. As in Consul, a malformed value gets 500.
@@ -411,6 +447,117 @@ paths:
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /v1/kv-retention/{prefix}:
+    parameters:
+      - name: prefix
+        in: path
+        required: true
+        description: The prefix of the keys. The empty prefix (`/v1/kv-retention/`) selects all keys.
+        schema: {type: string}
+        example: app/
+      - $ref: "#/components/parameters/dc"
+      - $ref: "#/components/parameters/pretty"
+
+    get:
+      operationId: listRetentionRules
+      tags: [KV]
+      summary: List the retention rules that cover any key under a prefix (extension)
+      description: Without `operator:read`, the list has only the rules under which the token can read some key. It never blocks.
+      parameters:
+        - $ref: "#/components/parameters/stale"
+        - $ref: "#/components/parameters/consistent"
+      responses:
+        "200":
+          description: The rules, sorted by prefix.
+          headers:
+            X-Consul-Index: {$ref: "#/components/headers/X-Consul-Index"}
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [Prefix, MaxAge, MaxBytes, Floor, Bytes]
+                  additionalProperties: false
+                  properties:
+                    Prefix: {type: string}
+                    MaxAge: {$ref: "#/components/schemas/Duration"}
+                    MaxBytes: {$ref: "#/components/schemas/Uint64"}
+                    Floor:
+                      description: The oldest index at which the keys can be read.
+                      $ref: "#/components/schemas/Uint64"
+                    Bytes:
+                      description: The size of the history. 0 unless the token has `operator:read` or can read all its keys.
+                      $ref: "#/components/schemas/Uint64"
+              example: [{Prefix: app/, MaxAge: 1h0m0s, MaxBytes: 67108864, Floor: 12, Bytes: 345}]
+        "307": {$ref: "#/components/responses/ReadRedirect"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+    put:
+      operationId: setRetentionRule
+      tags: [KV]
+      summary: Keep the history of the keys under a prefix, or purge it (extension)
+      description: Creates a rule or changes its limits. Requires `operator:write`. A nested rule, or more than 256, gets 400.
+      parameters:
+        - name: purge
+          in: query
+          description: Discards the rule's history instead. The body is ignored.
+          allowEmptyValue: true
+          schema: {$ref: "#/components/schemas/Flag"}
+      requestBody:
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [MaxAge]
+              properties:
+                MaxAge:
+                  description: How long a version is kept after it was replaced, from 1 second to 366 days.
+                  $ref: "#/components/schemas/Duration"
+                MaxBytes: {type: [integer, "null"], minimum: 1024, maximum: 68719476736, default: 67108864}
+            example: {MaxAge: 1h}
+      responses:
+        "200":
+          description: Always `true`.
+          content:
+            application/json:
+              schema: {type: boolean, const: true}
+        "307": {$ref: "#/components/responses/WriteRedirect"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "404":
+          description: With `purge`, no rule has this prefix.
+          content:
+            text/plain:
+              schema: {type: string}
+        "408": {$ref: "#/components/responses/RequestTimeout"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+    delete:
+      operationId: deleteRetentionRule
+      tags: [KV]
+      summary: Delete a retention rule and its history (extension)
+      description: Requires `operator:write`. Succeeds even if the rule does not exist.
+      responses:
+        "200":
+          description: Always `true`.
+          content:
+            application/json:
+              schema: {type: boolean, const: true}
+        "307": {$ref: "#/components/responses/WriteRedirect"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/TooManyRequests"}
         "500": {$ref: "#/components/responses/ServerError"}
         "503": {$ref: "#/components/responses/Unavailable"}
@@ -663,6 +810,11 @@ paths:
         Each write or check needs the corresponding permission, and a denied operation is reported with 409. The results of
         reads are filtered by the token's permissions. Results are limited to 262,144 entries and 512 MiB.
       parameters:
+        - name: nohistory
+          in: query
+          description: Extension. Purges each retention rule whose `MaxBytes` a recursive delete exceeds, instead of responding with 413.
+          allowEmptyValue: true
+          schema: {$ref: "#/components/schemas/Flag"}
         - $ref: "#/components/parameters/stale"
         - $ref: "#/components/parameters/consistent"
         - $ref: "#/components/parameters/max_stale"
@@ -1654,6 +1806,9 @@ components:
       description: The `after` value for the next page, already URL-encoded. Absent on the last page.
       schema: {type: string}
       example: app%2Fconfig
+    X-Lictor-Floor:
+      description: With `at`, `history`, `deleted` or `each`, the oldest index at which the keys can be read.
+      schema: {$ref: "#/components/schemas/Uint64"}
     X-Lictor-Full:
       description: With `changed`, marks a complete list of entries. The client must replace its local copy with this list.
       schema: {type: boolean, const: true}
@@ -1983,7 +2138,7 @@ components:
         Deleted: {type: boolean, const: true}
         ModifyIndex: {$ref: "#/components/schemas/Uint64"}
     KvEntriesOrChanges:
-      description: KV entries. Deletions appear only with `changed`.
+      description: KV entries. Deletions appear only with `changed`, `history` and `deleted`.
       type: array
       items:
         oneOf:

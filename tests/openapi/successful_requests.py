@@ -78,6 +78,15 @@ def keys():
     call(f"GET /v1/kv/jobs/?recurse&changed&index={index}")
     call("GET /v1/kv-watch?key=app/config&prefix=jobs/")
     call(f"GET /v1/kv-watch?prefix=jobs/&changed&index={index}")
+    call("PUT /v1/kv-retention/kept/", json={"MaxAge": "1h"})
+    floor = call("GET /v1/kv-retention/kept/").json()[0]["Floor"]
+    call("PUT /v1/kv/kept/a", data="1")
+    call("DELETE /v1/kv/kept/?recurse&nohistory")
+    for query in ["a?history", "?deleted", f"?recurse&at={floor + 1}&limit=1", f"?recurse&changed&each&index={floor}"]:
+        call(f"GET /v1/kv/kept/{query}")
+    call("PUT /v1/kv-retention/kept/?purge")
+    call(f"GET /v1/kv/kept/a?at={floor}", 410)
+    call("DELETE /v1/kv-retention/kept/")
     call("GET /v1/kv/app/config", headers=EVENTS, endless=True)
     call("GET /v1/kv/missing", headers=EVENTS, endless=True)
     call("GET /v1/kv/missing", 404)

@@ -166,6 +166,8 @@ fn table_name(table: Table) -> &'static str {
     match table {
         Table::Kv => "KVS",
         Table::KvTomb | Table::KvTree => "Tombstone",
+        Table::KvRetention => "KVRetention",
+        Table::KvHistory => "KVHistory",
         Table::KvMark => "DeletionMark",
         Table::Session => "Session",
         Table::InvalidatedSession => "InvalidatedSession",

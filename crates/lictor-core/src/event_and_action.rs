@@ -133,6 +133,8 @@ pub struct StepContext<'a> {
     pub needs_cleanup: &'a dyn Fn() -> bool,
     /// Calls [`lictor_state::State::estimate_cleanup_rows`] on the published state.
     pub estimate_cleanup_rows: &'a dyn Fn(&Command) -> usize,
+    /// Calls [`lictor_state::State::history_tick`] on the published state.
+    pub history_tick: &'a dyn Fn(Duration) -> Option<Command>,
 }
 
 /// Identifies one period of leadership of this server. It is a local counter, not the Raft term. Results of

@@ -108,10 +108,20 @@ struct LeaderState {
     /// Time of the next autopilot run, and the log index that must be applied before it. `None` while a run
     /// is in progress.
     next_autopilot_run: Option<(Duration, LogIndex)>,
+    /// Time of the last tick that aged the history of keys, or else of the first check for one.
+    history_aged_at: Option<Duration>,
     next_deadline: Option<Duration>,
 }
 
 impl LeaderState {
+    /// Returns the command that ages the history of keys, if one is due.
+    fn history_tick(&mut self, context: StepContext<'_>) -> Option<Command> {
+        let aged_at = self.history_aged_at.get_or_insert(context.now);
+        let tick = (context.history_tick)(context.now.saturating_sub(*aged_at))?;
+        *aged_at = context.now;
+        Some(tick)
+    }
+
     /// Forgets the batches up to the `applied` index, and returns whether the leader may propose another.
     fn has_capacity(&mut self, applied: LogIndex) -> bool {
         let unapplied = |batches: &mut VecDeque<(LogIndex, usize)>| {
@@ -469,6 +479,9 @@ impl<R: LogReader> Server<R> {
         let (mut due, next) = self
             .timers
             .due(millis, evict_by, is_verified && has_capacity, context);
+        if is_autopilot_due && is_verified {
+            due.extend(leader_state.history_tick(context));
+        }
         let needs_cleanup = has_capacity && (context.needs_cleanup)();
         due.extend((needs_cleanup && is_verified).then_some(Command::Cleanup(Cleanup {})));
         let next = next.map(|next| Duration::from_millis(next.0));

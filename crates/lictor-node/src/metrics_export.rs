@@ -99,6 +99,11 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
     encode_peers(transport, encoder, &membership);
     proposer.quota.encode_metrics(&replica.view(), encoder);
     encoder.gauge(
+        "lictor.kv.history_bytes",
+        "Total size of the retained history of keys, as it counts against the MaxBytes of the retention rules.",
+        replica.view().retention_rules(b"").map(lictor_state::RetentionRule::bytes).sum::<u64>(),
+    );
+    encoder.gauge(
         "consul.session_ttl.active",
         "Number of sessions with a TTL that this server tracks as leader.",
         replica.timers.with(|timers| timers.timed_sessions()).unwrap_or(0) as u64,

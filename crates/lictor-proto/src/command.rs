@@ -15,11 +15,14 @@ use crate::v1::{Author, KvLockEnqueue, KvSetTtl, ServiceRow, ServiceTxnOp, txn_o
 /// | version | adds |
 /// |---|---|
 /// | 1 | negative service ports |
-/// | 2 | hidden keys in transactions |
+/// | 2 | hidden keys in transactions; the history of keys |
 ///
 /// Every build supports version 1. The simulator runs servers that are limited to version 0, so that rolling
 /// upgrades are tested with a real command.
 pub const CLUSTER_VERSION_MAX: u32 = 2;
+
+/// The lowest cluster version that supports retention rules and the history of keys.
+pub const HISTORY_CLUSTER_VERSION: u32 = 2;
 
 /// The first byte of an encoded Raft log entry: the protobuf tag of its `kind` field. The kind is below 128,
 /// so it fills the second byte.
@@ -90,6 +93,12 @@ impl Command {
                 .service
                 .as_ref()
                 .map_or(0, ServiceRow::min_cluster_version),
+            Self::KvRetentionSet(_)
+            | Self::KvRetentionDelete(_)
+            | Self::KvHistoryPurge(_)
+            | Self::KvHistoryTick(_)
+            | Self::KvDeleteTree(crate::v1::KvDeleteTree { no_history: true, .. })
+            | Self::Txn(crate::v1::Txn { no_history: true, .. }) => HISTORY_CLUSTER_VERSION,
             Self::Txn(txn) if !txn.hidden_keys.is_empty() => crate::v1::Txn::HIDDEN_KEYS_CLUSTER_VERSION,
             Self::Txn(txn) => {
                 let services = txn.ops.iter().filter_map(|op| match &op.op {
@@ -187,6 +196,10 @@ impl Command {
             Self::AclBootstrap(_) => 82,
             Self::Adopt(_) => 90,
             Self::Cleanup(_) => 95,
+            Self::KvRetentionSet(_) => 100,
+            Self::KvRetentionDelete(_) => 101,
+            Self::KvHistoryPurge(_) => 102,
+            Self::KvHistoryTick(_) => 103,
         }
     }
 }

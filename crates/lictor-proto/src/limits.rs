@@ -1,5 +1,6 @@
 //! Limits and defaults shared by all crates. The corresponding Consul setting is named where one exists.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Maximum size of a KV value, in bytes (Consul: `kv_max_value_size`).
@@ -63,3 +64,15 @@ pub const FAIR_LOCK_WAITER_TTL: Duration = Duration::from_secs(60);
 /// How long a waiter stays in the queue for a KV lock after a server last reported that its API client is
 /// still waiting.
 pub const LOCK_WAITER_TTL: Duration = Duration::from_secs(10);
+/// Maximum number of retention rules. Like the other limits on rules, it must be the same on all servers.
+pub const RETENTION_RULES_MAX: usize = 256;
+/// Maximum length of the prefix of a retention rule, in bytes.
+pub const RETENTION_PREFIX_MAX_BYTES: usize = 1024;
+/// The allowed `MaxAge` of a retention rule, in milliseconds: 1 second to 366 days.
+pub const RETENTION_AGE_MS: RangeInclusive<u64> = 1000..=366 * 86_400_000;
+/// The allowed `MaxBytes` of a retention rule.
+pub const RETENTION_BYTES: RangeInclusive<u64> = 1 << 10..=64 << 30;
+/// The `MaxBytes` of a retention rule that does not specify it.
+pub const RETENTION_DEFAULT_BYTES: u64 = 64 << 20;
+/// The number of bytes that each change counts against `MaxBytes`, in addition to its key and the replaced value.
+pub const HISTORY_ROW_BYTES: u64 = 160;

@@ -48,7 +48,10 @@ fn main() {
     bench_key_listing(log_index);
 
     let mut shared = state.clone();
-    let tree = Command::KvDeleteTree(KvDeleteTree { prefix: Bytes::new() });
+    let tree = Command::KvDeleteTree(KvDeleteTree {
+        prefix: Bytes::new(),
+        no_history: false,
+    });
     time("delete all keys recursively, snapshot held", keys, || {
         shared.apply(next(&mut log_index), Term(1), &tree, &mut effects);
     });
@@ -224,6 +227,7 @@ fn txn(numbers: impl Iterator<Item = u64>) -> Command {
         checked_at: 0,
         author: None,
         hidden_keys: Vec::new(),
+        no_history: false,
     })
 }
 

@@ -5,6 +5,7 @@ mod catalog;
 mod cleanup;
 mod cluster_migration;
 mod fair_lock;
+mod history;
 mod key_ttl;
 mod kv;
 mod lock;
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use lictor_proto::limits::CLEANUP_ROWS_MAX;
 use lictor_proto::{Command, LogIndex};
 
+use self::history::PendingHistory;
 use crate::composite_key::fold_name;
 use crate::row::Author;
 use crate::{
@@ -46,8 +48,10 @@ pub(crate) struct Apply<'a> {
     nodes_with_dirty_services: BTreeSet<String>,
     /// The keys of service instances to mark as changed at the end of the command, once per instance.
     dirty_instances: BTreeSet<Vec<u8>>,
-    /// How many more locks of invalidated sessions, tombstones and deletion marks this command may change.
+    /// How many more locks of invalidated sessions, tombstones, deletion marks and history rows this command may
+    /// change.
     cleanup_budget: usize,
+    history: PendingHistory,
 }
 
 /// The lengths of the lists in [`Effects`] before a command ran. A rollback truncates the lists to these
@@ -71,6 +75,7 @@ impl<'a> Apply<'a> {
             nodes_with_dirty_services: BTreeSet::new(),
             dirty_instances: BTreeSet::new(),
             cleanup_budget: CLEANUP_ROWS_MAX,
+            history: PendingHistory::default(),
         }
     }
 
@@ -81,6 +86,9 @@ impl<'a> Apply<'a> {
     pub(crate) fn run(mut self, command: &Command) -> Outcome {
         if let Err(error) = self.state.check_copy_limit(command) {
             return Outcome::Failed(ApplyError::Other(error.to_string()));
+        }
+        if let Err(error) = self.check_history_limit(command) {
+            return Outcome::Failed(error);
         }
         self.author = command.author().map(Author::from_proto);
         self.release_command_key(command);
@@ -134,6 +142,10 @@ impl<'a> Apply<'a> {
                 self.kv_expire(expire);
                 Ok(true)
             }
+            Command::KvRetentionSet(set) => self.retention_set(set),
+            Command::KvRetentionDelete(delete) => Ok(self.retention_delete(&delete.prefix)),
+            Command::KvHistoryPurge(purge) => Ok(self.purge_history(&purge.prefix)),
+            Command::KvHistoryTick(tick) => Ok(self.history_tick(*tick)),
             // The caller hashes the state. The command itself changes nothing.
             Command::ComputeStateHash(_) => Ok(true),
             Command::PreparedQuerySet(set) => self.query_set(set),
@@ -201,6 +213,7 @@ impl<'a> Apply<'a> {
         self.released_keys.clear();
         self.nodes_with_dirty_services.clear();
         self.dirty_instances.clear();
+        self.history = PendingHistory::default();
     }
 
     /// Records a row to be written to the on-disk checkpoint of the state.
@@ -232,12 +245,13 @@ impl<'a> Apply<'a> {
         self.mark_dirty(scope, fold_name(name));
     }
 
-    /// Finishes the command: grants released locks to their waiters, updates the blocking-query index of each
-    /// changed service and node, and reports the changed non-KV rows to watchers.
+    /// Finishes the command: grants released locks to their waiters, records the history, updates the blocking-query
+    /// index of each changed service and node, and reports the changed non-KV rows to watchers.
     fn finish(&mut self) {
         for key in std::mem::take(&mut self.released_keys) {
             self.grant_next(&key);
         }
+        self.finish_history();
         for node in std::mem::take(&mut self.nodes_with_dirty_services) {
             for service in self.state.catalog.services_of_node(&node) {
                 self.dirty_rows

@@ -110,10 +110,11 @@ impl State {
     }
 
     /// Returns whether the leader must propose a `Cleanup` command, because earlier entries left locks to
-    /// release or tombstones to remove.
+    /// release, or tombstones or history to remove.
     pub fn needs_cleanup(&self) -> bool {
         let oldest_tombstone = || self.kv.reap_index.iter().next();
         !self.kv.invalidated_sessions.is_empty()
+            || self.history.needs_cleanup
             || oldest_tombstone().is_some_and(|row| row.index() <= self.indexes.tombstone_horizon)
     }
 

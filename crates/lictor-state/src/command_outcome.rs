@@ -47,6 +47,9 @@ pub enum ApplyError {
     /// A session refers to a check that is critical.
     #[error("Check '{0}' is in critical state")]
     CriticalCheck(String),
+    /// A recursive delete does not fit in the history of a retention rule. Holds the message for the client.
+    #[error("{0}")]
+    HistoryLimit(String),
     /// Any other error, with the message to return to the client.
     #[error("{0}")]
     Other(String),

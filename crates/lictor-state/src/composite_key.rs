@@ -11,7 +11,30 @@ pub fn fold_name(name: &str) -> Bytes {
 }
 
 /// The bytes that terminate a name in a composite key.
-const NAME_END: [u8; 2] = [0, 1];
+pub(crate) const NAME_END: [u8; 2] = [0, 1];
+
+/// Passes the escaped form of `name`, including its terminator, to `push` in parts.
+pub(crate) fn escape_name(name: &[u8], mut push: impl FnMut(&[u8])) {
+    for part in name.split_inclusive(|byte| *byte == 0) {
+        push(part);
+        if part.ends_with(&[0]) {
+            push(&[0xff]);
+        }
+    }
+    push(&NAME_END);
+}
+
+/// Reverses [`escape_name`] for a name without its terminator. Returns `None` if an escape is invalid.
+pub(crate) fn unescape_name(escaped: &[u8]) -> Option<Vec<u8>> {
+    let (mut name, mut bytes) = (Vec::with_capacity(escaped.len()), escaped.iter());
+    while let Some(&byte) = bytes.next() {
+        name.push(byte);
+        if byte == 0 && bytes.next() != Some(&0xff) {
+            return None;
+        }
+    }
+    Some(name)
+}
 
 /// A composite table key, built by appending its parts.
 ///
@@ -68,13 +91,7 @@ impl Key {
     }
 
     fn push_name(&mut self, name: &[u8]) {
-        for &byte in name {
-            self.0.push(byte);
-            if byte == 0 {
-                self.0.push(0xff);
-            }
-        }
-        self.0.extend_from_slice(&NAME_END);
+        escape_name(name, |part| self.0.extend_from_slice(part));
     }
 
     pub(crate) fn and_bytes(mut self, bytes: &[u8]) -> Self {

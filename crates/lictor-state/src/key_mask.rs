@@ -30,6 +30,11 @@ impl<'a> KeyMask<'a> {
         is_hidden || !boundaries.is_empty()
     }
 
+    /// Returns whether every possible key under `prefix` is hidden.
+    pub fn hides_all(self, prefix: &[u8]) -> bool {
+        matches!(self.boundaries(prefix, prefix), (true, []))
+    }
+
     /// Returns the boundaries of a mask that hides only those of the hidden keys that `selectors` cover.
     pub fn within<'s>(self, selectors: impl IntoIterator<Item = KeySelector<'s>>) -> Vec<Bytes> {
         let named = selectors.into_iter().map(|selector| match selector {

@@ -43,6 +43,7 @@ mod composite_key;
 mod deletion_marks;
 mod essential;
 mod fencing;
+mod history;
 mod indexed_table;
 mod key_mask;
 mod kv_and_catalog_tables;
@@ -66,6 +67,7 @@ pub use command_outcome::{
     ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,
 };
 pub use composite_key::fold_name;
+pub use history::{HistoryChange, HistoryRow, InvalidRule, KeyScan, KvHistory, KvVersion, RetentionRule};
 pub use key_mask::KeyMask;
 pub use kv_changes::{KeySelector, KvChange};
 pub use kv_write_details::{KvWriteDetails, RefusalReason};
@@ -96,6 +98,7 @@ use lictor_proto::{Command, ConsulIndex, LogIndex, SessionId, Term, v1};
 use acl::AclTables;
 use btree::Row;
 use composite_key::Key;
+use history::HistoryTables;
 use indexed_table::IndexedTable;
 use kv_and_catalog_tables::{Catalog, KvTables};
 use lock_queue::FairLockTables;
@@ -120,6 +123,7 @@ pub struct State {
     large_value_min_bytes: Option<usize>,
     indexes: TableIndexes,
     kv: KvTables,
+    history: HistoryTables,
     sessions: IndexedTable<SessionRow>,
     catalog: Catalog,
     queries: IndexedTable<PreparedQueryRow>,
@@ -161,7 +165,8 @@ impl State {
 
     /// Returns the large values of all rows. A value that several rows share is repeated.
     pub fn large_values(&self) -> impl Iterator<Item = &LargeValue> {
-        self.kv.rows.iter().filter_map(KvRow::large_value)
+        let replaced = self.history.rows.iter().filter_map(HistoryRow::before);
+        self.kv.rows.iter().chain(replaced).filter_map(KvRow::large_value)
     }
 
     /// Returns the index and term of the last applied entry.

@@ -7,7 +7,7 @@ use crate::btree::{Builder, Row, Tree};
 use crate::composite_key::{Key, TombstoneKind, reap_key};
 use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::Stored as _;
-use crate::{CodecError, State, Table, TableRow, ValueLoader};
+use crate::{CodecError, HistoryRow, RetentionRule, State, Table, TableRow, ValueLoader};
 
 /// The error returned when rows cannot be loaded into the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +32,7 @@ pub struct Loader {
     tombstones: Builder<IndexedKey>,
     prefix_tombstones: Builder<IndexedKey>,
     marks: Builder<IndexedKey>,
+    history: Builder<HistoryRow>,
     reap: Vec<IndexedKey>,
 }
 
@@ -139,6 +140,14 @@ impl Loader {
         self.marks.push(row).is_ok()
     }
 
+    pub(crate) fn add_retention_rule(&mut self, rule: RetentionRule) -> bool {
+        self.state.history.rules.insert(rule).is_none()
+    }
+
+    pub(crate) fn add_history_row(&mut self, row: HistoryRow) -> bool {
+        self.history.push(row).is_ok()
+    }
+
     fn add_to_reap_index(&mut self, kind: TombstoneKind, row: &IndexedKey) {
         let key = reap_key(row.index(), kind, row.key());
         self.reap.push(IndexedKey::new(&key, row.index()));
@@ -158,6 +167,8 @@ impl Loader {
         state.kv.marks = self.marks.finish();
         state.kv.held = build_sorted_tree(self.kv.held);
         state.kv.reap_index = build_sorted_tree(self.reap);
+        state.history.rows = self.history.finish();
+        state.history.rebuild();
         state.catalog.rebuild_indexes(&state.indexes);
         state
     }
@@ -184,6 +195,7 @@ impl State {
         let tables = [
             ("held", same_keys(&self.kv.held, &rebuilt.kv.held)),
             ("reap", same_keys(&self.kv.reap_index, &rebuilt.kv.reap_index)),
+            ("history", self.history.has_same_derived_data(&rebuilt.history)),
             ("sessions", self.sessions.has_same_index_keys(&rebuilt.sessions)),
             ("nodes", catalog.nodes.has_same_index_keys(&other.nodes)),
             ("services", catalog.services.has_same_index_keys(&other.services)),

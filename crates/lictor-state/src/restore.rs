@@ -34,6 +34,9 @@ pub enum InvalidRestoreState {
     /// A name is not unique within its table.
     #[error("two ACL policies, ACL roles or prepared queries have the same name")]
     DuplicateName,
+    /// Retention rules are nested or exceed a limit.
+    #[error("the retention rules are nested or exceed a limit")]
+    InvalidRetentionRule,
 }
 
 impl State {
@@ -56,6 +59,8 @@ impl State {
         let set_index = state.consul_index(log_index).0;
         state.restored_at = set_index;
         state.fencing_floor = set_index;
+        // The snapshot's history does not lead to the indexes that clients have seen since it was saved.
+        state.history = state.history.restarted_at(set_index);
         // The minimum session TTL is a setting of the current cluster, so it is not restored from the
         // snapshot.
         state.session_ttl_min_ms = self.session_ttl_min_ms;
@@ -134,7 +139,8 @@ impl State {
     ///
     /// # Errors
     ///
-    /// Returns an error if an index or TTL is out of range, or if a secret or name is not unique.
+    /// Returns an error if an index or TTL is out of range, if a secret or name is not unique, or if a retention rule
+    /// is invalid.
     pub fn validate_for_restore(&self) -> Result<(), InvalidRestoreState> {
         if self.newest_index() > RESTORE_INDEX_MAX {
             return Err(InvalidRestoreState::IndexTooLarge);
@@ -146,6 +152,13 @@ impl State {
         }
         if self.sessions().any(|session| session.ttl_ms > ttl_max_ms) {
             return Err(InvalidRestoreState::SessionTtlTooLong);
+        }
+        let history = &self.history;
+        if history.rules.iter().any(|rule| {
+            let checked = history.check_rule(rule.prefix(), rule.row.max_age_ms, rule.max_bytes());
+            checked.is_err()
+        }) {
+            return Err(InvalidRestoreState::InvalidRetentionRule);
         }
         let acl = &self.acl;
         if acl.tokens.has_duplicate_index_keys() {

@@ -9,7 +9,7 @@ use crate::btree::Row;
 use crate::value::{CachePolicy, LargeValue, Value, ValueError};
 
 /// Estimated memory that a tree uses per row for its own nodes, which are rarely full.
-const TREE_BYTES_PER_ROW: u64 = 16;
+pub(crate) const TREE_BYTES_PER_ROW: u64 = 16;
 /// Size of a `ThinArc`'s reference count, header and length.
 const THIN_ARC_BYTES: usize = 24;
 /// Estimated memory of a [`LargeValue`] that is on disk.

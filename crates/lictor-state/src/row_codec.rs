@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`KvRow`] | the KV key | see below |
 //! | [`IndexedKey`] | a key, prefix or name | the index, 8 bytes |
+//! | [`HistoryRow`](crate::HistoryRow) | rule ID, index and escaped KV key | the replaced [`KvRow`], or empty |
 //! | messages in `command.proto` | [`Keyed::key`] | the encoded message |
 //! | `meta` | empty | `MetaRow` |
 //!

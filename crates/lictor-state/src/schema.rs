@@ -9,15 +9,15 @@ use bytes::Bytes;
 use lictor_proto::SessionId;
 use lictor_proto::v1::{
     AclAuthMethodRow, AclBindingRuleRow, AclPolicyRow, AclRoleRow, AclTokenRow, CheckRow, FairLockEntryRow,
-    InvalidatedSessionRow, KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow, ServiceRow,
-    SessionRow,
+    InvalidatedSessionRow, KvRetentionRow, KvTtlRow, LockDelayRow, LockWaiterRow, NodeRow, PreparedQueryRow,
+    ServiceRow, SessionRow,
 };
 
 use crate::composite_key::{Key, fold_name, queue_entry_key};
 use crate::indexed_table::{Keyed, SecondaryIndex};
 use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::{Stored, corrupt_row};
-use crate::{CodecError, Loader, State, ValueLoader};
+use crate::{CodecError, HistoryRow, Loader, RetentionRule, State, ValueLoader};
 
 /// Declares the tables, in the order of [`State::dump`]. Each line has:
 ///
@@ -184,6 +184,18 @@ tables! {
     AclBindingRule(Arc<AclBindingRuleRow>): 84, "acl_binding_rule", acl.bindings;
     /// Invalidated sessions that still have locks to release, keyed by ID.
     InvalidatedSession(Arc<InvalidatedSessionRow>): 90, "invalidated_session", kv.invalidated_sessions;
+    /// Retention rules, keyed by prefix.
+    KvRetention(RetentionRule): 100, "kv_retention", history.rules, Loader::add_retention_rule;
+    /// The rows that changes have replaced, keyed by retention rule, index and KV key.
+    KvHistory(HistoryRow): 101, "kv_history", history.rows, Loader::add_history_row;
+}
+
+impl Table {
+    /// Returns whether a checkpoint has this table only once a row was written to it. A build that does not know
+    /// the table can open the checkpoint until then.
+    pub fn is_created_on_demand(self) -> bool {
+        matches!(self, Self::KvRetention | Self::KvHistory)
+    }
 }
 
 /// The position of each secondary index within its table. See [`Keyed::index_keys`].
@@ -259,6 +271,16 @@ impl Keyed for KvTtlRow {
 
     fn key(&self) -> Key {
         Key::bytes(&self.key)
+    }
+
+    fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}
+}
+
+impl Keyed for KvRetentionRow {
+    type Indexes = NoIndexes<Self>;
+
+    fn key(&self) -> Key {
+        Key::bytes(&self.prefix)
     }
 
     fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}

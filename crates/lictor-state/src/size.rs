@@ -78,6 +78,9 @@ impl State {
             kv.lock_delays.size_bytes(),
             kv.ttls.size_bytes(),
             kv.lock_waiters.size_bytes(),
+            self.history.rules.size_bytes(),
+            self.history.rows.size_bytes(),
+            self.history.by_key.size_bytes(),
             self.sessions.size_bytes(),
             catalog.nodes.size_bytes(),
             catalog.services.size_bytes(),
@@ -98,7 +101,7 @@ impl State {
 
     /// Returns the total length of [`Self::large_values`]. Takes constant time.
     pub fn large_value_bytes(&self) -> u64 {
-        self.kv.rows.large_value_bytes()
+        self.kv.rows.large_value_bytes() + self.history.rows.large_value_bytes()
     }
 
     /// Returns the estimated growth if `command` succeeds. A restore has none, because the command does not
@@ -146,13 +149,18 @@ impl State {
                 .map(|row| self.sessions.growth(Some(row)))
                 .sum(),
             // These commands are malformed, remove rows, or maintain existing ones. ACL bootstrap adds one
-            // token, which an operator may need in order to delete data.
+            // token, which an operator may need in order to delete data. So may a lower `MaxBytes` in a retention
+            // rule.
             Command::KvSetTtl(_)
             | Command::KvLockEnqueue(_)
             | Command::AclSet(_)
             | Command::KvDelete(_)
             | Command::KvDeleteTree(_)
             | Command::KvExpire(_)
+            | Command::KvRetentionSet(_)
+            | Command::KvRetentionDelete(_)
+            | Command::KvHistoryPurge(_)
+            | Command::KvHistoryTick(_)
             | Command::SessionDestroy(_)
             | Command::SessionTtlMinSet(_)
             | Command::ReapTombstones(_)

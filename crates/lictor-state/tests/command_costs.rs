@@ -156,6 +156,7 @@ fn commands_treat_unreleased_locks_as_released() {
                 checked_at,
                 author: None,
                 hidden_keys: Vec::new(),
+                no_history: false,
             })
         };
         for command in [

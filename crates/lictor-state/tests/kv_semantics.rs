@@ -396,6 +396,7 @@ fn lock_delay_set_after_checked_at_blocks_acquire() {
         checked_at,
         author: None,
         hidden_keys: Vec::new(),
+        no_history: false,
     };
     let lictor_state::Outcome::Txn(rejected) = harness.apply(&lictor_proto::Command::Txn(txn)) else {
         panic!()

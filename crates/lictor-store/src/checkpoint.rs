@@ -298,8 +298,13 @@ impl StateStore {
             .map_err(from_rocksdb_error)
     }
 
-    /// Returns the column family of a table.
+    /// Returns the column family of a table, which may have to be created first.
     fn column(&self, table: Table) -> Result<Arc<BoundColumnFamily<'_>>, CheckpointError> {
+        if table.is_created_on_demand() && self.db.cf_handle(table.name()).is_none() {
+            self.db
+                .create_cf(table.name(), &open::options(self.memtables_bytes))
+                .map_err(from_rocksdb_error)?;
+        }
         let missing =
             || CheckpointError::Failed(format!("table {} is missing from the checkpoint", table.name()));
         self.db.cf_handle(table.name()).ok_or_else(missing)

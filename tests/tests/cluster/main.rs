@@ -20,6 +20,7 @@ mod failover;
 mod fair_locks;
 mod fault_injection_shim;
 mod fencing;
+mod history;
 mod initial_management;
 mod keyring;
 mod large_sessions;

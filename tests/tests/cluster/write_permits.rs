@@ -77,6 +77,9 @@ PUT /v1/kv/?import [{"key":"a","value":"Mg=="}]
 DELETE /v1/kv/a
 DELETE /v1/kv/missing
 DELETE /v1/kv/missing?recurse
+PUT /v1/kv-retention/a {"MaxAge":"1h"}
+PUT /v1/kv-retention/a?purge
+DELETE /v1/kv-retention/a
 PUT /v1/txn [{"KV":{"Verb":"get","Key":"a"}},{"KV":{"Verb":"delete","Key":"missing"}}]
 PUT /v1/txn [{"KV":{"Verb":"check-not-exists","Key":"missing"}}]
 PUT /v1/txn [{"KV":{"Verb":"delete-tree","Key":""}}]

@@ -53,6 +53,10 @@ const PROBES: &[&str] = &[
     "/v1/kv/{pub/a/1,pub/sec/x,sec/a}{,?raw,?explain}",
     "/v1/kv/{,pub/,pub/a/,pub/sec/,sec/}?{export,recurse&changed,recurse&changed&index=SINCE&wait=1ms}",
     "/v1/kv/{,pub/,sec/}?{recurse,keys,keys&separator=/}{,&reverse,&count,&limit=2,&limit=1&after=pub/b,&match=*x*}",
+    "/v1/kv/{pub/a/1,pub/sec/x,sec/a}?{history,at=SINCE}",
+    "/v1/kv/{pub/,pub/sec/,sec/}?{deleted,deleted&keys&separator=/,recurse&at=SINCE}{,&reverse,&count,&limit=1}",
+    "/v1/kv/{pub/,pub/sec/,sec/}?recurse&changed&each&index=SINCE&wait=1ms{,&limit=1}",
+    "/v1/kv-retention/{,pub/,sec/}",
     "/v1/kv-watch?{prefix=,prefix=pub/,prefix=pub/sec/,prefix=sec/a,key=pub/b}{,&changed&index=SINCE&wait=1ms}",
     "/v1/agent/services{,?filter=Service==%22sec-a%22}",
     "/v1/agent/checks{,?filter=Output==a,?filter=Unknown==a}",
@@ -207,6 +211,9 @@ impl World {
         }
         self.server
             .admin_request("POST", "/mod/v2/lock/pub-lock?ttl=3600&value=v", &Value::Null)?;
+        for prefix in ["pub/", "sec/"] {
+            self.put(&format!("/v1/kv-retention/{prefix}"), &json!({"MaxAge": "1h"}))?;
+        }
         let session = self.create_session("pub-host", "a")?;
         for key in [
             "pub/a/1",

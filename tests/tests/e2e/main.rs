@@ -28,6 +28,7 @@ mod fair_locks;
 mod file_permissions;
 mod headers;
 mod kv;
+mod kv_history;
 mod kv_lists;
 mod kv_modified_by;
 mod leader_election;

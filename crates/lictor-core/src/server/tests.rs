@@ -122,6 +122,7 @@ impl Pair {
                 is_disk_full: server_index == 0 && self.is_disk_full,
                 has_local_waiter: &|_| false,
                 needs_cleanup: &|| self.needs_cleanup,
+                history_tick: &|elapsed| self.state.history_tick(elapsed),
                 estimate_cleanup_rows: &|command| match command {
                     Command::SessionDestroy(_) => self.locks_per_session,
                     other => self.state.estimate_cleanup_rows(other),

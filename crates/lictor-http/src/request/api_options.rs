@@ -93,7 +93,7 @@ fn can_reach_blocked_keys(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool
         b"/v1/snapshot",
         b"/v1/txn",
     ];
-    const MULTI_KEY_PARAMS: [&str; 4] = ["recurse", "keys", "export", "import"];
+    const MULTI_KEY_PARAMS: [&str; 5] = ["recurse", "keys", "export", "import", "deleted"];
     let is_ancestor = path.starts_with(KV_PREFIX) && blocked.starts_with(path);
     is_ancestor && MULTI_KEY_PARAMS.iter().any(|name| query.has(name))
         || ANY_KEY_ENDPOINTS.iter().any(|other| path.starts_with(other))

@@ -286,6 +286,9 @@ impl RequestContext {
             permissions: self.api.acl.is_enabled().then(|| format!("{:?}", self.authz)),
             since,
             replaced_at: state.replaced_at(),
+            history_floor: state
+                .kv_history(self.param())
+                .map(|history| history.rule().floor()),
             index,
         }
     }

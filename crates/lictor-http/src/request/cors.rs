@@ -16,7 +16,7 @@ const HEADERS: HeaderValue = HeaderValue::from_static(
 /// Lictor's extensions.
 const EXPOSED: HeaderValue = HeaderValue::from_static(
     "X-Consul-Index, X-Consul-KnownLeader, X-Consul-LastContact, X-Etcd-Index, X-Lictor-Fencing-Token, \
-     X-Lictor-Full, X-Lictor-Lock-Index, X-Lictor-Modify-Index, X-Lictor-Next, X-Lictor-Position, \
+     X-Lictor-Floor, X-Lictor-Full, X-Lictor-Lock-Index, X-Lictor-Modify-Index, X-Lictor-Next, X-Lictor-Position, \
      X-Lictor-Reason, X-Lictor-Refused",
 );
 /// How long a browser may cache a preflight response.

@@ -40,6 +40,52 @@ pub(crate) struct KvExtensions<'a> {
     pub(crate) explain: bool,
     /// `?export`: return all matching KV entries in the format that a write with `?import` accepts.
     pub(crate) is_export: bool,
+    /// `?at`, `?history`, `?deleted` or `?each`.
+    pub(crate) history: Option<HistoryRead>,
+}
+
+/// A read that needs a retention rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HistoryRead {
+    /// `?at=`: the keys as they were right after this index.
+    At(u64),
+    /// `?history`: the versions of one key whose index is below this one, which comes from `?after`.
+    Versions { before: u64 },
+    /// `?deleted`: the deleted keys that have retained versions.
+    Deleted,
+    /// `?changed&each`: every version since the client's cursor.
+    Each,
+}
+
+impl HistoryRead {
+    /// Parses a query that has at least one of the four parameters.
+    fn parse(query: Query<'_>) -> Result<Option<Self>, ApiError> {
+        let index = |name| {
+            let parse = |value: Cow<'_, [u8]>| {
+                go_compat::parse_uint(&value).map_err(|_| invalid_param(name, &value, "must be an index"))
+            };
+            query.get(name).map(parse).transpose()
+        };
+        let before = if query.has("history") {
+            index("after")?
+        } else {
+            None
+        };
+        let before = before.unwrap_or(u64::MAX);
+        let reads = [
+            index("at")?.map(Self::At),
+            query.has("history").then_some(Self::Versions { before }),
+            query.has("deleted").then_some(Self::Deleted),
+            query.has("each").then_some(Self::Each),
+        ];
+        let mut reads = reads.into_iter().flatten();
+        match (reads.next(), reads.next()) {
+            (read, None) => Ok(read),
+            _ => Err(ApiError::bad_request(
+                "Conflicting parameters: use only one of ?at, ?history, ?deleted and ?each\n",
+            )),
+        }
+    }
 }
 
 impl<'a> KvExtensions<'a> {
@@ -63,6 +109,10 @@ impl<'a> KvExtensions<'a> {
                     | b"changed"
                     | b"explain"
                     | b"export"
+                    | b"at"
+                    | b"history"
+                    | b"deleted"
+                    | b"each"
             ) {
                 continue;
             }
@@ -80,6 +130,9 @@ impl<'a> KvExtensions<'a> {
                 b"changed" => extensions.is_changed = true,
                 b"explain" => extensions.explain = true,
                 b"export" => extensions.is_export = true,
+                b"at" | b"history" | b"deleted" | b"each" if extensions.history.is_none() => {
+                    extensions.history = HistoryRead::parse(query)?;
+                }
                 _ => {}
             }
         }
@@ -91,7 +144,12 @@ impl<'a> KvExtensions<'a> {
 
     /// Returns `true` if these parameters are valid for a single-key read.
     pub(crate) fn applies_to_single_key(&self) -> bool {
-        !self.is_list()
+        !self.is_list() || matches!(self.history, Some(HistoryRead::Versions { .. }))
+    }
+
+    /// Returns `true` if any parameter selects or pages the entries of a list, or changes their format.
+    pub(crate) fn changes_list(&self) -> bool {
+        self.is_list() || self.no_value || self.explain
     }
 
     fn is_list(&self) -> bool {
@@ -106,7 +164,18 @@ impl<'a> KvExtensions<'a> {
 
     fn check_conflicts(&self) -> Result<(), ApiError> {
         let is_paged = self.limit.is_some() || self.after.is_some() || self.is_reverse || self.is_count;
-        let conflict = if self.is_changed && (is_paged || self.is_export || self.matching.is_some()) {
+        let selects = self.is_reverse || self.is_count || self.matching.is_some();
+        let is_each = self.history == Some(HistoryRead::Each);
+        let conflict = if is_each {
+            if self.is_changed && !selects && !self.is_export && self.after.is_none() {
+                return Ok(());
+            }
+            "?each requires ?changed, and cannot be combined with ?after, ?reverse, ?count, ?match or ?export"
+        } else if self.history.is_some() && (self.is_changed || self.is_export) {
+            "?at, ?history and ?deleted cannot be combined with ?changed or ?export"
+        } else if selects && matches!(self.history, Some(HistoryRead::Versions { .. })) {
+            "?history cannot be combined with ?reverse, ?count or ?match"
+        } else if self.is_changed && (is_paged || self.is_export || self.matching.is_some()) {
             "?changed cannot be combined with ?limit, ?after, ?reverse, ?count, ?match or ?export"
         } else if self.is_export && (is_paged || self.no_value || self.matching.is_some()) {
             "?export cannot be combined with ?limit, ?after, ?reverse, ?count, ?match or ?novalue"
@@ -122,11 +191,11 @@ impl<'a> KvExtensions<'a> {
 /// Returns `true` if a read may scan many rows or compile patterns before its response can start.
 pub(crate) fn is_expensive_read(query: Query<'_>) -> bool {
     query.pairs().any(|(name, value)| match &*name {
-        b"count" | b"match" => true,
+        b"count" | b"match" | b"at" | b"deleted" => true,
         b"limit" => value.len() > 3,
         b"filter" => memchr::memmem::find(&value, b"matches").is_some(),
         _ => false,
-    })
+    }) || (query.has("each") && query.has("limit"))
 }
 
 /// Parses the `?ttl=` parameter of a KV write into milliseconds.

@@ -13,6 +13,9 @@ use lictor_state::State;
 
 /// Response header with the position of the state from which the response was rendered.
 pub(crate) const X_POSITION: HeaderName = HeaderName::from_static("x-lictor-position");
+/// Response header with the `?after` value for the next page, or with its `?index` in a list of changes. Absent on
+/// the last page.
+pub(crate) const X_NEXT: HeaderName = HeaderName::from_static("x-lictor-next");
 
 /// Identifies a history. All servers of a cluster compute the same value, also after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -42,6 +42,8 @@ pub(crate) struct ResponseCacheKey {
     /// Changes with every new history, in which `index` can repeat with another result, and when this server
     /// replaces a state that failed the consistency check.
     pub(crate) replaced_at: LogIndex,
+    /// The floor of the retention rule that covers the path parameter. A purge raises it without changing `index`.
+    pub(crate) history_floor: Option<u64>,
     pub(crate) index: u64,
 }
 

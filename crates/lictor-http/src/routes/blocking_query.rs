@@ -25,7 +25,7 @@ use tokio::time::Sleep;
 
 use crate::request::api_state::ApiState;
 use crate::request::context::{ReadOptions, RequestContext};
-use crate::request::position::{Cursor, Position, X_POSITION};
+use crate::request::position::{Cursor, Position, X_NEXT, X_POSITION};
 use crate::response::error::ApiError;
 use crate::response::quota::Charge;
 use crate::response::reply::{QueryHeaders, Reply};
@@ -65,6 +65,11 @@ pub(crate) trait View {
     /// or returns `None` to use [`Self::render`]. Such a response is not shared between identical queries.
     fn render_for(&self, _state: &State, _read: ReadMeta) -> Option<Reply> {
         None
+    }
+
+    /// Returns whether the response is an error, which the query returns without waiting.
+    fn is_rejected(&self, _state: &State) -> bool {
+        false
     }
 
     /// Returns whether the queried object does not exist. A query for a missing object blocks until the
@@ -257,16 +262,23 @@ fn with_headers(
     state: &State,
     meta: ReadMeta,
 ) -> Reply {
-    let index = match view.kind() {
+    // A page of changes leads only to the index of its last change.
+    let next = reply
+        .extra_header(&X_NEXT)
+        .filter(|_| view.kind() == ViewKind::Changes);
+    let page_end = next.and_then(|next| next.to_str().ok()?.parse().ok());
+    let index = page_end.unwrap_or_else(|| match view.kind() {
         ViewKind::Consul => view.index(state),
         // A client that sends this index back must not appear to have missed the restore.
         ViewKind::Rows | ViewKind::Changes => view.index(state).max(state.restored_at()),
-    };
+    });
     let reply = reply.with_meta(QueryHeaders::new(index, meta));
     let position = uses_positions(ctx, view).then(|| {
         let mut position = Position::of(&ctx.api.node, state);
         // The position of the whole state would reveal writes to the keys that the token cannot read.
-        if view.kind() != ViewKind::Consul && !ctx.authz().key_filter().mask().is_empty() {
+        if page_end.is_some()
+            || view.kind() != ViewKind::Consul && !ctx.authz().key_filter().mask().is_empty()
+        {
             position.index = index.max(1);
         }
         position.to_string()
@@ -319,7 +331,7 @@ impl Seen {
         let index = view.index(&state).max(1);
         let is_foreign =
             self.is_foreign(ctx, consistency, view, &state, index) || state.replaced_at() != self.replaced_at;
-        let is_changed = is_foreign || self.is_outdated(view, &state, index);
+        let is_changed = is_foreign || self.is_outdated(view, &state, index) || view.is_rejected(&state);
         if !is_changed && !wait.is_over(ctx) {
             return None;
         }

@@ -8,15 +8,15 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::HeaderMap;
 use lictor_node::{LockRequest, ProposeError, Topic};
-use lictor_proto::{Command, v1};
-use lictor_state::{KeySelector, KvRow, Outcome, State};
+use lictor_proto::{Command, HISTORY_CLUSTER_VERSION, v1};
+use lictor_state::{ApplyError, KeySelector, KvRow, Outcome, State};
 use tokio::time::Instant;
 
 use crate::request::acl::{Access, Permit, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
-use crate::request::kv_extensions::{self, KvExtensions};
+use crate::request::kv_extensions::{self, HistoryRead, KvExtensions};
 use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
@@ -28,6 +28,7 @@ use lictor_proto::go_compat;
 
 pub(crate) mod changes_since_index;
 mod export;
+mod history;
 mod import;
 mod list;
 mod write_diagnostics;
@@ -54,8 +55,9 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
         Ok(planned) => planned,
         Err(error) => return Some(error.into_reply()),
     };
-    let needs_handler =
-        |extensions: &KvExtensions<'_>| extensions.is_changed || kv_extensions::is_expensive_read(query);
+    let needs_handler = |extensions: &KvExtensions<'_>| {
+        extensions.is_changed || extensions.history.is_some() || kv_extensions::is_expensive_read(query)
+    };
     if options.cursor.index != 0 || view.extensions.as_deref().is_some_and(needs_handler) {
         return None;
     }
@@ -103,6 +105,13 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
             "Conflicting parameters: ?export cannot be sent as text/event-stream; use ?recurse\n",
         ));
     }
+    if matches!(view.history_read(), Some(HistoryRead::At(_)))
+        && (options.cursor.index != 0 || ctx.is_stream())
+    {
+        return Err(ApiError::bad_request(
+            "Conflicting parameters: ?at cannot be combined with ?index, ?position or text/event-stream\n",
+        ));
+    }
     ctx.check_datacenter()?;
     ctx.authorize(view.resource(), Access::Read)?;
     let topic = match view.mode {
@@ -135,7 +144,7 @@ fn plan<'a>(key: &'a [u8], query: Query<'a>, reader: RequestAuthorizer) -> Resul
         // Consul still accepts the misspelled `seperator`; the correct spelling takes precedence.
         let separator = separator.or_else(|| query.get("seperator")).unwrap_or_default();
         ReadMode::Keys { separator }
-    } else if query.has("recurse") || extensions.as_ref().is_some_and(|extensions| extensions.is_export) {
+    } else if query.has("recurse") || extensions.as_deref().is_some_and(KvExtensions::implies_recurse) {
         ReadMode::Recurse
     } else if key.is_empty() {
         return Err(ApiError::bad_request("Missing key name"));
@@ -156,7 +165,18 @@ fn plan<'a>(key: &'a [u8], query: Query<'a>, reader: RequestAuthorizer) -> Resul
 }
 
 impl KvExtensions<'_> {
+    fn implies_recurse(&self) -> bool {
+        self.is_export || self.history == Some(HistoryRead::Deleted)
+    }
+
     fn check_mode(&self, mode: &ReadMode<'_>) -> Result<(), ApiError> {
+        if matches!(self.history, Some(HistoryRead::Versions { .. }))
+            && !matches!(mode, ReadMode::Single { raw: false })
+        {
+            return Err(ApiError::bad_request(
+                "Conflicting parameters: ?history applies to one key, and cannot be combined with ?recurse, ?keys or ?raw\n",
+            ));
+        }
         let needs = match mode {
             ReadMode::Single { .. } if !self.applies_to_single_key() => "?recurse or ?keys",
             ReadMode::Keys { .. } if self.is_changed || self.is_export => "?recurse without ?keys",
@@ -176,6 +196,10 @@ impl KvView<'_> {
             ReadMode::Single { .. } => Resource::Key(self.key),
             _ => Resource::KeyPrefix(self.key),
         }
+    }
+
+    fn history_read(&self) -> Option<HistoryRead> {
+        self.extensions.as_ref()?.history
     }
 
     /// For a list of changes and a token that cannot read all keys, returns the index of the last change that the
@@ -210,8 +234,13 @@ impl View for KvView<'_> {
             },
             _ => self
                 .visible_change_index(state)
-                .unwrap_or_else(|| state.kv_list_index(self.key).0),
+                .unwrap_or_else(|| state.kv_list_index(self.key).0)
+                .max(self.each_cursor(state)),
         }
+    }
+
+    fn is_rejected(&self, state: &State) -> bool {
+        self.history_read().is_some() && self.visible_history(state).is_none()
     }
 
     fn changed_at(&self, state: &State) -> u64 {
@@ -224,7 +253,10 @@ impl View for KvView<'_> {
     }
 
     fn is_missing(&self, state: &State) -> bool {
-        matches!(self.mode, ReadMode::Single { .. }) && state.kv_get(self.key).is_none()
+        // The history of a missing key changes if the key is created and deleted again.
+        matches!(self.mode, ReadMode::Single { .. })
+            && state.kv_get(self.key).is_none()
+            && self.history_read().is_none()
     }
 
     fn kind(&self) -> ViewKind {
@@ -240,7 +272,10 @@ impl View for KvView<'_> {
 
     fn render_since(&self, state: &Arc<State>, since: u64) -> Reply {
         let reply = match &self.extensions {
-            Some(extensions) => self.render_with_extensions(state, extensions, since),
+            Some(extensions) => match extensions.history {
+                Some(read) => self.render_history(state, extensions, read, since),
+                None => self.render_with_extensions(state, extensions, since),
+            },
             None => self.render_plain(state),
         };
         reply.with_cache_key(|| {
@@ -251,9 +286,17 @@ impl View for KvView<'_> {
 }
 
 impl KvView<'_> {
+    /// Returns the row of a single-key read.
+    fn row<'s>(&self, state: &'s State) -> Option<&'s KvRow> {
+        match self.history_read() {
+            Some(HistoryRead::At(index)) => state.kv_history(self.key)?.get_at(self.key, index),
+            _ => state.kv_get(self.key),
+        }
+    }
+
     fn render_plain(&self, state: &Arc<State>) -> Reply {
         match &self.mode {
-            ReadMode::Single { raw } => match state.kv_get(self.key) {
+            ReadMode::Single { raw } => match self.row(state) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
                 Some(row) if *raw => Reply::with_value(row, |_, value| Reply::raw(value.into_bytes())),
                 Some(row) => Reply::with_value(row, |row, value| {
@@ -278,7 +321,7 @@ impl KvView<'_> {
             // `?raw` returns only the value's bytes, so there is no JSON object to which `?explain` could add
             // the key's author.
             ReadMode::Single { raw: true } if !extensions.no_value => self.render_plain(state),
-            ReadMode::Single { .. } => match state.kv_get(self.key) {
+            ReadMode::Single { .. } => match self.row(state) {
                 None => Reply::empty(StatusCode::NOT_FOUND),
                 Some(row) => self.render_row(row, state, extensions),
             },
@@ -295,8 +338,10 @@ impl KvView<'_> {
     /// Renders a single key with `?novalue` or `?explain`.
     fn render_row(&self, row: &KvRow, state: &State, extensions: &KvExtensions<'_>) -> Reply {
         let mut end = vec![b'}'];
-        if extensions.explain {
-            write_diagnostics::push_details(&mut end, row, state, &self.reader);
+        match extensions.history {
+            _ if !extensions.explain => {}
+            None => write_diagnostics::push_details(&mut end, row, state, &self.reader),
+            Some(_) => write_diagnostics::push_author(&mut end, row, state, &self.reader),
         }
         end.push(b']');
         let render = move |row: &KvRow, value: &[u8]| {
@@ -346,6 +391,11 @@ fn list(
         is_reverse: extensions.is_reverse,
         no_value: extensions.no_value,
         is_explained: extensions.explain,
+        source: match extensions.history {
+            Some(HistoryRead::At(index)) => list::Source::At(index),
+            Some(HistoryRead::Deleted) => list::Source::Deleted,
+            _ => list::Source::Current,
+        },
         ..list
     }
 }
@@ -472,12 +522,24 @@ async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
     let key = Bytes::copy_from_slice(ctx.param());
     let (permit, command) = if recurse {
         let permit = ctx.permit(Resource::KeyPrefix(&key))?;
-        (permit, Command::KvDeleteTree(v1::KvDeleteTree { prefix: key }))
+        (
+            permit,
+            Command::KvDeleteTree(v1::KvDeleteTree {
+                prefix: key,
+                no_history: is_nohistory(&ctx),
+            }),
+        )
     } else {
         let permit = ctx.permit(Resource::Key(&key))?;
         (permit, Command::KvDelete(v1::KvDelete { key, cas }))
     };
     write(&ctx, &permit, command).await
+}
+
+/// Returns whether a recursive delete may discard the history that it does not fit in (`?nohistory`).
+pub(crate) fn is_nohistory(ctx: &RequestContext) -> bool {
+    // A cluster with a lower version has no history, and would refuse the command.
+    ctx.query().has("nohistory") && ctx.api.node.membership().cluster_version() >= HISTORY_CLUSTER_VERSION
 }
 
 async fn write(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<Reply, ApiError> {
@@ -514,6 +576,7 @@ fn write_response(ctx: &RequestContext, outcome: Outcome) -> Result<Reply, ApiEr
         Outcome::Bool(done) => Ok(Reply::bool(done)),
         Outcome::Explained(explained) if ctx.explain => Ok(write_diagnostics::reply(&explained)),
         Outcome::Explained(explained) => Ok(Reply::bool(explained.done)),
+        Outcome::Failed(ApplyError::HistoryLimit(text)) => Err(ApiError::too_large(text + "\n")),
         Outcome::Failed(error) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         outcome => {
             tracing::error!(?outcome, "unexpected result type for KV command; this is a bug");

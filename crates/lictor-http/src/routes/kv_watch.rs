@@ -23,6 +23,11 @@ const SPANS_MAX: usize = 64;
 pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     let extras = KvExtensions::parse(ctx.query())?.unwrap_or_default();
+    if extras.history.is_some() {
+        return Err(ApiError::bad_request(
+            "Conflicting parameters: ?at, ?history, ?deleted and ?each apply only to /v1/kv\n",
+        ));
+    }
     let targets = parse_targets(&ctx)?;
     ctx.check_datacenter()?;
     let spans = disjoint(&targets);

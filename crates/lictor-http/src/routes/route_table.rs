@@ -16,8 +16,8 @@ use crate::request::metrics::UNMATCHED_ROUTE;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::{
-    acl, agent, catalog, coordinate, etcd_modules, event, health, kv, kv_watch, locks, operator,
-    operator_usage, prepared_query, raft_kv_demo, session, snapshot, status, txn,
+    acl, agent, catalog, coordinate, etcd_modules, event, health, kv, kv_retention, kv_watch, locks,
+    operator, operator_usage, prepared_query, raft_kv_demo, session, snapshot, status, txn,
 };
 
 /// The future that a handler returns. Each is boxed separately, so a waiting request uses only as much memory
@@ -234,6 +234,8 @@ const LISTED: &[Route] = &[
     filtered("/v1/fair-locks", &[Get], to!(etcd_modules::list_fair_locks::list)),
     // Lictor extension: one blocking query on several keys and prefixes.
     route("/v1/kv-watch", &[Get], to!(kv_watch::get)),
+    // Lictor extension: the rules that keep the history of keys.
+    filtered("/v1/kv-retention/", &[Get, Put, Delete], to!(kv_retention::serve)),
     // Agent.
     route("/v1/agent/token/", &[Put], to!(agent::set_token)),
     route("/v1/agent/self", &[Get], to!(agent::agent_self)),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lictor_node::{ProposeError, ReadMeta};
 use lictor_proto::limits::TXN_OPS_MAX;
 use lictor_proto::{Command, v1};
-use lictor_state::{CachePolicy, Outcome, TxnError, TxnOutcome, TxnResult};
+use lictor_state::{ApplyError, CachePolicy, Outcome, TxnError, TxnOutcome, TxnResult};
 
 use crate::request::acl::{Access, Permit, Resource};
 use crate::request::body;
@@ -16,7 +16,7 @@ use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::{QueryHeaders, Reply};
-use crate::routes::catalog_acl;
+use crate::routes::{catalog_acl, kv};
 use crate::wire;
 use crate::wire::json;
 use lictor_proto::go_compat;
@@ -109,6 +109,7 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
         }
         return Ok(write_reply(failed_outcome(request.errors)));
     };
+    request.txn.no_history = kv::is_nohistory(ctx);
     let command = ctx.with_author(Command::Txn(hidden_keys::restrict_write(ctx, request.txn)?));
     ctx.api.node.view().check_copy_limit(&command)?;
     match ctx.api.node.propose(&permit, command).await? {
@@ -116,6 +117,7 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
             filter(ctx, &mut outcome, false);
             applied_reply(ctx, outcome).await.map_err(ApiError::after_commit)
         }
+        Ok(Outcome::Failed(ApplyError::HistoryLimit(text))) => Err(ApiError::too_large(text + "\n")),
         Ok(Outcome::Failed(error)) => Err(ApiError::internal(format!("raft apply failed: {error}"))),
         Ok(outcome) => {
             tracing::error!(?outcome, "unexpected result type for transaction; this is a bug");

@@ -62,9 +62,31 @@ const VALUE_ESCAPES: &AsciiSet = &PATH_ESCAPES.add(b'&').add(b'+');
 /// How long the audit log waits to learn of a token that this agent does not know.
 const TOKEN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Query parameters that are safe to log. Others may contain tokens or values.
-const LOGGED_PARAMS: [&str; 18] = [
-    "acquire", "addr", "address", "cas", "create", "enable", "export", "flags", "id", "import", "key",
-    "keys", "log", "prefix", "queue", "recurse", "release", "ttl",
+const LOGGED_PARAMS: [&str; 24] = [
+    "acquire",
+    "addr",
+    "address",
+    "at",
+    "cas",
+    "create",
+    "deleted",
+    "each",
+    "enable",
+    "export",
+    "flags",
+    "history",
+    "id",
+    "import",
+    "key",
+    "keys",
+    "log",
+    "nohistory",
+    "prefix",
+    "purge",
+    "queue",
+    "recurse",
+    "release",
+    "ttl",
 ];
 /// Resource types under `/v1/acl` whose IDs cannot be token secrets.
 const NON_TOKEN_RESOURCES: [&[u8]; 5] = [

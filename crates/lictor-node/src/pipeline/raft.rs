@@ -142,6 +142,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                     && self.checkpoint.depth().1 < CLEANUP_BACKLOG_BYTES_MAX
             },
             estimate_cleanup_rows: &|command| subsystems.replica.view().estimate_cleanup_rows(command),
+            history_tick: &|elapsed| subsystems.replica.view().history_tick(elapsed),
         };
         let mut actions = std::mem::take(&mut self.actions);
         self.server.step(events.drain(..), context, &mut actions);

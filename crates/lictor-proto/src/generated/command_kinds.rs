@@ -29,4 +29,8 @@
     (82, "acl_bootstrap"),
     (90, "adopt"),
     (95, "cleanup"),
+    (100, "kv_retention_set"),
+    (101, "kv_retention_delete"),
+    (102, "kv_history_purge"),
+    (103, "kv_history_tick"),
 ]

@@ -14,7 +14,7 @@ pub struct Entry {
     /// The lowest cluster version that supports this entry.
     #[prost(uint32, tag = "3")]
     pub required_version: u32,
-    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95")]
+    #[prost(oneof = "entry::Command", tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 50, 51, 70, 60, 61, 40, 41, 42, 43, 44, 45, 46, 80, 81, 82, 90, 95, 100, 101, 102, 103")]
     pub command: ::core::option::Option<entry::Command>,
 }
 /// Nested message and enum types in `Entry`.
@@ -81,6 +81,14 @@ pub mod entry {
         Adopt(super::Adopt),
         #[prost(message, tag = "95")]
         Cleanup(super::Cleanup),
+        #[prost(message, tag = "100")]
+        KvRetentionSet(super::KvRetentionSet),
+        #[prost(message, tag = "101")]
+        KvRetentionDelete(super::KvRetentionDelete),
+        #[prost(message, tag = "102")]
+        KvHistoryPurge(super::KvHistoryPurge),
+        #[prost(message, tag = "103")]
+        KvHistoryTick(super::KvHistoryTick),
     }
 }
 /// Makes every server hash its state as of this Raft log entry, so that the hashes can be compared to detect
@@ -230,6 +238,42 @@ pub struct KvDelete {
 pub struct KvDeleteTree {
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
+    /// What happens if the deleted keys do not fit in the history of a retention rule. True: that history is purged.
+    /// False: the command fails.
+    #[prost(bool, tag = "2")]
+    pub no_history: bool,
+}
+/// Creates a retention rule, or changes the limits of the rule with this prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KvRetentionSet {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub max_age_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub max_bytes: u64,
+}
+/// Deletes the retention rule with this prefix, and its history. Succeeds even if the rule does not exist.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KvRetentionDelete {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+/// Discards the history of the retention rule with this prefix. Returns false if the rule does not exist.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KvHistoryPurge {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+/// Ages the history of all retention rules, and raises their floors past the versions that have expired.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KvHistoryTick {
+    /// The time on the leader's clock since its previous tick, or since its election.
+    #[prost(uint64, tag = "1")]
+    pub elapsed_ms: u64,
+    /// The client-visible index that the leader had applied. The changes up to this index start to age now.
+    #[prost(uint64, tag = "2")]
+    pub applied_index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KvLock {
@@ -285,6 +329,9 @@ pub struct Txn {
     /// ascending boundaries: a key is hidden if an odd number of them sort at or before it.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub hidden_keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Same meaning as KvDeleteTree.no_history, for the delete-tree operations in this transaction.
+    #[prost(bool, tag = "5")]
+    pub no_history: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TxnOp {
@@ -368,7 +415,7 @@ pub struct SessionDestroy {
     pub restored_index: ::core::option::Option<u64>,
 }
 /// Continues the work that was too large for an earlier entry: releasing the locks of invalidated sessions, and
-/// removing reaped tombstones. Has no effect if no such work remains.
+/// removing reaped tombstones and discarded history. Has no effect if no such work remains.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Cleanup {
 }
@@ -654,6 +701,33 @@ pub struct KvTtlRow {
     pub set_index: u64,
     #[prost(uint64, tag = "3")]
     pub ttl_ms: u64,
+}
+/// A retention rule, which keeps the history of the keys under a prefix.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct KvRetentionRow {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub max_age_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub max_bytes: u64,
+    /// The oldest index at which the keys can be read.
+    #[prost(uint64, tag = "4")]
+    pub floor: u64,
+    /// Identifies the rule's rows in the history table. A purge assigns a new ID.
+    #[prost(uint64, tag = "5")]
+    pub id: u64,
+    /// The ages of the changes above the floor, oldest first.
+    #[prost(message, repeated, tag = "6")]
+    pub ages: ::prost::alloc::vec::Vec<HistoryAge>,
+}
+/// States that all changes up to an index have at least this age.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryAge {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeRow {
@@ -2087,6 +2161,7 @@ pub enum ApplyFailureKind {
     MissingNode = 3,
     MissingCheck = 4,
     CriticalCheck = 5,
+    HistoryLimit = 6,
 }
 impl ApplyFailureKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2101,6 +2176,7 @@ impl ApplyFailureKind {
             Self::MissingNode => "APPLY_FAILURE_KIND_MISSING_NODE",
             Self::MissingCheck => "APPLY_FAILURE_KIND_MISSING_CHECK",
             Self::CriticalCheck => "APPLY_FAILURE_KIND_CRITICAL_CHECK",
+            Self::HistoryLimit => "APPLY_FAILURE_KIND_HISTORY_LIMIT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2112,6 +2188,7 @@ impl ApplyFailureKind {
             "APPLY_FAILURE_KIND_MISSING_NODE" => Some(Self::MissingNode),
             "APPLY_FAILURE_KIND_MISSING_CHECK" => Some(Self::MissingCheck),
             "APPLY_FAILURE_KIND_CRITICAL_CHECK" => Some(Self::CriticalCheck),
+            "APPLY_FAILURE_KIND_HISTORY_LIMIT" => Some(Self::HistoryLimit),
             _ => None,
         }
     }

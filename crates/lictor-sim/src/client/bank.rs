@@ -107,6 +107,7 @@ fn txn(ops: Vec<TxnOp>) -> Request {
         checked_at,
         author: None,
         hidden_keys: Vec::new(),
+        no_history: false,
     })))
 }
 

@@ -273,6 +273,7 @@ async fn succeeds(node: &Node, probe: Probe) -> bool {
         }),
         Probe::Delete => Command::KvDeleteTree(KvDeleteTree {
             prefix: PREFIX.into(),
+            no_history: false,
         }),
         Probe::Put => set(0, 2048),
     };

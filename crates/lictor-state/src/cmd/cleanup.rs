@@ -32,7 +32,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Continues to release the locks of invalidated sessions, and then to remove reaped tombstones.
+    /// Continues to release the locks of invalidated sessions, and then to remove reaped tombstones and
+    /// discarded history.
     pub(super) fn cleanup(&mut self) {
         while self.cleanup_budget > 0 {
             let Some(session) = self.state.kv.invalidated_sessions.iter().next().cloned() else {
@@ -45,6 +46,7 @@ impl Apply<'_> {
             }
         }
         self.reap_tombstones(self.state.indexes.tombstone_horizon);
+        self.clean_up_history();
     }
 
     pub(super) fn spend_cleanup_budget(&mut self, rows: usize) {

@@ -63,6 +63,7 @@ impl Apply<'_> {
             author: self.author,
             ..*new
         });
+        self.note_change(key, old);
         self.update_lock_holder(key, old.and_then(KvRow::session), new.session);
         if old.is_none() && !self.state.kv.tombstones.is_empty() {
             self.drop_tombstone(key);
@@ -83,6 +84,7 @@ impl Apply<'_> {
             return false;
         }
         let row = row.clone();
+        self.note_change(key, Some(&row));
         self.clear_ttl(key);
         self.update_lock_holder(key, row.session(), None);
         self.state.kv.rows.remove(key);
@@ -98,6 +100,7 @@ impl Apply<'_> {
     /// needs no tombstone, because listing it returns the index of the whole KV table. Instead, all
     /// deletions up to this index are marked as no longer known.
     pub(super) fn kv_delete_tree(&mut self, prefix: &Bytes) {
+        self.note_tree_deletion(prefix);
         let before = self.state.kv.rows.clone();
         // The callback deliberately ignores the removed rows: with a million keys, reading each row would
         // mostly cause cache misses.

@@ -204,6 +204,7 @@ fn failure_to_message(error: &ApplyError) -> ApplyFailure {
         ApplyError::MissingNode => (ApplyFailureKind::MissingNode, String::new()),
         ApplyError::MissingCheck(check) => (ApplyFailureKind::MissingCheck, check.clone()),
         ApplyError::CriticalCheck(check) => (ApplyFailureKind::CriticalCheck, check.clone()),
+        ApplyError::HistoryLimit(text) => (ApplyFailureKind::HistoryLimit, text.clone()),
         ApplyError::Other(text) => (ApplyFailureKind::Other, text.clone()),
     };
     ApplyFailure {
@@ -219,6 +220,7 @@ fn failure_from_message(message: ApplyFailure) -> ApplyError {
         ApplyFailureKind::MissingNode => ApplyError::MissingNode,
         ApplyFailureKind::MissingCheck => ApplyError::MissingCheck(message.text),
         ApplyFailureKind::CriticalCheck => ApplyError::CriticalCheck(message.text),
+        ApplyFailureKind::HistoryLimit => ApplyError::HistoryLimit(message.text),
         ApplyFailureKind::Other => ApplyError::Other(message.text),
     }
 }

@@ -74,6 +74,7 @@ impl Harness {
             checked_at: u64::MAX,
             author: None,
             hidden_keys: Vec::new(),
+            no_history: false,
         })) {
             Outcome::Txn(outcome) => outcome,
             other => panic!("expected a transaction outcome, got {other:?}"),
@@ -202,6 +203,7 @@ pub(crate) fn delete(key: &str) -> Command {
 pub(crate) fn delete_tree(prefix: &str) -> Command {
     Command::KvDeleteTree(v1::KvDeleteTree {
         prefix: bytes(prefix),
+        no_history: false,
     })
 }
 

@@ -466,6 +466,10 @@ impl Model {
         result
     }
 
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one arm per command, in a single exhaustive match"
+    )]
     fn execute(&mut self, command: &Command) -> ModelOutcome {
         match command {
             Command::KvSet(set) => self.set(set),
@@ -530,6 +534,10 @@ impl Model {
             | Command::AclBootstrap(_)
             | Command::Adopt(_)
             | Command::Cleanup(_)
+            | Command::KvRetentionSet(_)
+            | Command::KvRetentionDelete(_)
+            | Command::KvHistoryPurge(_)
+            | Command::KvHistoryTick(_)
             | Command::Restore(_)
             | Command::FairLockAcquire(_)
             | Command::FairLockRenew(_)

@@ -43,6 +43,7 @@ fn txn() -> impl Strategy<Value = Command> {
             checked_at: u64::MAX,
             author: None,
             hidden_keys: Vec::new(),
+            no_history: false,
         })
     })
 }

@@ -135,6 +135,9 @@ impl CheckpointReader<'_> {
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let Some(column) = self.db.cf_handle(table.name()) else {
+            if table.is_created_on_demand() {
+                return Ok(());
+            }
             return Err(self.corrupt(format!("table {} is missing from the checkpoint", table.name())));
         };
         let mut read = ReadOptions::default();

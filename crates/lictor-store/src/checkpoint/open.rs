@@ -36,8 +36,10 @@ pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), St
         reject_unknown_tables(path, &options)?;
     }
     // The default column family is unused, but its options still affect the database.
+    let found = Db::list_cf(&options, path).unwrap_or_default();
     let names = Table::ALL
         .into_iter()
+        .filter(|table| !table.is_created_on_demand() || found.iter().any(|name| name == table.name()))
         .map(Table::name)
         .chain([DEFAULT_COLUMN_FAMILY_NAME]);
     let columns = names.map(|name| {
@@ -110,7 +112,7 @@ pub(crate) fn has_current(path: &Path) -> Result<bool, StoreError> {
     Ok(false)
 }
 
-fn options(memtables_bytes: usize) -> Options {
+pub(super) fn options(memtables_bytes: usize) -> Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_size(BLOCK_BYTES);
     table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));

@@ -216,6 +216,7 @@ fn recursive_delete_works_for_prefixes_without_an_upper_bound() {
     for prefix in [&b"\xff\xff"[..], b"p/"] {
         harness.apply(&Command::KvDeleteTree(KvDeleteTree {
             prefix: Bytes::from_static(prefix),
+            no_history: false,
         }));
     }
     harness.store.flush().unwrap();
@@ -224,6 +225,33 @@ fn recursive_delete_works_for_prefixes_without_an_upper_bound() {
     let (_, opened) = StateStore::open(dir.path()).unwrap();
     assert_same(&opened.state, &harness.state);
     assert_eq!(opened.state.kv_len(), 2);
+}
+
+#[test]
+fn history_tables_are_created_with_their_first_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let history_tables = || {
+        let names = Db::list_cf(&rocksdb::Options::default(), dir.path()).unwrap();
+        names
+            .iter()
+            .filter(|name| ["kv_retention", "kv_history"].contains(&name.as_str()))
+            .count()
+    };
+    let rule = Command::KvRetentionSet(lictor_proto::v1::KvRetentionSet {
+        prefix: "a".into(),
+        max_age_ms: 1000,
+        max_bytes: 1024,
+    });
+
+    for (commands, expected) in [(vec![set("a", "1")], 0), (vec![rule, set("a", "2")], 2)] {
+        let mut harness = Harness::open(dir.path());
+        harness.apply_batch(&commands);
+        harness.store.flush().unwrap();
+        drop(harness.store);
+
+        assert_eq!(history_tables(), expected);
+        assert_same(&Harness::open(dir.path()).state, &harness.state);
+    }
 }
 
 #[test]
@@ -312,6 +340,7 @@ fn recursive_delete_removes_rows_from_the_same_batch() {
 
         let tree = Command::KvDeleteTree(KvDeleteTree {
             prefix: prefix.into(),
+            no_history: false,
         });
         harness.apply_batch(&[set("\u{10ffff}b", "2"), set("b", "3"), tree, set("c", "4")]);
         harness.store.flush().unwrap();
@@ -547,7 +576,7 @@ fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         4 => (key(), ".{0,8}").prop_map(|(key, value)| set(key, &value)),
         2 => key().prop_map(|key| Command::KvDelete(KvDelete { key: key.into(), cas: None })),
-        1 => key().prop_map(|key| Command::KvDeleteTree(KvDeleteTree { prefix: key.into() })),
+        1 => key().prop_map(|key| Command::KvDeleteTree(KvDeleteTree { prefix: key.into(), no_history: false })),
         1 => key().prop_map(register),
         1 => (key(), 0..4u8).prop_map(|(node, id)| session(node, id)),
     ]

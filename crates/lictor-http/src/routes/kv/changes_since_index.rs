@@ -65,7 +65,7 @@ async fn write_change(out: &mut ListWriter, change: &KvChange, with_value: bool)
     }
 }
 
-fn push_delete(out: &mut Vec<u8>, field: &str, name: &[u8], index: u64) {
+pub(super) fn push_delete(out: &mut Vec<u8>, field: &str, name: &[u8], index: u64) {
     out.extend_from_slice(format!("{{\"{field}\":").as_bytes());
     json::push_str(out, name);
     out.extend_from_slice(b",\"Deleted\":true,\"ModifyIndex\":");

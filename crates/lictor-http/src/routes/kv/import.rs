@@ -147,6 +147,7 @@ impl Import<'_> {
             checked_at: 0,
             author: None,
             hidden_keys: Vec::new(),
+            no_history: false,
         };
         let command = self.ctx.with_author(Command::Txn(txn));
         match self.ctx.api.node.propose(&permit, command).await?? {

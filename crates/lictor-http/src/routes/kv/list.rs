@@ -3,26 +3,37 @@
 
 use std::sync::Arc;
 
-use hyper::header::{HeaderName, HeaderValue};
-use lictor_state::{KeyMask, KvRow, State};
+use hyper::header::HeaderValue;
+use lictor_state::{KeyMask, KeyScan, KvRow, State};
 
-use super::write_diagnostics;
+use super::{changes_since_index, write_diagnostics};
 use crate::request::acl::{KeyFilter, RequestAuthorizer};
 use crate::request::key_glob::Glob;
+use crate::request::position::X_NEXT;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
 use crate::wire::kv_json::{push_row, sent_value};
 
-/// Response header with the `?after` value for the next page. Absent on the last page.
-const X_NEXT: HeaderName = HeaderName::from_static("x-lictor-next");
 /// Maximum number of keys that one page tests against `?match`. At this limit the page ends early and sets
 /// [`X_NEXT`].
 const MATCH_SCAN_MAX: usize = 100_000;
 
+/// The rows from which a list selects.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    #[default]
+    Current,
+    /// The rows as they were right after this index.
+    At(u64),
+    /// The last row of each deleted key that has retained versions.
+    Deleted,
+}
+
 /// The range, filters and output options of a KV list.
 #[derive(Debug, Default)]
 pub(super) struct KvList {
+    pub(super) source: Source,
     pub(super) prefix: Vec<u8>,
     /// The separator of a `?keys` query, or `None` if whole KV entries are listed. Each key is truncated
     /// after the first separator that follows the prefix; an empty separator truncates nothing.
@@ -81,7 +92,7 @@ impl KvList {
                 if self.separator.is_some() {
                     out.entry(|text| json::push_str(text, name)).await;
                 } else {
-                    let value = sent_value(row, !self.no_value);
+                    let value = sent_value(row, !self.no_value && self.source != Source::Deleted);
                     out.entry_with_value(value, |text, value| self.push(text, row, value, &state))
                         .await;
                 }
@@ -110,10 +121,45 @@ impl KvList {
     }
 
     fn push(&self, out: &mut Vec<u8>, row: &KvRow, value: &[u8], state: &State) {
-        push_row(out, row, value);
-        if self.is_explained {
-            write_diagnostics::push_details(out, row, state, &self.reader);
+        if self.source == Source::Deleted {
+            let history = state.kv_history(row.key());
+            let index = history.and_then(|history| history.last_change_index(row.key()));
+            return changes_since_index::push_delete(out, "Key", row.key(), index.unwrap_or_default());
         }
+        push_row(out, row, value);
+        match self.source {
+            _ if !self.is_explained => {}
+            Source::Current => write_diagnostics::push_details(out, row, state, &self.reader),
+            _ => write_diagnostics::push_author(out, row, state, &self.reader),
+        }
+    }
+
+    /// Returns whether the source has any row under the prefix that the reader may read.
+    pub(super) fn has_rows(&self, state: &State) -> bool {
+        let filter = self.reader.filter_keys_under(state, &self.prefix);
+        self.rows(state, None, filter.mask()).next().is_some()
+    }
+
+    /// Returns the rows in list order. An ascending list starts at `bound`, and a descending one just before it.
+    fn rows<'a>(&'a self, state: &'a State, bound: Option<&[u8]>, mask: KeyMask<'a>) -> Rows<'a> {
+        let (prefix, is_reverse) = (&self.prefix[..], self.is_reverse);
+        let scan = KeyScan {
+            prefix,
+            mask,
+            is_reverse,
+            bound,
+        };
+        let rows = match self.source {
+            Source::Current if is_reverse => return state.kv_list_visible_rev(prefix, bound, mask),
+            Source::Current => {
+                return state.kv_list_visible(prefix, bound.unwrap_or(prefix).max(prefix), mask);
+            }
+            Source::At(index) => state
+                .kv_history(prefix)
+                .map(|history| history.list_at(scan, index)),
+            Source::Deleted => state.kv_history(prefix).map(|history| history.list_deleted(scan)),
+        };
+        rows.unwrap_or_else(|| Box::new(std::iter::empty()))
     }
 
     /// Iterates over the KV entries with their listed names: the key, truncated at the `?keys` separator if
@@ -121,15 +167,11 @@ impl KvList {
     fn entries<'a>(&'a self, state: &'a State, mask: KeyMask<'a>) -> ListIter<'a> {
         let after = self.after.as_deref().map(|after| self.truncate_key(after));
         let rows = match after {
-            None if self.is_reverse => state.kv_list_visible_rev(&self.prefix, None, mask),
-            None => state.kv_list_visible(&self.prefix, &self.prefix, mask),
+            None => self.rows(state, None, mask),
             Some((name, is_truncated)) if is_truncated || self.is_reverse => {
                 self.rows_after(state, name, mask)
             }
-            Some((key, _)) => {
-                let from = [key, b"\0"].concat().max(self.prefix.clone());
-                state.kv_list_visible(&self.prefix, &from, mask)
-            }
+            Some((key, _)) => self.rows(state, Some(&[key, b"\0"].concat()), mask),
         };
         ListIter {
             list: self,
@@ -143,10 +185,10 @@ impl KvList {
     /// the separator.
     fn rows_after<'a>(&'a self, state: &'a State, name: &[u8], mask: KeyMask<'a>) -> Rows<'a> {
         if self.is_reverse {
-            return state.kv_list_visible_rev(&self.prefix, Some(name), mask);
+            return self.rows(state, Some(name), mask);
         }
         match lictor_state::prefix_end(name) {
-            Some(end) => state.kv_list_visible(&self.prefix, &end.max(self.prefix.clone()), mask),
+            Some(end) => self.rows(state, Some(&end), mask),
             None => Box::new(std::iter::empty()),
         }
     }

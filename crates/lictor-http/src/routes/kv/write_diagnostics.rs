@@ -42,12 +42,19 @@ pub(super) fn reply(explained: &KvWriteDetails) -> Reply {
 /// Adds the lock holder's fencing token and the author of the last write, if the key has them, to the JSON
 /// object at the end of `out`.
 pub(super) fn push_details(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &RequestAuthorizer) {
-    // Remove the object's closing brace.
-    out.pop();
     if let Some(token) = state.kv_fencing_token(row) {
+        // Remove the object's closing brace.
+        out.pop();
         out.extend_from_slice(b",\"FencingToken\":");
         json::push_u64(out, token);
+        out.push(b'}');
     }
+    push_author(out, row, state, reader);
+}
+
+/// Like [`push_details`], for a row that may have been replaced and therefore has no fencing token.
+pub(super) fn push_author(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &RequestAuthorizer) {
+    out.pop();
     let author = row.author().unwrap_or_default();
     if author.accessor != [0; 16] {
         out.extend_from_slice(b",\"ModifiedBy\":");
