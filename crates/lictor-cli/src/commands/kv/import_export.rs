@@ -1,19 +1,29 @@
 //! Implements `kv export` and `kv import`. The format is Consul's JSON array with one object per key, so
-//! files are interchangeable between Consul and Lictor.
+//! files are interchangeable between Consul and Lictor. Both commands hold only one entry in memory.
 
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Cursor, Read, Seek};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hyper::StatusCode;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use lictor_client::ApiRequest;
-use lictor_proto::go_compat;
-use serde::{Deserialize, Serialize};
+use lictor_client::{ApiRequest, ClientError, KvEntry, os_error};
+use lictor_proto::{JsonArraySplitter, go_compat};
+use serde::ser::SerializeSeq as _;
+use serde::{Deserialize, Serialize, Serializer as _};
 use serde_json::{Map, Value};
 
-use super::{CommandError, CommandResult, Ui, optional_argument, parse_entries, strip_leading_slash};
+use super::{CommandError, CommandResult, Ui, optional_argument, strip_leading_slash};
 use crate::args::kv::{ExportArgs, ImportArgs};
 use crate::commands::query_failed;
+
+/// Maximum size of one entry in JSON. It is generous, because the limit on values is configurable.
+const ENTRY_MAX_BYTES: usize = 64 << 20;
+/// Data from a pipe stays in memory up to this size.
+const SPOOL_MEMORY_MAX_BYTES: usize = 16 << 20;
 
 /// One entry of an export file. Deserialization also accepts the HTTP API's listing format: field names are
 /// case-insensitive, and a `null` field is treated as absent.
@@ -51,30 +61,117 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let spinner = progress_bar(ui, None, "waiting for the server to send the keys to export");
     let path = format!("kv/{prefix}");
-    let response = client
-        .send(ApiRequest::get(&path).with("recurse", ""))
-        .await
-        .map_err(query_failed)?;
-    spinner.finish_and_clear();
-    let found = if response.status.is_success() {
-        parse_entries(&response.body)?
-    } else {
-        Vec::new()
+    let mut stream = match client.stream(ApiRequest::get(&path).with("recurse", "")).await {
+        Ok(stream) => Some(stream),
+        Err(ClientError::Status {
+            status: StatusCode::NOT_FOUND,
+            ..
+        }) => None,
+        Err(error) => return Err(query_failed(error)),
     };
-    let exported: Vec<ExportedEntry> = found
-        .into_iter()
-        .map(|entry| ExportedEntry {
-            value: Some(entry.value.unwrap_or_default()),
-            key: entry.key,
-            flags: entry.flags,
-        })
-        .collect();
+    spinner.finish_and_clear();
+    let invalid = |error: &dyn Display| CommandError(format!("Error querying Consul agent: {error}"));
+    let write_failed = |error| CommandError::error(format_args!("Failed to write the output: {error}"));
     let tabs = serde_json::ser::PrettyFormatter::with_indent(b"\t");
-    exported
-        .serialize(&mut serde_json::Serializer::with_formatter(&mut ui.out, tabs))
-        .map_err(|error| CommandError::error(format_args!("Failed to write the output: {error}")))?;
+    let mut json = serde_json::Serializer::with_formatter(&mut ui.out, tabs);
+    // An error leaves the array unclosed, so that a partial export cannot be imported.
+    let mut array = json.serialize_seq(None).map_err(write_failed)?;
+    if let Some(stream) = &mut stream {
+        let mut objects = JsonArraySplitter::new(ENTRY_MAX_BYTES);
+        while let Some(chunk) = stream.next().await.map_err(query_failed)? {
+            let mut rest = &chunk[..];
+            while let Some(object) = objects.next(&mut rest).map_err(|error| invalid(&error))? {
+                let entry: KvEntry = serde_json::from_slice(&object).map_err(|error| invalid(&error))?;
+                let exported = ExportedEntry {
+                    value: Some(entry.value.unwrap_or_default()),
+                    key: entry.key,
+                    flags: entry.flags,
+                };
+                array.serialize_element(&exported).map_err(write_failed)?;
+            }
+        }
+        objects.finish().map_err(|error| invalid(&error))?;
+    }
+    array.end().map_err(write_failed)?;
     ui.line("")?;
     Ok(())
+}
+
+/// The data to import. It is read twice, so that nothing is imported from a malformed or truncated file.
+trait ImportData: Read + Seek {}
+
+impl<T: Read + Seek> ImportData for T {}
+
+/// Opens a data argument that is a literal, `@FILE`, or `-` for standard input. Data that cannot be read twice is
+/// copied, to an unlinked temporary file if it is large.
+fn open_data(argument: &str, ui: &mut Ui<'_>) -> Result<Box<dyn ImportData>, CommandError> {
+    let spool = |source: &mut dyn Read| {
+        let mut copy = tempfile::spooled_tempfile(SPOOL_MEMORY_MAX_BYTES);
+        io::copy(source, &mut copy)?;
+        io::Result::<Box<dyn ImportData>>::Ok(Box::new(copy))
+    };
+    match argument.strip_prefix('@') {
+        Some(name) => {
+            let opened = File::open(name).and_then(|mut file| {
+                if file.metadata()?.is_file() {
+                    return Ok(Box::new(file) as Box<dyn ImportData>);
+                }
+                spool(&mut file)
+            });
+            opened.map_err(|error| {
+                CommandError::error(format_args!(
+                    "Failed to read file: open {name}: {}",
+                    os_error(&error)
+                ))
+            })
+        }
+        None if argument == "-" => spool(ui.input)
+            .map_err(|error| CommandError::error(format_args!("Failed to read stdin: {error}"))),
+        None => Ok(Box::new(Cursor::new(argument.to_owned()))),
+    }
+}
+
+/// Reads the entries of an export file one at a time.
+struct EntryReader<'a> {
+    data: BufReader<&'a mut dyn ImportData>,
+    objects: JsonArraySplitter,
+    /// Number of entries read so far.
+    count: usize,
+}
+
+impl<'a> EntryReader<'a> {
+    /// Starts at the beginning of `data`.
+    fn new(data: &'a mut dyn ImportData) -> io::Result<Self> {
+        data.rewind()?;
+        Ok(Self {
+            data: BufReader::new(data),
+            objects: JsonArraySplitter::new(ENTRY_MAX_BYTES),
+            count: 0,
+        })
+    }
+
+    fn next(&mut self) -> Result<Option<ExportedEntry>, CommandError> {
+        let invalid = |error: &dyn Display| CommandError(format!("Cannot unmarshal data: {error}"));
+        loop {
+            let mut rest = self.data.fill_buf()?;
+            let len = rest.len();
+            if len == 0 {
+                return self
+                    .objects
+                    .finish()
+                    .map(|()| None)
+                    .map_err(|error| invalid(&error));
+            }
+            let object = self.objects.next(&mut rest).map_err(|error| invalid(&error))?;
+            let consumed = len - rest.len();
+            self.data.consume(consumed);
+            if let Some(object) = object {
+                self.count += 1;
+                let entry = serde_json::from_slice(&object).map(Some);
+                return entry.map_err(|error| invalid(&format_args!("entry {}: {error}", self.count)));
+            }
+        }
+    }
 }
 
 pub(super) async fn import(args: ImportArgs, ui: &mut Ui<'_>) -> CommandResult {
@@ -88,13 +185,18 @@ pub(super) async fn import(args: ImportArgs, ui: &mut Ui<'_>) -> CommandResult {
             )));
         }
     };
-    let data = ui.read_data_arg(&data)?;
-    let imported: Option<Vec<ExportedEntry>> = serde_json::from_slice(&data)
-        .map_err(|error| CommandError(format!("Cannot unmarshal data: {error}")))?;
-    let imported = imported.unwrap_or_default();
+    let mut data = open_data(&data, ui)?;
+    data.rewind()?;
+    if serde_json::from_reader::<_, ()>(BufReader::new(&mut data)).is_ok() {
+        // Consul accepts `null` as an empty list.
+        return Ok(());
+    }
+    let mut entries = EntryReader::new(&mut *data)?;
+    while entries.next()?.is_some() {}
     let mut client = ui.client(&args.client)?;
-    let bar = progress_bar(ui, Some(imported.len()), "keys");
-    for entry in imported {
+    let bar = progress_bar(ui, Some(entries.count), "keys");
+    let mut entries = EntryReader::new(&mut *data)?;
+    while let Some(entry) = entries.next()? {
         let key = join_prefix(&args.prefix, &entry.key);
         let value = go_compat::decode_base64(&entry.value.unwrap_or_default(), |text| STANDARD.decode(text))
             .map_err(|error| CommandError(format!("Error base 64 decoding value for key {key}: {error}")))?;

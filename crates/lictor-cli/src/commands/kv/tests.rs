@@ -310,6 +310,19 @@ fn export_output_can_be_imported() {
 }
 
 #[test]
+fn truncated_export_fails_and_imports_nothing() {
+    let truncated = TREE.trim_end().trim_end_matches(']').to_owned().leak();
+
+    let export = run("lictor kv export a", "", &[(200, truncated)]);
+    let import = run("lictor kv import -", &export.out, &[]);
+
+    assert!(export.out.contains("a/c"), "entries are written as they arrive");
+    assert!(export.failure.is_some_and(|text| text.contains("truncated")));
+    assert!(import.failure.is_some_and(|text| text.contains("truncated")));
+    assert_eq!(import.requests, [""; 0]);
+}
+
+#[test]
 fn import_reads_values_with_line_breaks() {
     let result = run(
         "lictor kv import -",
