@@ -26,8 +26,10 @@ use crate::connection_settings::{Address, parse_address};
 use crate::request_body::RequestBody;
 
 /// Size of each part of a multipart upload. Files larger than this are uploaded in parts, so a broken
-/// connection loses at most one part. The largest snapshot needs about 1,000 parts, and S3 allows 10,000.
+/// connection loses at most one part.
 const PART_BYTES: u64 = 16 << 20;
+/// The number of parts that S3 allows. A file that would need more gets larger parts.
+const PARTS_MAX: u64 = 10_000;
 /// Validity period of a presigned request.
 const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
 /// Maximum number of attempts if the service is unreachable or overloaded. The backoff starts at
@@ -285,7 +287,7 @@ impl Bucket {
         let mut etags = Vec::new();
         let mut offset = 0;
         for number in 1_u16.. {
-            let end = len_bytes.min(offset + self.part_bytes);
+            let end = len_bytes.min(offset + self.part_bytes.max(len_bytes.div_ceil(PARTS_MAX)));
             let (part, md5) = part(file, offset..end, bar)?;
             let action = self
                 .location
