@@ -15,7 +15,9 @@ use std::sync::Arc;
 
 use lictor_proto::go_compat;
 use lictor_proto::v1::{MetaRow, SessionRow, SessionServiceCheck, StringList, TableIndexes};
-use lictor_state::{IndexedKey, KvFields, KvRow, Loader, State, TableRow};
+use lictor_state::{
+    CachePolicy, IndexedKey, KvFields, KvRow, Loader, State, TableRow, ValueError, ValueLoader,
+};
 
 use crate::ArchiveError;
 use crate::msgpack::Value;
@@ -37,6 +39,10 @@ const POLICY: u8 = 19;
 const ROLE: u8 = 23;
 const BINDING_RULE: u8 = 25;
 const AUTH_METHOD: u8 = 27;
+
+/// A record other than a key is assumed to need at least this fraction of its length in memory. Records are larger
+/// than rows, because they name their fields, and each service and check repeats its node.
+const RECORD_MEMORY_DIVISOR: u64 = 4;
 
 /// Record type names as printed by `consul snapshot inspect`, indexed by type byte.
 const RECORD_TYPE_NAMES: [&str; 44] = [
@@ -100,7 +106,9 @@ pub(crate) fn corrupt(reason: &str) -> ArchiveError {
 /// Builds Lictor's state (keys, sessions, catalog and ACL objects) from the records of a Consul snapshot.
 #[derive(Default)]
 pub(crate) struct ConsulImporter {
-    kv: Vec<KvRow>,
+    values: ValueLoader,
+    memory_bytes: u64,
+    kv: Vec<TableRow>,
     tombstones: BTreeMap<Vec<u8>, u64>,
     rows: Vec<TableRow>,
     catalog: catalog::CatalogImporter,
@@ -110,8 +118,21 @@ pub(crate) struct ConsulImporter {
 }
 
 impl ConsulImporter {
-    /// Imports one record. Records of unsupported types are counted and skipped.
-    pub(crate) fn add_record(&mut self, kind: u8, value: &Value) -> Result<(), ArchiveError> {
+    /// Creates an importer that passes large values to `values`.
+    pub(crate) fn new(values: ValueLoader) -> Self {
+        Self {
+            values,
+            ..Self::default()
+        }
+    }
+
+    /// Returns a low estimate of the memory of the records that were imported so far.
+    pub(crate) fn min_memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    /// Imports one record, whose encoding has `len_bytes`. Records of unsupported types are counted and skipped.
+    pub(crate) fn add_record(&mut self, kind: u8, value: &Value, len_bytes: u64) -> Result<(), ArchiveError> {
         let kind = match kind {
             TOKEN if acl::is_legacy(value) => LEGACY_TOKEN,
             kind => kind,
@@ -123,7 +144,7 @@ impl ConsulImporter {
             return Ok(());
         }
         let imported = match kind {
-            KVS => decode_kv(value).map(|row| self.kv.push(row)),
+            KVS => decode_kv(value).map(|fields| self.add_kv(&fields)).transpose()?,
             TOMBSTONE => decode_tombstone(value).map(|(key, index)| {
                 self.tombstones.insert(key, index);
             }),
@@ -142,10 +163,24 @@ impl ConsulImporter {
             AUTH_METHOD => self.add_row(value, TableRow::AclAuthMethod),
             _ => {
                 self.skip(kind);
-                Some(())
+                return Ok(());
             }
         };
+        if kind != KVS {
+            self.memory_bytes += len_bytes / RECORD_MEMORY_DIVISOR;
+        }
         imported.ok_or_else(|| corrupt(&format!("invalid {} record", record_type_name(kind))))
+    }
+
+    fn add_kv(&mut self, fields: &KvFields<'_>) -> Result<(), ValueError> {
+        let large = self.values.load(&fields.value.read(CachePolicy::Bypass)?)?;
+        let row = TableRow::Kv(KvRow::new(&KvFields {
+            value: large.as_ref().map_or(fields.value, lictor_state::Value::Large),
+            ..*fields
+        }));
+        self.memory_bytes += row.min_memory_bytes();
+        self.kv.push(row);
+        Ok(())
     }
 
     fn skip(&mut self, kind: u8) {
@@ -172,9 +207,10 @@ impl ConsulImporter {
             acl_bootstrap_index: self.bootstrap_index,
             ..meta
         };
-        let mut loader = Loader::new(&meta);
-        self.kv.sort_by(|a, b| a.key().cmp(b.key()));
-        let kv = self.kv.into_iter().map(TableRow::Kv);
+        let mut loader = Loader::new(&meta).with_values(self.values);
+        self.kv
+            .sort_by(|a, b| a.kv_row().map(KvRow::key).cmp(&b.kv_row().map(KvRow::key)));
+        let kv = self.kv.into_iter();
         let tombstones = self.tombstones.into_iter();
         let tombstones = tombstones.map(|(prefix, index)| TableRow::KvTree(IndexedKey::new(&prefix, index)));
         for row in kv
@@ -231,13 +267,13 @@ fn has_enterprise_scope(value: &Value) -> bool {
         .any(|field| !matches!(value.field(field).text(), Some("" | "default")))
 }
 
-fn decode_kv(value: &Value) -> Option<KvRow> {
+fn decode_kv(value: &Value) -> Option<KvFields<'_>> {
     let session = value.field("Session").text()?;
     let key = value.field("Key").bytes()?;
     if key.is_empty() || session.len() > usize::from(u8::MAX) {
         return None;
     }
-    Some(KvRow::new(&KvFields {
+    Some(KvFields {
         key,
         value: value.field("Value").bytes()?.into(),
         flags: value.field("Flags").uint()?,
@@ -247,7 +283,7 @@ fn decode_kv(value: &Value) -> Option<KvRow> {
         modify_index: value.field("ModifyIndex").uint()?,
         lock_index: value.field("LockIndex").uint()?,
         author: None,
-    }))
+    })
 }
 
 fn decode_tombstone(value: &Value) -> Option<(Vec<u8>, u64)> {

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use lictor_state::ValueError;
 use lictor_state::snapshot::SnapshotError;
 
 /// The reason a snapshot file cannot be restored. The server's state is unchanged when this error is
@@ -27,6 +28,12 @@ pub enum ArchiveError {
     /// Reading the file failed.
     #[error("failed to read snapshot file: {0}")]
     Io(#[source] io::Error),
+    /// A value could not be written to the value store. The file may be valid.
+    #[error(transparent)]
+    Value(#[from] ValueError),
+    /// The rows exceed the caller's memory limit, which is given in bytes. The file may be valid.
+    #[error("the snapshot needs more than {0} bytes of memory")]
+    TooLarge(u64),
 }
 
 impl ArchiveError {
@@ -37,6 +44,10 @@ impl ArchiveError {
 
 impl From<SnapshotError> for ArchiveError {
     fn from(error: SnapshotError) -> Self {
-        Self::Content(error.to_string())
+        match error {
+            SnapshotError::Value(error) => Self::Value(error),
+            SnapshotError::TooLarge { limit_bytes } => Self::TooLarge(limit_bytes),
+            error => Self::Content(error.to_string()),
+        }
     }
 }

@@ -9,7 +9,7 @@ use lictor_state::snapshot::{DecodeStatus, Decoder, SnapshotError, SnapshotRecor
 use crate::consul::{self, KVS};
 use crate::msgpack::{MsgpackReader, Value};
 use crate::snapshot_reader::{RECORD_MAX_BYTES, read_last_index};
-use crate::{ArchiveError, LICTOR_RECORD, SnapshotMetadata, UNCOMPRESSED_MAX_BYTES};
+use crate::{ArchiveError, LICTOR_RECORD, SnapshotMetadata};
 
 /// The count and total size of the rows of one record type or key prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl StatsCollector<'_> {
     }
 
     fn count_lictor_records(&mut self, source: &mut MsgpackReader<'_>) -> Result<(), ArchiveError> {
-        let mut decoder = Decoder::new(UNCOMPRESSED_MAX_BYTES);
+        let mut decoder = Decoder::default();
         let mut bytes = Vec::new();
         loop {
             source.bytes_into(RECORD_MAX_BYTES, &mut bytes)?;

@@ -24,8 +24,9 @@
 //! A Consul snapshot has version 1 and one record type per kind of row. Keys, sessions, the catalog, prepared
 //! queries and ACL objects are imported. Other record types are counted and skipped.
 //!
-//! A snapshot file is read in a single pass, with bounded memory in addition to the rows. No result is
-//! returned until all checksums have been verified.
+//! A snapshot file is read in a single pass, with bounded memory in addition to the rows. Large values can
+//! go to a value store or a temporary file ([`spill_to`]) as they arrive. No result is returned until all checksums
+//! have been verified.
 
 pub mod backup_log;
 mod consul;
@@ -36,6 +37,7 @@ mod msgpack;
 mod snapshot_metadata;
 mod snapshot_reader;
 mod snapshot_writer;
+mod spill_file;
 mod tar_container;
 
 pub use consul::ConsulExport;
@@ -43,10 +45,9 @@ pub use error::ArchiveError;
 pub use inspect::{KvBreakdownOptions, RecordStats, SnapshotStats, inspect};
 pub use log_replay::{ReplayError, RestorePoint, RestoreTarget, first_restore_point, replay};
 pub use snapshot_metadata::{SnapshotMetadata, SnapshotServer};
-pub use snapshot_reader::{SnapshotContents, read};
+pub use snapshot_reader::{SnapshotContents, read, read_with};
 pub use snapshot_writer::SnapshotWriter;
+pub use spill_file::spill_to;
 
 /// Record type byte of Lictor's own records in `state.bin`.
 const LICTOR_RECORD: u8 = 200;
-/// Maximum decompressed size of a snapshot file, in bytes. Protects against decompression bombs.
-pub const UNCOMPRESSED_MAX_BYTES: u64 = 16 << 30;

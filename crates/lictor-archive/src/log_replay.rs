@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use lictor_proto::{Command, DecodeError};
-use lictor_state::{Effects, State};
+use lictor_state::{Effects, KvRow, RowWrite, State, ValueError, ValueLoader};
 
 use crate::backup_log::{BackupLogPosition, Decoder, InvalidLogError, Record, UNKNOWN_TIME};
 use crate::{ArchiveError, SnapshotContents, SnapshotMetadata, SnapshotWriter};
@@ -74,7 +74,7 @@ impl RestoreTarget {
 }
 
 /// Reconstructs the state at `target` from a snapshot file and the segments of its backup log. The log must
-/// start at or before the snapshot's index. The whole state is held in memory.
+/// start at or before the snapshot's index. Large values go to `values`, and the rest of the state is held in memory.
 ///
 /// # Errors
 ///
@@ -83,10 +83,12 @@ pub fn replay<R: Read>(
     archive: impl Read,
     log: impl IntoIterator<Item = io::Result<R>>,
     target: RestoreTarget,
+    values: &ValueLoader,
 ) -> Result<(SnapshotWriter, RestorePoint), ReplayError> {
-    let SnapshotContents { state, meta, .. } = crate::read(archive)?;
+    let SnapshotContents { state, meta, .. } = crate::read_with(archive, values, u64::MAX)?;
     let mut replay = Replayer {
         state,
+        values: values.clone(),
         effects: Effects::default(),
         target,
         last: None,
@@ -145,6 +147,7 @@ fn to_io_error(error: InvalidLogError) -> io::Error {
 
 struct Replayer {
     state: State,
+    values: ValueLoader,
     effects: Effects,
     target: RestoreTarget,
     /// Position of the last record read, and the latest timestamp seen so far.
@@ -233,12 +236,23 @@ impl Replayer {
                 Some(command) => {
                     self.state
                         .apply(position.index, position.term, &command, &mut self.effects);
+                    self.offload_written_values().map_err(ArchiveError::Value)?;
                     self.effects.clear();
                 }
             }
         }
         self.last = Some((position, time_ms));
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Moves the large values of the last entry out of memory.
+    fn offload_written_values(&self) -> Result<(), ValueError> {
+        let rows = self.effects.writes.iter().filter_map(|write| match write {
+            RowWrite::Put(row) => row.kv_row(),
+            RowWrite::Delete(..) | RowWrite::DeletePrefix(..) => None,
+        });
+        rows.filter_map(KvRow::large_value)
+            .try_for_each(|value| self.values.offload(value))
     }
 
     /// Returns the index and time of the current state.

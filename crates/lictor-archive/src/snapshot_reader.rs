@@ -1,14 +1,14 @@
-//! Loads a snapshot file into an in-memory `State`: keys, sessions, catalog and ACL objects.
+//! Loads a snapshot file into a `State`: keys, sessions, catalog and ACL objects.
 
 use std::io::{BufRead, Read};
 
 use lictor_proto::v1::MetaRow;
-use lictor_state::State;
 use lictor_state::snapshot::{DecodeStatus, SnapshotError, SnapshotLoader};
+use lictor_state::{State, ValueLoader};
 
 use crate::consul::{self, ConsulImporter};
 use crate::msgpack::MsgpackReader;
-use crate::{ArchiveError, LICTOR_RECORD, SnapshotMetadata, UNCOMPRESSED_MAX_BYTES};
+use crate::{ArchiveError, LICTOR_RECORD, SnapshotMetadata};
 
 /// Maximum payload size of one record of `state.bin` in Lictor's snapshot format, in bytes.
 pub(crate) const RECORD_MAX_BYTES: usize = 1 << 20;
@@ -36,14 +36,31 @@ impl SnapshotContents {
     }
 }
 
-/// Reads a snapshot file, verifies it completely, and returns its contents.
+/// Reads a snapshot file, verifies it completely, and returns its contents, with all values in memory.
 ///
 /// # Errors
 ///
 /// Returns an [`ArchiveError`] if the file is unreadable or corrupt, or if its rows do not form a valid
 /// state.
 pub fn read(source: impl Read) -> Result<SnapshotContents, ArchiveError> {
-    let (meta, (state, skipped)) = crate::tar_container::read_container(source, parse_state_bin)?;
+    read_with(source, &ValueLoader::default(), u64::MAX)
+}
+
+/// Reads a snapshot file like [`read`], and passes each large value to `values` as it arrives. On failure, the
+/// values that were stored are released.
+///
+/// # Errors
+///
+/// Also returns [`ArchiveError::Value`] if a value cannot be stored, and [`ArchiveError::TooLarge`] as soon as the
+/// rows are known to need more than `memory_max_bytes`.
+pub fn read_with(
+    source: impl Read,
+    values: &ValueLoader,
+    memory_max_bytes: u64,
+) -> Result<SnapshotContents, ArchiveError> {
+    let (meta, (state, skipped)) = crate::tar_container::read_container(source, |state_bin| {
+        parse_state_bin(state_bin, values, memory_max_bytes)
+    })?;
     state.validate_for_restore().map_err(ArchiveError::content)?;
     Ok(SnapshotContents {
         meta,
@@ -56,16 +73,26 @@ pub fn read(source: impl Read) -> Result<SnapshotContents, ArchiveError> {
 type SkippedRecords = Vec<(String, u64)>;
 
 /// Parses `state.bin`. Returns the state and, for a Consul snapshot only, the counts of skipped records.
-fn parse_state_bin(state_bin: &mut dyn BufRead) -> Result<(State, Option<SkippedRecords>), ArchiveError> {
+fn parse_state_bin(
+    state_bin: &mut dyn BufRead,
+    values: &ValueLoader,
+    memory_max_bytes: u64,
+) -> Result<(State, Option<SkippedRecords>), ArchiveError> {
     let mut source = MsgpackReader::new(state_bin);
     let last_index = read_last_index(&mut source)?;
     let mut next = source.byte()?;
     if next == Some(LICTOR_RECORD) {
-        return Ok((read_lictor_records(&mut source)?, None));
+        let loader = SnapshotLoader::new(memory_max_bytes).with_values(values.clone());
+        return Ok((read_lictor_records(&mut source, loader)?, None));
     }
-    let mut importer = ConsulImporter::default();
+    let mut importer = ConsulImporter::new(values.clone());
     while let Some(kind) = next {
-        importer.add_record(kind, &source.value()?)?;
+        let start = source.read_bytes;
+        let record = source.value()?;
+        importer.add_record(kind, &record, source.read_bytes - start)?;
+        if importer.min_memory_bytes() > memory_max_bytes {
+            return Err(ArchiveError::TooLarge(memory_max_bytes));
+        }
         next = source.byte()?;
     }
     let meta = MetaRow {
@@ -88,8 +115,10 @@ pub(crate) fn read_last_index(source: &mut MsgpackReader<'_>) -> Result<u64, Arc
 
 /// Loads the state from Lictor's own records. The caller has already consumed the type byte of the first
 /// record.
-fn read_lictor_records(source: &mut MsgpackReader<'_>) -> Result<State, ArchiveError> {
-    let mut receiver = SnapshotLoader::new(UNCOMPRESSED_MAX_BYTES);
+fn read_lictor_records(
+    source: &mut MsgpackReader<'_>,
+    mut receiver: SnapshotLoader,
+) -> Result<State, ArchiveError> {
     let mut bytes = Vec::new();
     loop {
         source.bytes_into(RECORD_MAX_BYTES, &mut bytes)?;

@@ -2,7 +2,9 @@
 
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender, sync_channel};
+use std::time::Duration;
 
 use lictor_proto::Sha256;
 use lictor_proto::v1::MetaRow;
@@ -18,47 +20,46 @@ const RECORD_HEADER: [u8; 6] = [LICTOR_RECORD, 0xc6, 0, 0, 0, 0];
 const RECORD_QUEUE_CAPACITY: usize = 4;
 /// Size of a tar block, in bytes.
 const BLOCK_BYTES: usize = 512;
+/// Number of threads that measure a snapshot.
+const MEASURE_THREADS: usize = 2;
+/// A state with more bytes of large values is measured only after the output has begun.
+const EARLY_MEASURE_MAX_BYTES: u64 = 64 << 20;
+/// Interval between the empty gzip blocks that are written while a snapshot is measured.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A snapshot of the state machine, ready to be streamed as a snapshot file.
 ///
 /// `meta.json` and the tar header need the size of `state.bin` before its contents. The rows are therefore
 /// encoded twice, first only to measure them. Encoding is deterministic, and this avoids buffering the file
 /// while a client downloads it. The rows are already compressed, so the gzip layer stores them as they are.
+///
+/// Measuring reads every value, which can take minutes. For a large state, [`Self::write_to`] therefore does it,
+/// and meanwhile writes empty gzip blocks. They keep proxies from timing out, and reveal a client that is gone.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     state: Arc<State>,
     row: MetaRow,
+    /// Its size is 0 if the state has not been measured.
     meta: SnapshotMetadata,
 }
 
 impl SnapshotWriter {
-    /// Prepares a snapshot of `state` and measures its encoded size. `row` is the state's metadata row, which
+    /// Prepares a snapshot of `state`, and measures it unless it is large. `row` is the state's metadata row, which
     /// [`snapshot::write`] stores with the data.
     ///
     /// # Errors
     ///
-    /// Returns an error if encoding fails or the size does not fit in an `i64`.
+    /// Returns an error if a value cannot be read or encoding fails.
     pub fn new(state: Arc<State>, row: MetaRow, meta: SnapshotMetadata) -> io::Result<Self> {
-        let stream_bytes = std::thread::scope(|scope| {
-            let other = scope.spawn(|| snapshot::measure(&state, &row, 1, 2));
-            let own = snapshot::measure(&state, &row, 0, 2)?;
-            io::Result::Ok(
-                own + other
-                    .join()
-                    .map_err(|_| io::Error::other("snapshot encoder thread panicked"))??,
-            )
-        })?;
-        let header_bytes = stream_bytes.div_ceil(RECORD_BYTES as u64) * RECORD_HEADER.len() as u64;
-        let bytes = encode_last_index(meta.index).len() as u64 + header_bytes + stream_bytes;
-        let size = i64::try_from(bytes).map_err(io::Error::other)?;
-        Ok(Self {
-            meta: SnapshotMetadata { size, ..meta },
-            state,
-            row,
-        })
+        let meta = SnapshotMetadata { size: 0, ..meta };
+        let mut writer = Self { state, row, meta };
+        if writer.state.large_value_bytes() <= EARLY_MEASURE_MAX_BYTES {
+            writer.meta.size = writer.measure(|| Ok(()))?;
+        }
+        Ok(writer)
     }
 
-    /// Returns the snapshot's metadata.
+    /// Returns the snapshot's metadata. The size of a large snapshot is not known yet, and is 0.
     pub fn meta(&self) -> &SnapshotMetadata {
         &self.meta
     }
@@ -67,11 +68,47 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// Returns an error if encoding or writing to `out` fails.
+    /// Returns an error if a value cannot be read, or if encoding or writing to `out` fails. The output then lacks
+    /// its checksums and the gzip trailer.
     pub fn write_to(&self, out: impl Write) -> io::Result<()> {
         let mut out = StoredGzipWriter::new(out)?;
-        write_tar(&mut out, &self.meta, |out| self.write_state_bin(out))?;
+        let mut meta = self.meta.clone();
+        if meta.size == 0 {
+            meta.size = self.measure(|| out.block(&[], false).and_then(|()| out.flush()))?;
+        }
+        write_tar(&mut out, &meta, |out| self.write_state_bin(out))?;
         out.finish()
+    }
+
+    /// Returns the size of `state.bin`. Calls `on_wait` at the start and then periodically, and stops if it fails.
+    fn measure(&self, mut on_wait: impl FnMut() -> io::Result<()>) -> io::Result<i64> {
+        on_wait()?;
+        let is_cancelled = &AtomicBool::new(false);
+        let stream_bytes = std::thread::scope(|scope| {
+            let (sender, shards) = mpsc::channel();
+            for (shard, sender) in std::iter::repeat_n(sender, MEASURE_THREADS).enumerate() {
+                scope.spawn(move || {
+                    let measured =
+                        snapshot::measure(&self.state, &self.row, shard, MEASURE_THREADS, is_cancelled);
+                    // Sending fails only if the measurement was cancelled.
+                    let _ = sender.send(measured);
+                });
+            }
+            let mut sum = || {
+                let mut total_bytes = 0;
+                loop {
+                    match shards.recv_timeout(KEEPALIVE_INTERVAL) {
+                        Ok(measured) => total_bytes += measured?,
+                        Err(RecvTimeoutError::Timeout) => on_wait()?,
+                        Err(RecvTimeoutError::Disconnected) => return io::Result::Ok(total_bytes),
+                    }
+                }
+            };
+            sum().inspect_err(|_| is_cancelled.store(true, Ordering::Relaxed))
+        })?;
+        let header_bytes = stream_bytes.div_ceil(RECORD_BYTES as u64) * RECORD_HEADER.len() as u64;
+        let bytes = encode_last_index(self.meta.index).len() as u64 + header_bytes + stream_bytes;
+        i64::try_from(bytes).map_err(io::Error::other)
     }
 
     /// Writes `state.bin` and returns its SHA-256 checksum.

@@ -7,7 +7,7 @@ use flate2::bufread::GzDecoder;
 use lictor_proto::Sha256;
 
 use crate::snapshot_metadata::{CONSUL_VERSION, VERSION};
-use crate::{ArchiveError, SnapshotMetadata, UNCOMPRESSED_MAX_BYTES};
+use crate::{ArchiveError, SnapshotMetadata};
 
 /// Read limit for `meta.json` and `SHA256SUMS`, which are normally a few hundred bytes.
 const METADATA_MAX_BYTES: u64 = 1 << 20;
@@ -24,14 +24,15 @@ struct ArchiveFiles {
 }
 
 /// Reads a snapshot file and passes `state.bin` to `parse_state`. The result of `parse_state`, including an
-/// error, is returned only after the whole file has been verified.
+/// error, is returned only after the whole file has been verified. The exception is a lack of memory or disk space,
+/// which does not depend on the rest of the file.
 pub(crate) fn read_container<T>(
     source: impl Read,
     parse_state: impl FnOnce(&mut dyn BufRead) -> Result<T, ArchiveError>,
 ) -> Result<(SnapshotMetadata, T), ArchiveError> {
     let mut compressed = BufReader::with_capacity(BUFFER_BYTES, source);
     check_magic(&mut compressed)?;
-    let mut tar = tar::Archive::new(GzDecoder::new(compressed).take(UNCOMPRESSED_MAX_BYTES));
+    let mut tar = tar::Archive::new(GzDecoder::new(compressed));
     let mut files = ArchiveFiles::default();
     let mut parse_state = Some(parse_state);
     let mut parsed = None;
@@ -46,7 +47,10 @@ pub(crate) fn read_container<T>(
             "state.bin" => {
                 let mut reader = HashingReader::new(entry);
                 let parse = parse_state.take().ok_or_else(|| unexpected(&name))?;
-                parsed = Some(parse(&mut BufReader::with_capacity(BUFFER_BYTES, &mut reader)));
+                parsed = match parse(&mut BufReader::with_capacity(BUFFER_BYTES, &mut reader)) {
+                    Err(error @ (ArchiveError::Value(_) | ArchiveError::TooLarge(_))) => return Err(error),
+                    result => Some(result),
+                };
                 files.state = Some(reader.finish()?);
             }
             _ => return Err(unexpected(&name)),
@@ -143,7 +147,7 @@ fn read_small_file(entry: &mut impl Read) -> Result<Vec<u8>, ArchiveError> {
 }
 
 /// Verifies that only padding follows the tar archive, and that the gzip stream ends with a valid checksum.
-fn check_trailer<R: BufRead>(mut rest: io::Take<GzDecoder<R>>) -> Result<(), ArchiveError> {
+fn check_trailer<R: BufRead>(mut rest: GzDecoder<R>) -> Result<(), ArchiveError> {
     let trailer_error = |error: &io::Error| ArchiveError::Trailer(go_error_message(error));
     let mut unread = 0;
     let mut buffer = [0; 4096];
@@ -159,12 +163,7 @@ fn check_trailer<R: BufRead>(mut rest: io::Take<GzDecoder<R>>) -> Result<(), Arc
             )));
         }
     }
-    if rest.limit() == 0 {
-        return Err(ArchiveError::Content(format!(
-            "decompressed snapshot exceeds the limit of {UNCOMPRESSED_MAX_BYTES} bytes"
-        )));
-    }
-    let mut compressed = rest.into_inner().into_inner();
+    let mut compressed = rest.into_inner();
     match compressed.fill_buf() {
         Ok([]) => Ok(()),
         Ok(_) => Err(ArchiveError::Trailer("unexpected EOF".to_owned())),

@@ -11,7 +11,7 @@ use lictor_archive::{
 };
 use lictor_proto::v1::{KvSet, Restore};
 use lictor_proto::{Command, LogIndex, Term};
-use lictor_state::{Effects, State};
+use lictor_state::{Effects, State, ValueLoader};
 
 /// Returns the KV write that the test's Raft log holds at `index`, or `None` for every third entry, which is
 /// empty.
@@ -77,7 +77,7 @@ fn restore(
     target: RestoreTarget,
 ) -> Result<(State, RestorePoint), ReplayError> {
     let segments = segments.iter().map(|segment| Ok(Cursor::new(segment)));
-    let (saved, restored_at) = replay(archive, segments, target)?;
+    let (saved, restored_at) = replay(archive, segments, target, &ValueLoader::default())?;
     let mut archive = Vec::new();
     saved.write_to(&mut archive).unwrap();
     let contents = read(&archive[..]).unwrap();

@@ -26,6 +26,7 @@ const TRAILING_MIN_BYTES: u64 = 8 << 20;
 /// A lagging follower may keep this many times more, because it also needs the entries that are written while it
 /// installs a snapshot.
 const LAGGING_FACTOR: u64 = 4;
+/// The most that is retained, unless a snapshot is even larger.
 const RETAINED_MAX_BYTES: u64 = 8 << 30;
 /// Size of the unflushed changes that triggers a checkpoint flush, if there is enough space.
 const FLUSH_MAX_BYTES: u64 = 12 << 20;
@@ -43,6 +44,8 @@ pub struct DiskUsage {
     pub checkpoint_bytes: u64,
     /// Size of the state in memory.
     pub state_bytes: u64,
+    /// Total length of the state's large values, which `state_bytes` excludes.
+    pub large_value_bytes: u64,
 }
 
 impl DiskUsage {
@@ -53,6 +56,7 @@ impl DiskUsage {
         ballast_bytes: 0,
         checkpoint_bytes: 0,
         state_bytes: 0,
+        large_value_bytes: 0,
     };
 
     /// Returns the free space that a server wants to keep for essential writes, excluding the part that depends
@@ -125,12 +129,12 @@ impl DiskUsage {
 
     /// Returns the space that the Raft log may use.
     pub fn budget(&self, status: DiskStatus) -> DiskBudget {
+        let useful = (self.state_bytes + self.large_value_bytes).max(TRAILING_MIN_BYTES);
         // The store copies the retained entries when it rewrites its files, so they need their size again.
         let affordable = match status {
-            DiskStatus::Ok => RETAINED_MAX_BYTES.min(self.spare_bytes() / 2),
+            DiskStatus::Ok => RETAINED_MAX_BYTES.max(useful).min(self.spare_bytes() / 2),
             DiskStatus::NearlyFull | DiskStatus::Full => 0,
         };
-        let useful = self.state_bytes.max(TRAILING_MIN_BYTES);
         // Even a nearly full leader retains some entries, or a follower that misses one would need a snapshot,
         // and then another for the entries written meanwhile.
         let lagging_min =
@@ -173,6 +177,7 @@ mod tests {
             ballast_bytes: 0,
             checkpoint_bytes: state_mib * MIB,
             state_bytes: state_mib * MIB,
+            large_value_bytes: 0,
         }
     }
 
@@ -187,6 +192,12 @@ mod tests {
         assert_eq!(retained_mib(usage(100_000, 90_000, 500)), (500, 2000));
         assert_eq!(retained_mib(usage(100_000, 1156, 500)), (100, 200));
         assert_eq!(retained_mib(usage(100_000, 700, 500)), (0, 8));
+        let with_values = |mib| DiskUsage {
+            large_value_bytes: mib * MIB,
+            ..usage(100_000, 90_000, 100)
+        };
+        assert_eq!(retained_mib(with_values(900)), (1000, 4000));
+        assert_eq!(retained_mib(with_values(19_900)), (10_000, 20_000));
     }
 
     #[test]

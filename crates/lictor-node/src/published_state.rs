@@ -3,6 +3,7 @@
 
 pub(crate) mod disk_monitor;
 pub(crate) mod raft_status;
+pub(crate) mod value_loading;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use lictor_core::{ClusterMembership, Event, ProposeError, ReadWatermark, Role, T
 use lictor_proto::v1::MemberSettings;
 use lictor_proto::{LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition};
-use lictor_state::State;
+use lictor_state::{State, ValueStore};
 use lictor_watch::Registry;
 
 use crate::clock::Clock;
@@ -62,6 +63,8 @@ pub(crate) struct Replica {
     pub(crate) membership: ArcSwap<ClusterMembership>,
     pub(crate) raft_status: RaftStatus,
     pub(crate) disk: DiskMonitor,
+    /// Holds the large values. Set when the pipeline starts, unless they stay in memory.
+    pub(crate) value_store: OnceLock<Arc<dyn ValueStore>>,
     /// The highest log position served to readers. Set when the pipeline starts.
     pub(crate) read_watermark: OnceLock<ReadWatermark>,
     /// Blocking queries that wait for a change of `view`.
@@ -107,6 +110,7 @@ impl Replica {
             membership: ArcSwap::default(),
             raft_status: RaftStatus::new(),
             disk: DiskMonitor::default(),
+            value_store: OnceLock::new(),
             read_watermark: OnceLock::new(),
             watches,
             timers: Arc::default(),

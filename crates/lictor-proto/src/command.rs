@@ -89,6 +89,7 @@ impl Command {
     /// Returns the lowest cluster version that supports this command.
     pub fn min_cluster_version(&self) -> u32 {
         match self {
+            Self::ComputeStateHash(hash) if hash.value_digests => 2,
             Self::Register(register) => register
                 .service
                 .as_ref()
@@ -240,6 +241,15 @@ mod tests {
         assert!(Command::rebases_indexes(
             &Command::Restore(Restore::default()).to_entry_bytes()
         ));
+    }
+
+    #[test]
+    fn builds_that_hash_the_contents_of_values_skip_a_hash_of_digests() {
+        let command = Command::ComputeStateHash(crate::v1::ComputeStateHash { value_digests: true });
+
+        let entry = Entry::decode(&command.to_entry_bytes()[..]).unwrap();
+
+        assert_eq!((entry.required_version, entry.skippable), (2, true));
     }
 
     #[test]

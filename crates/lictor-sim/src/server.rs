@@ -310,11 +310,7 @@ impl SimServer {
         self.reload_entries();
         let log_events = LogEvents::default();
         let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
-        let transport = Arc::new(SimTransport::new(
-            self.incarnation,
-            self.max_version,
-            values.loader(),
-        ));
+        let transport = Arc::new(SimTransport::new(self.incarnation, self.max_version));
         let link = Arc::clone(&transport);
         let sim_node = SimNode::start(
             node_options(id),

@@ -80,8 +80,8 @@ pub use row_codec::CodecError;
 pub use schema::{Table, TableRow};
 pub use size::Growth;
 pub use value::{
-    CachePolicy, LARGE_VALUE_MIN_BYTES, LargeValue, Value, ValueBytes, ValueError, ValueLoader, ValueStore,
-    ValueStub,
+    CachePolicy, LARGE_VALUE_MIN_BYTES, LargeValue, SpaceLimit, Value, ValueBytes, ValueError, ValueLoader,
+    ValueStore, ValueStub,
 };
 
 use std::ops::ControlFlow;

@@ -5,7 +5,7 @@ use lictor_proto::{LogIndex, SessionId, Term};
 
 use crate::btree::{Builder, Row, Tree};
 use crate::composite_key::{Key, TombstoneKind, reap_key};
-use crate::row::{IndexedKey, KvRow};
+use crate::row::{IndexedKey, KvRow, row_size_bytes};
 use crate::row_codec::Stored as _;
 use crate::{CodecError, HistoryRow, RetentionRule, State, Table, TableRow, ValueLoader};
 
@@ -19,6 +19,18 @@ pub enum LoadError {
     /// A row could not be decoded.
     #[error(transparent)]
     Codec(#[from] CodecError),
+}
+
+impl TableRow {
+    /// Returns a low estimate of the memory that this row adds to a state. It includes a large value only while
+    /// that is in memory.
+    pub fn min_memory_bytes(&self) -> u64 {
+        let Some(row) = self.kv_row() else {
+            return row_size_bytes(self.key_bytes().len().max(self.value_len()));
+        };
+        let is_unstored = row.large_value().is_some_and(|value| value.stub().is_none());
+        row.size_bytes() + if is_unstored { row.large_value_bytes() } else { 0 }
+    }
 }
 
 /// Builds a [`State`] from rows. The rows of each table must arrive in key order, but the tables may arrive

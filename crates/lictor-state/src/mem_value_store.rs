@@ -22,6 +22,8 @@ struct Contents {
     flushed: BTreeMap<u64, Bytes>,
     released: Vec<ValueStub>,
     is_unreadable: bool,
+    /// The number of values from which a put fails as on a full disk.
+    capacity: Option<usize>,
 }
 
 impl MemValueStore {
@@ -73,6 +75,11 @@ impl MemValueStore {
         self.contents().is_unreadable = is_unreadable;
     }
 
+    /// Makes puts fail with [`ValueError::DiskFull`] while the store holds `capacity` values. `None` means no limit.
+    pub fn set_capacity(&self, capacity: Option<usize>) {
+        self.contents().capacity = capacity;
+    }
+
     fn contents(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -85,6 +92,12 @@ impl ValueStore for MemValueStore {
 
     fn put(&self, value: &[u8], _sha256: &[u8; 32]) -> Result<u64, ValueError> {
         let mut contents = self.contents();
+        if contents
+            .capacity
+            .is_some_and(|capacity| contents.values.len() >= capacity)
+        {
+            return Err(ValueError::DiskFull("injected fault".to_owned()));
+        }
         let id = contents.next_id;
         contents.next_id += 1;
         contents.values.insert(id, Bytes::copy_from_slice(value));

@@ -18,8 +18,8 @@
 //! `SnapshotRow` per row, ordered by table number and then by key. The trailer holds the row count of every
 //! table, and the SHA-256 digest of all preceding bytes.
 //!
-//! The reader rejects a stream that is truncated, corrupt, in an unsupported format or larger than the
-//! caller's limit. It buffers only one frame at a time.
+//! The reader rejects a stream that is truncated, corrupt or in an unsupported format, or whose rows exceed the
+//! caller's memory limit. It buffers only one frame at a time.
 
 mod read;
 #[cfg(test)]
@@ -29,7 +29,7 @@ mod write;
 pub use read::{DecodeStatus, Decoder, LoadedSnapshot, SnapshotLoader, SnapshotRecord};
 pub use write::{measure, write};
 
-use crate::{LoadError, Table};
+use crate::{CodecError, LoadError, Table, ValueError};
 
 /// The snapshot format that this build writes.
 pub const FORMAT: u32 = 6;
@@ -89,13 +89,34 @@ pub enum SnapshotError {
     /// The stream is malformed or does not match its digest.
     #[error("the snapshot is corrupt: {0}")]
     Corrupt(&'static str),
-    /// The uncompressed stream exceeds the caller's size limit.
-    #[error("the snapshot exceeds the size limit of {limit_bytes} bytes")]
+    /// The rows exceed the caller's memory limit.
+    #[error("the snapshot needs more than {limit_bytes} bytes of memory")]
     TooLarge {
-        /// The limit on the uncompressed size.
+        /// The memory limit.
         limit_bytes: u64,
     },
     /// The rows could not be loaded into the state machine.
     #[error("the snapshot is corrupt: {0}")]
-    Rows(#[from] LoadError),
+    Rows(#[source] LoadError),
+    /// A value could not be written to the value store. The stream may be valid.
+    #[error(transparent)]
+    Value(ValueError),
+}
+
+impl From<LoadError> for SnapshotError {
+    fn from(error: LoadError) -> Self {
+        match error {
+            LoadError::Codec(CodecError::Value(error)) => Self::Value(error),
+            error => Self::Rows(error),
+        }
+    }
+}
+
+impl From<SnapshotError> for std::io::Error {
+    fn from(error: SnapshotError) -> Self {
+        match error {
+            SnapshotError::Value(error) => error.into(),
+            error => Self::new(std::io::ErrorKind::InvalidData, error),
+        }
+    }
 }

@@ -343,9 +343,19 @@ impl Deref for ValueBytes<'_> {
     }
 }
 
+/// Limits the disk space that the values of a load may take.
+pub trait SpaceLimit: fmt::Debug + Send + Sync {
+    /// Accounts for a value of `len_bytes` that is about to be written.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ValueError::DiskFull`] if the load must stop.
+    fn admit(&self, len_bytes: usize) -> Result<(), ValueError>;
+}
+
 /// Decides where the values of loaded rows go. The default keeps them in memory. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub struct ValueLoader(ValueTarget);
+pub struct ValueLoader(ValueTarget, Option<Arc<dyn SpaceLimit>>);
 
 #[derive(Debug, Clone, Default)]
 enum ValueTarget {
@@ -360,7 +370,13 @@ impl ValueLoader {
     /// Returns a loader that writes each large value to `store` as it arrives, so that the memory for loading a
     /// snapshot does not depend on the size of its values. It rejects stubs, which mean nothing on another server.
     pub fn writing_to(store: Arc<dyn ValueStore>) -> Self {
-        Self(ValueTarget::Store(store))
+        Self(ValueTarget::Store(store), None)
+    }
+
+    /// Makes the loader consult `limit` before it writes a value.
+    #[must_use]
+    pub fn with_space_limit(self, limit: Arc<dyn SpaceLimit>) -> Self {
+        Self(self.0, Some(limit))
     }
 
     /// Returns a loader for the checkpoint whose stubs refer to `store`. It does not access the store, and keeps
@@ -368,7 +384,7 @@ impl ValueLoader {
     ///
     /// Load a checkpoint only once per store: dropping either copy would release the values of both.
     pub fn for_checkpoint(store: Arc<dyn ValueStore>) -> Self {
-        Self(ValueTarget::Checkpoint(store, Arc::default()))
+        Self(ValueTarget::Checkpoint(store, Arc::default()), None)
     }
 
     /// Returns the distinct stubs of the loaded checkpoint rows, ordered by ID.
@@ -392,13 +408,28 @@ impl ValueLoader {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`ValueStore::put`].
+    /// Returns the errors of [`Self::offload`].
     pub fn load(&self, value: &[u8]) -> Result<Option<LargeValue>, ValueError> {
         let large = LargeValue::copy_if_large(value, self.value_min_bytes());
-        if let (Some(large), ValueTarget::Store(store)) = (&large, &self.0) {
-            large.move_to(store)?;
+        if let Some(large) = &large {
+            self.offload(large)?;
         }
         Ok(large)
+    }
+
+    /// Moves a value out of memory if this loader writes to a store, and the value is not stored yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`SpaceLimit::admit`] and [`ValueStore::put`].
+    pub fn offload(&self, value: &LargeValue) -> Result<(), ValueError> {
+        let (ValueTarget::Store(store), None) = (&self.0, value.stub()) else {
+            return Ok(());
+        };
+        if let Some(limit) = &self.1 {
+            limit.admit(Value::Large(value).len())?;
+        }
+        value.move_to(store)
     }
 
     /// Returns the value of a stub, or `None` if this loader does not accept stubs.

@@ -37,7 +37,7 @@ impl ConsulExport {
     ///
     /// # Errors
     ///
-    /// Returns an error if the size does not fit in an `i64`.
+    /// Returns an error if a value cannot be read or the size does not fit in an `i64`.
     pub fn new(contents: SnapshotContents) -> io::Result<Self> {
         // Consul would never release the remaining locks of an invalidated session, so release them now.
         let mut state = contents.state;
@@ -113,7 +113,7 @@ impl ConsulExport {
     ///
     /// # Errors
     ///
-    /// Returns an error if writing to `out` fails.
+    /// Returns an error if a value cannot be read or writing to `out` fails. The output is then not a valid snapshot.
     pub fn write_to(&self, out: impl Write) -> io::Result<()> {
         let mut out = GzEncoder::new(out, Compression::fast());
         write_tar(&mut out, &self.meta, |out| {

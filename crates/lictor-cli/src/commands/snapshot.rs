@@ -9,6 +9,7 @@ mod storage;
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Read};
+use std::path::Path;
 
 use bytes::{Buf as _, Bytes};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -138,7 +139,13 @@ impl Read for ChunkReader {
 fn convert_to_consul_format(temp_file: &TempSnapshot, ui: &mut Ui<'_>) -> CommandResult {
     let failed = |error: &dyn std::fmt::Display| CommandError(format!("Error converting snapshot: {error}"));
     let file = File::open(&temp_file.0).map_err(|error| failed(&error))?;
-    let contents = lictor_archive::read(file).map_err(|error| failed(&error))?;
+    // Keep large values next to the snapshot, because the directory for temporary files may be in memory.
+    let dir = Path::new(&temp_file.0)
+        .parent()
+        .filter(|dir| !dir.as_os_str().is_empty());
+    let spill = tempfile::tempfile_in(dir.unwrap_or(Path::new("."))).map_err(|error| failed(&error))?;
+    let contents = lictor_archive::read_with(file, &lictor_archive::spill_to(spill), u64::MAX);
+    let contents = contents.map_err(|error| failed(&error))?;
     if contents.is_consul_format {
         return Ok(());
     }

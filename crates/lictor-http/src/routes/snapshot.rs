@@ -46,7 +46,12 @@ async fn save(ctx: &RequestContext, read: lictor_node::ReadMeta) -> Result<Reply
     let index = saved.meta().index;
     let chunks = writers.stream_blocking(ctx.api.limits.chunk_timeout(), move |pipe| {
         let _slot = slot;
-        saved.write_to(pipe)
+        saved.write_to(pipe).inspect_err(|error| {
+            // The status has been sent, so the client sees only an aborted response.
+            if !matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::TimedOut) {
+                tracing::error!(%error, "failed to save snapshot");
+            }
+        })
     });
     let reply = Reply::chunked(chunks).with_meta(QueryHeaders::new(index, read));
     Ok(reply.with_header(CONTENT_TYPE, HeaderValue::from_static("application/x-gzip")))

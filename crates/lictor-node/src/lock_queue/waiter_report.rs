@@ -161,7 +161,13 @@ mod tests {
             None
         }
 
-        fn fetch(&self, _: RaftId, _: u16, _: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
+        fn fetch(
+            &self,
+            _: RaftId,
+            _: u16,
+            _: Bytes,
+            _: lictor_state::ValueLoader,
+        ) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
             Box::pin(ready(Err(io::ErrorKind::Unsupported.into())))
         }
 

@@ -25,8 +25,10 @@ use crate::pipeline::apply::resync::ResyncPhase;
 use crate::pipeline::checkpoint::{CheckpointWork, InstallRequest, InstallSource, weight};
 use crate::pipeline::stage::Worker;
 use crate::published_state::Replica;
+use crate::published_state::value_loading::LOAD_RETRY_DELAY;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
+use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::restore_transfer::RestoreSource;
 use crate::snapshot::staging_dir::SnapshotChecksum;
 use crate::state_hash_check::ConsistencyChecker;
@@ -44,6 +46,8 @@ const PUBLISH_AFTER: usize = 512;
 const GARBAGE_ROWS: usize = 10_000;
 /// Approximate size of a stored log entry without its payload.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
+/// Interval at which a blocked restore checks whether the server is shutting down.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A work item for the apply stage.
 #[derive(Debug)]
@@ -279,10 +283,10 @@ impl ApplyWorker {
         }
         match Command::from_entry_bytes(data) {
             Ok(Some(Command::Restore(restore))) => self.restore(index, term, &restore.sha256),
-            Ok(Some(Command::ComputeStateHash(_))) => {
+            Ok(Some(Command::ComputeStateHash(request))) => {
                 self.state.apply_empty(index, term);
                 if self.replica.has_peers() {
-                    self.consistency.start_hash(self.state.clone());
+                    self.consistency.start_hash(request, self.state.clone());
                 }
                 Outcome::Bool(true)
             }
@@ -397,8 +401,19 @@ impl ApplyWorker {
     /// instead. Returns `None` if the server shuts down first.
     fn load_snapshot(&self, index: LogIndex, digest: SnapshotChecksum) -> Option<Replacement> {
         loop {
-            let error = match self.restorer.staging.take(&digest) {
+            let error = match self.restorer.staging.take(&digest, &self.replica.value_loader()) {
                 Ok(snapshot) => return Some(Replacement::SnapshotFile(Box::new(snapshot))),
+                Err(RestoreError::Value(error)) => {
+                    tracing::error!(
+                        index = index.0,
+                        %error,
+                        retry_in = ?LOAD_RETRY_DELAY,
+                        "failed to store the values of a committed restore; applying no entries until the disk \
+                         accepts them"
+                    );
+                    self.sleep(LOAD_RETRY_DELAY)?;
+                    continue;
+                }
                 Err(error) => error,
             };
             let net = self.transport.net.get().filter(|_| self.replica.has_peers());
@@ -428,11 +443,22 @@ impl ApplyWorker {
         }
     }
 
+    /// Blocks for `duration`. Returns `None` if the server shuts down first.
+    fn sleep(&self, duration: Duration) -> Option<()> {
+        let until = Instant::now() + duration;
+        while !self.replica.raft_status.is_stopping() {
+            if Instant::now() >= until {
+                return Some(());
+            }
+            std::thread::sleep(STOP_POLL_INTERVAL);
+        }
+        None
+    }
+
     /// Blocks until a task delivers its result. Returns `None` if the server shuts down first.
     fn wait_for<T>(&self, fetched: &mpsc::Receiver<T>) -> Option<T> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(50);
         loop {
-            match fetched.recv_timeout(POLL_INTERVAL) {
+            match fetched.recv_timeout(STOP_POLL_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if !self.replica.raft_status.is_stopping() => {}
                 Ok(value) if !self.replica.raft_status.is_stopping() => return Some(value),
                 // The sender is dropped only when the runtime shuts down at process exit.

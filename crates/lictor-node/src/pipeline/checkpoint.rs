@@ -151,6 +151,10 @@ impl<C: CheckpointStore> CheckpointThread<C> {
             disk.set_volume(volume);
         }
         disk.set_checkpoint_bytes(checkpoint.size_bytes());
+        if let Some(store) = checkpoint.value_store() {
+            // Setting the store cannot fail, because the pipeline starts only once.
+            let _ = subsystems.replica.value_store.set(store);
+        }
         Self {
             replica: Arc::clone(&subsystems.replica),
             restorer: Arc::clone(&subsystems.restorer),

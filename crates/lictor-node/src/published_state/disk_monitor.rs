@@ -49,6 +49,15 @@ impl DiskMonitor {
         self.checkpoint_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        self.checkpoint_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many bytes may be written between two measurements.
+    pub(super) fn measure_after_bytes(&self) -> u64 {
+        self.last.lock().usage.measure_after_bytes()
+    }
+
     pub(crate) fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
         let (status, spare_bytes) = {
             let last = self.last.lock();
@@ -73,8 +82,9 @@ impl Replica {
         let monitor = &self.disk;
         let mut last = monitor.last.lock();
         let mut usage = DiskUsage {
-            checkpoint_bytes: monitor.checkpoint_bytes.load(Ordering::Relaxed),
+            checkpoint_bytes: monitor.checkpoint_bytes(),
             state_bytes: self.view().size_bytes(),
+            large_value_bytes: self.view().large_value_bytes(),
             ..last.read(monitor.volume.get())
         };
         let status = usage.status(last.status());

@@ -122,14 +122,10 @@ impl RaftSnapshots {
         deliver: impl FnOnce(State, ClusterMembership) -> bool + Send,
     ) {
         let started = Instant::now();
-        let fetched = match self.transport.link.get() {
-            Some(transport) => {
-                transport
-                    .fetch(from, rpc_kind::RAFT_SNAPSHOT, descriptor.into())
-                    .await
-            }
-            None => Err(io::Error::other("peer transport is not configured")),
-        };
+        let fetched = self
+            .transport
+            .receive_state(from, rpc_kind::RAFT_SNAPSHOT, descriptor.into())
+            .await;
         let fetched = fetched.and_then(|received| {
             let members = ClusterMembership::decode(&received.meta.conf_state);
             let (index, term) = received.state.applied();

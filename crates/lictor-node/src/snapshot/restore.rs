@@ -10,6 +10,9 @@
 //! committed. After that, a restart reapplies the entry from the file, which is kept until the whole
 //! checkpoint has been replaced. The test `interrupted_restore_completes_after_restart` checks this.
 //!
+//! Every server loads the file, and writes its large values to the value store, before the entry is proposed. A lack
+//! of disk space therefore fails the restore while nothing has changed, and applying the entry takes little time.
+//!
 //! Only the apply stage changes the state, and it does no network I/O. If the file is missing, the apply
 //! stage blocks until a task has fetched the file from another server (see `restore_transfer`). In a cluster,
 //! each server keeps the last two files for that purpose. A server that lags further fetches the whole state
@@ -91,7 +94,7 @@ impl Restorer {
 
     /// Starts the upload of a snapshot file for [`Self::restore`].
     pub(crate) fn upload(&self) -> io::Result<SnapshotUpload> {
-        self.staging.create_upload()
+        self.staging.create_upload(self.replica.disk.checkpoint_bytes())
     }
 
     /// Restores a snapshot atomically on the whole cluster, forwarding it to the leader if necessary. The
@@ -143,9 +146,11 @@ impl Restorer {
     ) -> Result<(), RestoreError> {
         let _restore_guard = self.restore_lock.lock().await;
         let restorer = Arc::clone(self);
-        let staged =
-            tokio::task::spawn_blocking(move || restorer.staging.stage(upload, &restorer.proposer.quota))
-                .await;
+        let staged = tokio::task::spawn_blocking(move || {
+            let values = restorer.replica.value_loader();
+            restorer.staging.stage(upload, &values, &restorer.proposer.quota)
+        })
+        .await;
         let (staged, version) = staged.map_err(io::Error::other)??;
         let restored = match self.replica.check_cluster_version(version) {
             Ok(()) => self.distribute_and_propose(&staged, precondition).await,
@@ -184,8 +189,8 @@ impl Restorer {
         }
     }
 
-    /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass
-    /// over all rows.
+    /// Creates a snapshot of the current state without blocking writes. May block the calling thread for a
+    /// pass over all rows.
     pub(crate) fn save(&self) -> io::Result<SnapshotWriter> {
         let state = Arc::clone(&self.replica.view());
         let identity = &self.replica.identity;

@@ -28,13 +28,16 @@ use tokio::sync::mpsc;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::{SnapshotChecksum, SnapshotUpload, StagedSnapshot};
-use crate::transport::stream_timeout::with_idle_timeout;
+use crate::transport::peer_transport::PeerTransport as _;
+use crate::transport::stream_timeout::{STREAM_IDLE_TIMEOUT, with_idle_timeout};
 use crate::transport::{leader_reply, rpc_kind};
 
-/// Time that a server has to fsync a received snapshot file and respond.
+/// Time that a server has to load and fsync a received snapshot file and respond.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that the leader has to verify, distribute and apply a received snapshot file and respond.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeouts above apply again for each this many bytes of the file, as long as the peer stays reachable.
+const TIMEOUT_STEP_BYTES: u64 = 64 << 20;
 /// Delay before asking all members for a snapshot file again.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Number of chunks buffered between the connection and the disk.
@@ -46,15 +49,21 @@ fn encode_head(digest: &SnapshotChecksum, token: Option<&str>) -> Vec<u8> {
     SnapshotFileHeader { sha256, token }.encode_to_vec()
 }
 
-/// Writes the file to the stream and finishes the stream.
-async fn write_file(path: &Path, writer: &mut BulkWriter) -> io::Result<()> {
+/// Returns how many times a timeout applies to a file of `len_bytes`.
+fn timeout_steps(len_bytes: u64) -> u32 {
+    u32::try_from(1 + len_bytes / TIMEOUT_STEP_BYTES).unwrap_or(u32::MAX)
+}
+
+/// Writes the file to the stream and finishes the stream. Returns the length of the file.
+async fn write_file(path: &Path, writer: &mut BulkWriter) -> io::Result<u64> {
     let mut file = tokio::fs::File::open(path).await?;
-    let mut chunk = vec![0; CHUNK_BYTES];
+    let (mut chunk, mut len_bytes) = (vec![0; CHUNK_BYTES], 0);
     loop {
         let count = file.read(&mut chunk).await?;
         if count == 0 {
-            return with_idle_timeout(writer.finish()).await;
+            return with_idle_timeout(writer.finish()).await.map(|()| len_bytes);
         }
+        len_bytes += count as u64;
         with_idle_timeout(writer.write(&chunk[..count])).await?;
     }
 }
@@ -128,22 +137,29 @@ impl Restorer {
         else {
             return Err(ProposeError::NoLeader);
         };
-        if let Err(error) = write_file(path, &mut writer).await {
+        let len_bytes = write_file(path, &mut writer).await.map_err(|error| {
             let membership = self.replica.membership.load();
             tracing::debug!(peer = membership.name(to), peer_id = %to, %error, "failed to send snapshot file");
             // The snapshot file counts as not delivered, because the receiver discards an incomplete stream.
-            return Err(ProposeError::NoLeader);
-        }
+            ProposeError::NoLeader
+        })?;
         let timeout = if kind == rpc_kind::SNAPSHOT_RESTORE {
             RESTORE_TIMEOUT
         } else {
             STAGE_TIMEOUT
         };
-        let response = tokio::time::timeout(timeout, reader.read()).await;
-        match response {
-            Ok(Ok(Some(response))) => leader_reply::decode(response),
-            _ => Err(ProposeError::OutcomeUnknown),
+        let mut response = std::pin::pin!(reader.read());
+        for _ in 0..timeout_steps(len_bytes) {
+            match tokio::time::timeout(timeout, &mut response).await {
+                Ok(Ok(Some(response))) => return leader_reply::decode(response),
+                Err(_)
+                    if net
+                        .since_contact(to)
+                        .is_some_and(|since| since < STREAM_IDLE_TIMEOUT) => {}
+                _ => break,
+            }
         }
+        Err(ProposeError::OutcomeUnknown)
     }
 
     /// Receives a snapshot file. Deletes the file if the stream fails or the content does not match `digest`.
@@ -203,15 +219,14 @@ impl Restorer {
                 .await;
             return;
         }
-        let refused = |error: io::Error| ProposeError::Refused(error.to_string());
         let done = match self.receive_file(&digest, &mut stream.reader).await {
             Ok(upload) if kind == rpc_kind::SNAPSHOT_RESTORE => {
                 let is_allowed = || head.token.as_deref().is_none_or(|token| self.may_restore(token));
                 let restored = self.restore_on_leader(Some(&is_allowed), upload).await;
                 restored.map_err(to_forwarded_error)
             }
-            Ok(upload) => self.stage(upload).await.map_err(refused),
-            Err(error) => Err(refused(error)),
+            Ok(upload) => self.stage(upload).await.map_err(to_forwarded_error),
+            Err(error) => Err(ProposeError::Refused(error.to_string())),
         };
         self.reply(&from, done, &mut stream.writer).await;
     }
@@ -229,11 +244,27 @@ impl Restorer {
         }
     }
 
-    /// Persists a snapshot file that another server has already verified.
-    async fn stage(self: &Arc<Self>, upload: SnapshotUpload) -> io::Result<()> {
+    /// Loads and persists a snapshot file that the leader is about to restore.
+    async fn stage(self: &Arc<Self>, upload: SnapshotUpload) -> Result<(), RestoreError> {
+        // The leader waits for the slowest server about this long, so the restore has been abandoned by then.
+        let max_age = 2 * STAGE_TIMEOUT * timeout_steps(upload.len_bytes());
         let restorer = Arc::clone(self);
-        let staged = tokio::task::spawn_blocking(move || restorer.staging.persist(&upload)).await;
-        staged.map_err(io::Error::other)?.map(|_| ())
+        let stage = move || {
+            restorer
+                .staging
+                .stage_admitted(upload, &restorer.replica.value_loader())
+        };
+        tokio::task::spawn_blocking(stage)
+            .await
+            .map_err(io::Error::other)??;
+        let weak = Arc::downgrade(self);
+        tokio::spawn(async move {
+            tokio::time::sleep(max_age).await;
+            if let Some(restorer) = weak.upgrade() {
+                tokio::task::spawn_blocking(move || restorer.staging.unload_older_than(max_age));
+            }
+        });
+        Ok(())
     }
 
     /// Sends a staged snapshot file to all other members. Returns the number of voters that have it, including
@@ -309,6 +340,8 @@ impl Restorer {
             .await;
         let mut stream = stream.map_err(io::Error::other)?;
         let upload = self.receive_file(digest, &mut stream.reader).await?;
-        self.stage(upload).await
+        let restorer = Arc::clone(self);
+        let staged = tokio::task::spawn_blocking(move || restorer.staging.persist(&upload)).await;
+        staged.map_err(io::Error::other)?.map(drop)
     }
 }

@@ -4,11 +4,12 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use lictor_archive::SnapshotContents;
+use lictor_archive::{ArchiveError, SnapshotContents};
 use lictor_core::DiskUsage;
 use lictor_proto::Sha256;
-use lictor_state::State;
+use lictor_state::{State, ValueLoader};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -18,8 +19,6 @@ use crate::write::state_quota::StateQuota;
 /// SHA-256 checksum of a snapshot file.
 pub(crate) type SnapshotChecksum = [u8; 32];
 
-/// Maximum size of an uploaded snapshot file.
-const UPLOAD_MAX_BYTES: u64 = 16 << 30;
 /// Number of bytes written between checks of the free disk space.
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 /// Maximum number of concurrent snapshot uploads. Each can be as large as the state.
@@ -43,9 +42,18 @@ pub(crate) struct StagingDir {
 
     /// Held while files are renamed into or pruned from the directory.
     dir_lock: Mutex<()>,
+    /// Held while a file is read, so that the values of only one file are written at a time.
+    load_lock: Mutex<()>,
     /// The decoded contents of the snapshot being restored, so that the apply stage need not read the file
     /// again.
-    loaded: Mutex<Option<(SnapshotChecksum, State)>>,
+    loaded: Mutex<Option<LoadedFile>>,
+}
+
+#[derive(Debug)]
+struct LoadedFile {
+    digest: SnapshotChecksum,
+    state: State,
+    since: Instant,
 }
 
 impl StagingDir {
@@ -67,18 +75,23 @@ impl StagingDir {
             slots: Arc::new(Semaphore::new(UPLOADS_MAX)),
 
             dir_lock: Mutex::default(),
+            load_lock: Mutex::default(),
             loaded: Mutex::new(None),
         }
     }
 
-    /// Returns the contents of a staged snapshot. Reads the file if they are not cached, as on a follower or
-    /// after a restart.
-    pub(crate) fn take(&self, digest: &SnapshotChecksum) -> Result<State, RestoreError> {
-        if let Some((_, state)) = self.loaded.lock().take_if(|(loaded, _)| loaded == digest) {
-            return Ok(state);
+    /// Returns the contents of a staged snapshot. Reads the file if they are not cached, as after a restart.
+    pub(crate) fn take(
+        &self,
+        digest: &SnapshotChecksum,
+        values: &ValueLoader,
+    ) -> Result<State, RestoreError> {
+        let _load_guard = self.load_lock.lock();
+        if let Some(loaded) = self.loaded.lock().take_if(|loaded| loaded.digest == *digest) {
+            return Ok(loaded.state);
         }
         let file = File::open(self.path(digest))?;
-        Ok(lictor_archive::read(file)?.state)
+        Ok(lictor_archive::read_with(file, values, u64::MAX)?.state)
     }
 
     /// Deletes a staged snapshot file that is no longer needed.
@@ -119,10 +132,18 @@ impl StagingDir {
     pub(super) fn stage(
         &self,
         mut upload: SnapshotUpload,
+        values: &ValueLoader,
         quota: &StateQuota,
     ) -> Result<(StagedSnapshot, u32), RestoreError> {
-        upload.temp_file.seek(io::SeekFrom::Start(0))?;
-        let contents = lictor_archive::read(&mut upload.temp_file)?;
+        let _load_guard = self.load_lock.lock();
+        let contents = match self.load(&mut upload, values, quota.restore_max_bytes()) {
+            Err(RestoreError::Invalid(error @ ArchiveError::TooLarge(limit_bytes))) => {
+                quota.admit_restore(limit_bytes + 1)?;
+                // The quota was raised during the load.
+                return Err(error.into());
+            }
+            contents => contents?,
+        };
         let version = contents.min_cluster_version();
         let SnapshotContents { state, skipped, .. } = contents;
         quota.admit_restore(state.size_bytes())?;
@@ -141,9 +162,38 @@ impl StagingDir {
         Ok((staged, version))
     }
 
+    /// Persists a file that the leader has admitted, and caches its contents.
+    pub(super) fn stage_admitted(
+        &self,
+        mut upload: SnapshotUpload,
+        values: &ValueLoader,
+    ) -> Result<(), RestoreError> {
+        let _load_guard = self.load_lock.lock();
+        let state = self.load(&mut upload, values, u64::MAX)?.state;
+        self.cache(self.persist(&upload)?.digest, state);
+        Ok(())
+    }
+
+    /// Reads an upload, after releasing the contents of any earlier one.
+    fn load(
+        &self,
+        upload: &mut SnapshotUpload,
+        values: &ValueLoader,
+        memory_max_bytes: u64,
+    ) -> Result<SnapshotContents, RestoreError> {
+        self.unload();
+        upload.temp_file.seek(io::SeekFrom::Start(0))?;
+        Ok(lictor_archive::read_with(
+            &mut upload.temp_file,
+            values,
+            memory_max_bytes,
+        )?)
+    }
+
     /// Caches the contents of a snapshot file for the next [`Self::take`].
     pub(crate) fn cache(&self, digest: SnapshotChecksum, state: State) {
-        *self.loaded.lock() = Some((digest, state));
+        let since = Instant::now();
+        *self.loaded.lock() = Some(LoadedFile { digest, state, since });
     }
 
     /// Persists an upload under its checksum.
@@ -160,17 +210,17 @@ impl StagingDir {
         Ok(StagedSnapshot { digest, path })
     }
 
-    /// Starts an upload into a new temporary file.
-    pub(super) fn create_upload(&self) -> io::Result<SnapshotUpload> {
+    /// Starts an upload into a new temporary file. The size of the checkpoint determines the disk reserve.
+    pub(super) fn create_upload(&self, checkpoint_bytes: u64) -> io::Result<SnapshotUpload> {
         Ok(SnapshotUpload {
-            temp_file: self.create_temp_file()?,
+            temp_file: self.create_temp_file(checkpoint_bytes)?,
             digest: Sha256::default(),
             len_bytes: 0,
         })
     }
 
     /// Creates a temporary file for an upload.
-    fn create_temp_file(&self) -> io::Result<TempFile> {
+    fn create_temp_file(&self, checkpoint_bytes: u64) -> io::Result<TempFile> {
         let slot = Arc::clone(&self.slots).try_acquire_owned();
         let slot = slot.map_err(|_| {
             io::Error::new(
@@ -190,6 +240,7 @@ impl StagingDir {
         Ok(TempFile {
             file,
             path,
+            checkpoint_bytes,
             bytes_until_space_check: 0,
             _slot: slot,
         })
@@ -197,7 +248,14 @@ impl StagingDir {
 
     /// Drops the cached contents of the staged snapshot. The file is kept, because a restart may need it.
     pub(super) fn unload(&self) {
-        *self.loaded.lock() = None;
+        self.unload_older_than(Duration::ZERO);
+    }
+
+    /// Like [`Self::unload`], but keeps contents that were cached less than `age` ago.
+    pub(super) fn unload_older_than(&self, age: Duration) {
+        let expired = self.loaded.lock().take_if(|loaded| loaded.since.elapsed() >= age);
+        // Free the state after the mutex is released.
+        drop(expired);
     }
 }
 
@@ -222,6 +280,11 @@ impl SnapshotUpload {
         self.digest.clone().finalize()
     }
 
+    /// Returns the number of bytes received so far.
+    pub(crate) fn len_bytes(&self) -> u64 {
+        self.len_bytes
+    }
+
     /// Returns the path of the temporary file.
     pub(crate) fn path(&self) -> &Path {
         &self.temp_file.path
@@ -231,16 +294,11 @@ impl SnapshotUpload {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::StorageFull`] if the disk is nearly full, [`ErrorKind::FileTooLarge`] if the
-    /// upload exceeds 16 GiB, or any other I/O error.
+    /// Returns [`ErrorKind::StorageFull`] if the disk is nearly full, or any other I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let len_bytes = self.len_bytes + bytes.len() as u64;
-        if len_bytes > UPLOAD_MAX_BYTES {
-            return Err(ErrorKind::FileTooLarge.into());
-        }
         self.digest.update(bytes);
         self.temp_file.write_all(bytes)?;
-        self.len_bytes = len_bytes;
+        self.len_bytes += bytes.len() as u64;
         Ok(())
     }
 }
@@ -250,6 +308,7 @@ impl SnapshotUpload {
 pub(crate) struct TempFile {
     file: File,
     path: PathBuf,
+    checkpoint_bytes: u64,
     /// Number of bytes that may be written before the next check of the free disk space.
     bytes_until_space_check: u64,
     _slot: OwnedSemaphorePermit,
@@ -261,6 +320,7 @@ impl TempFile {
         let usage = DiskUsage {
             total_bytes: stats.f_blocks * stats.f_frsize,
             free_bytes: stats.f_bavail * stats.f_frsize,
+            checkpoint_bytes: self.checkpoint_bytes,
             ..DiskUsage::default()
         };
         if usage.spare_bytes() < SPACE_CHECK_BYTES {

@@ -10,6 +10,7 @@ use lictor_core::{ClusterMembership, UnsupportedClusterVersion, address};
 use lictor_peer::{Peers, RaftSendError, RemotePeer, RpcError};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
+use lictor_state::ValueLoader;
 use lictor_state::snapshot::LoadedSnapshot;
 use parking_lot::Mutex;
 use tokio::runtime;
@@ -190,9 +191,15 @@ impl PeerTransport for Network {
         (new != *member).then_some(new)
     }
 
-    fn fetch(&self, from: RaftId, kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
+    fn fetch(
+        &self,
+        from: RaftId,
+        kind: u16,
+        head: Bytes,
+        values: ValueLoader,
+    ) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
         let peers = self.peers.clone();
-        Box::pin(async move { fetch_state(&peers, from, kind, &head).await })
+        Box::pin(async move { fetch_state(&peers, from, kind, &head, values).await })
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use lictor_peer::{RaftSendError, RpcError};
 use lictor_proto::v1::ServerRow;
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
+use lictor_state::ValueLoader;
 use lictor_state::snapshot::LoadedSnapshot;
 
 /// Sends messages to other servers and spawns background tasks.
@@ -43,8 +44,14 @@ pub trait PeerTransport: fmt::Debug + Send + Sync {
     }
 
     /// Opens a stream of the given `kind` to another server, and receives a complete copy of that server's
-    /// state machine.
-    fn fetch(&self, from: RaftId, kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>>;
+    /// state machine. Its large values go to `values`.
+    fn fetch(
+        &self,
+        from: RaftId,
+        kind: u16,
+        head: Bytes,
+        values: ValueLoader,
+    ) -> BoxFuture<'static, io::Result<LoadedSnapshot>>;
 
     /// Spawns a detached background task.
     fn spawn(&self, task: BoxFuture<'static, ()>);

@@ -3,14 +3,44 @@
 
 use std::io;
 
+use bytes::Bytes;
 use lictor_proto::v1::StateHashRequest;
 use lictor_proto::{LogIndex, RaftId};
 use lictor_state::State;
+use lictor_state::snapshot::LoadedSnapshot;
 use prost::Message as _;
 
+use crate::published_state::value_loading::LOAD_RETRY_DELAY;
 use crate::transport::{Transport, rpc_kind};
 
 impl Transport {
+    /// Receives a copy of another server's state machine on a stream of the given `kind`, and writes its large
+    /// values to the value store.
+    pub(crate) async fn receive_state(
+        &self,
+        from: RaftId,
+        kind: u16,
+        head: Bytes,
+    ) -> io::Result<LoadedSnapshot> {
+        let link = self
+            .link
+            .get()
+            .ok_or_else(|| io::Error::other("peer transport is not configured"))?;
+        let received = link.fetch(from, kind, head, self.replica.value_loader()).await;
+        if let Err(error) = &received
+            && error.kind() == io::ErrorKind::StorageFull
+        {
+            tracing::error!(
+                %error,
+                retry_in = ?LOAD_RETRY_DELAY,
+                "failed to store the state of another server; free disk space or enlarge the disk"
+            );
+            // Every caller retries, and each attempt makes the sender read its values again.
+            tokio::time::sleep(LOAD_RETRY_DELAY).await;
+        }
+        received
+    }
+
     /// Asks each other server once for a copy of its state machine. The copy must include the log entry at
     /// `min_index`.
     pub(crate) async fn fetch_state_from_any(&self, min_index: LogIndex) -> Option<State> {
@@ -46,13 +76,8 @@ impl Transport {
             min_index: min_index.0,
             ..StateHashRequest::default()
         };
-        let transport = self
-            .link
-            .get()
-            .ok_or_else(|| io::Error::other("peer transport is not configured"))?;
-        let received = transport
-            .fetch(server, rpc_kind::FETCH_STATE, request.encode_to_vec().into())
-            .await?;
+        let head = request.encode_to_vec().into();
+        let received = self.receive_state(server, rpc_kind::FETCH_STATE, head).await?;
         let index = received.state.applied().0;
         if index < min_index {
             return Err(io::Error::other(format!(

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use lictor_peer::{BulkReader, BulkWriter, Peers};
 use lictor_proto::{LogIndex, RaftId};
 use lictor_state::snapshot::{LoadedSnapshot, SnapshotLoader};
-use lictor_state::{State, snapshot};
+use lictor_state::{State, ValueLoader, snapshot};
 use tokio::sync::mpsc;
 
 use crate::published_state::Replica;
@@ -19,8 +19,6 @@ use crate::transport::stream_timeout::with_idle_timeout;
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Number of chunks buffered between the encoding or decoding thread and the network task.
 const CHUNK_BUFFER: usize = 4;
-/// Maximum uncompressed size of a Raft snapshot.
-const SNAPSHOT_MAX_BYTES: u64 = 64 << 30;
 
 /// Throttles a snapshot transfer to a 25 % duty cycle while clients are writing, and not at all otherwise.
 /// Writes thus keep their share of the bottleneck, be it network, disk or CPU.
@@ -107,21 +105,23 @@ impl io::Write for ChannelWriter {
 }
 
 /// Opens a stream of the given `kind` to another server, and receives a complete copy of that server's state
-/// machine.
+/// machine. Its large values go to `values`.
 pub(crate) async fn fetch_state(
     peers: &Peers,
     from: RaftId,
     kind: u16,
     head: &[u8],
+    values: ValueLoader,
 ) -> io::Result<LoadedSnapshot> {
     let stream = peers.open_bulk_stream(from, kind, head).await;
-    receive(stream.map_err(io::Error::other)?.reader).await
+    receive(stream.map_err(io::Error::other)?.reader, values).await
 }
 
-async fn receive(mut reader: BulkReader) -> io::Result<LoadedSnapshot> {
+async fn receive(mut reader: BulkReader, values: ValueLoader) -> io::Result<LoadedSnapshot> {
     let (chunks, mut encoded) = mpsc::channel::<Bytes>(CHUNK_BUFFER);
     let decoder = tokio::task::spawn_blocking(move || {
-        let mut receiver = SnapshotLoader::new(SNAPSHOT_MAX_BYTES);
+        // The sender is an authenticated server that holds the same rows in its memory, so no limit applies.
+        let mut receiver = SnapshotLoader::new(u64::MAX).with_values(values);
         while let Some(chunk) = encoded.blocking_recv() {
             receiver.push(&chunk)?;
         }
@@ -129,13 +129,12 @@ async fn receive(mut reader: BulkReader) -> io::Result<LoadedSnapshot> {
     });
     while let Some(chunk) = with_idle_timeout(reader.read()).await? {
         if chunks.send(chunk).await.is_err() {
-            // The decoder stopped at corrupt data. The error is returned below.
+            // The decoder stopped at corrupt data or a failed write. The error is returned below.
             break;
         }
     }
     drop(chunks);
-    let decoded = decoder.await.map_err(io::Error::other)?;
-    decoded.map_err(io::Error::other)
+    Ok(decoder.await.map_err(io::Error::other)??)
 }
 
 #[cfg(test)]
@@ -146,7 +145,7 @@ mod tests {
     };
     use lictor_proto::v1::KvSet;
     use lictor_proto::{Command, Term};
-    use lictor_state::Effects;
+    use lictor_state::{Effects, LargeValue, MemValueStore, ValueStore as _};
     use tokio::net::TcpListener;
     use tokio::task::JoinHandle;
     use uuid::Uuid;
@@ -240,7 +239,7 @@ mod tests {
         theirs.writer.write(&rows[..rows.len() / 2]).await.unwrap();
         tokio::time::pause();
 
-        let received = run_to_timeout(tokio::spawn(receive(ours.reader))).await;
+        let received = run_to_timeout(tokio::spawn(receive(ours.reader, ValueLoader::default()))).await;
 
         assert_eq!(
             received.err().map(|error| error.kind()),
@@ -278,6 +277,70 @@ mod tests {
         let sent = run_to_timeout(tokio::spawn(sending)).await;
 
         assert_eq!(sent.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    /// Transfers three values from the `source` store to the `target` store.
+    async fn transfer(
+        source: &Arc<MemValueStore>,
+        target: &Arc<MemValueStore>,
+    ) -> io::Result<LoadedSnapshot> {
+        let loader = |store| ValueLoader::writing_to(Arc::<MemValueStore>::clone(store));
+        let mut state = State::default();
+        for n in 1..=3_u8 {
+            let set = Command::KvSet(KvSet {
+                key: n.to_string().into(),
+                value: vec![n; 400_000].into(),
+                ..KvSet::default()
+            });
+            state.apply(LogIndex(n.into()), Term(1), &set, &mut Effects::default());
+        }
+        for value in state.large_values() {
+            loader(source).offload(value).unwrap();
+        }
+        let (ours, theirs, _peers) = stream().await;
+        let throttle = SnapshotThrottle::new(LogIndex::default, Instant::now());
+        let sending = async move {
+            let BulkStream {
+                reader: _reader,
+                writer,
+            } = theirs;
+            stream_state(throttle, state, Vec::new(), writer).await
+        };
+        tokio::join!(sending, receive(ours.reader, loader(target))).1
+    }
+
+    fn stores() -> [Arc<MemValueStore>; 2] {
+        [(); 2].map(|()| Arc::new(MemValueStore::new(4096)))
+    }
+
+    #[tokio::test]
+    async fn received_values_go_to_the_value_store() {
+        let [source, target] = stores();
+
+        let state = transfer(&source, &target).await.unwrap().state;
+
+        assert_eq!(state.large_values().filter_map(LargeValue::stub).count(), 3);
+        assert_eq!(target.ids().len(), 3);
+    }
+
+    #[tokio::test]
+    async fn full_disk_ends_a_transfer_and_releases_its_values() {
+        let [source, target] = stores();
+        target.set_capacity(Some(2));
+
+        let error = transfer(&source, &target).await.unwrap_err();
+
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        assert!(!error.to_string().contains("corrupt"), "{error}");
+        assert_eq!(target.take_released().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn unreadable_value_fails_a_transfer() {
+        let [source, target] = stores();
+        source.set_unreadable(true);
+
+        assert!(transfer(&source, &target).await.is_err());
     }
 
     #[test]

@@ -92,6 +92,14 @@ impl StateQuota {
         )))
     }
 
+    /// Returns the largest size that [`Self::admit_restore`] accepts.
+    pub(crate) fn restore_max_bytes(&self) -> u64 {
+        match self.limit_bytes.load(Ordering::Relaxed) {
+            0 => u64::MAX,
+            limit => with_reserve(limit),
+        }
+    }
+
     /// Decides whether a snapshot whose state has `size` bytes may be restored. The reserve counts, so that
     /// the snapshot of a full cluster can be restored to that cluster.
     pub(crate) fn admit_restore(&self, size: u64) -> Result<(), ProposeError> {
@@ -101,8 +109,8 @@ impl StateQuota {
         }
         self.rejected.inc();
         Err(ProposeError::Storage(format!(
-            "state quota exceeded: the snapshot needs {size} bytes of memory and the quota is {limit} bytes; \
-             add memory and raise limits.state_quota_bytes"
+            "state quota exceeded: the snapshot needs at least {size} bytes of memory and the quota is {limit} \
+             bytes; add memory and raise limits.state_quota_bytes"
         )))
     }
 

@@ -5,6 +5,7 @@
     reason = "a panic on unwrap is the intended way to fail a test"
 )]
 
+mod large_values;
 mod pipeline_stalls;
 
 use std::io;

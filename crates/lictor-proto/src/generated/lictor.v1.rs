@@ -95,6 +95,10 @@ pub mod entry {
 /// divergence. Does not change the state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ComputeStateHash {
+    /// The hash covers the digest of each key's value instead of its contents. Requires cluster version 2. A server
+    /// that computes the other kind of hash reports none.
+    #[prost(bool, tag = "1")]
+    pub value_digests: bool,
 }
 /// Imports indexes, sessions and locks from the source cluster of a migration. The keys must have been copied
 /// already.

@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::request::PeerMessage;
 
-/// Maximum size of a serialized state in a Raft snapshot.
+/// Maximum memory of the state in a Raft snapshot.
 pub(super) const STATE_MAX_BYTES: u64 = 64 << 20;
 /// Timeout for fetching a Raft snapshot.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,8 +38,6 @@ struct TransportState {
     last_contact: BTreeMap<u64, (tokio::time::Instant, u32)>,
     /// The highest cluster version (feature level) that this server's build supports.
     max_version: u32,
-    /// Takes the values of the snapshots that this server fetches.
-    values: ValueLoader,
 }
 
 impl std::fmt::Debug for TransportState {
@@ -53,11 +51,10 @@ impl std::fmt::Debug for TransportState {
 impl SimTransport {
     /// Creates the transport. Request IDs include `incarnation`, the number of process starts, so that a
     /// response to an RPC from before a restart never matches a new RPC.
-    pub(super) fn new(incarnation: u64, max_version: u32, values: ValueLoader) -> Self {
+    pub(super) fn new(incarnation: u64, max_version: u32) -> Self {
         Self(Mutex::new(TransportState {
             last_request_id: incarnation << 32,
             max_version,
-            values,
             ..TransportState::default()
         }))
     }
@@ -145,9 +142,14 @@ impl PeerTransport for SimTransport {
         self.0.lock().max_version
     }
 
-    fn fetch(&self, from: RaftId, _kind: u16, head: Bytes) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
+    fn fetch(
+        &self,
+        from: RaftId,
+        _kind: u16,
+        head: Bytes,
+        values: ValueLoader,
+    ) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
         let response = self.start_rpc(from, |request_id| PeerMessage::Fetch { request_id, head });
-        let values = self.0.lock().values.clone();
         Box::pin(async move {
             let rows = tokio::time::timeout(FETCH_TIMEOUT, response).await;
             let Ok(Ok(Some(rows))) = rows else {
@@ -156,10 +158,9 @@ impl PeerTransport for SimTransport {
                      snapshot",
                 ));
             };
-            let received = SnapshotLoader::new(STATE_MAX_BYTES)
+            SnapshotLoader::new(STATE_MAX_BYTES)
                 .with_values(values)
-                .read(&mut rows.as_ref());
-            received.map_err(io::Error::other)
+                .read(&mut rows.as_ref())
         })
     }
 

@@ -12,7 +12,7 @@ use super::{
     FORMAT, FORMAT_MIN, FRAME_MAX_BYTES, KEY_TAG, MAGIC, SnapshotError, Summary, TABLE_TAG, TABLES,
     TRAILER_MAX_BYTES, VALUE_TAG,
 };
-use crate::{Loader, State, Table, ValueLoader};
+use crate::{LoadError, Loader, State, Table, TableRow, ValueLoader};
 
 const HEADER_LEN: usize = MAGIC.len() + 4;
 const LENGTHS_LEN: usize = 8;
@@ -44,7 +44,7 @@ pub enum DecodeStatus {
 ///
 /// Records are emitted before the digest is verified, so the caller must not act on them until it receives
 /// [`DecodeStatus::Done`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Decoder {
     /// Buffered input that does not form a complete frame yet.
     pending: BytesMut,
@@ -55,12 +55,11 @@ pub struct Decoder {
     rows: [u64; TABLES.len()],
     /// The table number of the previous row, used to reject tables that are out of order.
     table: u32,
-    uncompressed_bytes: u64,
-    limit_bytes: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
+    #[default]
     Header,
     Meta,
     Rows,
@@ -68,20 +67,6 @@ enum Phase {
 }
 
 impl Decoder {
-    /// Creates a decoder that rejects streams larger than `limit_bytes` after decompression.
-    pub fn new(limit_bytes: u64) -> Self {
-        Self {
-            pending: BytesMut::new(),
-            uncompressed: Vec::new(),
-            phase: Phase::Header,
-            digest: Sha256::default(),
-            rows: [0; TABLES.len()],
-            table: 0,
-            uncompressed_bytes: 0,
-            limit_bytes,
-        }
-    }
-
     /// Consumes a chunk of any size, and calls `each` for every record that the chunk completes.
     ///
     /// # Errors
@@ -160,12 +145,6 @@ impl Decoder {
         uncompressed_len: usize,
         each: &mut dyn FnMut(SnapshotRecord<'_>) -> Result<(), SnapshotError>,
     ) -> Result<(), SnapshotError> {
-        self.uncompressed_bytes += uncompressed_len as u64;
-        if self.uncompressed_bytes > self.limit_bytes {
-            return Err(SnapshotError::TooLarge {
-                limit_bytes: self.limit_bytes,
-            });
-        }
         let mut uncompressed = std::mem::take(&mut self.uncompressed);
         let mut records = if stored.len() == uncompressed_len {
             stored
@@ -276,6 +255,9 @@ pub struct SnapshotLoader {
     /// The meta row and the loader for the rows; `None` until the meta row has been read.
     loading: Option<(Box<MetaRow>, Loader)>,
     values: ValueLoader,
+    /// The estimated memory of the rows so far.
+    memory_bytes: u64,
+    limit_bytes: u64,
 }
 
 /// The contents of a fully loaded snapshot.
@@ -290,10 +272,13 @@ pub struct LoadedSnapshot {
 }
 
 impl SnapshotLoader {
-    /// Creates a loader that rejects streams larger than `limit_bytes` after decompression.
+    /// Creates a loader that fails once the rows need more than `limit_bytes` of memory. Values that go to a value
+    /// store do not count.
     pub fn new(limit_bytes: u64) -> Self {
         Self {
-            decoder: Decoder::new(limit_bytes),
+            decoder: Decoder::default(),
+            memory_bytes: 0,
+            limit_bytes,
             loading: None,
             values: ValueLoader::default(),
         }
@@ -321,7 +306,14 @@ impl SnapshotLoader {
                     Ok(())
                 }
                 (SnapshotRecord::Row(table, key, value), Some((_, loader))) => {
-                    Ok(loader.push_bytes(table, key, value)?)
+                    let row = TableRow::decode(table, key, value, values).map_err(LoadError::from)?;
+                    self.memory_bytes += row.min_memory_bytes();
+                    if self.memory_bytes > self.limit_bytes {
+                        return Err(SnapshotError::TooLarge {
+                            limit_bytes: self.limit_bytes,
+                        });
+                    }
+                    Ok(loader.push(row)?)
                 }
                 (SnapshotRecord::Row(..), None) => Err(SnapshotError::Corrupt(
                     "a data row precedes the snapshot's metadata row, which must come first",
@@ -333,9 +325,8 @@ impl SnapshotLoader {
     ///
     /// # Errors
     ///
-    /// Returns any I/O error of `source`. A [`SnapshotError`] is returned as [`io::ErrorKind::InvalidData`].
+    /// Returns any I/O error of `source`. An invalid stream is reported as [`io::ErrorKind::InvalidData`].
     pub fn read(mut self, source: &mut impl io::Read) -> io::Result<LoadedSnapshot> {
-        let invalid = |error: SnapshotError| io::Error::new(io::ErrorKind::InvalidData, error);
         let mut buffer = vec![0; super::FRAME_BYTES];
         loop {
             let len = match source.read(&mut buffer) {
@@ -344,14 +335,11 @@ impl SnapshotLoader {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             };
-            if matches!(self.push(&buffer[..len]).map_err(invalid)?, DecodeStatus::Done { unused } if unused > 0)
-            {
-                return Err(invalid(SnapshotError::Corrupt(
-                    "unexpected data after the snapshot trailer",
-                )));
+            if matches!(self.push(&buffer[..len])?, DecodeStatus::Done { unused } if unused > 0) {
+                return Err(SnapshotError::Corrupt("unexpected data after the snapshot trailer").into());
             }
         }
-        self.finish().map_err(invalid)
+        Ok(self.finish()?)
     }
 
     /// Returns the loaded snapshot.

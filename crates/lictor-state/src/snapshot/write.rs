@@ -1,6 +1,7 @@
 //! Encoding of the state machine as a snapshot stream.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lictor_proto::Sha256;
 use lictor_proto::v1::{MetaRow, SnapshotRow, SnapshotTrailer};
@@ -19,15 +20,24 @@ use crate::{KvRow, State, Table, ValueError};
 ///
 /// # Errors
 ///
-/// Returns [`io::ErrorKind::InvalidData`] if a row is too large for a frame, and a [`ValueError`] as
-/// an I/O error.
-pub fn measure(state: &State, meta: &MetaRow, shard: usize, shard_count: usize) -> io::Result<u64> {
+/// Returns [`io::ErrorKind::InvalidData`] if a row is too large for a frame, a [`ValueError`] as an I/O error, and
+/// [`io::ErrorKind::Interrupted`] once `is_cancelled` is set.
+pub fn measure(
+    state: &State,
+    meta: &MetaRow,
+    shard: usize,
+    shard_count: usize,
+    is_cancelled: &AtomicBool,
+) -> io::Result<u64> {
     let (mut len, mut buffer) = (0, Vec::new());
     let rows = for_each_frame(
         state,
         meta,
         |frame_number| frame_number % shard_count == shard,
         |records| {
+            if is_cancelled.load(Ordering::Relaxed) {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
             len += compress_frame(records, &mut buffer)?.len() as u64;
             Ok(())
         },

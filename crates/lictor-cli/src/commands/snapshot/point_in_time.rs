@@ -52,9 +52,10 @@ pub(super) async fn build_snapshot(
         // `replay` reads each segment to its end before the next.
         let (segments, lengths) = storage.fetch_all(log.values().map(String::as_str)).await?;
         let log = lengths.into_iter().map(|len| Ok((&segments).take(len)));
-        match lictor_archive::replay(source, log, target) {
+        let failed = |error| CommandError(format!("Error writing a temporary file: {error}"));
+        let values = lictor_archive::spill_to(tempfile::tempfile().map_err(failed)?);
+        match lictor_archive::replay(source, log, target, &values) {
             Ok((writer, restored_at)) => {
-                let failed = |error| CommandError(format!("Error writing a temporary file: {error}"));
                 let mut file = BufWriter::new(tempfile::tempfile().map_err(failed)?);
                 writer
                     .write_to(&mut file)

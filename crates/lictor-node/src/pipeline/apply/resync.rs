@@ -29,7 +29,7 @@ pub(super) enum ResyncPhase {
     #[default]
     None,
     /// A copy of another server's state machine is being fetched. Holds the apply work that arrived in the
-    /// meantime.
+    /// meantime. Raft bounds it, because it stops dispatching entries while too many are unapplied.
     Paused(Vec<ApplyWork>),
     /// The fetched copy of the state machine includes all entries up to this index, so the apply stage skips
     /// them.

@@ -1,0 +1,59 @@
+//! Directs the large values of a state that is being loaded, from a snapshot file or from another server, to this
+//! server's value store.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use lictor_state::{SpaceLimit, ValueError, ValueLoader};
+
+use crate::published_state::Replica;
+
+/// Delay before a load is repeated after its values could not be written.
+pub(crate) const LOAD_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// A load stops when the spare space is down to this fraction of the disk's base reserve. The margin covers the
+/// values that the store still buffers.
+const MARGIN_FRACTION: u64 = 8;
+
+impl Replica {
+    /// Returns the loader for one load of a state. It fails before the disk becomes nearly full, so a load never
+    /// takes the space that is reserved for essential writes. Using it blocks on the disk.
+    pub(crate) fn value_loader(self: &Arc<Self>) -> ValueLoader {
+        let Some(store) = self.value_store.get() else {
+            return ValueLoader::default();
+        };
+        ValueLoader::writing_to(Arc::clone(store)).with_space_limit(Arc::new(SpareSpace {
+            replica: Arc::clone(self),
+            unmeasured_bytes_left: AtomicU64::new(self.disk.measure_after_bytes()),
+        }))
+    }
+}
+
+/// Limits a load to the spare space of the disk. A load that is too small to cause a measurement always fits, so
+/// that a server with a nearly full disk can still catch up with a cluster whose data was deleted.
+#[derive(Debug)]
+struct SpareSpace {
+    replica: Arc<Replica>,
+    /// Number of bytes that may still be written before the next measurement.
+    unmeasured_bytes_left: AtomicU64,
+}
+
+impl SpaceLimit for SpareSpace {
+    fn admit(&self, len_bytes: usize) -> Result<(), ValueError> {
+        let left = self.unmeasured_bytes_left.load(Ordering::Relaxed);
+        if let Some(left) = left.checked_sub(len_bytes as u64) {
+            self.unmeasured_bytes_left.store(left, Ordering::Relaxed);
+            return Ok(());
+        }
+        let (usage, _) = self.replica.measure_disk();
+        if usage.spare_bytes() < len_bytes as u64 + usage.base_reserve_bytes() / MARGIN_FRACTION {
+            return Err(ValueError::DiskFull(format!(
+                "the remaining {} bytes are reserved; the disk needs space for both the old and the new state",
+                usage.free_bytes
+            )));
+        }
+        self.unmeasured_bytes_left
+            .store(usage.measure_after_bytes(), Ordering::Relaxed);
+        Ok(())
+    }
+}
