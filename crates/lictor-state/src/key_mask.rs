@@ -35,6 +35,13 @@ impl<'a> KeyMask<'a> {
         matches!(self.boundaries(prefix, prefix), (true, []))
     }
 
+    /// Returns the boundaries of a mask that, under `prefix`, hides exactly the keys that this mask does not hide.
+    pub fn inverted(self, prefix: &[u8]) -> Vec<Bytes> {
+        let (is_hidden, boundaries) = self.boundaries(prefix, prefix);
+        let start = (!is_hidden).then(Bytes::new);
+        start.into_iter().chain(boundaries.iter().cloned()).collect()
+    }
+
     /// Returns the boundaries of a mask that hides only those of the hidden keys that `selectors` cover.
     pub fn within<'s>(self, selectors: impl IntoIterator<Item = KeySelector<'s>>) -> Vec<Bytes> {
         let named = selectors.into_iter().map(|selector| match selector {
@@ -210,6 +217,9 @@ mod tests {
             for prefix in NAMES.map(str::as_bytes) {
                 let has_hidden = state.kv_list(prefix).any(|row| is_hidden(row.key()));
                 assert_eq!(state.kv_has_hidden(prefix, mask), has_hidden);
+                let inverted = mask.inverted(prefix);
+                let mut under = state.kv_list(prefix).map(KvRow::key);
+                assert!(under.all(|key| KeyMask(&inverted).hides(key) != is_hidden(key)));
                 if mask.hides_any(prefix) {
                     let rows = state.kv_list(prefix).filter(|row| !is_hidden(row.key()));
                     let newest = rows.map(KvRow::modify_index).max().unwrap_or(0);

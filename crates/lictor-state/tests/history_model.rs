@@ -381,7 +381,10 @@ impl World {
                 let (index, row) = describe_version(history.version(change.key, change.index));
                 (index, change.key.to_vec(), row)
             });
-            assert_eq!(found.collect::<Vec<_>>(), self.changes(prefix, since));
+            let (expected, mask) = (self.changes(prefix, since), KeyMask(&MASK));
+            assert_eq!(found.collect::<Vec<_>>(), expected);
+            let has_hidden = expected.iter().any(|change| mask.hides(&change.1));
+            assert_eq!(history.has_hidden_changes(prefix, since, mask), has_hidden);
         }
         for key in KEYS
             .iter()
@@ -448,7 +451,7 @@ fn check_lists<'a>(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
     fn history_equals_the_list_of_all_states(

@@ -313,6 +313,17 @@ fn old_versions_need_the_current_read_permission() -> Result<()> {
     );
     let each = get(&token, &format!("kv/app/?recurse&changed&each&index={floor}"))?;
     assert_eq!(column(&each, "Key")?, json!(["app/a", "app/a"]));
+    // Only the history shows that the recursive delete removed a hidden key.
+    for (query, is_filtered) in [
+        (format!("recurse&at={index}"), true),
+        (format!("recurse&at={floor}"), false),
+        ("deleted".to_owned(), true),
+        (format!("recurse&changed&each&index={index}"), true),
+    ] {
+        let response = get(&token, &format!("kv/app/?{query}"))?;
+        let flag = response.header("X-Consul-Results-Filtered-By-Acls");
+        assert_eq!(flag.is_some(), is_filtered, "{query}");
+    }
     let history = get(&token, "kv/app/a?history")?;
     assert_eq!(column(&history, "ModifiedBy")?, json!([null, accessor]));
     ensure!(history.json()?[1]["ModifiedAt"].is_string());

@@ -292,14 +292,22 @@ fn export_reports_data_that_consul_cannot_represent() {
         request_id: vec![1; 16].into(),
         ..FairLockAcquire::default()
     });
-    let contents = fixture_after([binding_rule(9, "policy", "app"), short, job]);
+    let rule = Command::KvRetentionSet(lictor_proto::v1::KvRetentionSet {
+        prefix: "short".into(),
+        max_age_ms: 1000,
+        max_bytes: 1024,
+    });
+    let contents = fixture_after([binding_rule(9, "policy", "app"), rule, short, job]);
+    assert_eq!(contents.min_cluster_version(), 2);
 
     let archive = ConsulExport::new(contents).unwrap();
 
     let expected = [
         ("binding rules that bind to policies", 1),
+        ("changes in the history of keys", 1),
         ("fair lock queue entries", 1),
         ("key TTLs (the keys will never expire)", 1),
+        ("retention rules", 1),
     ];
     assert_eq!(archive.skipped(), expected);
     let mut bytes = Vec::new();

@@ -380,7 +380,9 @@ fn classify(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> Re
     }
     let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
     let is_small = match (verb, route) {
-        (Verb::Get, "/v1/kv/") => !["recurse", "keys", "export"].iter().any(|name| query.has(name)),
+        (Verb::Get, "/v1/kv/") => !["recurse", "keys", "export", "history", "deleted"]
+            .iter()
+            .any(|name| query.has(name)),
         (Verb::Get, _) => route.starts_with("/v1/session/info/") || route.starts_with("/v1/status/"),
         _ => body_len.is_some_and(|len| len <= SMALL_MAX_BYTES),
     };

@@ -99,6 +99,19 @@ impl<'a> KvHistory<'a> {
         })
     }
 
+    /// Returns whether a key under `prefix` that `mask` hides has changed after index `since`.
+    pub fn has_hidden_changes(self, prefix: &[u8], since: u64, mask: KeyMask<'_>) -> bool {
+        let end = prefix_end(prefix);
+        mask.ranges(prefix, true).any(|(low, high)| {
+            let high = high.or(end.as_deref()).map(Key::exact);
+            self.state
+                .history
+                .by_key
+                .max_index_in(&Key::exact(low), high.as_deref())
+                > since
+        })
+    }
+
     /// Returns the result of the change to `key` at `index`.
     pub fn version(self, key: &'a [u8], index: u64) -> KvVersion<'a> {
         let row = self.get_at(key, index);

@@ -191,7 +191,7 @@ impl Row for ByKey {
         self.0.key_and_index()
     }
     fn index(&self) -> u64 {
-        0
+        self.0.index()
     }
     /// Counts only the tree's nodes, because the row is shared with the table.
     fn size_bytes(&self) -> u64 {

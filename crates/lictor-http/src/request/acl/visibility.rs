@@ -62,6 +62,13 @@ impl RequestAuthorizer {
         filter
     }
 
+    /// Marks the response as filtered.
+    pub(crate) fn report_hidden_rows(&self) {
+        if let Some(inner) = &self.0 {
+            inner.has_filtered.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Marks the response as filtered if a hidden key under `prefix` has changed after the index `since`.
     pub(crate) fn report_hidden_changes(&self, state: &State, prefix: &[u8], since: ConsulIndex) {
         if let Some(inner) = &self.0

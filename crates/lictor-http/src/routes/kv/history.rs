@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
-use lictor_proto::{ConsulIndex, go_compat};
+use lictor_proto::go_compat;
 use lictor_state::{HistoryChange, KeyMask, KeySelector, KvHistory, KvRow, KvVersion, State};
 
 use super::changes_since_index::{self, X_FULL, push_delete};
@@ -67,11 +67,7 @@ impl KvView<'_> {
             }
             HistoryRead::At(index) => self.render_at(state, extensions, index),
             HistoryRead::Versions { before } => self.render_versions(state, extensions, history, before),
-            HistoryRead::Deleted => {
-                self.reader
-                    .report_hidden_changes(state, self.key, ConsulIndex(floor));
-                self.render_with_extensions(state, extensions, 0)
-            }
+            HistoryRead::Deleted => self.render_with_extensions(state, extensions, 0),
             HistoryRead::Each => self.render_each(state, extensions, history, since),
         };
         reply.with_header(X_FLOOR, HeaderValue::from(floor))
@@ -81,8 +77,6 @@ impl KvView<'_> {
         if matches!(self.mode, ReadMode::Single { .. }) {
             return self.render_with_extensions(state, extensions, 0);
         }
-        self.reader
-            .report_hidden_changes(state, self.key, ConsulIndex(index));
         // Without other extensions, an empty list has the status that the same request had at that index.
         let is_root_keys = self.key.is_empty() && matches!(self.mode, ReadMode::Keys { .. });
         if extensions.changes_list() || is_root_keys || self.list().has_rows(state) {
@@ -143,9 +137,10 @@ impl KvView<'_> {
             let all = changes_since_index::rows(state, &[selector], with_value, &self.reader);
             return all.with_header(X_FULL, HeaderValue::from_static("true"));
         }
-        self.reader
-            .report_hidden_changes(state, self.key, ConsulIndex(since));
         let since = since.max(floor);
+        if history.has_hidden_changes(self.key, since, filter.mask()) {
+            self.reader.report_hidden_rows();
+        }
         // A page ends with the transaction in which it reaches the limit.
         let page_end = extensions.limit.and_then(|limit| {
             let changes = history.changes_after(since);

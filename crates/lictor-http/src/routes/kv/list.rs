@@ -51,7 +51,7 @@ pub(super) struct KvList {
 impl KvList {
     /// Renders one page, and sets [`X_NEXT`] if more entries may follow.
     pub(super) fn page(self, state: &Arc<State>) -> Reply {
-        let filter = self.reader.filter_keys_under(state, &self.prefix);
+        let filter = self.filter(state);
         if self.limit.is_none() && self.matching.is_none() {
             return self.reply(state, usize::MAX, filter);
         }
@@ -66,7 +66,7 @@ impl KvList {
 
     /// Renders the number of entries, for `?count`.
     pub(super) fn count(&self, state: &State) -> Reply {
-        let filter = self.reader.filter_keys_under(state, &self.prefix);
+        let filter = self.filter(state);
         let (count, next) = self.measure_page(state, filter.mask());
         let reply = Reply::json_bytes(format!("{{\"Count\":{count}}}"));
         match next.and_then(|name| HeaderValue::try_from(super::query_escape(name)).ok()) {
@@ -134,9 +134,24 @@ impl KvList {
         }
     }
 
+    /// Returns the reader's filter, and marks the response as filtered if it hides a row of the source.
+    fn filter(&self, state: &State) -> KeyFilter {
+        if self.source == Source::Current {
+            return self.reader.filter_keys_under(state, &self.prefix);
+        }
+        let filter = self.reader.key_filter();
+        if filter.mask().hides_any(&self.prefix) {
+            let readable = filter.mask().inverted(&self.prefix);
+            if self.rows(state, None, KeyMask(&readable)).next().is_some() {
+                self.reader.report_hidden_rows();
+            }
+        }
+        filter
+    }
+
     /// Returns whether the source has any row under the prefix that the reader may read.
     pub(super) fn has_rows(&self, state: &State) -> bool {
-        let filter = self.reader.filter_keys_under(state, &self.prefix);
+        let filter = self.filter(state);
         self.rows(state, None, filter.mask()).next().is_some()
     }
 
