@@ -10,7 +10,6 @@
 //! applied twice.
 
 mod directory_switch;
-mod large_values;
 mod load;
 mod open;
 mod reclaim;
@@ -59,6 +58,9 @@ pub struct StateStore {
     is_conserving: Option<bool>,
     /// Shared with the checkpoint that replaces this one.
     values: Arc<OwnedValueStore>,
+    /// Whether the files still contain large values from before an upgrade or from a higher threshold. The checkpoint
+    /// thread replaces them with stubs before its first flush.
+    has_inline_values: bool,
 }
 
 /// Closes the value store together with the checkpoint, because rows may refer to the store until the process exits.
@@ -184,7 +186,7 @@ impl StateStore {
         let is_installed = meta.installed_index != 0 && meta.installed_index == meta.applied_index;
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
-        let mut store = Self {
+        let store = Self {
             db,
             base_path: base_path.to_owned(),
             path: path.clone(),
@@ -193,18 +195,9 @@ impl StateStore {
             write_options,
             is_conserving: (!existed).then_some(false),
             values: Arc::new(loaded.values),
+            has_inline_values: state.large_value_bytes() > 0
+                && state.large_values().any(|value| value.stub().is_none()),
         };
-        match store.move_inline_values(&state) {
-            Ok(()) => {}
-            Err(CheckpointError::Full(error)) => tracing::warn!(
-                error,
-                "failed to move large values out of the checkpoint; they stay in memory until the next startup"
-            ),
-            Err(CheckpointError::Failed(error)) => {
-                let (path, cause) = (path.clone(), io::Error::other(error));
-                return Err(StoreError::Io { path, cause });
-            }
-        }
         let opened = OpenedState {
             state,
             members,
@@ -269,6 +262,7 @@ impl StateStore {
             write_options,
             is_conserving: Some(false),
             values: Arc::clone(&self.values),
+            has_inline_values: false,
         };
         checkpoint.write_all_rows(state)?;
         checkpoint.flush()?;
@@ -382,6 +376,13 @@ impl CheckpointStore for StateStore {
         self.db
             .flush_cfs_opt(&columns, &options)
             .map_err(from_rocksdb_error)?;
+        // Stubs are too small to trigger the compaction that drops the values, which every startup would read again.
+        if self.has_inline_values && self.values().is_used() && self.is_conserving != Some(true) {
+            for column in columns {
+                self.db.compact_range_cf(column, None::<&[u8]>, None::<&[u8]>);
+            }
+            self.has_inline_values = false;
+        }
         Ok(LogIndex(self.meta.applied_index))
     }
 

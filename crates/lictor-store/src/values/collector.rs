@@ -85,7 +85,7 @@ struct Worker {
     stopped: Receiver<()>,
     /// The files that a rewrite did not empty, each with the time of the next attempt.
     stuck: BTreeMap<u64, Instant>,
-    /// The number of blob files after the last pass.
+    /// The number of blob files at the last pass, except the small ones that it could have merged.
     file_count: u64,
     pause_until: Instant,
     /// Whether the last pass failed, or left garbage for lack of space.
@@ -132,7 +132,6 @@ impl Worker {
             self.database.deleted_bytes.store(0, Ordering::Relaxed);
             self.database.compact()?;
             self.pause_until = Instant::now() + PAUSE_MIN.max(from.elapsed() * PAUSE_FACTOR);
-            self.file_count = self.database.blob_file_count();
 
             let mut files = self.database.check_blob_files();
             // A rewritten file that still exists has a value that cannot be read.
@@ -147,7 +146,10 @@ impl Worker {
             } else {
                 GARBAGE_DIVISOR
             };
-            let wanted = files_to_rewrite(files, divisor, self.database.memtable_bytes / 16);
+            let small_bytes = self.database.memtable_bytes / 16;
+            let small_count = files.iter().filter(|file| file.total_bytes < small_bytes).count();
+            self.file_count = self.database.blob_file_count().saturating_sub(small_count as u64);
+            let wanted = files_to_rewrite(files, divisor, small_bytes);
             self.is_unfinished = !wanted.is_empty();
             rewritten = self.affordable(wanted);
             if rewritten.is_empty() {

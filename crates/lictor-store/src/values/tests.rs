@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 use lictor_core::{CheckpointStore as _, WriteSet};
 use lictor_proto::v1::KvSet;
 use lictor_proto::{Command, LogIndex, Sha256, Term};
-use lictor_state::{Effects, State};
+use lictor_state::{Effects, RowWrite, State};
 
 use super::blob_files::BlobFile;
 use super::collector::files_to_rewrite;
@@ -106,6 +106,14 @@ impl Server {
         Self { state, checkpoint }
     }
 
+    fn move_values(&self) {
+        let store = self.checkpoint.value_store().unwrap();
+        self.state
+            .large_values()
+            .for_each(|value| value.move_to(&store).unwrap());
+        store.flush().unwrap();
+    }
+
     /// Sets a key and makes its value durable. Returns the rows that the checkpoint does not have yet.
     fn set_value(&mut self, key: &str, seed: u64) -> WriteSet {
         let set = Command::KvSet(KvSet {
@@ -115,11 +123,7 @@ impl Server {
         });
         let (index, mut effects) = (LogIndex(self.state.applied().0.0 + 1), Effects::default());
         self.state.apply(index, Term(1), &set, &mut effects);
-        let store = self.checkpoint.value_store().unwrap();
-        self.state
-            .large_values()
-            .for_each(|value| value.move_to(&store).unwrap());
-        store.flush().unwrap();
+        self.move_values();
         WriteSet {
             meta: self.state.meta(),
             members: None,
@@ -220,7 +224,7 @@ fn values_survive_a_replacement_of_the_checkpoint() {
 }
 
 #[test]
-fn inline_values_of_an_old_checkpoint_move_to_the_store_once() {
+fn old_checkpoint_shrinks_and_changes_its_format_when_its_values_have_moved() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::open(dir.path(), ValueOptions::OFFLINE);
     (0..20).for_each(|seed| server.set(&format!("k{seed}"), seed));
@@ -232,7 +236,16 @@ fn inline_values_of_an_old_checkpoint_move_to_the_store_once() {
     drop(server);
     assert_eq!(checkpoint_format(dir.path()), crate::FORMAT);
 
-    drop(Server::open(dir.path(), OPTIONS));
+    let mut server = Server::open(dir.path(), OPTIONS);
+    server.move_values();
+    let rewrite = WriteSet {
+        meta: server.state.meta(),
+        members: None,
+        writes: server.state.dump().map(RowWrite::Put).collect(),
+    };
+    server.checkpoint.write(&rewrite).unwrap();
+    server.checkpoint.flush().unwrap();
+    drop((server, rewrite));
 
     assert!(total_bytes(&files(&dir.path().join("state"), "sst")) < 2 * VALUE_BYTES);
     assert_ne!(
@@ -358,6 +371,17 @@ fn read_error_that_is_not_corruption_requests_no_repair() {
     assert_eq!(store.corruption(), None);
     fs::rename(dir.path().join("aside"), path).unwrap();
     assert!(is_readable(&store, &stubs[0]));
+}
+
+#[test]
+fn small_files_are_merged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path(), &[]);
+
+    let stubs: Vec<_> = (0..70).flat_map(|seed| put_all(&store, seed..seed + 1)).collect();
+
+    wait_until(|| blob_files(dir.path()).len() < 10);
+    assert!(stubs.iter().all(|stub| is_readable(&store, stub)));
 }
 
 #[test]
