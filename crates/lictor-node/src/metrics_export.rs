@@ -6,6 +6,7 @@ use std::time::Duration;
 use lictor_core::ClusterMembership;
 use lictor_peer::PeerTraffic;
 use lictor_proto::RaftId;
+use lictor_state::ValueStoreStats;
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 
 use crate::pipeline::StageBacklogs;
@@ -96,6 +97,14 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
     let membership = replica.membership();
     replica.metrics.encode(encoder);
     replica.disk.encode_metrics(encoder);
+    encode_values(
+        &replica
+            .value_store
+            .get()
+            .map(|store| store.stats())
+            .unwrap_or_default(),
+        encoder,
+    );
     encode_peers(transport, encoder, &membership);
     proposer.quota.encode_metrics(&replica.view(), encoder);
     encoder.gauge(
@@ -140,6 +149,49 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
         "Number of log entries that a follower has not acknowledged yet. Reported only by the leader.",
         "peer",
         lags.iter().map(|(peer, lag)| (peer.as_str(), *lag)),
+    );
+}
+
+fn encode_values(stats: &ValueStoreStats, encoder: &mut MetricsEncoder) {
+    encoder.gauge(
+        "lictor.values.cache_bytes",
+        "Memory that the cache for the values on disk uses.",
+        stats.cache_bytes,
+    );
+    encoder.gauge(
+        "lictor.values.cache_capacity_bytes",
+        "Maximum memory of the cache for the values on disk.",
+        stats.cache_capacity_bytes,
+    );
+    encoder.counter(
+        "lictor.values.cache_hits_total",
+        "Total number of reads of a value on disk that the cache served.",
+        stats.cache_hits,
+    );
+    encoder.counter(
+        "lictor.values.cache_misses_total",
+        "Total number of reads of a value on disk that the cache did not serve.",
+        stats.cache_misses,
+    );
+    encoder.gauge(
+        "lictor.values.corrupt",
+        "1 if a value on disk is known to be corrupt or missing, otherwise 0.",
+        stats.is_corrupt.into(),
+    );
+    encoder.gauge(
+        "lictor.values.garbage_bytes",
+        "Disk space of overwritten and deleted values that has not been freed yet.",
+        stats.garbage_bytes,
+    );
+    encoder.gauge(
+        "lictor.values.live_bytes",
+        "Disk space of the large values, after compression and without garbage.",
+        stats.live_bytes,
+    );
+    encoder.counter(
+        "lictor.values.read_errors_total",
+        "Total number of reads of a value on disk that failed.",
+        stats.read_errors,
     );
 }
 

@@ -81,7 +81,7 @@ pub use schema::{Table, TableRow};
 pub use size::Growth;
 pub use value::{
     CachePolicy, LARGE_VALUE_MIN_BYTES, LargeValue, SpaceLimit, Value, ValueBytes, ValueError, ValueLoader,
-    ValueStore, ValueStub,
+    ValueStore, ValueStoreStats, ValueStub,
 };
 
 use std::ops::ControlFlow;

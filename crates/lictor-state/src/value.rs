@@ -89,6 +89,27 @@ pub enum CachePolicy {
     Bypass,
 }
 
+/// The metrics of a [`ValueStore`]. Counts start at 0 when the store is opened.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ValueStoreStats {
+    /// The number of calls of [`ValueStore::get_cached`] that returned a value.
+    pub cache_hits: u64,
+    /// The number of calls of [`ValueStore::get_cached`] that did not.
+    pub cache_misses: u64,
+    /// The memory that the cache uses.
+    pub cache_bytes: u64,
+    /// The most memory that the cache may use.
+    pub cache_capacity_bytes: u64,
+    /// The disk space of the values that are not known to be deleted, after compression.
+    pub live_bytes: u64,
+    /// The disk space of deleted values that has not been freed yet.
+    pub garbage_bytes: u64,
+    /// The number of calls of [`ValueStore::get`] that failed.
+    pub read_errors: u64,
+    /// Whether a value that has not been deleted is known to be corrupt or missing.
+    pub is_corrupt: bool,
+}
+
 /// Holds large values outside memory. Any thread may call any method.
 pub trait ValueStore: fmt::Debug + Send + Sync {
     /// Returns the length from which values belong in this store.
@@ -132,6 +153,11 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
     ///
     /// Returns the same errors as [`Self::put`].
     fn flush(&self) -> Result<(), ValueError>;
+
+    /// Returns the store's metrics, without I/O.
+    fn stats(&self) -> ValueStoreStats {
+        ValueStoreStats::default()
+    }
 }
 
 /// A value that is in memory at first, and in a [`ValueStore`] after [`Self::move_to`]. Clones share the value.

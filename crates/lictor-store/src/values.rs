@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
-use lictor_state::{CachePolicy, ValueError, ValueStore, ValueStub};
+use lictor_state::{CachePolicy, ValueError, ValueStore, ValueStoreStats, ValueStub};
 
 use self::collector::Collector;
 use self::database::{Database, ValueKey};
@@ -56,6 +56,9 @@ pub struct RocksValueStore {
     lifecycle: Mutex<Lifecycle>,
     next_id: AtomicU64,
     released: Mutex<Vec<ValueStub>>,
+    cache_hits: AtomicU64,
+    cache_misses: AtomicU64,
+    read_errors: AtomicU64,
     /// The values that the checkpoint referred to at startup and that the database did not have, and those that
     /// failed a read since.
     corrupt: Arc<database::CorruptValues>,
@@ -88,6 +91,9 @@ impl RocksValueStore {
             lifecycle: Mutex::new(Lifecycle::Unused),
             next_id: AtomicU64::new(0),
             released: Mutex::default(),
+            cache_hits: AtomicU64::new(0),
+            cache_misses: AtomicU64::new(0),
+            read_errors: AtomicU64::new(0),
             corrupt: Arc::default(),
         }
     }
@@ -189,7 +195,14 @@ impl ValueStore for RocksValueStore {
     }
 
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes> {
-        self.database.get()?.get_cached(ValueKey::of(stub))
+        let value = self.database.get()?.get_cached(ValueKey::of(stub));
+        let counter = if value.is_some() {
+            &self.cache_hits
+        } else {
+            &self.cache_misses
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
+        value
     }
 
     fn get(&self, stub: &ValueStub, cache: CachePolicy) -> Result<Bytes, ValueError> {
@@ -198,13 +211,17 @@ impl ValueStore for RocksValueStore {
             Some(database) => database.get(key, cache),
             None => Ok(None),
         };
-        found.and_then(|value| {
+        let value = found.and_then(|value| {
             value.ok_or_else(|| {
                 let cause = format!("value {} is missing from {}", stub.id, self.path.display());
                 self.corrupt.add(&[key], &cause);
                 ValueError::Read(cause)
             })
-        })
+        });
+        if value.is_err() {
+            self.read_errors.fetch_add(1, Ordering::Relaxed);
+        }
+        value
     }
 
     fn release(&self, stub: ValueStub) {
@@ -226,6 +243,21 @@ impl ValueStore for RocksValueStore {
 
     fn flush(&self) -> Result<(), ValueError> {
         self.database.get().map_or(Ok(()), |database| database.flush())
+    }
+
+    fn stats(&self) -> ValueStoreStats {
+        let measure = |size: fn(&Database) -> u64| self.database.get().map_or(0, |database| size(database));
+        let garbage_bytes = measure(Database::garbage_bytes);
+        ValueStoreStats {
+            cache_hits: self.cache_hits.load(Ordering::Relaxed),
+            cache_misses: self.cache_misses.load(Ordering::Relaxed),
+            cache_bytes: measure(Database::cache_bytes),
+            cache_capacity_bytes: self.options.cache_bytes as u64,
+            live_bytes: measure(Database::blob_bytes).saturating_sub(garbage_bytes),
+            garbage_bytes,
+            read_errors: self.read_errors.load(Ordering::Relaxed),
+            is_corrupt: self.corruption().is_some(),
+        }
     }
 }
 

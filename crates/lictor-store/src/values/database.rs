@@ -300,6 +300,14 @@ impl Database {
         self.property("rocksdb.live-blob-file-size")
     }
 
+    pub(super) fn garbage_bytes(&self) -> u64 {
+        self.property("rocksdb.live-blob-file-garbage-size")
+    }
+
+    pub(super) fn cache_bytes(&self) -> u64 {
+        self.property("rocksdb.blob-cache-usage")
+    }
+
     pub(super) fn file_bytes(&self) -> u64 {
         self.blob_bytes() + self.property("rocksdb.live-sst-files-size")
     }

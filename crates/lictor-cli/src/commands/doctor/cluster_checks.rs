@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::Severity::{Critical, Note, Warning};
-use super::{EXPIRY_WARNING_DAYS, Findings, member_checks};
+use super::{EXPIRY_WARNING_DAYS, Findings, member_checks, value_checks};
 use crate::commands::{CommandError, query_failed};
 
 /// ID of the built-in `global-management` policy.
@@ -58,6 +58,7 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
     checker.check_rpc_authentication().await?;
     checker.check_sessions().await?;
     checker.check_members(now).await?;
+    checker.check_values().await?;
     if !checker.skipped.is_empty() {
         let skipped = checker.skipped.join(", ");
         let text = format!(
@@ -340,6 +341,27 @@ impl ClusterChecker {
             }
             Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
                 self.skipped.push("settings of each member (operator:read)");
+            }
+            Err(error) => return Err(query_failed(error)),
+        }
+        Ok(())
+    }
+
+    async fn check_values(&mut self) -> Result<(), CommandError> {
+        match self
+            .client
+            .send(ApiRequest::get("agent/metrics").with("format", "prometheus"))
+            .await
+        {
+            Ok(response) => {
+                let (server, metrics) = (
+                    self.client.address().to_string(),
+                    String::from_utf8_lossy(&response.body),
+                );
+                value_checks::run_checks(&server, &metrics, &mut self.findings);
+            }
+            Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                self.skipped.push("values on disk (agent:read)");
             }
             Err(error) => return Err(query_failed(error)),
         }
