@@ -18,7 +18,7 @@ use crate::{FAST_PROMOTION_HCL, TIMEOUT, with_cluster};
 const KEYS: usize = 200;
 /// The number of the key at which the tests truncate or corrupt a log.
 const MIDDLE: usize = KEYS / 2;
-const REPAIRED: &str = "resyncing as a learner under a new Raft ID";
+pub(crate) const REPAIRED: &str = "resyncing as a learner under a new Raft ID";
 
 fn key(number: usize) -> String {
     format!("data/{number:03}")

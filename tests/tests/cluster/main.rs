@@ -41,6 +41,7 @@ mod security_guide;
 mod server_maintenance;
 mod sessions;
 mod state_quota;
+mod stored_values;
 mod thread_and_clock_stalls;
 mod upgrade;
 mod wan_membership;

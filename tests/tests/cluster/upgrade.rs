@@ -15,7 +15,7 @@ use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
 /// Returns the binary of the older build to upgrade from (the upgrade baseline), if `$LICTOR_BASELINE` names
 /// one.
-fn baseline_binary() -> Option<PathBuf> {
+pub(crate) fn baseline_binary() -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os("LICTOR_BASELINE")?);
     path.exists().then_some(path)
 }
