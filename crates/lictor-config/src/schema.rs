@@ -553,7 +553,7 @@ const LIMITS: &[Key] = &[
 #[rustfmt::skip]
 const STORAGE: &[Key] = &[
     key("large_value_min_bytes", Int,
-        "size in bytes from which a server keeps a KV value [on disk](../operations/cluster.md#memory) instead of in memory, \
+        "size in bytes from which a server keeps a KV value [on disk](../operations/cluster.md#large-values) instead of in memory, \
          at least 1 (Lictor extension)")
         .default("4096"),
     key("value_cache_bytes", Int, "size in bytes of the cache for the values on disk (Lictor extension)")
