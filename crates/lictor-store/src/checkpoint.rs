@@ -111,10 +111,13 @@ impl StateStore {
         Self::open_with(path, open::MEMTABLES_BYTES)
     }
 
-    /// Verifies all rows without modifying the checkpoint, and returns its meta row. Returns `None` if there
-    /// is no checkpoint.
-    pub(crate) fn inspect(base_path: &Path) -> Result<Option<MetaRow>, StoreError> {
-        Ok(Self::read(base_path, ValueOptions::OFFLINE)?.meta)
+    /// Verifies all rows without modifying the checkpoint, and returns its meta row and a description of any
+    /// values that are missing. Returns `None` if there is no checkpoint.
+    pub(crate) fn inspect(base_path: &Path) -> Result<Option<(MetaRow, Option<String>)>, StoreError> {
+        let loaded = Self::read(base_path, ValueOptions::OFFLINE)?;
+        Ok(loaded
+            .meta
+            .map(|meta| (meta, loaded.values.0.fault(&loaded.inventory))))
     }
 
     /// Loads the checkpoint and compares its stubs with the value store, without modifying either.

@@ -79,6 +79,8 @@ pub struct SurvivingServer<'a> {
     pub last: LogPosition,
     /// The applied index of the checkpoint.
     pub applied: LogIndex,
+    /// Describes the large values that the directory lacks, if any. The contents of the others are not verified.
+    pub missing_values: Option<String>,
     /// The log positions that the members had acknowledged, as far as this server knows.
     acknowledged: AckedPositions,
     /// Whether the server's own log watermark shows that its log has lost its end.
@@ -96,7 +98,7 @@ impl<'a> SurvivingServer<'a> {
     /// Returns [`RecoverError::Empty`] if the directory has no cluster state or the server is not a member,
     /// and another [`RecoverError`] if the data cannot be read.
     pub fn inspect(dir: &'a DataDir, discard_log: bool) -> Result<Self, RecoverError> {
-        let meta = dir.inspect_state()?.unwrap_or_default();
+        let (meta, missing_values) = dir.inspect_state()?.unwrap_or_default();
         let membership = ClusterMembership::decode(&meta.conf_state).filter(|_| meta.applied_index > 0);
         let mut membership = membership.ok_or(RecoverError::Empty)?;
         let applied = LogPosition::new(meta.applied_index, meta.applied_term);
@@ -140,6 +142,7 @@ impl<'a> SurvivingServer<'a> {
             cluster_id: record.map_or_else(|| dir.identity().cluster_id.clone(), |record| record.cluster_id),
             last,
             applied: applied.index,
+            missing_values,
             acknowledged: WatermarkFile::load_acknowledged(&dir.read_watermark_path()),
             has_lost_end: WatermarkFile::load_log_watermark(&dir.read_watermark_path())
                 .proves_lost_entries(term, last),

@@ -28,6 +28,7 @@ use lictor_state::{CachePolicy, ValueError, ValueStore, ValueStoreStats, ValueSt
 use self::collector::Collector;
 use self::database::{Database, ValueKey};
 use crate::StoreError;
+use crate::volume::DataVolume;
 
 /// The settings of the value store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +79,7 @@ pub(crate) struct Inventory {
     orphans: Vec<ValueKey>,
     /// Stubs without a value.
     missing: Vec<ValueKey>,
+    files: Vec<blob_files::BlobFile>,
     next_id: u64,
 }
 
@@ -100,27 +102,41 @@ impl RocksValueStore {
 
     /// Compares the stored values with `stubs` without modifying the database or reading a blob file.
     pub(crate) fn inspect(&self, stubs: &[ValueStub]) -> Result<Inventory, StoreError> {
-        let stored = database::read_keys(&self.path)?;
+        let stored = database::read_contents(&self.path)?;
         let exists = stored.is_some();
-        let stored = stored.unwrap_or_default();
+        let (stored, files) = stored.unwrap_or_default();
         let mut referenced: Vec<_> = stubs.iter().map(ValueKey::of).collect();
         referenced.sort_unstable();
         let highest = stored.last().max(referenced.last());
         Ok(Inventory {
             exists,
+            files,
             orphans: difference(&stored, &referenced),
             missing: difference(&referenced, &stored),
             next_id: highest.map_or(0, |key| key.id().saturating_add(1)),
         })
     }
 
+    /// Describes a missing value or a missing or truncated blob file in `inventory`, if there is one.
+    pub(crate) fn fault(&self, inventory: &Inventory) -> Option<String> {
+        let missing = (!inventory.missing.is_empty()).then(|| self.describe_missing(inventory));
+        missing.or_else(|| inventory.files.iter().find_map(|file| file.fault(&self.path)))
+    }
+
+    fn describe_missing(&self, inventory: &Inventory) -> String {
+        format!(
+            "{} values are missing from {}",
+            inventory.missing.len(),
+            self.path.display()
+        )
+    }
+
     /// Opens the database if it exists, and deletes the orphans. Must precede the first put.
     pub(crate) fn open(&self, inventory: &Inventory) -> Result<(), StoreError> {
         self.next_id.store(inventory.next_id, Ordering::Relaxed);
         if !inventory.missing.is_empty() {
-            let (count, path) = (inventory.missing.len(), self.path.display());
-            let cause = format!("{count} values are missing from {path}");
-            self.corrupt.add(&inventory.missing, &cause);
+            self.corrupt
+                .add(&inventory.missing, &self.describe_missing(inventory));
         }
         if inventory.exists {
             let database = self
@@ -146,6 +162,14 @@ impl RocksValueStore {
     /// deleting all affected keys clears the finding. Never blocks on the disk.
     pub fn corruption(&self) -> Option<String> {
         self.corrupt.cause()
+    }
+
+    /// Returns whether a second copy of the values would fit on the disk without using its reserve. A repair keeps the
+    /// old files while it fetches the state.
+    pub fn has_space_for_a_copy(&self) -> bool {
+        let mut usage = DataVolume::containing(&self.path).usage_or_unlimited();
+        usage.checkpoint_bytes = self.file_bytes();
+        usage.spare_bytes() > self.stats().live_bytes + usage.base_reserve_bytes() / 4
     }
 
     /// Returns whether the database exists, in which case the checkpoint may contain stubs.

@@ -40,7 +40,7 @@ impl DataDir {
     }
 
     /// Verifies the checkpoint without modifying it, and returns its meta row. See [`StateStore::inspect`].
-    pub(crate) fn inspect_state(&self) -> Result<Option<MetaRow>, StoreError> {
+    pub(crate) fn inspect_state(&self) -> Result<Option<(MetaRow, Option<String>)>, StoreError> {
         StateStore::inspect(&self.checkpoint_path()).map_err(|error| self.attribute_to_newer_version(error))
     }
 

@@ -72,9 +72,13 @@ fn recover_from(dirs: &[DataDir], args: &RecoverArgs, out: &mut dyn Write) -> an
             names(survivor.membership.servers())
         )?;
     }
-    let newest = survivors
-        .iter()
-        .max_by_key(|survivor| (survivor.last.term, survivor.last.index));
+    let newest = survivors.iter().max_by_key(|survivor| {
+        (
+            survivor.last.term,
+            survivor.last.index,
+            survivor.missing_values.is_none(),
+        )
+    });
     let newest =
         newest.context("no data directory specified; list the data directory of each surviving server")?;
     if survivors
@@ -149,8 +153,14 @@ fn report_data_loss(
             names(lost),
             newest.last
         )?;
-    } else {
+    } else if newest.missing_values.is_none() {
         writeln!(out, "No acknowledged write is lost.")?;
+    }
+    if let Some(cause) = &newest.missing_values {
+        writeln!(
+            out,
+            "Large values will be unreadable: {cause}. Keep copies of the other data directories, which may have them."
+        )?;
     }
     writeln!(
         out,

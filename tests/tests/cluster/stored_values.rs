@@ -149,6 +149,8 @@ fn single_server_serves_its_other_keys_when_values_are_corrupt_or_missing() -> R
 
         stop(server)?;
         blob_files(server)?.into_iter().try_for_each(fs::remove_file)?;
+        let report = run_binary(&["recover", "-dry-run", &server.data_dir().display().to_string()])?.stdout;
+        ensure!(String::from_utf8(report)?.contains("Large values will be unreadable: blob file"));
         start(server)?;
 
         ensure_read_fails(server, 1)?;
@@ -199,6 +201,18 @@ fn server_with_a_corrupt_value_repairs_itself_once_the_others_have_a_quorum() ->
         );
         ensure_values(cluster.server(0), 0..5, 0)
     })
+}
+
+#[test]
+fn server_starts_unrepaired_if_its_repair_of_values_finds_no_leader() -> Result<()> {
+    let server = Server::start_with(ServerOptions {
+        env: vec![(
+            "LICTOR_CORRUPTION".to_owned(),
+            "unreadable values: test".to_owned(),
+        )],
+        ..ServerOptions::default()
+    })?;
+    write(&server, [0], 0)
 }
 
 #[test]

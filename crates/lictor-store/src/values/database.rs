@@ -73,6 +73,8 @@ impl ValueKey {
     }
 }
 
+type Contents = (Vec<ValueKey>, Vec<BlobFile>);
+
 /// What is known to be corrupt or missing.
 #[derive(Debug, Default)]
 pub(super) struct CorruptValues(Mutex<Findings>);
@@ -202,7 +204,10 @@ impl Database {
         };
         match self.db.get_pinned_opt(key.row(VALUE_PREFIX), options) {
             Ok(value) => Ok(value.as_deref().map(Bytes::copy_from_slice)),
-            Err(error) if corruption::is_corruption(&error) => {
+            // A bad sector fails with EIO on every attempt, unlike a lack of file descriptors or memory.
+            Err(error)
+                if corruption::is_corruption(&error) || error.as_ref().contains("Input/output error") =>
+            {
                 let (id, path) = (key.id(), self.path.display());
                 let cause = format!("value {id} in {path} is corrupt or missing: {error}");
                 self.corrupt.add(&[key], &cause);
@@ -288,8 +293,7 @@ impl Database {
     }
 
     fn blob_files(&self) -> Vec<BlobFile> {
-        let description = self.db.property_value("rocksdb.sstables").ok().flatten();
-        blob_files::parse(&description.unwrap_or_default())
+        list_blob_files(&self.db)
     }
 
     pub(super) fn blob_file_count(&self) -> u64 {
@@ -317,8 +321,14 @@ impl Database {
     }
 }
 
-/// Returns the sorted keys of all values without modifying the database, or `None` if there is no database.
-pub(super) fn read_keys(path: &Path) -> Result<Option<Vec<ValueKey>>, StoreError> {
+fn list_blob_files(db: &DB) -> Vec<BlobFile> {
+    let description = db.property_value("rocksdb.sstables").ok().flatten();
+    blob_files::parse(&description.unwrap_or_default())
+}
+
+/// Returns the sorted keys of all values and the blob files without modifying the database, or `None` if there is no
+/// database.
+pub(super) fn read_contents(path: &Path) -> Result<Option<Contents>, StoreError> {
     if !has_current(path)? {
         return Ok(None);
     }
@@ -336,7 +346,7 @@ pub(super) fn read_keys(path: &Path) -> Result<Option<Vec<ValueKey>>, StoreError
         rows.next();
     }
     rows.status().map_err(store_error)?;
-    Ok(Some(keys))
+    Ok(Some((keys, list_blob_files(&db))))
 }
 
 fn options(cache: &Cache, memtable_bytes: usize) -> Options {

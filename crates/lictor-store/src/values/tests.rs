@@ -144,7 +144,7 @@ impl Server {
 }
 
 fn checkpoint_format(dir: &Path) -> u32 {
-    StateStore::inspect(&dir.join("state")).unwrap().unwrap().format
+    StateStore::inspect(&dir.join("state")).unwrap().unwrap().0.format
 }
 
 #[test]
