@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper::{Method, Request, Response, StatusCode, header};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode, utf8_percent_encode};
 use rustls::pki_types::CertificateDer;
 
 use crate::connection_settings::{Address, Endpoint};
@@ -39,6 +39,10 @@ pub struct ApiResponse {
     pub index: Option<u64>,
     /// Value of `X-Lictor-Fencing-Token`, which a successful `?acquire&explain` returns.
     pub fencing_token: Option<u64>,
+    /// Decoded value of `X-Lictor-Next`: the `after` parameter of the next page. It need not be valid UTF-8.
+    pub next_page: Option<Vec<u8>>,
+    /// Value of `X-Lictor-Floor`, the oldest index that can be read. Only reads of a key's history return it.
+    pub history_floor: Option<u64>,
     /// Whether ACLs filtered some results out of the response.
     pub is_filtered: bool,
     /// Whether `X-Consul-Default-ACL-Policy` is `allow`.
@@ -83,7 +87,7 @@ pub struct ApiRequest<'a> {
     /// Path relative to `/v1/`, not percent-encoded.
     path: &'a str,
     /// Query parameters, not percent-encoded. A parameter with an empty value is sent without `=`.
-    query: Vec<(&'a str, String)>,
+    query: Vec<(&'a str, Vec<u8>)>,
     body: RequestBody,
     is_anonymous: bool,
 }
@@ -136,8 +140,15 @@ impl<'a> ApiRequest<'a> {
     /// Adds a query parameter. A parameter with an empty value is sent without `=`.
     #[must_use]
     pub fn with(mut self, name: &'a str, value: impl Into<String>) -> Self {
-        self.query.push((name, value.into()));
+        self.query.push((name, value.into().into_bytes()));
         self
+    }
+
+    /// Requests one page of at most `limit` entries. `after` is the previous page's [`ApiResponse::next_page`].
+    #[must_use]
+    pub fn page(mut self, limit: usize, after: Option<Vec<u8>>) -> Self {
+        self.query.extend(after.map(|after| ("after", after)));
+        self.with("limit", limit.to_string())
     }
 
     /// Adds a query parameter if `value` is `Some`.
@@ -267,6 +278,8 @@ impl Client {
         let status = response.status();
         let number = |name: &str| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
         let (index, fencing_token) = (number("X-Consul-Index"), number("X-Lictor-Fencing-Token"));
+        let history_floor = number("X-Lictor-Floor");
+        let next_page = next_page(&response);
         let is_filtered = is_filtered(&response);
         let default_policy = response.headers().get("X-Consul-Default-ACL-Policy");
         let is_default_allow = default_policy.is_some_and(|policy| policy == "allow");
@@ -286,6 +299,8 @@ impl Client {
             status,
             index,
             fencing_token,
+            next_page,
+            history_floor,
             is_filtered,
             is_default_allow,
             body,
@@ -393,7 +408,8 @@ impl Client {
             .into_iter()
             .chain(stale)
             .chain(namespace)
-            .chain(partition);
+            .chain(partition)
+            .map(|(name, value)| (name, value.into_bytes()));
         let own = api_request
             .query
             .iter()
@@ -403,7 +419,7 @@ impl Client {
             target.push_str(name);
             if !value.is_empty() {
                 // Writing to a String cannot fail.
-                let _ = write!(target, "={}", utf8_percent_encode(&value, PERCENT_ENCODED));
+                let _ = write!(target, "={}", percent_encode(&value, PERCENT_ENCODED));
             }
             separator = '&';
         }
@@ -474,6 +490,12 @@ fn escape_path(path: &str) -> String {
         previous = Some(name);
     }
     escaped
+}
+
+/// Decodes `X-Lictor-Next`, which is encoded like a query value: `+` stands for a space.
+fn next_page(response: &Response<Incoming>) -> Option<Vec<u8>> {
+    let encoded = response.headers().get("X-Lictor-Next")?.to_str().ok()?;
+    Some(percent_decode(encoded.replace('+', " ").as_bytes()).collect())
 }
 
 fn is_filtered(response: &Response<Incoming>) -> bool {

@@ -165,6 +165,8 @@ mod tests {
             status: hyper::StatusCode::OK,
             index: Some(index),
             fencing_token: None,
+            next_page: None,
+            history_floor: None,
             is_filtered: false,
             is_default_allow: true,
             body: bytes::Bytes::from_static(body.as_bytes()),
