@@ -3,6 +3,8 @@
 
 mod consul_subcommands;
 mod demo;
+mod kv_history;
+mod kv_rollback;
 mod lock;
 mod lock_descendants;
 mod mirror;

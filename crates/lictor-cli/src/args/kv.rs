@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 
 use super::connection::ClientArgs;
+use super::lock::{SignedDuration, parse_signed_duration};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
@@ -16,6 +17,31 @@ pub(crate) enum KvCommand {
     Export(ExportArgs),
     /// Import keys from JSON produced by `kv export`.
     Import(ImportArgs),
+    /// List the versions of a key, or the deleted keys with a prefix.
+    History(HistoryArgs),
+    /// Restore a key, or all keys with a prefix, to their state at an earlier index.
+    ///
+    /// The rollback restores values and flags, and deletes the keys that were created after the index. It
+    /// never restores a lock, and stops if another client changes a key that it is about to write. It is
+    /// atomic if its changes fit into one transaction.
+    Rollback(RollbackArgs),
+    /// Manage the rules that retain earlier versions of keys.
+    #[command(subcommand)]
+    Retention(RetentionCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RetentionCommand {
+    /// Start retaining earlier versions of the keys with a prefix, or change the limits of its rule.
+    Set(RetentionSetArgs),
+    /// List the retention rules, with their oldest readable index and their size.
+    List(RetentionListArgs),
+    /// Delete a retention rule and the versions that it retained. Current values are not affected.
+    Delete(RetentionRuleArgs),
+    /// Make the retained versions of a rule unreadable, and keep the rule.
+    ///
+    /// The bytes remain in the servers' files until they are compacted, and in existing backups.
+    Purge(RetentionRuleArgs),
 }
 
 #[derive(Debug, Default, Args)]
@@ -23,6 +49,9 @@ pub(crate) struct GetArgs {
     /// Key to read, or the prefix to list with -keys or -recurse.
     #[arg(value_name = "KEY_OR_PREFIX")]
     pub(crate) key: Vec<String>,
+    /// Read the state right after this index instead of the current state. Requires a retention rule.
+    #[arg(long, value_name = "INDEX")]
+    pub(crate) at: Option<u64>,
     /// Encode values in base64.
     #[arg(long)]
     pub(crate) base64: Option<bool>,
@@ -85,6 +114,10 @@ pub(crate) struct DeleteArgs {
     /// Expected ModifyIndex of the key, for -cas.
     #[arg(long, default_value_t = 0, value_name = "INDEX")]
     pub(crate) modify_index: u64,
+    /// With -recurse, allow a delete that exceeds the size limit of a retention rule. Such a delete purges
+    /// the rule's history, and cannot be rolled back.
+    #[arg(long)]
+    pub(crate) nohistory: Option<bool>,
     /// Delete all keys with the prefix. Without a prefix, this deletes every key.
     #[arg(long)]
     pub(crate) recurse: Option<bool>,
@@ -106,6 +139,74 @@ pub(crate) struct ImportArgs {
     pub(crate) data: Vec<String>,
     /// Prefix under which to store the imported keys.
     #[arg(long, default_value = "", hide_default_value = true)]
+    pub(crate) prefix: String,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct HistoryArgs {
+    /// Key whose versions to list, newest first, or the prefix to list with -deleted.
+    #[arg(value_name = "KEY_OR_PREFIX")]
+    pub(crate) key: Vec<String>,
+    /// List the deleted keys with the prefix, and the index at which each was deleted.
+    #[arg(long)]
+    pub(crate) deleted: Option<bool>,
+    /// Maximum number of versions or deleted keys to print. 0 prints all of them.
+    #[arg(long, default_value_t = 100, value_name = "NUMBER")]
+    pub(crate) limit: usize,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct RollbackArgs {
+    /// Key to roll back, or the prefix to roll back with -recurse.
+    #[arg(value_name = "KEY_OR_PREFIX")]
+    pub(crate) key: Vec<String>,
+    /// Restore the state right after this index. To undo the write at index N, use N - 1. `kv history` shows
+    /// the indexes of writes.
+    #[arg(long, value_name = "INDEX")]
+    pub(crate) to: u64,
+    /// Roll back all keys with the prefix.
+    #[arg(long)]
+    pub(crate) recurse: Option<bool>,
+    /// Print the differences, and write nothing.
+    #[arg(long)]
+    pub(crate) dry_run: Option<bool>,
+    /// Skip the keys that are locked, hidden by ACLs or not named in UTF-8, and roll back the others. By
+    /// default, the rollback writes nothing if there is such a key.
+    #[arg(long)]
+    pub(crate) partial: Option<bool>,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RetentionSetArgs {
+    /// Prefix of the keys whose versions to retain, or / for all keys. The prefixes of rules cannot nest.
+    pub(crate) prefix: String,
+    /// How long a version is retained after it is overwritten or deleted, such as 24h.
+    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration)]
+    pub(crate) max_age: SignedDuration,
+    /// Maximum total size of the retained versions, in bytes. Default: 67108864 (64 MiB).
+    #[arg(long, value_name = "BYTES")]
+    pub(crate) max_bytes: Option<u64>,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct RetentionListArgs {
+    /// List only the rule that covers this key or prefix, and the rules under it. Default: all rules.
+    pub(crate) prefix: Option<String>,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct RetentionRuleArgs {
+    /// Prefix of the retention rule, or / for a rule on all keys.
     pub(crate) prefix: String,
     #[command(flatten)]
     pub(crate) client: ClientArgs,

@@ -67,6 +67,12 @@ impl SignedDuration {
     }
 }
 
+impl std::fmt::Display for SignedDuration {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&go_compat::format_duration(self.0))
+    }
+}
+
 pub(crate) fn parse_signed_duration(text: &str) -> Result<SignedDuration, go_compat::ParseDurationError> {
     go_compat::parse_duration(text).map(SignedDuration)
 }

@@ -2,12 +2,18 @@
 
 mod delete;
 mod get;
+mod history;
 mod import_export;
 mod put;
+mod retention;
+mod rollback;
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
+
 use lictor_client::{KvEntry, strip_leading_slash};
+use lictor_proto::go_compat;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::kv::KvCommand;
@@ -20,6 +26,9 @@ pub(crate) async fn run(command: KvCommand, ui: &mut Ui<'_>) -> CommandResult {
         KvCommand::Delete(args) => delete::run(args, ui).await,
         KvCommand::Export(args) => import_export::export(args, ui).await,
         KvCommand::Import(args) => import_export::import(args, ui).await,
+        KvCommand::History(args) => history::run(args, ui).await,
+        KvCommand::Rollback(args) => rollback::run(args, ui).await,
+        KvCommand::Retention(command) => retention::run(command, ui).await,
     }
 }
 
@@ -56,4 +65,18 @@ pub(super) fn normalize_prefix(prefix: &str) -> String {
 
 fn missing_key() -> CommandError {
     CommandError::error("Missing KEY argument")
+}
+
+/// Returns `text`, quoted and escaped if it has characters that a terminal would not print as they are.
+fn printable(text: &str) -> Cow<'_, str> {
+    if text.chars().all(go_compat::is_print) {
+        Cow::Borrowed(text)
+    } else {
+        Cow::Owned(go_compat::quote(text.as_bytes()))
+    }
+}
+
+/// Formats a number with its noun, such as `1 key` or `3 keys`.
+fn count(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -22,12 +22,15 @@ pub(super) async fn run(args: DeleteArgs, ui: &mut Ui<'_>) -> CommandResult {
     if cas && recurse {
         return usage_error("Cannot specify both -cas and -recurse!");
     }
+    if args.nohistory == Some(true) && !recurse {
+        return usage_error("Cannot specify -nohistory without -recurse!");
+    }
 
     let mut client = ui.client(&args.client)?;
     let path = format!("kv/{key}");
     let request = ApiRequest::delete(&path);
     let request = match (recurse, cas) {
-        (true, _) => request.with("recurse", ""),
+        (true, _) => request.with("recurse", "").with_flag("nohistory", args.nohistory),
         (false, true) => request.with("cas", args.modify_index.to_string()),
         (false, false) => request,
     };

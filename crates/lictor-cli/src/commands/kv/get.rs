@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 use lictor_client::ApiRequest;
 
 use super::{
-    CommandError, CommandResult, KvEntry, Ui, missing_key, optional_argument, parse_entries,
+    CommandError, CommandResult, KvEntry, Ui, history, missing_key, optional_argument, parse_entries,
     strip_leading_slash,
 };
 use crate::args::kv::GetArgs;
@@ -28,7 +28,10 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
         (false, true) => request.with("recurse", ""),
         (false, false) => request,
     };
-    let response = client.send(request).await.map_err(query_failed)?;
+    let response = match args.at {
+        Some(index) => history::read(&mut client, request.with("at", index.to_string())).await?,
+        None => client.send(request).await.map_err(query_failed)?,
+    };
     let found = response.status.is_success();
     if keys_only && !lists_details {
         let keys: Vec<String> = if found {
@@ -55,9 +58,12 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
     if recursive {
         return printer.print_entries(&entries, ui);
     }
-    match entries.first() {
-        Some(entry) => printer.print_entry(entry, ui),
-        None => Err(CommandError::error(format_args!("No key exists at: {key}"))),
+    match (entries.first(), args.at) {
+        (Some(entry), _) => printer.print_entry(entry, ui),
+        (None, None) => Err(CommandError::error(format_args!("No key exists at: {key}"))),
+        (None, Some(index)) => Err(CommandError::error(format_args!(
+            "Key {key} did not exist at index {index}"
+        ))),
     }
 }
 

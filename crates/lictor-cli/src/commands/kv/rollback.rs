@@ -1,0 +1,147 @@
+//! Implements `kv rollback`, which restores keys to their state at an earlier index.
+//!
+//! The command works in two phases. It first compares the state at the target index with the state at the start
+//! of the command ([`comparison`]), and stores the resulting writes in a [`Plan`]. It then sends them with
+//! check-and-set ([`plan`]). A key that cannot be rolled back is therefore known before the first write, and the
+//! writes no longer depend on the history, which they could push beyond its size limit.
+
+mod comparison;
+mod dry_run_output;
+mod plan;
+
+use hyper::StatusCode;
+use lictor_client::{ApiRequest, Client, ClientError};
+use serde_json::Value;
+
+use self::comparison::{Comparison, Difference};
+use self::plan::Plan;
+use super::{
+    CommandError, CommandResult, Ui, count, missing_key, optional_argument, printable, strip_leading_slash,
+};
+use crate::args::kv::RollbackArgs;
+use crate::commands::query_failed;
+
+const ANONYMOUS_ACCESSOR_ID: &str = "00000000-0000-0000-0000-000000000002";
+
+pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let key = strip_leading_slash(optional_argument(&args.key)?.unwrap_or_default());
+    let (is_recursive, is_dry_run) = (args.recurse.unwrap_or(false), args.dry_run.unwrap_or(false));
+    if key.is_empty() && !is_recursive {
+        return Err(missing_key());
+    }
+    // A stale read could miss the very write that is to be undone.
+    args.client.stale = None;
+    let mut client = ui.client(&args.client)?;
+    let mut comparison = if is_recursive {
+        warn_if_anonymous(&mut client, ui).await?;
+        Comparison::of_prefix(&mut client, key, args.to).await?
+    } else {
+        Comparison::of_key(&mut client, key, args.to).await?
+    };
+    let mut plan = Plan::new(is_dry_run);
+    let is_complete = fill_plan(&mut plan, &mut comparison, &mut client, is_dry_run, ui).await?;
+    if !is_complete && args.partial != Some(true) {
+        return Err(CommandError::error(
+            "Some keys cannot be rolled back, so nothing was written. Use -partial to roll back the other keys.",
+        ));
+    }
+    let (to, outcome) = (
+        args.to,
+        if is_complete {
+            ""
+        } else {
+            ", except for the skipped keys"
+        },
+    );
+    if plan.requests() == 0 {
+        return Ok(ui.line(format_args!("Nothing differs from index {to}{outcome}."))?);
+    }
+    if plan.requests() > 1 {
+        ui.warn(format_args!(
+            "Warning: The rollback is not atomic, because it needs {} transactions. Other clients can see \
+             its intermediate states.",
+            plan.requests()
+        ))?;
+    }
+    let (restored, deleted) = (count(plan.restores(), "key"), count(plan.deletes(), "key"));
+    if is_dry_run {
+        return Ok(ui.line(format_args!(
+            "Dry run: the rollback would restore {restored} and delete {deleted}. Nothing was written."
+        ))?);
+    }
+    plan.apply(&mut client, ui).await?;
+    ui.line(format_args!(
+        "Success! Rolled back to index {to}{outcome}: restored {restored} and deleted {deleted}."
+    ))?;
+    Ok(())
+}
+
+/// Adds each difference to the plan, or reports why it cannot be rolled back. Returns whether the plan is complete.
+async fn fill_plan(
+    plan: &mut Plan,
+    comparison: &mut Comparison,
+    client: &mut Client,
+    is_dry_run: bool,
+    ui: &mut Ui<'_>,
+) -> Result<bool, CommandError> {
+    let mut is_complete = true;
+    let mut skip = |ui: &mut Ui<'_>, subject: &str, reason: &str| {
+        is_complete = false;
+        ui.warn(format_args!("Cannot roll back {}: {reason}", printable(subject)))
+    };
+    while let Some(difference) = comparison.next(client).await? {
+        // A delete would end the lock, and a write would change the value that the holder relies on. A lock that
+        // is acquired later changes the key's `ModifyIndex`, so the check-and-set detects it.
+        if let Some(session) = difference.lock_holder() {
+            skip(
+                ui,
+                difference.key(),
+                &format!("the key is locked by session {session}"),
+            )?;
+            continue;
+        }
+        if is_dry_run {
+            dry_run_output::print(&difference, &mut ui.out)?;
+        }
+        if let Difference::Deleted(target) | Difference::Modified { target, .. } = &difference
+            && !target.session.is_empty()
+        {
+            ui.warn(format_args!(
+                "Warning: {} was locked at the target index. A rollback does not restore the lock.",
+                printable(&target.key)
+            ))?;
+        }
+        plan.push(difference)?;
+    }
+    for name in comparison.unaddressable_keys() {
+        skip(ui, name, "the key's name is not valid UTF-8, or contains U+FFFD")?;
+    }
+    if comparison.has_hidden_keys() {
+        skip(
+            ui,
+            "the keys that ACLs hide",
+            "the token lacks the permission to read them",
+        )?;
+    }
+    Ok(is_complete)
+}
+
+/// Warns if ACLs are enabled and the client has no token. The server does not tell such a client that it omitted
+/// keys from a list.
+async fn warn_if_anonymous(client: &mut Client, ui: &mut Ui<'_>) -> CommandResult {
+    let is_anonymous = match client.fetch::<Value>(ApiRequest::get("acl/token/self")).await {
+        Ok(token) => token["AccessorID"] == ANONYMOUS_ACCESSOR_ID,
+        // The status is 401 if ACLs are disabled.
+        Err(ClientError::Status { status, .. }) if status.is_client_error() => {
+            status == StatusCode::FORBIDDEN
+        }
+        Err(error) => return Err(query_failed(error)),
+    };
+    if is_anonymous {
+        ui.warn(
+            "Warning: Without a valid ACL token, the rollback cannot detect keys that ACLs hide, and leaves \
+             them unchanged.",
+        )?;
+    }
+    Ok(())
+}

@@ -1,0 +1,96 @@
+//! Prints the changes that `kv rollback -dry-run` would make, as a line diff for each key.
+
+use std::io::Write;
+use std::time::Duration;
+
+use lictor_client::KvEntry;
+use similar::TextDiff;
+
+use super::comparison::Difference;
+use crate::commands::kv::{count, printable};
+use crate::commands::{CommandError, CommandResult};
+
+/// Time after which the diff of one value stops looking for the fewest changes. The result is still correct.
+const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
+/// Number of unchanged lines before and after each change.
+const CONTEXT_LINES: usize = 2;
+
+/// Prints the action and the key, followed by the lines that the rollback removes (`-`) and adds (`+`).
+pub(super) fn print(difference: &Difference, out: &mut impl Write) -> CommandResult {
+    let (action, current, target) = match difference {
+        Difference::Deleted(target) => ("create", None, Some(target)),
+        Difference::Created(current) => ("delete", Some(current), None),
+        Difference::Modified { target, current } => ("update", Some(current), Some(target)),
+    };
+    writeln!(out, "{action} {}", printable(difference.key()))?;
+    let [old_flags, new_flags] = [current, target].map(|entry| entry.map_or(0, |entry| entry.flags));
+    if target.is_some() && old_flags != new_flags {
+        writeln!(out, "  flags: {old_flags} -> {new_flags}")?;
+    }
+    let value = |entry: Option<&KvEntry>| {
+        let bytes = entry.map(KvEntry::bytes).transpose();
+        bytes.map(Option::unwrap_or_default).map_err(CommandError::error)
+    };
+    print_values(&value(current)?, &value(target)?, out)
+}
+
+fn print_values(old: &[u8], new: &[u8], out: &mut impl Write) -> CommandResult {
+    if old == new {
+        return Ok(());
+    }
+    let (Ok(old_text), Ok(new_text)) = (str::from_utf8(old), str::from_utf8(new)) else {
+        let (old, new) = (count(old.len(), "byte"), count(new.len(), "byte"));
+        return Ok(writeln!(out, "  binary value: {old} -> {new}")?);
+    };
+    let (old_lines, new_lines) = (lines(old_text), lines(new_text));
+    let diff = TextDiff::configure()
+        .timeout(DIFF_TIMEOUT)
+        .diff_slices(&old_lines, &new_lines);
+    for (position, hunk) in diff.grouped_ops(CONTEXT_LINES).iter().enumerate() {
+        if position > 0 {
+            writeln!(out, "  ...")?;
+        }
+        for change in hunk.iter().flat_map(|operation| diff.iter_changes(operation)) {
+            let line = change.value();
+            // Tabs are common in configuration files, and harmless on a terminal.
+            let parts: Vec<_> = line.split('\t').map(printable).collect();
+            writeln!(out, "  {} {}", change.tag(), parts.join("\t"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Splits a value into lines. A final newline yields an empty last line, so that the diff shows it.
+fn lines(text: &str) -> Vec<&str> {
+    if text.is_empty() {
+        Vec::new()
+    } else {
+        text.split('\n').collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_printed_as_hunks_without_control_characters() {
+        for (old, new, expected) in [
+            (&b""[..], &b"a"[..], "  + a\n"),
+            (b"a", b"a\n", "    a\n  + \n"),
+            (b"\ta", b"\x1b[2J", "  - \ta\n  + \"\\x1b[2J\"\n"),
+            (b"\xff", b"ab", "  binary value: 1 byte -> 2 bytes\n"),
+            (
+                b"a\n1\n2\n3\n4\n5\nb",
+                b"1\n2\n3\n4\n5\nc",
+                "  - a\n    1\n    2\n  ...\n    4\n    5\n  - b\n  + c\n",
+            ),
+        ] {
+            let mut out = Vec::new();
+
+            print_values(old, new, &mut out).expect("writing to a Vec cannot fail");
+
+            assert_eq!(String::from_utf8_lossy(&out), expected);
+        }
+    }
+}
