@@ -13,12 +13,15 @@ export type Entry = {
   modifyIndex: number;
   /** The time and token of the last write, if the server records them. */
   modified?: string;
+  /** Whether this is a deletion in a key's history. A deletion has an empty value. */
+  isDeleted?: boolean;
 };
 
 type KvPair = {
   Key: string;
-  Value: string | null;
-  Flags: string;
+  Value?: string | null;
+  Flags?: string;
+  Deleted?: boolean;
   Session?: string;
   LockIndex: number;
   CreateIndex: number;
@@ -34,8 +37,9 @@ const FLAGS_PATTERN = /"Flags":\s*(\d+)/g;
 function toEntry(pair: KvPair): Entry {
   return {
     key: pair.Key,
-    value: pair.Value === null ? new Uint8Array() : fromBase64(pair.Value),
-    flags: pair.Flags,
+    value: fromBase64(pair.Value ?? ""),
+    flags: pair.Flags ?? "0",
+    isDeleted: pair.Deleted,
     session: pair.Session || null,
     lockIndex: pair.LockIndex,
     createIndex: pair.CreateIndex,
@@ -58,9 +62,13 @@ export function isPathSafe(key: string): boolean {
 
 /** Parses the response to a single-key read. Returns null if the key does not exist. */
 export function parseEntry(response: ApiResponse): Entry | null {
-  if (response.status === 404) return null;
-  const pairs = parseJson<KvPair[]>({ ...response, text: response.text.replace(FLAGS_PATTERN, '"Flags":"$1"') });
-  return pairs[0] ? toEntry(pairs[0]) : null;
+  return parseEntries(response)[0] ?? null;
+}
+
+/** Parses a list of entries or versions. */
+export function parseEntries(response: ApiResponse): Entry[] {
+  if (response.status === 404) return [];
+  return parseJson<KvPair[]>({ ...response, text: response.text.replace(FLAGS_PATTERN, '"Flags":"$1"') }).map(toEntry);
 }
 
 /** Parses the response to a `?keys` request. */

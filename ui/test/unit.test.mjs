@@ -12,7 +12,7 @@ async function load(name, type = "ts") {
 
 const { fromHex, valueKind, formatSize, toHex, toText } = await load("value-encoding");
 const { formatJson } = await load("json-format");
-const { diff } = await load("diff");
+const { diff, unifiedDiff } = await load("diff");
 const { parseLinks, formatLinks } = await load("acl-objects");
 const { formatDuration } = await load("components/countdown", "tsx");
 const bytes = (...all) => Uint8Array.from(all);
@@ -51,6 +51,29 @@ test("diff marks the lines that appear in only one text", () => {
   const marked = (side) => side.filter(({ differs }) => differs).map(({ text }) => text);
   assert.deepEqual([marked(left), marked(right)], [["b"], ["x", "e"]]);
   assert.equal(left.map(({ text }) => text).join("\n"), "a\nb\nc\nd");
+});
+
+test("a unified diff shows changes with their context, and counts the omitted lines", () => {
+  const numbers = Array.from({ length: 20 }, (_, i) => String(i));
+  const lines = unifiedDiff(numbers.join("\n"), numbers.join("\n").replace("10", "x")).map(({ kind, text }) => `${kind} ${text}`);
+  assert.deepEqual(lines, [
+    "omitted 7 unchanged lines", "same 7", "same 8", "same 9", "removed 10", "added x", "same 11", "same 12", "same 13", "omitted 6 unchanged lines",
+  ]);
+  assert.deepEqual(unifiedDiff("", "a"), [{ kind: "added", text: "a" }]);
+});
+
+test("the unified diff of large values is bounded, and marks what it omits", () => {
+  const text = (count, line) => Array.from({ length: count }, (_, i) => line(i)).join("\n");
+  for (const [before, after] of [
+    [text(200_000, (i) => `a${i}`), text(200_000, (i) => `b${i}`)],
+    [text(9000, String), text(9000, (i) => (i % 10 ? i : "x"))],
+    ["a".repeat(2_000_000), "b".repeat(2_000_000)],
+  ]) {
+    const lines = unifiedDiff(before, after);
+    assert.ok(lines.length < 1300 && lines.every(({ text }) => text.length < 2100));
+    assert.ok(["removed", "added"].every((kind) => lines.some((line) => line.kind === kind)));
+    assert.match(lines.at(-1).text, /more added lines|not shown|more characters/);
+  }
 });
 
 test("durations are formatted as seconds, minutes or hours, with seconds rounded up", () => {

@@ -15,7 +15,8 @@ import { navigate, viewUrl } from "../router";
 import { destroySession, formatLockDelay, type Session, sessionName } from "../sessions";
 import { drafts } from "./unsaved-edits";
 import { Editor } from "./key-editor";
-import { removeIfUnchanged } from "./keys";
+import { KeyHistory } from "./key-history";
+import { IRREVERSIBLE, removeIfUnchanged } from "./keys";
 
 type EntryState = { entry?: Entry | null; error?: string; refresh: () => Promise<Entry | null> };
 
@@ -38,15 +39,16 @@ function useEntry(name: string): EntryState {
   return { entry: isAhead ? refreshed.entry : watched.data, error: watched.error ?? error, refresh };
 }
 
-type PaneProps = { name: string; prefix: string; sessions?: Session[] };
+type PaneProps = { name: string; prefix: string; query: Record<string, string>; sessions?: Session[] };
 
-export function EntryPane({ name, prefix, sessions }: PaneProps): JSX.Element {
+export function EntryPane({ name, prefix, query, sessions }: PaneProps): JSX.Element {
   const { entry, error, refresh } = useEntry(name);
   const [isEditing, setEditing] = useState(() => drafts.has(name));
   const [confirming, setConfirming] = useState<"delete" | "release" | "invalidate">();
   const node = sessions?.find((session) => session.ID === entry?.session)?.Node;
   const [canWrite, canInvalidate] = usePermissions(["write", "key", name], ["write", "session", node]);
-  const back = viewUrl("keys", { in: prefix });
+  const back = viewUrl("keys", { in: prefix, deleted: query.deleted });
+  const isHistory = query.history !== undefined;
   const edit = () => setEditing(true);
   const actions = (
     <>
@@ -78,12 +80,19 @@ export function EntryPane({ name, prefix, sessions }: PaneProps): JSX.Element {
       {isEditing && entry !== undefined && (
         <Editor name={name} live={entry} refresh={refresh} onDone={() => setEditing(false)} />
       )}
-      {!isEditing && entry === null && (
+      {!isEditing && (
+        <nav class="segments" aria-label="Key views">
+          <a href={viewUrl("keys", { ...query, history: undefined })} aria-current={isHistory ? undefined : "page"}>Current</a>
+          <a href={viewUrl("keys", { ...query, history: "1" })} aria-current={isHistory ? "page" : undefined}>History</a>
+        </nav>
+      )}
+      {!isEditing && isHistory && entry !== undefined && <KeyHistory name={name} live={entry} canWrite={canWrite} refresh={refresh} />}
+      {!isEditing && !isHistory && entry === null && (
         <EmptyState title="Key not found">
           {canWrite && <p><button type="button" class="primary" onClick={edit}>Create key</button></p>}
         </EmptyState>
       )}
-      {!isEditing && entry && (
+      {!isEditing && !isHistory && entry && (
         <>
           {entry.session && <LockInfo entry={entry} sessions={sessions} canRelease={canWrite} canInvalidate={canInvalidate} onAction={setConfirming} />}
           <ValueSection entry={entry} />
@@ -92,7 +101,7 @@ export function EntryPane({ name, prefix, sessions }: PaneProps): JSX.Element {
       )}
       {confirming === "delete" && (
         <ConfirmDialog title="Delete this key?" action="Delete" onConfirm={remove} onClose={() => setConfirming(undefined)}>
-          <p><code>{name}</code> will be permanently deleted, unless it is modified first.</p>
+          <p><code>{name}</code> will be deleted, unless it is modified first. {IRREVERSIBLE}</p>
           {entry?.session && <Notice tone="warn">This key is locked. If you delete it, the holder loses the lock.</Notice>}
         </ConfirmDialog>
       )}

@@ -15,12 +15,17 @@ import { type Session, sessionName, useSessions } from "../sessions";
 import { currentToken } from "../settings";
 import { drafts } from "./unsaved-edits";
 import { EntryPane, NewKeyPane } from "./key-details";
+import { DeletedKeys } from "./key-history";
+
+export const IRREVERSIBLE = "Without a retention rule, this cannot be undone.";
 
 const COLUMNS = ["Key", "Value", "Session", "Flags", "ModifyIndex"].map((name) => ({ name, class: `col-${name.toLowerCase()}` }));
 
 export function KeysView({ query }: { query: Record<string, string> }): JSX.Element {
   const selected = query.key;
-  const prefix = query.in ?? (selected ? kv.parentPrefix(selected) : "");
+  const showsDeleted = query.deleted !== undefined;
+  // The list of deleted keys includes nested keys, so the selected key does not imply its prefix.
+  const prefix = query.in ?? (selected && !showsDeleted ? kv.parentPrefix(selected) : "");
   const listed = useWatch(kv.keyPath(prefix), "keys=&separator=/", kv.parseKeys);
   const sessions = useSessions().data;
   const [canWrite] = usePermissions(["write", "key", prefix]);
@@ -52,6 +57,7 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
   const onFilterSubmit = (event: Event) => {
     event.preventDefault();
     const path = filter.startsWith("/") ? filter.slice(1) : prefix + filter;
+    if (showsDeleted && !filter.includes("/")) return;
     if (names.length && !filter.includes("/")) open(names[0]!);
     else if (path.endsWith("/") || path === "") navigate(viewUrl("keys", { in: path }));
     else navigate(viewUrl("keys", { key: path }));
@@ -67,22 +73,28 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
               placeholder="Filter or go to path" value={filter} autocomplete="off" spellcheck={false}
               onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
-          {prefix && canWrite && (
+          {prefix && canWrite && !showsDeleted && (
             <button type="button" class="quiet" onClick={() => setDeleteTarget(prefix)} aria-label={`Delete prefix ${prefix}`} title="Delete this prefix"><Icon name="trash" /></button>
           )}
           {/* A token without write permission on the root may still have it on some prefix. */}
           {(canWrite || (!prefix && currentToken())) && <a class="button primary" href={viewUrl("keys", { in: prefix, new: "1" })} data-hotkey="n"><Icon name="plus" />New key</a>}
         </div>
         {listed.error && <Notice tone="bad">{listed.error}</Notice>}
-        {listed.data && (names.length
+        {showsDeleted && <DeletedKeys key={prefix} prefix={prefix} filter={filter} selected={selected} index={listed.index} />}
+        {!showsDeleted && listed.data && (names.length
           ? <VirtualTable label={`Keys under ${prefix || "the root"}`} columns={COLUMNS} items={names} idOf={(name) => name} selected={selected}
               onView={onView} onKey={onRowKey} rowClass={(name) => (entries.get(name)?.isChanged ? "changed" : "")}
               row={(name) => <KeyRow name={name} prefix={prefix} entry={entries.get(name)?.entry} sessions={sessions} />} />
           : <NoKeys prefix={prefix} filter={filter} canWrite={canWrite!} />)}
-        <p class="footer" aria-live="polite">{listed.data && (filter ? `${formatCount(names.length, "match", "matches")} of ${listed.data.length}` : formatCount(names.length, "item"))}</p>
+        <p class="footer">
+          {showsDeleted
+            ? <span>To restore many keys at once, use <code>lictor kv rollback</code>.</span>
+            : <span aria-live="polite">{listed.data && (filter ? `${formatCount(names.length, "match", "matches")} of ${listed.data.length}` : formatCount(names.length, "item"))}</span>}
+          <a href={viewUrl("keys", { in: prefix, deleted: showsDeleted ? "" : "1" })}>Show {showsDeleted ? "existing" : "deleted"} keys</a>
+        </p>
       </section>
       {query.new !== undefined && <NewKeyPane key={`new ${prefix}`} prefix={prefix} />}
-      {query.new === undefined && selected !== undefined && <EntryPane key={selected} name={selected} prefix={prefix} sessions={sessions} />}
+      {query.new === undefined && selected !== undefined && <EntryPane key={selected} name={selected} prefix={prefix} query={query} sessions={sessions} />}
       {deleteTarget !== undefined && <DeleteDialog name={deleteTarget} prefix={prefix} onClose={() => setDeleteTarget(undefined)} />}
     </div>
   );
@@ -226,13 +238,13 @@ function DeleteDialog({ name, prefix, onClose }: { name: string; prefix: string;
   if (isTree) {
     return (
       <ConfirmDialog title="Delete this prefix?" action="Delete all" confirmText={name} onConfirm={remove} onClose={onClose}>
-        <p><code>{name}</code> {keyCount === undefined ? "and all keys under it will be permanently deleted." : `contains ${formatCount(keyCount, "key")}, which will be permanently deleted.`}</p>
+        <p><code>{name}</code> {keyCount === undefined ? "and all keys under it will be deleted." : `contains ${formatCount(keyCount, "key")}, which will be deleted.`} {IRREVERSIBLE}</p>
       </ConfirmDialog>
     );
   }
   return (
     <ConfirmDialog title="Delete this key?" action="Delete" onConfirm={remove} onClose={onClose}>
-      <p><code>{name}</code> will be permanently deleted.</p>
+      <p><code>{name}</code> will be deleted. {IRREVERSIBLE}</p>
       {entry?.session && <Notice tone="warn">This key is locked. If you delete it, the holder loses the lock.</Notice>}
     </ConfirmDialog>
   );
