@@ -204,6 +204,27 @@ fn server_with_a_corrupt_value_repairs_itself_once_the_others_have_a_quorum() ->
 }
 
 #[test]
+fn leader_with_a_corrupt_value_lets_another_server_send_the_snapshot() -> Result<()> {
+    with_cluster(2, |cluster| {
+        let leader = cluster.await_leader(&[0, 1])?;
+        write(cluster.server(leader), 0..4, 0)?;
+        wait_until("the value to reach a blob file", TIMEOUT, || {
+            corrupt_first_value(cluster.server(leader)).map(Some)
+        })?;
+
+        let added = cluster.add_server()?;
+        cluster.launch(added)?;
+
+        wait_until("the server to repair itself", TIMEOUT, || {
+            Ok(cluster.server(leader).log().contains(REPAIRED).then_some(()))
+        })?;
+        cluster.await_ready()?;
+        await_voters(cluster, &[0, 1, added])?;
+        ensure_values(cluster.server(leader), 0..4, 0)
+    })
+}
+
+#[test]
 fn server_starts_unrepaired_if_its_repair_of_values_finds_no_leader() -> Result<()> {
     let server = Server::start_with(ServerOptions {
         env: vec![(
