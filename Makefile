@@ -8,7 +8,9 @@
 # make upgrade       build the commit in tests/upgrade-baseline-commit and run mixed-version clusters
 # make sim           simulate clusters under faults: SEEDS=1000 seeds from FROM=1, or one SEED=7 with a trace
 # make soak          run mixed load for SOAK_SECONDS=600, UPGRADES=3 rolling restarts, and random faults with history
-#                    checking for ROBUSTNESS_SECONDS=3600
+#                    checking for ROBUSTNESS_SECONDS=3600; includes make large-state
+# make large-state   run a cluster with LARGE_STATE_MIB=4096 of values and LARGE_STATE_MEMORY_MIB=1024 per server;
+#                    needs 40 GiB in TMPDIR
 # make fuzz          run each fuzz target for FUZZ_SECONDS=600, or only those in TARGETS
 # make coverage      measure the line coverage of the Rust and conformance tests
 # make openapi       test a server against docs/openapi.yaml with schemathesis; needs Python
@@ -50,7 +52,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
     consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks:: --skip documented_examples
 
 .PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
-    differential-fixed dist ui proto deps
+    differential-fixed large-state dist ui proto deps
 .DEFAULT_GOAL := build
 
 deps:
@@ -113,7 +115,11 @@ sim: deps
 	cargo run --quiet --profile sim -p lictor-sim -- \
 	    $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FROM),--from $(FROM)))
 
-soak: build
+large-state: build
+	LARGE_STATE_MIB=$(or $(LARGE_STATE_MIB),4096) LARGE_STATE_MEMORY_MIB=$(or $(LARGE_STATE_MEMORY_MIB),1024) \
+	    LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test large_state
+
+soak: build large-state
 	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test soak -- --nocapture
 	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test cluster an_upgrade_of -- --nocapture
 	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test robustness
