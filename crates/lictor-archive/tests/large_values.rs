@@ -106,6 +106,25 @@ fn full_disk_is_not_reported_as_corruption_and_releases_the_values() {
 }
 
 #[test]
+fn load_shares_the_values_of_the_old_state_unless_they_are_unreadable() {
+    for (is_unreadable, written) in [(false, KEYS - 5), (true, KEYS)] {
+        let (store, values) = store();
+        let old = read_with(&save(state(5, VALUE_BYTES))[..], &values, u64::MAX)
+            .unwrap()
+            .state;
+        store.set_unreadable(is_unreadable);
+
+        let new = read_with(&files()[0][..], &values.reusing(Arc::new(old)), u64::MAX)
+            .unwrap()
+            .state;
+
+        assert_eq!(store.ids().len(), usize::from(5 + written));
+        assert_eq!(store.take_released().len(), if is_unreadable { 5 } else { 0 });
+        assert_eq!(hash(&new), hash(&state(KEYS, VALUE_BYTES)));
+    }
+}
+
+#[test]
 fn truncated_file_releases_the_values() {
     for file in files() {
         let (store, values) = store();

@@ -5,6 +5,7 @@ pub(crate) mod disk_monitor;
 pub(crate) mod raft_status;
 pub(crate) mod value_loading;
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ use crate::published_state::raft_status::RaftStatus;
 pub const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay before retrying a request that did not reach the leader, unless the leader changes first.
 pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// Interval at which a server with a blocked apply stage gives up any leadership that it has won.
+const AVOID_LEADERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of events queued for the Raft thread. Further Raft messages are dropped, and Raft
 /// retransmits them.
 pub(crate) const INBOX_MAX: usize = 16 * 1024;
@@ -218,6 +221,15 @@ impl Replica {
         let mut roles = self.raft_status.subscribe_role();
         // The wait fails only if the sender was dropped together with the `Node`.
         let _ = roles.wait_for(|_| self.leader() != known).await;
+    }
+
+    /// Transfers leadership away whenever this server has it. Runs while the apply stage is blocked on a load,
+    /// because the log stays current, so the server can win an election and would then serve nothing.
+    pub(crate) async fn avoid_leadership(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(AVOID_LEADERSHIP_INTERVAL).await;
+            self.notify(Event::TransferLeadership(None));
+        }
     }
 
     /// Returns the current Raft status of this server.

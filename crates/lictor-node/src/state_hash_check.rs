@@ -382,6 +382,13 @@ impl ConsistencyChecker {
     ) {
         // The apply stage drops the sender only during shutdown. The state machine then need not be replaced.
         let Ok(min_index) = paused_at.await else { return };
+        tokio::select! {
+            () = self.fetch_and_deliver(min_index, deliver) => {}
+            never = self.replica.avoid_leadership() => match never {},
+        }
+    }
+
+    async fn fetch_and_deliver(&self, min_index: LogIndex, deliver: impl FnOnce(Box<State>) -> bool + Send) {
         while !self.replica.raft_status.is_stopping() {
             if let Some(state) = self.transport.fetch_state_from_any(min_index).await {
                 if !deliver(Box::new(state)) {

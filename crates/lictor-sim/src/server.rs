@@ -310,7 +310,11 @@ impl SimServer {
         self.reload_entries();
         let log_events = LogEvents::default();
         let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
-        let transport = Arc::new(SimTransport::new(self.incarnation, self.max_version));
+        let transport = Arc::new(SimTransport::new(
+            self.incarnation,
+            self.max_version,
+            Arc::clone(&values),
+        ));
         let link = Arc::clone(&transport);
         let sim_node = SimNode::start(
             node_options(id),

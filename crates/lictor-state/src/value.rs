@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use lictor_proto::Sha256;
@@ -381,7 +381,16 @@ pub trait SpaceLimit: fmt::Debug + Send + Sync {
 
 /// Decides where the values of loaded rows go. The default keeps them in memory. Clones share their state.
 #[derive(Debug, Clone, Default)]
-pub struct ValueLoader(ValueTarget, Option<Arc<dyn SpaceLimit>>);
+pub struct ValueLoader(ValueTarget, LoadOptions);
+
+#[derive(Debug, Clone, Default)]
+struct LoadOptions {
+    space_limit: Option<Arc<dyn SpaceLimit>>,
+    reusable: Option<Arc<ReusableValues>>,
+}
+
+/// Stored values, ordered by digest. They are collected at the first use, which is on the thread of the load.
+type ReusableValues = LazyLock<Vec<LargeValue>, Box<dyn FnOnce() -> Vec<LargeValue> + Send>>;
 
 #[derive(Debug, Clone, Default)]
 enum ValueTarget {
@@ -396,13 +405,37 @@ impl ValueLoader {
     /// Returns a loader that writes each large value to `store` as it arrives, so that the memory for loading a
     /// snapshot does not depend on the size of its values. It rejects stubs, which mean nothing on another server.
     pub fn writing_to(store: Arc<dyn ValueStore>) -> Self {
-        Self(ValueTarget::Store(store), None)
+        Self(ValueTarget::Store(store), LoadOptions::default())
     }
 
     /// Makes the loader consult `limit` before it writes a value.
     #[must_use]
-    pub fn with_space_limit(self, limit: Arc<dyn SpaceLimit>) -> Self {
-        Self(self.0, Some(limit))
+    pub fn with_space_limit(mut self, limit: Arc<dyn SpaceLimit>) -> Self {
+        self.1.space_limit = Some(limit);
+        self
+    }
+
+    /// Makes the loader share each value that the store already holds for `state`, so that a load needs space only
+    /// for the values that differ. Those of `state` must be in this loader's store or in memory, and they are not
+    /// released before the loader is dropped.
+    #[must_use]
+    pub fn reusing(mut self, state: Arc<crate::State>) -> Self {
+        let collect = move || {
+            let stored = state.large_values().filter(|value| value.stub().is_some());
+            let mut values: Vec<_> = stored.cloned().collect();
+            values.sort_by_key(|value| value.0.sha256);
+            values
+        };
+        self.1.reusable = Some(Arc::new(LazyLock::new(Box::new(collect))));
+        self
+    }
+
+    /// Returns a stored value with these contents. It is read first, because a load also replaces corrupt values.
+    fn find_reusable(&self, sha256: &[u8; 32], contents: &[u8]) -> Option<LargeValue> {
+        let values = self.1.reusable.as_ref()?;
+        let value = &values[values.binary_search_by_key(sha256, |value| value.0.sha256).ok()?];
+        let stored = Value::Large(value).read(CachePolicy::Bypass).ok()?;
+        (*stored == *contents).then(|| value.clone())
     }
 
     /// Returns a loader for the checkpoint whose stubs refer to `store`. It does not access the store, and keeps
@@ -410,7 +443,10 @@ impl ValueLoader {
     ///
     /// Load a checkpoint only once per store: dropping either copy would release the values of both.
     pub fn for_checkpoint(store: Arc<dyn ValueStore>) -> Self {
-        Self(ValueTarget::Checkpoint(store, Arc::default()), None)
+        Self(
+            ValueTarget::Checkpoint(store, Arc::default()),
+            LoadOptions::default(),
+        )
     }
 
     /// Returns the distinct stubs of the loaded checkpoint rows, ordered by ID.
@@ -438,6 +474,9 @@ impl ValueLoader {
     pub fn load(&self, value: &[u8]) -> Result<Option<LargeValue>, ValueError> {
         let large = LargeValue::copy_if_large(value, self.value_min_bytes());
         if let Some(large) = &large {
+            if let Some(stored) = self.find_reusable(&large.0.sha256, value) {
+                return Ok(Some(stored));
+            }
             self.offload(large)?;
         }
         Ok(large)
@@ -452,7 +491,7 @@ impl ValueLoader {
         let (ValueTarget::Store(store), None) = (&self.0, value.stub()) else {
             return Ok(());
         };
-        if let Some(limit) = &self.1 {
+        if let Some(limit) = &self.1.space_limit {
             limit.admit(Value::Large(value).len())?;
         }
         value.move_to(store)

@@ -379,7 +379,14 @@ impl ApplyWorker {
         let Ok(digest) = sha256.try_into() else {
             fatal("invalid snapshot checksum in restore entry at Raft index", &index)
         };
-        let snapshot = match self.load_snapshot(index, digest) {
+        let net = self.transport.net.get().filter(|_| self.replica.has_peers());
+        let replica = Arc::clone(&self.replica);
+        let avoiding = net.map(|net| net.runtime.spawn(async move { replica.avoid_leadership().await }));
+        let replacement = self.load_snapshot(index, digest);
+        if let Some(task) = avoiding {
+            task.abort();
+        }
+        let snapshot = match replacement {
             Some(Replacement::SnapshotFile(snapshot)) => *snapshot,
             Some(Replacement::PeerState(state)) => {
                 self.adopt_state(*state);

@@ -17,15 +17,18 @@ const MARGIN_FRACTION: u64 = 8;
 
 impl Replica {
     /// Returns the loader for one load of a state. It fails before the disk becomes nearly full, so a load never
-    /// takes the space that is reserved for essential writes. Using it blocks on the disk.
+    /// takes the space that is reserved for essential writes. Values that the current state has too are not written
+    /// again. Using the loader blocks on the disk.
     pub(crate) fn value_loader(self: &Arc<Self>) -> ValueLoader {
         let Some(store) = self.value_store.get() else {
             return ValueLoader::default();
         };
-        ValueLoader::writing_to(Arc::clone(store)).with_space_limit(Arc::new(SpareSpace {
-            replica: Arc::clone(self),
-            unmeasured_bytes_left: AtomicU64::new(self.disk.measure_after_bytes()),
-        }))
+        ValueLoader::writing_to(Arc::clone(store))
+            .reusing(self.view.load_full())
+            .with_space_limit(Arc::new(SpareSpace {
+                replica: Arc::clone(self),
+                unmeasured_bytes_left: AtomicU64::new(self.disk.measure_after_bytes()),
+            }))
     }
 }
 
@@ -48,7 +51,7 @@ impl SpaceLimit for SpareSpace {
         let (usage, _) = self.replica.measure_disk();
         if usage.spare_bytes() < len_bytes as u64 + usage.base_reserve_bytes() / MARGIN_FRACTION {
             return Err(ValueError::DiskFull(format!(
-                "the remaining {} bytes are reserved; the disk needs space for both the old and the new state",
+                "the remaining {} bytes are reserved; the disk needs space for the old values and the new ones",
                 usage.free_bytes
             )));
         }

@@ -10,8 +10,9 @@
 //! committed. After that, a restart reapplies the entry from the file, which is kept until the whole
 //! checkpoint has been replaced. The test `interrupted_restore_completes_after_restart` checks this.
 //!
-//! Every server loads the file, and writes its large values to the value store, before the entry is proposed. A lack
-//! of disk space therefore fails the restore while nothing has changed, and applying the entry takes little time.
+//! Every reachable server loads the file, and writes its large values to the value store, before the entry is proposed.
+//! If a voter lacks disk space, the restore fails while nothing has changed. A server that missed
+//! this step loads the file on its apply thread, and gives up any leadership until it has succeeded.
 //!
 //! Only the apply stage changes the state, and it does no network I/O. If the file is missing, the apply
 //! stage blocks until a task has fetched the file from another server (see `restore_transfer`). In a cluster,
@@ -170,7 +171,7 @@ impl Restorer {
         precondition: Option<&Precondition<'_>>,
     ) -> Result<(), RestoreError> {
         let voters = self.replica.membership().members().voters().count();
-        let staged_count = self.distribute(staged).await;
+        let staged_count = self.distribute(staged).await?;
         if staged_count <= voters / 2 {
             return Err(RestoreError::Leader(format!(
                 "failed to stage the snapshot on a quorum: only {staged_count} of {voters} voters \

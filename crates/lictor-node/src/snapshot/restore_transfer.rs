@@ -79,6 +79,17 @@ fn to_forwarded_error(error: RestoreError) -> ProposeError {
     }
 }
 
+/// Converts the failure to stage a file into the error that the leader receives.
+fn to_staging_error(error: &RestoreError) -> ProposeError {
+    match error {
+        RestoreError::Value(_) => ProposeError::Storage(error.to_string()),
+        RestoreError::Staging(cause) if cause.kind() == io::ErrorKind::StorageFull => {
+            ProposeError::Storage(error.to_string())
+        }
+        _ => ProposeError::Refused(error.to_string()),
+    }
+}
+
 /// The data fetched for an apply thread that reached a restore entry without having the snapshot file.
 pub(crate) enum RestoreSource {
     /// The snapshot file was fetched and is now staged.
@@ -225,8 +236,16 @@ impl Restorer {
                 let restored = self.restore_on_leader(Some(&is_allowed), upload).await;
                 restored.map_err(to_forwarded_error)
             }
-            Ok(upload) => self.stage(upload).await.map_err(to_forwarded_error),
-            Err(error) => Err(ProposeError::Refused(error.to_string())),
+            Ok(upload) => self.stage(upload).await.map_err(|error| to_staging_error(&error)),
+            Err(error) => {
+                // The sender reads the reason only after it has sent the whole file.
+                while let Ok(Some(_)) = with_idle_timeout(stream.reader.read()).await {}
+                if kind == rpc_kind::SNAPSHOT_STAGE {
+                    Err(to_staging_error(&error.into()))
+                } else {
+                    Err(ProposeError::Refused(error.to_string()))
+                }
+            }
         };
         self.reply(&from, done, &mut stream.writer).await;
     }
@@ -268,8 +287,8 @@ impl Restorer {
     }
 
     /// Sends a staged snapshot file to all other members. Returns the number of voters that have it, including
-    /// this server.
-    pub(crate) async fn distribute(&self, staged: &StagedSnapshot) -> usize {
+    /// this server. Fails if a voter lacks disk space, because the restore would block that voter's apply stage.
+    pub(crate) async fn distribute(&self, staged: &StagedSnapshot) -> Result<usize, RestoreError> {
         let membership = self.replica.membership();
         let others = membership.servers().map(|server| RaftId(server.raft_id));
         let others = others.filter(|id| *id != self.replica.me);
@@ -282,7 +301,7 @@ impl Restorer {
                     &staged.path,
                 )
                 .await;
-            if let Err(ProposeError::Refused(reason)) = &sent {
+            if let Err(ProposeError::Refused(reason) | ProposeError::Storage(reason)) = &sent {
                 tracing::warn!(
                     peer = self.replica.membership().name(to),
                     peer_id = %to,
@@ -290,11 +309,24 @@ impl Restorer {
                     "failed to stage snapshot for restore on peer"
                 );
             }
-            sent.is_ok().then_some(to)
+            (to, sent)
         });
         let staged_on = futures_util::future::join_all(sent).await;
         let is_voter = |id: &RaftId| membership.members().voters().any(|voter| voter == *id);
-        1 + staged_on.into_iter().flatten().filter(is_voter).count()
+        let mut staged_count = 1;
+        for (voter, sent) in staged_on.into_iter().filter(|(id, _)| is_voter(id)) {
+            match sent {
+                Ok(_) => staged_count += 1,
+                Err(ProposeError::Storage(reason)) => {
+                    let name = membership.name(voter).unwrap_or("unknown");
+                    return Err(RestoreError::Leader(format!(
+                        "failed to stage the snapshot on server {name}: {reason}"
+                    )));
+                }
+                Err(_) => {}
+            }
+        }
+        Ok(staged_count)
     }
 
     /// Fetches the snapshot file for the restore entry at `index` from another server. If no server has the

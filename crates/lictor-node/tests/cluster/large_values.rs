@@ -24,6 +24,8 @@ struct Disk {
     values: Arc<MemValueStore>,
     other_bytes: AtomicU64,
     min_free_bytes: AtomicU64,
+    /// Without this, the log is never compacted, so a server can restart from an empty state.
+    is_durable: bool,
 }
 
 impl Disk {
@@ -54,6 +56,7 @@ impl Volume for Disk {
     }
 }
 
+/// A checkpoint on a disk, with its applied index.
 struct Checkpoint(Arc<Disk>, LogIndex);
 
 impl CheckpointStore for Checkpoint {
@@ -68,7 +71,7 @@ impl CheckpointStore for Checkpoint {
     }
 
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
-        Ok(self.1)
+        Ok(if self.0.is_durable { self.1 } else { LogIndex(0) })
     }
 
     fn value_store(&self) -> Option<Arc<dyn ValueStore>> {
@@ -78,6 +81,10 @@ impl CheckpointStore for Checkpoint {
     fn volume(&self) -> Option<Arc<dyn Volume>> {
         Some(Arc::<Disk>::clone(&self.0))
     }
+}
+
+fn value(number: usize) -> String {
+    format!("{number:4}").repeat(VALUE_BYTES / 4)
 }
 
 async fn wait_until(what: &str, condition: impl Fn() -> bool) {
@@ -93,7 +100,7 @@ async fn wait_until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// Starts three servers. Also returns a snapshot with `KEYS` large values, which the servers do not have.
-async fn cluster(dir: &Path) -> (Vec<Server>, Vec<Arc<Disk>>, Vec<u8>) {
+async fn cluster(dir: &Path, is_durable: bool) -> (Vec<ServerSpec>, Vec<Server>, Vec<Arc<Disk>>, Vec<u8>) {
     let (mut specs, mut listeners) = (Vec::new(), Vec::new());
     for id in 1..=3 {
         let (spec, listener) = new_spec(dir, id).await;
@@ -102,7 +109,7 @@ async fn cluster(dir: &Path) -> (Vec<Server>, Vec<Arc<Disk>>, Vec<u8>) {
     }
     let source = lictor_node::Node::in_memory(specs[0].identity.clone()).unwrap();
     for number in 0..KEYS {
-        set(&source, &number.to_string(), &"v".repeat(VALUE_BYTES)).await;
+        set(&source, &number.to_string(), &value(number)).await;
     }
     let snapshot = save_snapshot(&source);
     tokio::task::spawn_blocking(move || source.stop()).await.unwrap();
@@ -113,6 +120,7 @@ async fn cluster(dir: &Path) -> (Vec<Server>, Vec<Arc<Disk>>, Vec<u8>) {
             values: Arc::new(MemValueStore::new(4096)),
             other_bytes: AtomicU64::new(0),
             min_free_bytes: AtomicU64::new(u64::MAX),
+            is_durable,
         });
         servers.push(spec.start_with(
             listener,
@@ -126,7 +134,7 @@ async fn cluster(dir: &Path) -> (Vec<Server>, Vec<Arc<Disk>>, Vec<u8>) {
     for server in &servers {
         server.node.read(Consistency::Default).await.unwrap();
     }
-    (servers, disks, snapshot)
+    (specs, servers, disks, snapshot)
 }
 
 async fn try_restore(server: &Server, snapshot: &[u8]) -> Result<(), RestoreError> {
@@ -136,9 +144,9 @@ async fn try_restore(server: &Server, snapshot: &[u8]) -> Result<(), RestoreErro
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_fails_cleanly_if_the_leader_or_a_quorum_lacks_space() {
+async fn restore_fails_cleanly_if_any_voter_lacks_space() {
     let dir = tempfile::tempdir().unwrap();
-    let (servers, disks, snapshot) = cluster(dir.path()).await;
+    let (_, servers, disks, snapshot) = cluster(dir.path(), true).await;
     for disk in &disks {
         disk.fill();
     }
@@ -149,13 +157,20 @@ async fn restore_fails_cleanly_if_the_leader_or_a_quorum_lacks_space() {
         "{error}"
     );
 
-    disks[roles(&servers).0].other_bytes.store(0, Ordering::SeqCst);
-    assert!(try_restore(&servers[0], &snapshot).await.is_err());
+    let (leader, follower) = roles(&servers);
+    for (_, disk) in disks.iter().enumerate().filter(|(at, _)| *at != follower) {
+        disk.other_bytes.store(0, Ordering::SeqCst);
+    }
+    let error = try_restore(&servers[0], &snapshot).await.unwrap_err().to_string();
+    assert!(error.contains("disk is full"), "{error}");
 
     set(&servers[0].node, "after", "1").await;
     for (server, disk) in servers.iter().zip(&disks) {
         assert!(disk.min_free_bytes.load(Ordering::SeqCst) > RESERVE_BYTES);
         assert_eq!(server.node.view().large_value_bytes(), 0);
+    }
+    // The third server has staged the snapshot, and keeps it for two minutes.
+    for disk in [&disks[leader], &disks[follower]] {
         // Values are deleted after the next flush of the checkpoint, which comes sooner on a nearly full disk.
         disk.other_bytes
             .store(DISK_BYTES - RESERVE_BYTES, Ordering::SeqCst);
@@ -170,30 +185,65 @@ async fn restore_fails_cleanly_if_the_leader_or_a_quorum_lacks_space() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_without_space_applies_a_restore_once_it_has_space() {
+async fn restore_needs_no_space_for_values_that_a_server_has() {
     let dir = tempfile::tempdir().unwrap();
-    let (servers, disks, snapshot) = cluster(dir.path()).await;
-    let (leader, follower) = roles(&servers);
-    disks[follower].fill();
+    let (_, servers, disks, snapshot) = cluster(dir.path(), true).await;
+    try_restore(&servers[0], &snapshot).await.unwrap();
+    for (server, disk) in servers.iter().zip(&disks) {
+        server.node.read(Consistency::Default).await.unwrap();
+        disk.fill();
+    }
 
-    try_restore(&servers[leader], &snapshot).await.unwrap();
-    set(&servers[leader].node, "after", "1").await;
-    assert_eq!(servers[follower].node.view().large_value_bytes(), 0);
-    disks[follower].other_bytes.store(0, Ordering::SeqCst);
+    try_restore(&servers[0], &snapshot).await.unwrap();
 
     for (server, disk) in servers.iter().zip(&disks) {
-        wait_until("the restore", || server.node.view().kv_get(b"after").is_some()).await;
-        wait_until("one copy of the values", || disk.values.ids().len() == KEYS).await;
-        let view = server.node.view();
-        let value = view
-            .kv_get(b"7")
-            .unwrap()
-            .value()
-            .read(CachePolicy::Fill)
-            .unwrap();
-        assert_eq!(*value, *"v".repeat(VALUE_BYTES).as_bytes());
+        server.node.read(Consistency::Default).await.unwrap();
+        assert_eq!(disk.values.ids().len(), KEYS);
     }
     for server in servers {
+        server.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_that_lacks_space_for_a_missed_restore_does_not_lead_and_catches_up_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let (specs, mut servers, disks, snapshot) = cluster(dir.path(), false).await;
+    let (_, follower) = roles(&servers);
+    let (spec, disk) = (&specs[follower], &disks[follower]);
+    servers.remove(follower).stop().await;
+    try_restore(&servers[0], &snapshot).await.unwrap();
+    disk.fill();
+    let listener = tokio::net::TcpListener::bind(("127.0.0.1", spec.identity.server_port)).await;
+    let members: Vec<_> = specs.iter().map(ServerSpec::row).collect();
+    let blocked = spec.start_with(
+        listener.unwrap(),
+        &members,
+        2,
+        |_| {},
+        Checkpoint(Arc::clone(disk), LogIndex(0)),
+    );
+    wait_until("the load to start", || !disk.values.ids().is_empty()).await;
+
+    let term = servers[0].node.status().term;
+    // The request may fail, because the target never starts to serve.
+    let _ = servers[0]
+        .node
+        .request_leadership_transfer(None, Some(spec.id))
+        .await;
+
+    let is_new_leader = |server: &Server| server.node.status().is_leader && server.node.status().term > term;
+    wait_until("another server to lead", || servers.iter().any(is_new_leader)).await;
+    set(&servers[0].node, "after", "1").await;
+    assert_eq!(blocked.node.view().large_value_bytes(), 0);
+    disk.other_bytes.store(0, Ordering::SeqCst);
+    wait_until("the restore", || blocked.node.view().kv_get(b"after").is_some()).await;
+    let row = blocked.node.view().kv_get(b"7").unwrap().clone();
+    assert_eq!(
+        *row.value().read(CachePolicy::Fill).unwrap(),
+        *value(7).as_bytes()
+    );
+    for server in servers.into_iter().chain([blocked]) {
         server.stop().await;
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use lictor_state::snapshot::{LoadedSnapshot, SnapshotLoader};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::values::{Reader, SimValueStore};
 use crate::request::PeerMessage;
 
 /// Maximum memory of the state in a Raft snapshot.
@@ -24,7 +26,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The transport between one server and all its peers.
 #[derive(Debug)]
-pub(super) struct SimTransport(Mutex<TransportState>);
+pub(super) struct SimTransport(Mutex<TransportState>, Arc<SimValueStore>);
 
 #[derive(Default)]
 struct TransportState {
@@ -51,12 +53,15 @@ impl std::fmt::Debug for TransportState {
 impl SimTransport {
     /// Creates the transport. Request IDs include `incarnation`, the number of process starts, so that a
     /// response to an RPC from before a restart never matches a new RPC.
-    pub(super) fn new(incarnation: u64, max_version: u32) -> Self {
-        Self(Mutex::new(TransportState {
-            last_request_id: incarnation << 32,
-            max_version,
-            ..TransportState::default()
-        }))
+    pub(super) fn new(incarnation: u64, max_version: u32, store: Arc<SimValueStore>) -> Self {
+        Self(
+            Mutex::new(TransportState {
+                last_request_id: incarnation << 32,
+                max_version,
+                ..TransportState::default()
+            }),
+            store,
+        )
     }
 
     pub(super) fn send(&self, to: u64, body: PeerMessage) {
@@ -150,6 +155,7 @@ impl PeerTransport for SimTransport {
         values: ValueLoader,
     ) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
         let response = self.start_rpc(from, |request_id| PeerMessage::Fetch { request_id, head });
+        let store = Arc::clone(&self.1);
         Box::pin(async move {
             let rows = tokio::time::timeout(FETCH_TIMEOUT, response).await;
             let Ok(Ok(Some(rows))) = rows else {
@@ -158,9 +164,9 @@ impl PeerTransport for SimTransport {
                      snapshot",
                 ));
             };
-            SnapshotLoader::new(STATE_MAX_BYTES)
-                .with_values(values)
-                .read(&mut rows.as_ref())
+            // The loader reads the stored values that it shares with the old state.
+            let loader = SnapshotLoader::new(STATE_MAX_BYTES).with_values(values);
+            store.read_as(Reader::Snapshot, || loader.read(&mut rows.as_ref()))
         })
     }
 
