@@ -85,7 +85,7 @@ impl ResponseCache {
             self.insert(key.clone(), Cached::Rendering(rendered));
             (render.await, Some(waiting))
         };
-        let reply = reply?.formatted(key.format);
+        let reply = reply?.formatted(key.format).shared();
         if reply.body_len() <= Self::BODIES_MAX_BYTES {
             self.insert(key, Cached::Ready(reply.clone()));
             if let Some(waiting) = waiting {
@@ -119,5 +119,73 @@ impl ResponseCache {
         {
             entries.remove(0);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn key(index: u64) -> ResponseCacheKey {
+        ResponseCacheKey {
+            route: "/",
+            target: (Arc::default(), 0),
+            format: BodyFormat::default(),
+            permissions: None,
+            since: 0,
+            replaced_at: LogIndex(0),
+            index,
+        }
+    }
+
+    /// Starts a query that waits for the disk and a second, identical one, then ends the first one's wait with
+    /// `result`, or cancels it. Returns the body that the second query gets.
+    async fn body_of_second_query(result: Option<Result<Reply, ApiError>>) -> String {
+        let cache = ResponseCache::default();
+        let (disk, read) = oneshot::channel();
+        let mut first = Box::pin(cache.get_or_render(key(1), async { read.await.unwrap() }));
+        let mut second = pin!(cache.get_or_render(key(1), ready(Ok(Reply::json(&2)))));
+        assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+        if let Some(result) = result {
+            disk.send(result).unwrap();
+            let _ = first.as_mut().await;
+        }
+        drop(first);
+        second.await.unwrap().body_text()
+    }
+
+    #[tokio::test]
+    async fn waiting_query_shares_a_reply_but_not_a_failure() {
+        assert_eq!(body_of_second_query(Some(Ok(Reply::json(&1)))).await, "1");
+        assert_eq!(
+            body_of_second_query(Some(Err(ApiError::internal("failed")))).await,
+            "2"
+        );
+        assert_eq!(body_of_second_query(None).await, "2");
+    }
+
+    #[tokio::test]
+    async fn cache_is_bounded_in_bytes() {
+        let cache = ResponseCache::default();
+        let reply = Reply::raw(vec![0; ResponseCache::BODIES_MAX_BYTES / 2].into());
+
+        for index in 0..3 {
+            cache
+                .get_or_render(key(index), ready(Ok(reply.clone())))
+                .await
+                .unwrap();
+        }
+
+        let is_cached = |index| {
+            cache
+                .get_or_render(key(index), pending())
+                .now_or_never()
+                .is_some()
+        };
+        assert_eq!([2, 1, 0].map(is_cached), [true, true, false]);
     }
 }

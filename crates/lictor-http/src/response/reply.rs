@@ -2,7 +2,9 @@
 //! headers are set here.
 
 use std::fmt;
+use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -139,6 +141,8 @@ pub(crate) struct Reply {
     /// Whether the body is too large to compress on the request's thread and will be compressed while it is
     /// streamed.
     is_gzip_deferred: bool,
+    /// Identifies the body among those whose compressed chunks are cached. See [`Self::shared`].
+    shared_id: Option<NonZeroU64>,
     /// The caller whose share of the limits the body uses if it is streamed.
     caller: Option<CallerId>,
     /// Whether the reply is the result of a committed write.
@@ -154,6 +158,7 @@ impl Reply {
             extra: Vec::new(),
             is_formatted: false,
             is_gzip_deferred: false,
+            shared_id: None,
             caller: None,
             is_committed: false,
         }
@@ -249,6 +254,15 @@ impl Reply {
             && let Some(list) = &mut *list.lock()
         {
             list.cache_key = Some(key().into());
+        }
+        self
+    }
+
+    /// Lets the clones of a formatted reply share the work of a deferred compression.
+    pub(crate) fn shared(mut self) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        if self.is_gzip_deferred {
+            self.shared_id = NonZeroU64::new(NEXT_ID.fetch_add(1, Ordering::Relaxed));
         }
         self
     }
@@ -465,11 +479,7 @@ impl Reply {
         }
         let buffered = |body: Bytes| {
             if self.is_gzip_deferred {
-                let format = BodyFormat {
-                    indent: Indent::None,
-                    gzip: true,
-                };
-                return Body::PendingList(Box::new(ListEncoder::from_bytes(body)), format);
+                return compress_while_streaming(body, self.shared_id);
             }
             Body::Buffered(Full::new(body))
         };
@@ -529,6 +539,16 @@ impl Reply {
         *response.headers_mut() = headers;
         response
     }
+}
+
+fn compress_while_streaming(body: Bytes, shared_id: Option<NonZeroU64>) -> Body {
+    let format = BodyFormat {
+        indent: Indent::None,
+        gzip: true,
+    };
+    let mut list = ListEncoder::from_bytes(body);
+    list.cache_key = shared_id.map(|id| id.to_string().into());
+    Body::PendingList(Box::new(list), format)
 }
 
 fn insert_policy(headers: &mut HeaderMap, policy: AclPolicyHeader) {

@@ -195,12 +195,12 @@ async fn api_is_served_on_unix_socket() {
     client.closed().await;
 }
 
-struct Tls {
-    server: Arc<rustls::ServerConfig>,
-    roots: rustls::RootCertStore,
+pub(super) struct Tls {
+    pub(super) server: Arc<rustls::ServerConfig>,
+    pub(super) roots: rustls::RootCertStore,
 }
 
-fn tls() -> Tls {
+pub(super) fn tls() -> Tls {
     let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
     let mut server = rustls::ServerConfig::builder()
@@ -216,7 +216,7 @@ fn tls() -> Tls {
     }
 }
 
-async fn tls_stream(
+pub(super) async fn tls_stream(
     address: std::net::SocketAddr,
     roots: rustls::RootCertStore,
     protocol: &[u8],

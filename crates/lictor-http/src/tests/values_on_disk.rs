@@ -6,12 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use lictor_state::{CachePolicy, MemValueStore, ValueError, ValueStore, ValueStub};
 use parking_lot::{Condvar, Mutex};
 
+use super::http_transport::{tls, tls_stream};
 use super::raw_http_client::{Connection, RawResponse};
 use super::{TestServer, wait_until};
-use crate::{Limits, Options};
+use crate::response::body::Body;
+use crate::{HttpsConfig, Limits, Listener, Options};
 
 const READ_ERROR: &str = "failed to read a value from disk: injected fault";
 const EVENTS: [(&str, &str); 1] = [("Accept", "text/event-stream")];
@@ -290,6 +294,36 @@ async fn streamed_list_is_aborted_at_an_unreadable_value() {
 }
 
 #[tokio::test]
+async fn http2_stream_is_reset_at_an_unreadable_value() {
+    let fixture = Fixture::on_disk().await;
+    let (tls, node) = (tls(), fixture.server.node.clone());
+    let agent = lictor_agent::Agent::start(node.clone(), lictor_agent::Config::default()).unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let https = tokio::sync::watch::channel(HttpsConfig::without_client_auth(tls.server)).1;
+    let _handle = super::serve((node, agent), Listener::Tls(listener, https), Limits::default());
+    let io = TokioIo::new(tls_stream(address, tls.roots, b"h2").await);
+    let (mut client, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
+        .await
+        .unwrap();
+    tokio::spawn(connection);
+    let mut get_list = async || {
+        let request = hyper::Request::get("https://localhost/v1/kv/many/?recurse").body(Body::default());
+        client
+            .send_request(request.unwrap())
+            .await?
+            .into_body()
+            .collect()
+            .await
+    };
+
+    fixture.disk.fail_after(4);
+    assert!(get_list().await.is_err());
+    fixture.disk.fail_after(usize::MAX);
+    assert!(get_list().await.is_ok());
+}
+
+#[tokio::test]
 async fn event_that_fails_midway_becomes_an_error_at_the_previous_position() {
     let mut fixture = Fixture::on_disk().await;
     fixture.disk.fail_after(4);
@@ -407,7 +441,7 @@ async fn stalled_disk_delays_only_the_requests_that_need_it() {
 }
 
 #[tokio::test]
-async fn watchers_share_reads_and_do_not_cache_a_failure() {
+async fn watchers_share_reads_and_all_see_a_failure() {
     const WATCHERS: usize = 80;
     let mut fixture = Fixture::on_disk().await;
     let mut watchers = fixture.watch("/v1/kv/few/?recurse", WATCHERS).await;
@@ -436,6 +470,31 @@ async fn watchers_share_reads_and_do_not_cache_a_failure() {
         fixture.client.get("/v1/kv/few/?recurse&index=2").await.status,
         200
     );
+}
+
+#[tokio::test]
+async fn watchers_that_share_compressed_chunks_get_the_whole_value() {
+    let mut fixture = Fixture::on_disk().await;
+    let index = fixture.client.get("/v1/kv/many/0").await.index();
+    let mut watchers = Vec::new();
+    for _ in 0..20 {
+        let mut watcher = fixture.server.connect().await;
+        let target = format!("/v1/kv/many/0?raw&index={index}");
+        watcher.send_request_with("GET", &target, &GZIP, "").await;
+        watchers.push(watcher);
+    }
+    wait_until("the queries block", || {
+        fixture.server.node.watches().waiters() > 20
+    })
+    .await;
+    let value = text(9, 500_000);
+
+    fixture.client.put("/v1/kv/many/0", &value).await;
+
+    for watcher in &mut watchers {
+        let body = watcher.read_response().await.body;
+        assert!(std::io::read_to_string(flate2::read::GzDecoder::new(&body[..])).unwrap() == value);
+    }
 }
 
 #[tokio::test]
