@@ -44,6 +44,7 @@ mod state_quota;
 mod stored_values;
 mod thread_and_clock_stalls;
 mod upgrade;
+mod value_reads;
 mod wan_membership;
 mod watches;
 mod write_permits;

@@ -25,7 +25,7 @@ use lictor_proto::v1::{
 };
 use lictor_proto::{Command, ConsulIndex, LogIndex, RaftId, Term};
 use lictor_raft::{Config, MemLog, SimDisk};
-use lictor_state::{ApplyError, Effects, Outcome, RefusalReason, State};
+use lictor_state::{ApplyError, Effects, MemValueStore, Outcome, RefusalReason, State, ValueStore};
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
@@ -567,6 +567,49 @@ async fn forwarded_transaction_with_oversized_results_is_rejected_or_reported_as
         "{done:?}"
     );
     assert_eq!(get(follower, "own").await, Some(large));
+    for server in servers {
+        server.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forwarded_transaction_is_reported_as_applied_if_the_leader_cannot_read_its_results() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, _, servers) = cluster(dir.path()).await;
+    let (leader, follower) = roles(&servers);
+    let (leader, follower) = (&servers[leader].node, &servers[follower].node);
+    let large = "v".repeat(10_000);
+    set(leader, "large", &large).await;
+    let disk = Arc::new(MemValueStore::new(1));
+    for value in leader.view().large_values() {
+        value
+            .move_to(&(Arc::clone(&disk) as Arc<dyn ValueStore>))
+            .unwrap();
+    }
+    let set_and_get = |key: &'static str| {
+        let op = |(verb, key): (KvVerb, &'static str)| TxnOp {
+            op: Some(Op::Kv(KvTxnOp {
+                verb: verb.into(),
+                key: key.into(),
+                ..KvTxnOp::default()
+            })),
+        };
+        follower.propose(Command::Txn(Txn {
+            ops: [(KvVerb::Set, key), (KvVerb::Get, "large")].map(op).into(),
+            ..Txn::default()
+        }))
+    };
+
+    let readable = set_and_get("first").await;
+    disk.set_unreadable(true);
+    let unreadable = set_and_get("second").await.unwrap_err().to_string();
+
+    assert!(matches!(readable, Ok(Outcome::Txn(txn)) if txn.results[1].value() == &large));
+    assert!(
+        unreadable.starts_with("transaction was applied") && unreadable.ends_with("injected fault"),
+        "{unreadable}"
+    );
+    assert_eq!(get(follower, "second").await, Some(String::new()));
     for server in servers {
         server.stop().await;
     }
