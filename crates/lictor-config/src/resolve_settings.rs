@@ -342,6 +342,10 @@ fn limits(merged: &MergedConfig) -> Result<Limits> {
         state_quota_bytes: merged
             .int("limits.state_quota_bytes")
             .map(|bytes| u64::try_from(bytes).unwrap_or(0)),
+        value_quota_bytes: merged
+            .int("limits.value_quota_bytes")
+            .and_then(|bytes| u64::try_from(bytes).ok())
+            .filter(|bytes| *bytes > 0),
         session_ttl_min,
         tombstone_ttl: or(merged.duration("tombstone_ttl")?, limits::TOMBSTONE_TTL),
         default_query_time: merged.duration("default_query_time")?,

@@ -323,6 +323,8 @@ pub struct Limits {
     /// Size of the state above which the leader rejects new data, or 0 for no limit. If `None`, the server
     /// derives it from its memory limit.
     pub state_quota_bytes: Option<u64>,
+    /// Total length of the values on disk above which the leader rejects new ones, or `None` for no limit.
+    pub value_quota_bytes: Option<u64>,
     /// Minimum session TTL.
     pub session_ttl_min: Duration,
     /// How long the tombstone of a deleted key is retained.

@@ -536,13 +536,17 @@ const LIMITS: &[Key] = &[
     key("kv_max_value_size", Int, "maximum size of a KV value in bytes, at most 2 MiB").default("524288"),
     key("request_limits", Object(REQUEST_LIMITS), ""),
     key("state_quota_bytes", Int,
-        "[size of the state](../operations/cluster.md#memory) above which the leader rejects new data; 0 or less disables the \
-         limit (Lictor extension)")
+        "[memory of the state](../operations/cluster.md#memory) above which the leader rejects new data; 0 or less disables \
+         the limit (Lictor extension)")
         .default_description("derived from the memory limit").reloadable(),
     key("txn_max_ops", Int, "maximum number of operations in a transaction, at most 8192 (Lictor extension)").default("128"),
     key("txn_max_req_len", Int,
         "maximum size of a transaction's request body in bytes, at most 2 MiB")
         .default_description("524288, or `limits.kv_max_value_size` if that is larger"),
+    key("value_quota_bytes", Int,
+        "[total length of the values on disk](../operations/cluster.md#value-quota) above which the leader rejects new ones; \
+         0 or less disables the limit (Lictor extension)")
+        .reloadable().default("0"),
     ignored("rpc_client_timeout"),
     ignored("rpc_handshake_timeout"),
     ignored("rpc_max_burst"),

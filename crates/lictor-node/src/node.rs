@@ -363,10 +363,16 @@ impl Node {
         self.propose_if(None, command, true).await
     }
 
-    /// Sets the limit on the state's size that this server enforces while it is the leader. `None` means no
+    /// Sets the limit on the state's memory that this server enforces while it is the leader. `None` means no
     /// limit.
     pub fn set_state_quota(&self, limit_bytes: Option<u64>) {
         self.subsystems().proposer.quota.set_limit(limit_bytes);
+    }
+
+    /// Sets the limit on the total length of the values on disk that this server enforces while it is the leader.
+    /// `None` means no limit.
+    pub fn set_value_quota(&self, limit_bytes: Option<u64>) {
+        self.subsystems().proposer.quota.set_value_limit(limit_bytes);
     }
 
     /// Sets the minimum session TTL. While this server is the leader, it replicates the value to all servers

@@ -13,7 +13,7 @@ pub(crate) const TREE_BYTES_PER_ROW: u64 = 16;
 /// Size of a `ThinArc`'s reference count, header and length.
 const THIN_ARC_BYTES: usize = 24;
 /// Estimated memory of a [`LargeValue`] that is on disk.
-const LARGE_VALUE_BYTES: u64 = 112;
+pub(crate) const LARGE_VALUE_BYTES: u64 = 112;
 
 /// Returns the estimated memory of a tree row that consists of one allocation with `len` bytes of data. The
 /// allocator rounds each size up to one of four steps between two powers of two.

@@ -10,7 +10,7 @@ use lictor_proto::v1::{self, CatalogVerb, KvVerb, acl_set, txn_op};
 use crate::State;
 use crate::indexed_table::{IndexedTable, Keyed};
 use crate::kv_and_catalog_tables::CRITICAL;
-use crate::row::row_size_bytes;
+use crate::row::{LARGE_VALUE_BYTES, row_size_bytes};
 
 /// The longest output with which the failure of an existing check counts as no growth. The failure must not be
 /// rejected, because it invalidates sessions. The limit covers the default `check_output_max_size`.
@@ -18,18 +18,33 @@ const FAILURE_OUTPUT_MAX_BYTES: usize = 8192;
 /// The most that a command may add to the state from a reserve, such as a longer output of a health check.
 const RESERVE_COMMAND_MAX_BYTES: u64 = 4096;
 
-/// The estimated effect of a command on [`State::size_bytes`]. Rows that the command removes are not
-/// subtracted, because the command may fail.
+/// The estimated effect of a command on the size of the state. Rows that the command removes are not subtracted,
+/// because the command may fail.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Growth {
-    /// The number of bytes that the command adds.
+    /// The number of bytes that the command adds to [`State::total_bytes`]. It can be less than the sum of the next
+    /// two fields, because a value can become large or stop being large.
     pub bytes: u64,
+    /// The number of bytes that the command adds to [`State::size_bytes`].
+    pub memory_bytes: u64,
+    /// The number of bytes that the command adds to [`State::large_value_bytes`].
+    pub large_value_bytes: u64,
     /// Whether the command creates a key, a lock, or a catalog, query or ACL object. Updates, sessions and
     /// waiters for existing locks do not count as new data.
     pub is_new_data: bool,
 }
 
 impl Growth {
+    /// Returns the growth of rows that have no large value.
+    fn in_memory(bytes: u64, is_new_data: bool) -> Self {
+        Self {
+            bytes,
+            memory_bytes: bytes,
+            large_value_bytes: 0,
+            is_new_data,
+        }
+    }
+
     /// Returns whether this is a small update of existing data, which may use the reserve of the state quota or
     /// of a nearly full disk.
     pub fn may_use_reserve(self) -> bool {
@@ -41,6 +56,8 @@ impl Sum for Growth {
     fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
         parts.fold(Self::default(), |total, part| Self {
             bytes: total.bytes + part.bytes,
+            memory_bytes: total.memory_bytes + part.memory_bytes,
+            large_value_bytes: total.large_value_bytes + part.large_value_bytes,
             is_new_data: total.is_new_data || part.is_new_data,
         })
     }
@@ -53,12 +70,8 @@ impl<T: Keyed> IndexedTable<T> {
             return Growth::default();
         };
         let old = self.get(&row.key());
-        Growth {
-            bytes: row
-                .size_bytes()
-                .saturating_sub(old.map_or(0, |old| old.size_bytes())),
-            is_new_data: old.is_none(),
-        }
+        let old_bytes = old.map_or(0, |old| old.size_bytes());
+        Growth::in_memory(row.size_bytes().saturating_sub(old_bytes), old.is_none())
     }
 }
 
@@ -104,6 +117,11 @@ impl State {
         self.kv.rows.large_value_bytes() + self.history.rows.large_value_bytes()
     }
 
+    /// Returns the size of the state including its large values, which approximates the size of a Raft snapshot.
+    pub fn total_bytes(&self) -> u64 {
+        self.size_bytes() + self.large_value_bytes()
+    }
+
     /// Returns the estimated growth if `command` succeeds. A restore has none, because the command does not
     /// contain the snapshot.
     pub fn growth(&self, command: &Command) -> Growth {
@@ -113,11 +131,15 @@ impl State {
             }
             Command::KvLock(lock) => self.lock_growth(&lock.key, &lock.value),
             Command::KvUnlock(unlock) => self.release_growth(&unlock.key, &unlock.value),
-            Command::KvLockEnqueue(v1::KvLockEnqueue { lock: Some(lock), .. }) => Growth {
-                // A waiter has its own copy of the key and the value.
-                bytes: row_size_bytes(lock.key.len() + lock.value.len()),
-                ..self.lock_growth(&lock.key, &lock.value)
-            },
+            Command::KvLockEnqueue(v1::KvLockEnqueue { lock: Some(lock), .. }) => {
+                // A waiter has its own copy of the key and the value, which stays in memory until it gets the lock.
+                let bytes = row_size_bytes(lock.key.len() + lock.value.len());
+                Growth {
+                    bytes,
+                    memory_bytes: bytes,
+                    ..self.lock_growth(&lock.key, &lock.value)
+                }
+            }
             Command::Txn(txn) => txn
                 .ops
                 .iter()
@@ -180,11 +202,23 @@ impl State {
 
     fn key_growth(&self, key: &[u8], value: &[u8]) -> Growth {
         let old = self.kv_get(key);
+        // Returns the bytes of a value in memory and on disk.
+        let split = |len: usize, is_large| {
+            if is_large {
+                (LARGE_VALUE_BYTES, len as u64)
+            } else {
+                (len as u64, 0)
+            }
+        };
+        let (memory, large) = split(value.len(), value.len() >= self.large_value_min_bytes());
+        let (old_memory, old_large) = old.map_or((0, 0), |old| {
+            split(old.value().len(), old.large_value().is_some())
+        });
+        let row_bytes = old.map_or_else(|| row_size_bytes(key.len()), |_| 0);
         Growth {
-            bytes: match old {
-                Some(old) => value.len().saturating_sub(old.value().len()) as u64,
-                None => row_size_bytes(key.len() + value.len()),
-            },
+            bytes: row_bytes + value.len().saturating_sub(old.map_or(0, |old| old.value().len())) as u64,
+            memory_bytes: row_bytes + memory.saturating_sub(old_memory),
+            large_value_bytes: large.saturating_sub(old_large),
             is_new_data: old.is_none(),
         }
     }
@@ -215,10 +249,11 @@ impl State {
         if value.is_some_and(|value| locks.by_value(name, value).is_some()) {
             return Growth::default();
         }
-        Growth {
-            bytes: row_size_bytes(name.len() + value.map_or(0, <[u8]>::len)),
-            is_new_data: locks.holder(name).is_none() && locks.idle.get(name).is_none(),
-        }
+        let bytes = row_size_bytes(name.len() + value.map_or(0, <[u8]>::len));
+        Growth::in_memory(
+            bytes,
+            locks.holder(name).is_none() && locks.idle.get(name).is_none(),
+        )
     }
 
     /// A renewal by index may replace the entry's value.
@@ -227,10 +262,8 @@ impl State {
         let entry = renew
             .index
             .and_then(|index| self.fair_lock_entry(&renew.name, index));
-        Growth {
-            bytes: entry.map_or(0, |entry| len(&renew.value).saturating_sub(len(&entry.value))) as u64,
-            is_new_data: false,
-        }
+        let bytes = entry.map_or(0, |entry| len(&renew.value).saturating_sub(len(&entry.value)));
+        Growth::in_memory(bytes as u64, false)
     }
 
     /// Includes the name and tags that the check copies from its service, which is either stored already or

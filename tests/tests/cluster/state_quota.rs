@@ -3,12 +3,15 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use lictor_tests::{Cluster, Server, ServerOptions, binary, skip};
 use serde_json::json;
 
 const QUOTA_ERROR: &str = "state quota exceeded";
+/// Keeps all values in memory, so that a few large ones reach the state quota.
+const IN_MEMORY_HCL: &str = "storage { large_value_min_bytes = 1048576 }";
 
 /// A memory cgroup below this process's own cgroup.
 struct Cgroup {
@@ -97,6 +100,7 @@ fn server_survives_writes_beyond_its_cgroup_memory_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut server = Server::start_with(ServerOptions {
         program: Some(cgroup.launcher(dir.path())?),
+        hcl: IN_MEMORY_HCL.to_owned(),
         ..ServerOptions::default()
     })?;
 
@@ -116,7 +120,9 @@ fn server_survives_writes_beyond_its_cgroup_memory_limit() -> Result<()> {
 
 #[test]
 fn locks_and_deletes_work_at_the_quota() -> Result<()> {
-    let cluster = Cluster::new(3, 3)?.with_hcl("limits { state_quota_bytes = 1000000 }");
+    let cluster = Cluster::new(3, 3)?.with_hcl(&format!(
+        "limits {{ state_quota_bytes = 1000000 }}\n{IN_MEMORY_HCL}"
+    ));
     cluster.run_test(|cluster| {
         cluster.start()?;
         let leader = cluster.await_leader(&cluster.all())?;
@@ -175,7 +181,7 @@ fn locks_and_deletes_work_at_the_quota() -> Result<()> {
         assert!(fill(server, "again", 50_000)? >= 15);
 
         let smaller = Server::start_with(ServerOptions {
-            hcl: "limits { state_quota_bytes = 500000 }".to_owned(),
+            hcl: format!("limits {{ state_quota_bytes = 500000 }}\n{IN_MEMORY_HCL}"),
             ..ServerOptions::default()
         })?;
         let text = smaller.put("/v1/snapshot", &snapshot)?.text();
@@ -183,6 +189,44 @@ fn locks_and_deletes_work_at_the_quota() -> Result<()> {
         assert_eq!(smaller.get("/v1/kv/lock")?.status, 404);
         Ok(())
     })
+}
+
+#[test]
+fn large_values_count_against_the_value_quota_and_not_against_memory() -> Result<()> {
+    let start = |value_quota_bytes: u64, dev| {
+        Server::start_with(ServerOptions {
+            hcl: format!("limits {{ state_quota_bytes = 100000\n value_quota_bytes = {value_quota_bytes} }}"),
+            dev,
+            ..ServerOptions::default()
+        })
+    };
+    let (server, value) = (start(1_000_000, false)?, "v".repeat(50_000));
+    for at in 0..20 {
+        assert!(server.put(&format!("/v1/kv/data/{at}"), &value)?.is_true());
+    }
+
+    let text = server.put("/v1/kv/one-more", &value)?.text();
+
+    assert!(text.starts_with("value quota exceeded"), "{text}");
+    assert!(server.put("/v1/kv/small", "v")?.is_true());
+    assert_eq!(metric(&server, "lictor_state_value_bytes")?, 1_000_000);
+    assert!(metric(&server, "lictor_state_size_bytes")? < 50_000);
+    let doctor = Command::new(binary()?)
+        .arg("doctor")
+        .env("CONSUL_HTTP_ADDR", server.http_addr().to_string())
+        .output()?;
+    assert!(
+        String::from_utf8_lossy(&doctor.stdout).contains("The value store uses 1000000 of the 1000000 bytes")
+    );
+    let snapshot = server.get("/v1/snapshot")?.body;
+    assert_eq!(server.put("/v1/snapshot", &snapshot)?.status, 200);
+    let text = start(500_000, false)?.put("/v1/snapshot", &snapshot)?.text();
+    assert!(text.contains("value quota exceeded"), "{text}");
+    // A development server has no disk.
+    let dev = start(0, true)?;
+    assert_eq!(fill(&dev, "data", 50_000)?, 1);
+    assert!(dev.put("/v1/snapshot", &snapshot)?.text().contains(QUOTA_ERROR));
+    Ok(())
 }
 
 #[test]

@@ -154,6 +154,7 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         if let Some(store) = checkpoint.value_store() {
             // Setting the store cannot fail, because the pipeline starts only once.
             let _ = subsystems.replica.value_store.set(store);
+            subsystems.proposer.quota.set_has_value_store();
         }
         Self {
             replica: Arc::clone(&subsystems.replica),

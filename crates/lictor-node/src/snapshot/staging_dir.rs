@@ -138,7 +138,7 @@ impl StagingDir {
         let _load_guard = self.load_lock.lock();
         let contents = match self.load(&mut upload, values, quota.restore_max_bytes()) {
             Err(RestoreError::Invalid(error @ ArchiveError::TooLarge(limit_bytes))) => {
-                quota.admit_restore(limit_bytes + 1)?;
+                quota.admit_restore_memory(limit_bytes + 1)?;
                 // The quota was raised during the load.
                 return Err(error.into());
             }
@@ -146,7 +146,7 @@ impl StagingDir {
         };
         let version = contents.min_cluster_version();
         let SnapshotContents { state, skipped, .. } = contents;
-        quota.admit_restore(state.size_bytes())?;
+        quota.admit_restore(&state)?;
         if !skipped.is_empty() {
             let kinds: Vec<_> = skipped
                 .iter()

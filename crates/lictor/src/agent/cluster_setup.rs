@@ -59,6 +59,7 @@ impl PendingServer {
         node.set_session_ttl_min(config.limits.session_ttl_min);
         node.set_tombstone_ttl(config.limits.tombstone_ttl);
         node.set_state_quota(super::memory_limit::state_quota(config));
+        node.set_value_quota(config.limits.value_quota_bytes);
         raft_kv_demo::check(config, &node, backend.members())?;
         let bootstrap = Bootstrapper::new(
             node.identity().to_member(me),

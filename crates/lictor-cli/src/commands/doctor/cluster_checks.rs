@@ -31,6 +31,24 @@ pub(super) const ANONYMOUS_PROBES: [(&str, &str, &str); 5] = [
     ("key", "read", "read any key"),
 ];
 
+/// The quotas: their subject, the gauges of its size and its limit, and the remedy.
+const QUOTAS: [(&str, &str, &str, &str); 2] = [
+    (
+        "state",
+        "lictor.state.size_bytes",
+        "lictor.state.quota_bytes",
+        "add memory and raise limits.state_quota_bytes",
+    ),
+    (
+        "value store",
+        "lictor.state.value_bytes",
+        "lictor.state.value_quota_bytes",
+        "add disk space and raise limits.value_quota_bytes",
+    ),
+];
+/// The use of a quota from which it is reported.
+const QUOTA_WARNING_PERCENT: u64 = 80;
+
 pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, CommandError> {
     let mut checker = ClusterChecker {
         client,
@@ -54,6 +72,7 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
         checker.check_tokens(now).await?;
     }
     checker.check_server_health().await?;
+    checker.check_quotas().await?;
     checker.check_versions().await?;
     checker.check_rpc_authentication().await?;
     checker.check_sessions().await?;
@@ -287,6 +306,32 @@ impl ClusterChecker {
             let text =
                 "The cluster will lose quorum if one more server fails. Run three or five healthy servers.";
             self.findings.add(Warning, text);
+        }
+        Ok(())
+    }
+
+    /// Checks the state against the quotas that this server would enforce as the leader.
+    async fn check_quotas(&mut self) -> Result<(), CommandError> {
+        let Some(metrics) = self
+            .fetch_if_permitted::<Value>("quotas (agent:read)", "agent/metrics")
+            .await?
+        else {
+            return Ok(());
+        };
+        let gauge = |name: &str| {
+            let gauges = metrics["Gauges"].as_array()?;
+            gauges.iter().find(|gauge| gauge["Name"] == name)?["Value"].as_u64()
+        };
+        for (subject, size, quota, remedy) in QUOTAS {
+            if let (Some(size), Some(quota @ 1..)) = (gauge(size), gauge(quota))
+                && size >= quota / 100 * QUOTA_WARNING_PERCENT
+            {
+                let text = format!(
+                    "The {subject} uses {size} of the {quota} bytes of its quota, above which the leader rejects new \
+                     data. Delete data, or {remedy}."
+                );
+                self.findings.add(Warning, text);
+            }
         }
         Ok(())
     }

@@ -153,6 +153,9 @@ fn expiring_and_mismatched_certificates_are_reported() {
 const HEALTHY_STATE: &str = r#"{"Healthy":true,"FailureTolerance":1,"Leader":"i","Servers":{
     "i":{"Name":"n1","NodeStatus":"alive","Healthy":true},"j":{"Name":"n2","NodeStatus":"alive","Healthy":true},
     "k":{"Name":"n3","NodeStatus":"alive","Healthy":true}}}"#;
+const QUOTA_GAUGES: &str = r#"{"Gauges":[
+    {"Name":"lictor.state.size_bytes","Value":790},{"Name":"lictor.state.quota_bytes","Value":1000},
+    {"Name":"lictor.state.value_bytes","Value":5000},{"Name":"lictor.state.value_quota_bytes","Value":0}]}"#;
 const VERSIONS: &str = r#"{"Level":2,"Servers":[{"Node":"n1","Version":"1","Level":2}]}"#;
 const AGENT_SELF: &str =
     r#"{"DebugConfig":{"BindAddr":"10.0.0.1"},"Stats":{"serf_lan":{"encrypted":"true"}}}"#;
@@ -172,6 +175,7 @@ fn healthy_cluster_has_no_findings() {
         (200, &authorize_response([false; 5])),
         (200, tokens),
         (200, HEALTHY_STATE),
+        (200, QUOTA_GAUGES),
         (200, VERSIONS),
         (200, AGENT_SELF),
         (200, "[]"),
@@ -200,6 +204,7 @@ fn cluster_findings_are_sorted_by_severity() {
         (200, "\"10.0.0.1:8300\""),
         (401, "ACL support disabled"),
         (200, &health),
+        (200, &QUOTA_GAUGES.replace("790", "800")),
         (200, versions),
         (200, &AGENT_SELF.replace("true", "false")),
         (200, sessions),
@@ -213,6 +218,7 @@ fn cluster_findings_are_sorted_by_severity() {
         "CRITICAL  Server n3 is offline (status: failed). ",
         "CRITICAL  The server RPC port is unauthenticated: ",
         "WARNING   The cluster will lose quorum if one more server fails. ",
+        "WARNING   The state uses 800 of the 1000 bytes of its quota",
         "WARNING   Server n2 runs version 0, which keeps the cluster from enabling newer features.",
         "NOTE      Session s-1: no TTL or health check",
     ];
@@ -233,6 +239,7 @@ fn anonymous_access_and_skipped_checks_are_reported() {
     let responses = [
         (200, "\"10.0.0.1:8300\""),
         (200, &authorize_response([false, false, true, false, true])),
+        (403, "Permission denied"),
         (403, "Permission denied"),
         (403, "Permission denied"),
         (403, "Permission denied"),
