@@ -180,6 +180,7 @@ fn healthy_cluster_has_no_findings() {
         (200, AGENT_SELF),
         (200, "[]"),
         (200, "[]"),
+        (200, ""),
     ];
 
     let result = run("lictor doctor", "", &responses);
@@ -209,6 +210,7 @@ fn cluster_findings_are_sorted_by_severity() {
         (200, &AGENT_SELF.replace("true", "false")),
         (200, sessions),
         (200, "[]"),
+        (200, ""),
     ];
 
     let result = run("lictor doctor", "", &responses);
@@ -246,6 +248,7 @@ fn anonymous_access_and_skipped_checks_are_reported() {
         (403, "Permission denied"),
         (200, "[]"),
         (200, "[]"),
+        (200, ""),
     ];
 
     let result = run("lictor doctor", "", &responses);
