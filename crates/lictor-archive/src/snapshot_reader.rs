@@ -18,7 +18,8 @@ pub(crate) const RECORD_MAX_BYTES: usize = 1 << 20;
 pub struct SnapshotContents {
     /// The snapshot's metadata.
     pub meta: SnapshotMetadata,
-    /// The data loaded from the snapshot. Its applied index refers to the Raft log of the cluster that saved
+    /// The data loaded from the snapshot, without the history of keys.
+    /// Its applied index refers to the Raft log of the cluster that saved
     /// the snapshot.
     pub state: State,
     /// Name and count of each Consul record type that Lictor does not support and skipped.
@@ -82,7 +83,9 @@ fn parse_state_bin(
     let last_index = read_last_index(&mut source)?;
     let mut next = source.byte()?;
     if next == Some(LICTOR_RECORD) {
-        let loader = SnapshotLoader::new(memory_max_bytes).with_values(values.clone());
+        let loader = SnapshotLoader::new(memory_max_bytes)
+            .with_values(values.clone())
+            .without_history();
         return Ok((read_lictor_records(&mut source, loader)?, None));
     }
     let mut importer = ConsulImporter::new(values.clone());

@@ -76,3 +76,6 @@ pub const RETENTION_BYTES: RangeInclusive<u64> = 1 << 10..=64 << 30;
 pub const RETENTION_DEFAULT_BYTES: u64 = 64 << 20;
 /// The number of bytes that each change counts against `MaxBytes`, in addition to its key and the replaced value.
 pub const HISTORY_ROW_BYTES: u64 = 160;
+/// Maximum number of keys whose recursive deletion one command records in the history. It exceeds the number that
+/// fits in [`RETENTION_DEFAULT_BYTES`].
+pub const HISTORY_DELETED_KEYS_MAX: usize = 500_000;

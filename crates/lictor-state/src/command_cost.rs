@@ -118,8 +118,8 @@ impl State {
             || oldest_tombstone().is_some_and(|row| row.index() <= self.indexes.tombstone_horizon)
     }
 
-    /// Estimates how many locks `command` releases by invalidating sessions, or how many rows it expires, up
-    /// to [`CLEANUP_ROWS_MAX`]. The leader limits the sum over the unapplied commands, so that many such
+    /// Estimates how many locks `command` releases by invalidating sessions, or how many rows it expires or
+    /// moves to the history recursively, up to [`CLEANUP_ROWS_MAX`]. The leader limits the sum over the unapplied commands, so that many such
     /// commands together delay other writes no longer than a large one.
     pub fn estimate_cleanup_rows(&self, command: &Command) -> usize {
         let rows = match command {
@@ -127,6 +127,9 @@ impl State {
             Command::LockDelayExpire(expire) => expire.delays.len(),
             Command::KvExpire(expire) => expire.ttls.len(),
             Command::EvictQueueEntries(evict) => evict.entries.len(),
+            Command::KvDeleteTree(_) | Command::Txn(_) => {
+                self.count_recorded_deletions(command, CLEANUP_ROWS_MAX)
+            }
             _ if self.kv.held.is_empty() => 0,
             Command::SessionDestroy(destroy) => {
                 self.count_lock_rows(self.sessions.get(&destroy.id).into_iter())

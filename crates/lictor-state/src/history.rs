@@ -24,7 +24,7 @@ use bytes::Bytes;
 use lictor_proto::limits::{
     RETENTION_AGE_MS, RETENTION_BYTES, RETENTION_PREFIX_MAX_BYTES, RETENTION_RULES_MAX,
 };
-use lictor_proto::v1::{KvHistoryTick, KvRetentionRow};
+use lictor_proto::v1::{KvHistoryTick, KvRetentionRow, KvVerb, txn_op};
 use lictor_proto::{Command, HISTORY_CLUSTER_VERSION, go_compat};
 
 pub use read::{HistoryChange, KeyScan, KvHistory, KvVersion};
@@ -71,6 +71,8 @@ pub(crate) struct HistoryTables {
     pub(crate) by_key: Tree<ByKey>,
     /// Set if a `Cleanup` command may have rows to remove. Apply never reads it.
     pub(crate) needs_cleanup: bool,
+    /// Set if the state was loaded from a snapshot file without the history rows of that file.
+    pub(crate) has_skipped_rows: bool,
 }
 
 impl HistoryTables {
@@ -207,7 +209,37 @@ impl RetentionRule {
     }
 }
 
+/// Returns the prefixes that `command` deletes recursively, in order and without those that another one covers.
+pub(crate) fn deleted_prefixes(command: &Command) -> Vec<&[u8]> {
+    let mut prefixes: Vec<&[u8]> = match command {
+        Command::KvDeleteTree(delete) => vec![&delete.prefix],
+        Command::Txn(txn) => {
+            let prefixes = txn.ops.iter().filter_map(|op| match &op.op {
+                Some(txn_op::Op::Kv(op)) if op.verb() == KvVerb::DeleteTree => Some(&op.key[..]),
+                _ => None,
+            });
+            prefixes.collect()
+        }
+        _ => Vec::new(),
+    };
+    prefixes.sort_unstable();
+    prefixes.dedup_by(|next, kept| next.starts_with(kept));
+    prefixes
+}
+
 impl State {
+    /// Counts the keys under retention rules that `command` deletes recursively, up to `limit`.
+    pub(crate) fn count_recorded_deletions(&self, command: &Command, limit: usize) -> usize {
+        if self.history.rules.is_empty() {
+            return 0;
+        }
+        let rows = deleted_prefixes(command).into_iter().flat_map(|prefix| {
+            let rules = self.history.overlapping(prefix);
+            rules.flat_map(move |rule| self.kv.rows.prefix(prefix.max(rule.prefix())))
+        });
+        rows.take(limit).count()
+    }
+
     /// Returns the retention rules that cover any key under `prefix`, ordered by prefix.
     pub fn retention_rules<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a RetentionRule> {
         self.history.overlapping(prefix)
@@ -215,7 +247,7 @@ impl State {
 
     /// Returns the lowest cluster version that supports the retention rules and the history of this state.
     pub fn history_cluster_version(&self) -> u32 {
-        if self.history.rules.is_empty() && self.history.rows.is_empty() {
+        if self.history.rules.is_empty() && self.history.rows.is_empty() && !self.history.has_skipped_rows {
             0
         } else {
             HISTORY_CLUSTER_VERSION

@@ -9,6 +9,7 @@ use common::Harness;
 use lictor_proto::Command;
 use lictor_proto::limits::{CLEANUP_ROWS_MAX, RETENTION_RULES_MAX};
 use lictor_proto::v1::{self, KvVerb};
+use lictor_state::snapshot::{self, SnapshotLoader};
 use lictor_state::{InvalidRestoreState, Loader, RetentionRule, Table, TableRow, ValueLoader};
 use prost::Message as _;
 
@@ -212,4 +213,61 @@ fn invalid_history_in_a_snapshot_is_rejected() {
             Err(InvalidRestoreState::InvalidRetentionRule)
         );
     }
+}
+
+#[test]
+fn other_writes_of_a_transaction_count_against_the_limit_of_its_recursive_delete() {
+    let mut harness = Harness::default();
+    fill(&mut harness, 6);
+    harness.apply_ok(&rule("a/", 1000, 1024));
+    let txn = |key| {
+        let ops = [(KvVerb::DeleteTree, "a/"), (KvVerb::Set, key)];
+        Command::Txn(v1::Txn {
+            ops: ops.map(|(verb, key)| common::kv_op(verb, key, "", 0, "")).into(),
+            ..v1::Txn::default()
+        })
+    };
+
+    assert!(harness.apply_err(&txn("a/new")).contains("?nohistory"));
+    harness.apply(&txn("a/1"));
+    assert_eq!(history_rows(&harness), 6);
+}
+
+#[test]
+fn recursive_delete_under_a_rule_is_paced() {
+    let mut harness = Harness::default();
+    fill(&mut harness, CLEANUP_ROWS_MAX + 1);
+    let cost = |harness: &Harness, prefix| harness.state.estimate_cleanup_rows(&common::delete_tree(prefix));
+    assert_eq!(cost(&harness, ""), 0);
+
+    harness.apply_ok(&rule("a/", 1000, 1024));
+
+    assert_eq!(
+        (cost(&harness, ""), cost(&harness, "a/999")),
+        (CLEANUP_ROWS_MAX, 1)
+    );
+}
+
+#[test]
+fn history_that_a_restore_discards_needs_no_memory() {
+    let mut harness = Harness::default();
+    harness.apply_ok(&rule("a/", 1000, 1 << 20));
+    for n in 0..100 {
+        harness.set("a/k", &format!("{n:1000}"));
+    }
+    harness.apply_ok(&Command::KvRetentionDelete(v1::KvRetentionDelete {
+        prefix: "a/".into(),
+    }));
+    let mut bytes = Vec::new();
+    snapshot::write(&harness.state, &harness.state.meta(), &mut bytes).unwrap();
+
+    assert!(SnapshotLoader::new(10_000).read(&mut &bytes[..]).is_err());
+    let loaded = SnapshotLoader::new(10_000)
+        .without_history()
+        .read(&mut &bytes[..])
+        .unwrap();
+    assert_eq!(
+        (loaded.state.kv_len(), loaded.state.history_cluster_version()),
+        (1, 2)
+    );
 }

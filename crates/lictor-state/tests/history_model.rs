@@ -221,6 +221,8 @@ impl World {
                 Command::KvHistoryPurge(purge) => purge.prefix == rule.prefix(),
                 Command::KvHistoryTick(_) => self.now_ms - self.states[&rule.floor()].1 >= MAX_AGE_MS,
                 Command::Cleanup(_) => old.bytes() > old.max_bytes(),
+                // The check of a recursive delete also counts the writes that turn out to change nothing.
+                Command::Txn(txn) if txn.no_history && rule.floor() == self.index() => true,
                 _ => old.bytes() + self.last_change_bytes(&before, rule.prefix(), command) > old.max_bytes(),
             };
             assert!(

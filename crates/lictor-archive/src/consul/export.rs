@@ -79,8 +79,7 @@ impl ConsulExport {
             match row {
                 TableRow::Queue(_) => add("fair lock queue entries", true),
                 TableRow::LockWait(_) => add("lock queue waiters", true),
-                TableRow::KvRetention(_) => add("retention rules", true),
-                TableRow::KvHistory(_) => add("changes in the history of keys", true),
+                TableRow::KvRetention(_) => add("retention rules and their history", true),
                 TableRow::KvTtl(_) => add("key TTLs (the keys will never expire)", true),
                 TableRow::Service(row) => {
                     let has_mesh_settings = [&row.proxy_json, &row.connect_json]

@@ -304,10 +304,9 @@ fn export_reports_data_that_consul_cannot_represent() {
 
     let expected = [
         ("binding rules that bind to policies", 1),
-        ("changes in the history of keys", 1),
         ("fair lock queue entries", 1),
         ("key TTLs (the keys will never expire)", 1),
-        ("retention rules", 1),
+        ("retention rules and their history", 1),
     ];
     assert_eq!(archive.skipped(), expected);
     let mut bytes = Vec::new();

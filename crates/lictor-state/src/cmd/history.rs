@@ -6,16 +6,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lictor_proto::limits::{HISTORY_DELETED_KEYS_MAX, HISTORY_ROW_BYTES};
 use lictor_proto::v1::txn_op::Op;
 use lictor_proto::v1::{self, HistoryAge, KvRetentionRow, KvVerb};
 use lictor_proto::{Command, go_compat};
 
 use super::Apply;
-use crate::btree::Row as _;
+use crate::btree::{Row as _, Tree};
 use crate::command_cost::cleanup_rows_for;
-use crate::history::{AGE_STEPS, ByKey, counted_bytes};
+use crate::history::{AGE_STEPS, ByKey, counted_bytes, deleted_prefixes};
 use crate::row_codec::Stored as _;
-use crate::{ApplyError, HistoryRow, KvRow, RetentionRule, Table, TableRow};
+use crate::{ApplyError, HistoryRow, KvRow, RetentionRule, State, Table, TableRow};
 
 /// A history that exceeds `MaxBytes` is trimmed below it by this fraction, but by at most [`HEADROOM_MAX_BYTES`].
 /// The following writes then need not trim, or store a new floor.
@@ -26,6 +27,8 @@ const HEADROOM_MAX_BYTES: u64 = 32 << 10;
 #[derive(Default)]
 pub(super) struct PendingHistory {
     rows: Vec<HistoryRow>,
+    /// The prefix of each recursive delete, and the KV table before it. Its rows are built only if the command succeeds.
+    trees: Vec<(Vec<u8>, Tree<KvRow>)>,
     /// The prefixes of the rules to purge, because a recursive delete does not fit in their history.
     purged: Vec<Bytes>,
 }
@@ -112,26 +115,25 @@ impl Apply<'_> {
         if self.state.history.rules.is_empty() {
             return Ok(());
         }
-        let (mut prefixes, no_history): (Vec<&[u8]>, bool) = match command {
-            Command::KvDeleteTree(delete) => (vec![&delete.prefix], delete.no_history),
-            Command::Txn(txn) => (
-                txn.ops.iter().filter_map(deleted_prefix).collect(),
-                txn.no_history,
-            ),
+        let prefixes = deleted_prefixes(command);
+        let (ops, no_history) = match command {
+            Command::KvDeleteTree(delete) => (&[][..], delete.no_history),
+            Command::Txn(txn) => (&txn.ops[..], txn.no_history),
             _ => return Ok(()),
         };
-        prefixes.sort_unstable();
-        prefixes.dedup_by(|next, kept| next.starts_with(kept));
-        let state = &*self.state;
-        // The prefixes are now disjoint and ordered, so those that overlap the same rule are adjacent.
+        let (state, mut keys) = (&*self.state, 0);
+        // The prefixes are disjoint and ordered, so those that overlap the same rule are adjacent.
         let mut used: Option<(&[u8], u64)> = None;
-        for prefix in prefixes {
+        for prefix in prefixes.iter().copied() {
             for rule in state.history.overlapping(prefix) {
                 let so_far = used.filter(|(of, _)| *of == rule.prefix());
-                let mut bytes = so_far.map_or(0, |(_, bytes)| bytes);
+                let mut bytes = so_far.map_or_else(
+                    || other_writes_bytes(state, ops, rule, &prefixes),
+                    |(_, bytes)| bytes,
+                );
                 let fits = state.kv.rows.prefix(prefix.max(rule.prefix())).all(|row| {
-                    bytes += counted_bytes(row);
-                    bytes <= rule.max_bytes()
+                    (bytes, keys) = (bytes + counted_bytes(row), keys + 1);
+                    bytes <= rule.max_bytes() && keys <= HISTORY_DELETED_KEYS_MAX
                 });
                 used = Some((rule.prefix(), bytes));
                 if fits || self.history.purged.last() == Some(&rule.row.prefix) {
@@ -139,8 +141,9 @@ impl Apply<'_> {
                 }
                 if !no_history {
                     return Err(ApplyError::HistoryLimit(format!(
-                        "the deleted keys exceed the MaxBytes ({}) of the retention rule for {}; raise MaxBytes, or \
-                         add ?nohistory to delete them and discard the history of that rule",
+                        "the deleted keys exceed the MaxBytes ({}) of the retention rule for {}, or number more than \
+                         {HISTORY_DELETED_KEYS_MAX}; delete fewer keys, raise MaxBytes, or add ?nohistory to discard \
+                         the history of that rule",
                         rule.max_bytes(),
                         go_compat::quote(rule.prefix())
                     )));
@@ -160,22 +163,39 @@ impl Apply<'_> {
 
     /// Notes that this command deletes all keys under `prefix`.
     pub(super) fn note_tree_deletion(&mut self, prefix: &[u8]) {
-        for rule in self.state.history.overlapping(prefix) {
-            if !self.history.purged.contains(&rule.row.prefix) {
-                // One of the two prefixes starts with the other, so the greater one is the longer one.
-                for row in self.state.kv.rows.prefix(prefix.max(rule.prefix())) {
-                    self.history.note(rule, self.index, row.key(), Some(row));
+        if self.state.history.overlapping(prefix).next().is_some() {
+            self.history
+                .trees
+                .push((prefix.to_vec(), self.state.kv.rows.clone()));
+        }
+    }
+
+    /// Converts the noted recursive deletes to rows.
+    fn expand_tree_deletions(&mut self) {
+        let later = std::mem::take(&mut self.history.rows);
+        for (prefix, before) in std::mem::take(&mut self.history.trees) {
+            for rule in self.state.history.overlapping(&prefix) {
+                if !self.history.purged.contains(&rule.row.prefix) {
+                    // One of the two prefixes starts with the other, so the greater one is the longer one.
+                    for row in before.prefix(prefix.as_slice().max(rule.prefix())) {
+                        self.history.note(rule, self.index, row.key(), Some(row));
+                    }
                 }
             }
         }
+        // The deletion of a row that this command has not written is the first change to its key.
+        self.history.rows.extend(later);
     }
 
     /// Records the noted changes, and trims the rules that then exceed their size limit.
     pub(super) fn finish_history(&mut self) {
+        if !self.history.trees.is_empty() {
+            self.expand_tree_deletions();
+        }
         if self.history.rows.is_empty() && self.history.purged.is_empty() {
             return;
         }
-        let PendingHistory { mut rows, purged } = std::mem::take(&mut self.history);
+        let PendingHistory { mut rows, purged, .. } = std::mem::take(&mut self.history);
         for prefix in purged {
             self.purge_history(&prefix);
         }
@@ -278,9 +298,22 @@ impl PendingHistory {
     }
 }
 
-fn deleted_prefix(op: &v1::TxnOp) -> Option<&[u8]> {
-    match &op.op {
-        Some(Op::Kv(op)) if op.verb() == KvVerb::DeleteTree => Some(&op.key),
+/// Returns an upper bound on the bytes that the single-key writes in `ops` add to the history of `rule`, beyond
+/// those of the keys under the `deleted` prefixes.
+fn other_writes_bytes(state: &State, ops: &[v1::TxnOp], rule: &RetentionRule, deleted: &[&[u8]]) -> u64 {
+    use KvVerb::{Cas, Delete, DeleteCas, Lock, Set, Unlock};
+    let keys = ops.iter().filter_map(|op| match &op.op {
+        Some(Op::Kv(op)) if matches!(op.verb(), Set | Cas | Lock | Unlock | Delete | DeleteCas) => {
+            Some(&op.key)
+        }
         _ => None,
-    }
+    });
+    let sizes = keys
+        .filter(|key| key.starts_with(rule.prefix()))
+        .map(|key| match state.kv_get(key) {
+            Some(_) if deleted.iter().any(|prefix| key.starts_with(prefix)) => 0,
+            Some(row) => counted_bytes(row),
+            None => HISTORY_ROW_BYTES + key.len() as u64,
+        });
+    sizes.sum()
 }

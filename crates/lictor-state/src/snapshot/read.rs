@@ -258,6 +258,7 @@ pub struct SnapshotLoader {
     /// The estimated memory of the rows so far.
     memory_bytes: u64,
     limit_bytes: u64,
+    skips_history: bool,
 }
 
 /// The contents of a fully loaded snapshot.
@@ -278,10 +279,18 @@ impl SnapshotLoader {
         Self {
             decoder: Decoder::default(),
             memory_bytes: 0,
+            skips_history: false,
             limit_bytes,
             loading: None,
             values: ValueLoader::default(),
         }
+    }
+
+    /// Skips the history of keys, which a restore discards. The retention rules are still loaded.
+    #[must_use]
+    pub fn without_history(mut self) -> Self {
+        self.skips_history = true;
+        self
     }
 
     /// Sets where large values go, instead of staying in memory.
@@ -303,6 +312,10 @@ impl SnapshotLoader {
                 (SnapshotRecord::Meta(meta), loading) => {
                     let loader = Loader::new(&meta).with_values(values.clone());
                     *loading = Some((meta, loader));
+                    Ok(())
+                }
+                (SnapshotRecord::Row(Table::KvHistory, ..), Some((_, loader))) if self.skips_history => {
+                    loader.state.history.has_skipped_rows = true;
                     Ok(())
                 }
                 (SnapshotRecord::Row(table, key, value), Some((_, loader))) => {

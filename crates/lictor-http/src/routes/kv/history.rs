@@ -65,7 +65,7 @@ impl KvView<'_> {
                 let text = format!("Invalid at \"{index}\": the index has not been reached yet\n");
                 Reply::text(StatusCode::BAD_REQUEST, text)
             }
-            HistoryRead::At(index) => self.render_at(state, extensions, index),
+            HistoryRead::At(_) => self.render_at(state, extensions),
             HistoryRead::Versions { before } => self.render_versions(state, extensions, history, before),
             HistoryRead::Deleted => self.render_with_extensions(state, extensions, 0),
             HistoryRead::Each => self.render_each(state, extensions, history, since),
@@ -73,7 +73,7 @@ impl KvView<'_> {
         reply.with_header(X_FLOOR, HeaderValue::from(floor))
     }
 
-    fn render_at(&self, state: &Arc<State>, extensions: &KvExtensions<'_>, index: u64) -> Reply {
+    fn render_at(&self, state: &Arc<State>, extensions: &KvExtensions<'_>) -> Reply {
         if matches!(self.mode, ReadMode::Single { .. }) {
             return self.render_with_extensions(state, extensions, 0);
         }
