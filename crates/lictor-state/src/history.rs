@@ -36,6 +36,10 @@ use crate::btree::{Row as _, Tree};
 
 /// Ages are tracked in steps of `MaxAge` divided by this number. All servers must use the same value.
 pub(crate) const AGE_STEPS: u64 = 32;
+/// A history that exceeds `MaxBytes` is trimmed below it by this fraction, but by at most [`HEADROOM_MAX_BYTES`].
+/// The following writes then need not trim, or store a new floor.
+const HEADROOM_DIVISOR: u64 = 64;
+const HEADROOM_MAX_BYTES: u64 = 32 << 10;
 /// The longest interval between two ticks. A new leader loses at most this much of the history's age.
 const TICK_INTERVAL_MAX_MS: u64 = 60_000;
 
@@ -193,6 +197,16 @@ impl HistoryTables {
 }
 
 impl RetentionRule {
+    /// Returns how far below `MaxBytes` a trim by size ends.
+    pub(crate) fn headroom_bytes(&self) -> u64 {
+        (self.max_bytes() / HEADROOM_DIVISOR).min(HEADROOM_MAX_BYTES)
+    }
+
+    /// Returns whether further changes enlarge the history, instead of displacing older ones.
+    pub(crate) fn is_growing(&self) -> bool {
+        self.bytes + self.headroom_bytes() < self.max_bytes()
+    }
+
     /// Returns this rule with an empty history that starts at `floor`. `id` must be unused.
     pub(crate) fn restarted(&self, id: u64, floor: u64) -> Self {
         let row = KvRetentionRow {

@@ -127,7 +127,7 @@ impl State {
     pub fn growth(&self, command: &Command) -> Growth {
         match command {
             Command::KvSet(set) | Command::KvSetTtl(v1::KvSetTtl { set: Some(set), .. }) => {
-                self.key_growth(&set.key, &set.value)
+                self.write_growth(&set.key, &set.value)
             }
             Command::KvLock(lock) => self.lock_growth(&lock.key, &lock.value),
             Command::KvUnlock(unlock) => self.release_growth(&unlock.key, &unlock.value),
@@ -223,10 +223,30 @@ impl State {
         }
     }
 
-    /// Like [`Self::key_growth`], but a recently deleted key still counts as an existing lock. Sessions with
+    /// Like [`Self::key_growth`], but the replaced row frees nothing while the key's history is still growing.
+    /// Releases and deletes need no such check, because each follows a write that had one.
+    fn write_growth(&self, key: &[u8], value: &[u8]) -> Growth {
+        if !self
+            .history
+            .rule_for(key)
+            .is_some_and(crate::RetentionRule::is_growing)
+        {
+            return self.key_growth(key, value);
+        }
+        let without_key = Self {
+            large_value_min_bytes: self.large_value_min_bytes,
+            ..Self::default()
+        };
+        Growth {
+            is_new_data: self.kv_get(key).is_none(),
+            ..without_key.key_growth(key, value)
+        }
+    }
+
+    /// Like [`Self::write_growth`], but a recently deleted key still counts as an existing lock. Sessions with
     /// the `delete` behavior, and `lictor lock`, delete the key between two holders.
     fn lock_growth(&self, key: &[u8], value: &[u8]) -> Growth {
-        let growth = self.key_growth(key, value);
+        let growth = self.write_growth(key, value);
         Growth {
             is_new_data: growth.is_new_data && self.kv.tombstones.get(key).is_none(),
             ..growth
@@ -295,7 +315,7 @@ impl State {
         let writes = |verb| matches!(verb, CatalogVerb::Set | CatalogVerb::Cas);
         match op {
             txn_op::Op::Kv(op) => match op.verb() {
-                KvVerb::Set | KvVerb::Cas => self.key_growth(&op.key, &op.value),
+                KvVerb::Set | KvVerb::Cas => self.write_growth(&op.key, &op.value),
                 KvVerb::Unlock => self.release_growth(&op.key, &op.value),
                 KvVerb::Lock => self.lock_growth(&op.key, &op.value),
                 _ => Growth::default(),

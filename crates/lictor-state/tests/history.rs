@@ -271,3 +271,27 @@ fn history_that_a_restore_discards_needs_no_memory() {
         (1, 2)
     );
 }
+
+#[test]
+fn overwrite_counts_as_growth_while_the_history_grows() {
+    let mut harness = Harness::default();
+    let value = |n: u8| format!("{n:3000}");
+    harness.set("a/k", &value(0));
+    let growth = |harness: &Harness, command| harness.state.growth(&command);
+    assert_eq!(growth(&harness, common::set("a/k", &value(1))).bytes, 0);
+
+    harness.apply_ok(&rule("a/", 1000, 3200));
+
+    for command in [
+        common::set("a/k", &value(1)),
+        common::lock("a/k", &value(1), "s", 0),
+    ] {
+        let growth = growth(&harness, command);
+        assert!(growth.bytes >= 3000 && growth.may_use_reserve(), "{growth:?}");
+    }
+    for command in [common::unlock("a/k", &value(1), "s"), common::delete("a/k")] {
+        assert_eq!(growth(&harness, command).bytes, 0);
+    }
+    harness.set("a/k", &value(1));
+    assert_eq!(growth(&harness, common::set("a/k", &value(2))).bytes, 0);
+}

@@ -31,6 +31,7 @@ static MASK: [Bytes; 3] = [
 const MAX_AGE_MS: u64 = 4000;
 
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "most steps are commands")]
 enum Step {
     Apply(Command),
     /// Destroys a session and creates it again.

@@ -18,11 +18,6 @@ use crate::history::{AGE_STEPS, ByKey, counted_bytes, deleted_prefixes};
 use crate::row_codec::Stored as _;
 use crate::{ApplyError, HistoryRow, KvRow, RetentionRule, State, Table, TableRow};
 
-/// A history that exceeds `MaxBytes` is trimmed below it by this fraction, but by at most [`HEADROOM_MAX_BYTES`].
-/// The following writes then need not trim, or store a new floor.
-const HEADROOM_DIVISOR: u64 = 64;
-const HEADROOM_MAX_BYTES: u64 = 32 << 10;
-
 /// The changes to the history that take effect when the command finishes.
 #[derive(Default)]
 pub(super) struct PendingHistory {
@@ -246,7 +241,7 @@ impl Apply<'_> {
     fn trim(&mut self, mut rule: RetentionRule) {
         let (max_bytes, mut floor) = (rule.max_bytes(), rule.floor());
         let headroom = if rule.bytes > max_bytes {
-            (max_bytes / HEADROOM_DIVISOR).min(HEADROOM_MAX_BYTES)
+            rule.headroom_bytes()
         } else {
             0
         };
