@@ -34,7 +34,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a request, including its retries on other servers.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a step that takes time in proportion to the data.
-const STEP_TIMEOUT: Duration = Duration::from_mins(20);
+const STEP_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 fn setting(name: &str, default: usize) -> Result<usize> {
     let value = std::env::var(name).map_or(Ok(default), |text| text.parse());
