@@ -40,6 +40,8 @@ pub(crate) struct ClientContext<'a> {
     /// Logical time, which orders invocations and responses.
     pub(crate) sequence: u64,
     pub(crate) random: &'a mut SplitMix,
+    /// Whether the servers of this run keep values on disk.
+    pub(crate) has_values_on_disk: bool,
     pub(crate) histories: &'a mut Histories,
     pub(crate) locks: &'a mut LockChecker,
     pub(crate) queues: &'a mut QueueChecker,

@@ -19,6 +19,7 @@ pub(crate) mod values;
 mod volume;
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -688,10 +689,16 @@ impl Process {
                 kind,
                 body,
             } => {
-                let (response, transport) = (
-                    self.sim_node.handle_rpc(RaftId(from), kind, body),
-                    Arc::clone(&self.transport),
-                );
+                let is_txn = matches!(Command::from_entry_bytes(body.clone()), Ok(Some(Command::Txn(_))));
+                let mut response = self.sim_node.handle_rpc(RaftId(from), kind, body);
+                if is_txn {
+                    // The results of a forwarded transaction contain values.
+                    let values = Arc::clone(&self.values);
+                    let poll =
+                        poll_fn(move |task| values.read_as(Reader::Client, || response.as_mut().poll(task)));
+                    response = Box::pin(poll);
+                }
+                let transport = Arc::clone(&self.transport);
                 self.tasks.add(Box::pin(async move {
                     let response = Some(response.await);
                     transport.send(from, PeerMessage::Response { request_id, response });

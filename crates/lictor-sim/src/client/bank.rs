@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use lictor_proto::Command;
 use lictor_proto::v1::{KvTxnOp, KvVerb, Txn, TxnOp, txn_op};
+use lictor_state::{Outcome, TxnResult};
 
 use super::ClientContext;
 use crate::invariants::{CheckResult, InvariantViolation, ensure};
@@ -17,6 +18,8 @@ pub(crate) const TOTAL: u64 = ACCOUNTS * INITIAL_BALANCE;
 #[derive(Debug, Default)]
 pub(crate) struct BankClient {
     rows: Option<Vec<Row>>,
+    /// The rows on which the transfer in flight is based.
+    before_transfer: Vec<Row>,
 }
 
 impl BankClient {
@@ -28,14 +31,22 @@ impl BankClient {
                 Request::Read(Query::Prefix(Bytes::from_static(b"bank/")), mode)
             }
             Some(rows) if rows.is_empty() => open_accounts(),
-            Some(rows) => transfer(&rows, context),
+            Some(rows) => {
+                self.before_transfer = rows;
+                transfer(&self.before_transfer, context)
+            }
         }
     }
 
     pub(super) fn on_reply(&mut self, reply: &Reply) -> CheckResult {
-        if let Reply::Rows(rows) = reply {
-            check_total(rows)?;
-            self.rows = Some(rows.clone());
+        let before = std::mem::take(&mut self.before_transfer);
+        match reply {
+            Reply::Rows(rows) => {
+                check_total(rows)?;
+                self.rows = Some(rows.clone());
+            }
+            Reply::Done(outcome) => check_results(outcome, &before)?,
+            _ => {}
         }
         Ok(())
     }
@@ -56,6 +67,26 @@ pub(crate) fn check_total(rows: &[Row]) -> CheckResult {
     }
     ensure(rows.is_empty() || total == TOTAL, || {
         format!("account balances add up to {total}, expected {TOTAL}")
+    })
+}
+
+/// Checks that the values which a transfer returned are those that its index checks guarded.
+fn check_results(outcome: &Outcome, before: &[Row]) -> CheckResult {
+    let Outcome::Txn(txn) = outcome else {
+        return Ok(());
+    };
+    txn.results.iter().try_for_each(|result| {
+        let TxnResult::Kv {
+            row,
+            with_value: true,
+        } = result
+        else {
+            return Ok(());
+        };
+        let is_same = |old: &Row| old.key == row.key() && row.value() == &old.value;
+        ensure(before.iter().any(is_same), || {
+            format!("a transaction returned {row:?}, but the accounts were {before:?}")
+        })
     })
 }
 
@@ -81,6 +112,10 @@ fn transfer(rows: &[Row], context: &mut ClientContext<'_>) -> Request {
         op(KvVerb::CheckIndex, &from.key, 0, from.modify_index),
         op(KvVerb::CheckIndex, &to.key, 0, to.modify_index),
     ];
+    if context.has_values_on_disk {
+        // The leader reads this value for a forwarded transaction, after the transfer has replaced it.
+        ops.push(op(KvVerb::Get, &from.key, 0, 0));
+    }
     if from.key != to.key {
         ops.push(op(KvVerb::Set, &from.key, balance(from) - amount, 0));
         ops.push(op(KvVerb::Set, &to.key, balance(to) + amount, 0));
@@ -113,6 +148,8 @@ fn txn(ops: Vec<TxnOp>) -> Request {
 
 #[cfg(test)]
 mod tests {
+    use lictor_state::{KvFields, KvRow, TxnOutcome};
+
     use super::*;
 
     #[test]
@@ -135,5 +172,31 @@ mod tests {
         assert_eq!(check_total(&rows("100")), Ok(()));
         assert!(check_total(&rows("99")).is_err());
         assert!(check_total(&rows("x")).is_err());
+    }
+
+    #[test]
+    fn wrong_value_in_the_results_of_a_transfer_is_detected() {
+        let before = [Row {
+            key: "bank/0".into(),
+            value: "100".into(),
+            modify_index: 1,
+        }];
+        let returning = |value: &str| {
+            let row = KvRow::new(&KvFields {
+                key: b"bank/0",
+                value: value.into(),
+                ..KvFields::default()
+            });
+            Outcome::Txn(TxnOutcome {
+                results: vec![TxnResult::Kv {
+                    row,
+                    with_value: true,
+                }],
+                errors: Vec::new(),
+            })
+        };
+
+        assert_eq!(check_results(&returning("100"), &before), Ok(()));
+        assert!(check_results(&returning(""), &before).is_err());
     }
 }

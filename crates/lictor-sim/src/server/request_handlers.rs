@@ -163,7 +163,7 @@ fn done(outcome: Outcome) -> Reply {
 
 fn error_reply(error: &ProposeError) -> Reply {
     match error {
-        ProposeError::OutcomeUnknown => Reply::Unknown,
+        ProposeError::OutcomeUnknown | ProposeError::ResultsUnavailable(_) => Reply::Unknown,
         _ => Reply::Rejected,
     }
 }
