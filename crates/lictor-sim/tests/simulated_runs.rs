@@ -52,6 +52,7 @@ fn invariants_hold_under_faults() {
         && stats.failed_value_reads > RUNS
         && stats.failed_snapshots > 0
         && stats.values_lost > RUNS
+        && stats.history_rows > 5 * RUNS
         && stats.requests_completed > 100 * RUNS;
     assert!(
         enough,

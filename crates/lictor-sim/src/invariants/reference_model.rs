@@ -8,7 +8,7 @@ use bytes::Bytes;
 use lictor_proto::v1::{AclDelete, KvLockEnqueue, acl_delete};
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
-use lictor_state::{Effect, Effects, Outcome, QueueOutcome, State, snapshot};
+use lictor_state::{Effect, Effects, Outcome, QueueOutcome, RowWrite, State, TableRow, snapshot};
 
 use super::{
     AclChecker, CheckResult, DurabilityChecker, InvariantViolation, LockChecker, RenewalChecker, ensure,
@@ -127,6 +127,8 @@ fn apply(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult {
             model.states.pop_first();
         }
     }
+    let is_history = |write: &&RowWrite| matches!(write, RowWrite::Put(TableRow::KvHistory(_)));
+    context.stats.history_rows += effects.writes.iter().filter(is_history).count() as u64;
     context.stats.entries += 1;
     check_lock_effects(&effects.events, acquired.as_ref(), context)?;
     check_queue_effects(&effects, expires_keys, context)

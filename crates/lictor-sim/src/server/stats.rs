@@ -77,6 +77,8 @@ pub struct RunStats {
     pub failed_snapshots: u64,
     /// Number of unflushed values that crashes discarded.
     pub values_lost: u64,
+    /// Number of rows that were added to the history of a key.
+    pub history_rows: u64,
 }
 
 impl RunStats {
@@ -118,5 +120,6 @@ impl RunStats {
         self.failed_value_reads += other.failed_value_reads;
         self.failed_snapshots += other.failed_snapshots;
         self.values_lost += other.values_lost;
+        self.history_rows += other.history_rows;
     }
 }

@@ -1,6 +1,9 @@
 //! Values on disk. In most runs, the servers have a threshold so low that nearly every value moves to their value
 //! stores, and reads of those stores are slow or fail at random.
 
+use bytes::Bytes;
+use lictor_proto::Command;
+use lictor_proto::v1::{KvHistoryPurge, KvRetentionDelete, KvRetentionSet};
 use lictor_raft::SplitMix;
 
 use super::{Event, SECOND, World};
@@ -32,6 +35,9 @@ impl World {
         if self.healed || self.random.below(FAULT_TICKS) > 0 {
             return Ok(());
         }
+        if self.now >= self.quiet_until && self.random.below(3) == 0 {
+            self.change_retention()?;
+        }
         let fault = match self.random.below(10) {
             0..3 => ReadFault::None,
             3..7 => ReadFault::Slow,
@@ -43,6 +49,29 @@ impl World {
             server.set_read_fault(fault);
         }
         Ok(())
+    }
+
+    /// Creates, purges or deletes a retention rule, so that the history of keys holds values too.
+    fn change_retention(&mut self) -> CheckResult {
+        let prefixes = ["reg/", "bank/", "lock/"];
+        let prefix = Bytes::from(prefixes[usize::try_from(self.random.below(3)).unwrap_or(0)]);
+        let command = match self.random.below(6) {
+            0 => Command::KvHistoryPurge(KvHistoryPurge { prefix }),
+            1 => Command::KvRetentionDelete(KvRetentionDelete { prefix }),
+            _ => Command::KvRetentionSet(KvRetentionSet {
+                prefix,
+                max_age_ms: 1000 + self.random.below(20_000),
+                max_bytes: 1024 + self.random.below(4096),
+            }),
+        };
+        let id = self.pick();
+        self.with_process(id, |process| {
+            let node = process.node().clone();
+            process.spawn(Box::pin(async move {
+                // The command may be lost, or rejected until all servers are upgraded.
+                let _ = node.propose(command).await;
+            }));
+        })
     }
 
     /// Runs one iteration of about half of the checkpoint threads.
