@@ -132,7 +132,6 @@ pub(crate) struct World {
     operator: Operator,
     lifetimes: Lifetimes,
     disks: disk_space::Disks,
-    has_values_on_disk: bool,
     /// Clients send no requests before this time.
     quiet_until: Micros,
     /// The time at which all faults end.
@@ -224,7 +223,6 @@ impl World {
             operator: Operator::default(),
             lifetimes: Lifetimes::default(),
             disks: disk_space::Disks::default(),
-            has_values_on_disk: values::are_on_disk(seed),
             quiet_until: 0,
             heals_at: (5 + random.below(10)) * SECOND,
             healed: false,
@@ -233,6 +231,7 @@ impl World {
             verbose,
             random,
         };
+        world.disks.has_values = values::are_on_disk(seed);
         world.schedule_initial_events(size, has_restore);
         world
     }
@@ -249,7 +248,7 @@ impl World {
             self.schedule(at, Event::Client(client));
         }
         self.choose_disks();
-        if self.has_values_on_disk {
+        if self.disks.has_values {
             self.schedule(0, Event::ValueTick);
         }
         if has_restore {
@@ -428,7 +427,7 @@ impl World {
             now: self.now,
             epoch: self.epoch,
             random: &mut self.random,
-            has_values_on_disk: self.has_values_on_disk,
+            has_values_on_disk: self.disks.has_values,
             raft: &mut self.raft,
             model: &mut self.model,
             locks: &mut self.locks,
@@ -535,7 +534,7 @@ impl World {
             now_ms: self.now / 1000,
             sequence: request_id,
             random: &mut self.random,
-            has_values_on_disk: self.has_values_on_disk,
+            has_values_on_disk: self.disks.has_values,
             histories: &mut self.histories,
             locks: &mut self.locks,
             queues: &mut self.queues,
@@ -585,7 +584,7 @@ impl World {
             now_ms: self.now / 1000,
             sequence: self.sequence,
             random: &mut self.random,
-            has_values_on_disk: self.has_values_on_disk,
+            has_values_on_disk: self.disks.has_values,
             histories: &mut self.histories,
             locks: &mut self.locks,
             queues: &mut self.queues,

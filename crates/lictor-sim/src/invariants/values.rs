@@ -51,11 +51,11 @@ mod tests {
 
     use super::*;
 
-    fn put(store: &MemValueStore, value: &[u8; 3]) -> ValueStub {
+    fn put(store: &MemValueStore, value: &[u8]) -> ValueStub {
         let sha256 = Sha256::digest(value);
         ValueStub {
             id: store.put(value, &sha256).unwrap(),
-            len_bytes: 3,
+            len_bytes: value.len().try_into().unwrap(),
             sha256,
         }
     }

@@ -240,10 +240,10 @@ impl ValueStore for SimValueStore {
         self.record(check_value_read(stub, result.as_deref()));
         match self.reader(stub) {
             Some(Reader::Client) if self.next_read_fails() => {
-                self.count(|stats| stats.failed_value_reads += 1)
+                self.count(|stats| stats.failed_value_reads += 1);
             }
             Some(Reader::Snapshot) if self.next_read_fails() => {
-                self.count(|stats| stats.failed_snapshots += 1)
+                self.count(|stats| stats.failed_snapshots += 1);
             }
             _ => return result,
         }

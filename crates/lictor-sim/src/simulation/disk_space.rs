@@ -36,11 +36,13 @@ const ESSENTIAL: [Probe; 5] = [
     Probe::Delete,
 ];
 
-/// The state of the finite disks in one run.
+/// The state of the disks in one run.
 #[derive(Debug, Default)]
 pub(super) struct Disks {
     /// Size of each disk, or 0 if disks are unlimited in this run.
     pub(super) capacity: u64,
+    /// Whether the servers have a low threshold for large values in this run.
+    pub(super) has_values: bool,
     stage: Stage,
     checker: DiskChecker,
     /// The probes that have succeeded since the last tick, each with the time at which it was sent.
