@@ -90,6 +90,8 @@ class Server:
         self.token = token
         self.node, self.dc, self.node_id, self.version = "n1", "dc1", "", ""  # Defaults; probe() reads the actual values.
         self.addrs = {}
+        self.pause_after_write = 0
+        self.values_received = []  # The number in each response. Appending to a list is thread-safe.
 
     def probe(self):
         client = Client(self)
@@ -183,6 +185,15 @@ class Client:
 
 # ---------------------------------------------------------------- running one scenario
 
+def count_values(path, response):
+    """Returns the number of non-empty KV values in a response."""
+    if response["status"] != 200 or not path.startswith(("/v1/kv/", "/v1/txn")):
+        return 0
+    if re.search(r"[?&]raw\b", path) and response["body"]:
+        return 1
+    return len(re.findall(rb'"Value": ?"[^"]', response["body"]))
+
+
 class Run:
     """One execution of a scenario against a server, and the responses that it received."""
 
@@ -259,6 +270,7 @@ class Run:
                 rec["took"] = max(0.0, b["end"] - trigger["start"])
             else:
                 rec["took"] = b["end"] - b["start"]
+            self.server.values_received.append(count_values(rec["step"]["path"], rec))
             self.capture_variables(rec["step"], rec)
             self.raw.append(rec)
             return trigger
@@ -295,6 +307,9 @@ class Run:
             if re.search(self.sub(step["until"]), r["body"].decode("utf-8", "replace")):
                 break
             time.sleep(0.05)
+        if method == "PUT" and path.startswith(("/v1/kv/", "/v1/txn")):
+            time.sleep(self.server.pause_after_write)
+        self.server.values_received.append(count_values(path, r))
         rec = {"n": n, "step": step, "label": label, **r}
         if step.get("timed"):
             rec["took"] = ended - began
@@ -496,6 +511,7 @@ def load_suite_config(root):
 def cmd_check(args, root, scenarios):
     token = args.token if args.token is not None else load_suite_config(root).get("token")
     server = Server(args.base, token)
+    server.pause_after_write = args.pause_after_write
     server.probe()
     ref = None
     if args.ref:
@@ -558,6 +574,8 @@ def cmd_check(args, root, scenarios):
         else:
             print(f"ok   {s.name}" + (f"  {took:.1f}s" if args.verbose else ""))
     print(f"{time.monotonic() - began:.1f} s", file=sys.stderr)
+    if args.pause_after_write:
+        print(f"received {sum(server.values_received)} values")
     print(f"{len(scenarios) - failed} passed, {failed} failed")
     return 1 if failed else 0
 
@@ -645,6 +663,7 @@ def main():
     ap.add_argument("--exclude", action="append", default=[], metavar="GLOB", help="skip scenarios whose name matches GLOB (repeatable)")
     ap.add_argument("--token", help="ACL management token (default: the token in suite.toml of --dir, if present)")
     ap.add_argument("--recorded-without-acls", action="store_true", help="for check: the server's default ACL policy is deny, unlike in the golden files")
+    ap.add_argument("--pause-after-write", type=float, default=0, metavar="SECONDS", help="for check: let the server move each written value to disk, and print the number of values received")
     ap.add_argument("--jobs", type=int, default=8, help="number of scenarios to run concurrently (default: 8)")
     ap.add_argument("--runs", type=int, default=3, help="for record: number of runs that must give the same results (default: 3)")
     ap.add_argument("--skip-serial", action="store_true", help="skip scenarios that need exclusive use of the server")

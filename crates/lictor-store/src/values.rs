@@ -33,7 +33,7 @@ use crate::volume::DataVolume;
 /// The settings of the value store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ValueOptions {
-    /// The capacity of the cache.
+    /// The capacity of the cache. With 0, [`ValueStore::get_cached`] never returns a value.
     pub cache_bytes: usize,
     /// The length from which a value is stored on disk instead of in its row.
     pub value_min_bytes: usize,
@@ -219,7 +219,8 @@ impl ValueStore for RocksValueStore {
     }
 
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes> {
-        let value = self.database.get()?.get_cached(ValueKey::of(stub));
+        let database = Some(self.database.get()?).filter(|_| self.options.cache_bytes > 0);
+        let value = database.and_then(|database| database.get_cached(ValueKey::of(stub)));
         let counter = if value.is_some() {
             &self.cache_hits
         } else {

@@ -13,12 +13,16 @@ use lictor_sim::invariants::linearizability::Action;
 use lictor_tests::{Client, Response};
 use serde_json::{Value, json};
 
-use crate::history::{History, Key, MS, Read, Row, Time, View, all_keys};
+use crate::history::{History, Key, MS, Read, Row, SERVERS, Time, View, all_keys};
 
 /// Longer than every deadline, so that a request that times out has missed its deadline.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(25);
 /// The start of the names of the large values. They sort after all other keys of the epoch.
 pub(crate) const BALLAST: &str = "WithBallast/ballast";
+/// The count of the values in the responses that clients received, apart from the large values.
+pub(crate) const VALUES_RECEIVED: &str = "values received";
+/// The count of the reads that the servers' value stores served.
+pub(crate) const STORE_READS: &str = "value store reads";
 
 pub(crate) struct Epoch {
     /// Each epoch has its own keys, so a delayed write cannot disturb the next epoch.
@@ -35,12 +39,14 @@ pub(crate) struct Epoch {
     pub(crate) stop_probes: AtomicBool,
     started: Instant,
     next_value: AtomicU64,
+    /// For each server, the reads of its value store that belong to earlier epochs.
+    earlier_store_reads: [AtomicU64; SERVERS.end],
     history: Mutex<History>,
 }
 
 impl Epoch {
     pub(crate) fn new(number: u64, endpoints: Vec<SocketAddr>) -> Self {
-        Self {
+        let epoch = Self {
             prefix: format!("epoch-{number}/"),
             endpoints,
             is_quiet: AtomicBool::new(false),
@@ -50,8 +56,13 @@ impl Epoch {
             stop_probes: AtomicBool::new(false),
             started: Instant::now(),
             next_value: AtomicU64::new(1),
+            earlier_store_reads: Default::default(),
             history: Mutex::default(),
+        };
+        for (server, reads) in epoch.earlier_store_reads.iter().enumerate() {
+            reads.store(epoch.store_reads(server).unwrap_or(0), Ordering::Relaxed);
         }
+        epoch
     }
 
     pub(crate) fn now(&self) -> Time {
@@ -76,6 +87,31 @@ impl Epoch {
 
     pub(crate) fn count(&self, kind: impl Into<String>) {
         *self.history().counts.entry(kind.into()).or_default() += 1;
+    }
+
+    /// Returns the number of reads that a server's value store has served since the process started.
+    fn store_reads(&self, server: usize) -> Option<u64> {
+        let page = self
+            .client(server)
+            .get("/v1/agent/metrics?format=prometheus")
+            .ok()?
+            .text();
+        let counters = page.lines().filter(|line| {
+            ["lictor_values_cache_hits", "lictor_values_cache_misses"]
+                .iter()
+                .any(|name| line.starts_with(name))
+        });
+        counters
+            .map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+            .sum()
+    }
+
+    /// Counts the reads of a server's value store. Must be called once per process: before it is killed, or when the
+    /// epoch ends.
+    pub(crate) fn count_store_reads(&self, server: usize) {
+        let before = self.earlier_store_reads[server].swap(0, Ordering::Relaxed);
+        let reads = self.store_reads(server).unwrap_or(0).saturating_sub(before);
+        *self.history().counts.entry(STORE_READS.to_owned()).or_default() += reads;
     }
 
     pub(crate) fn new_value(&self) -> u64 {
@@ -217,6 +253,7 @@ impl Epoch {
             };
             *row = None;
             if entry["Deleted"] != true {
+                self.count(VALUES_RECEIVED);
                 let value = STANDARD.decode(entry["Value"].as_str().context("an entry has no value")?)?;
                 *row = Some(Row {
                     value: String::from_utf8(value)?.parse()?,

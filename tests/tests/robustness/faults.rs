@@ -196,6 +196,9 @@ impl Injector<'_> {
         victims: &[usize],
         during: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
+        for &server in victims.iter().filter(|victim| SERVERS.contains(victim)) {
+            self.epoch.count_store_reads(server);
+        }
         victims
             .iter()
             .try_for_each(|&victim| self.cluster.server_mut(victim).kill())?;

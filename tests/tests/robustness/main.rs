@@ -28,7 +28,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use lictor_tests::{Cluster, Network, Rng, skip};
 
 use crate::checks::Violations;
-use crate::epoch::Epoch;
+use crate::epoch::{Epoch, STORE_READS, VALUES_RECEIVED};
 use crate::faults::{FAULTS, Injector};
 use crate::history::{AGENTS, Cursor, ENDPOINTS, Group, History, MS, SECOND, SERVERS};
 use crate::watchers::{FORMS, Route, Watcher};
@@ -39,6 +39,10 @@ const HCL: &str = r#"
     session_ttl_min = "1s"
     tombstone_ttl = "1s"
 "#;
+
+/// The capacity of each server's value cache. The first server therefore waits for every value, and the others for the
+/// large ones.
+const VALUE_CACHE_BYTES: [usize; 3] = [0, 64 << 10, 64 << 10];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
 const REQUIRED: [&str; 17] = [
@@ -79,6 +83,11 @@ fn guarantees_hold_under_random_faults() -> Result<()> {
         for agent in AGENTS {
             cluster.launch_with(agent, |options| options.client = true)?;
         }
+        for (server, cache_bytes) in SERVERS.zip(VALUE_CACHE_BYTES) {
+            let hcl =
+                format!("{HCL} storage {{ large_value_min_bytes = 1 value_cache_bytes = {cache_bytes} }}");
+            cluster.launch_with(server, |options| options.hcl = hcl)?;
+        }
         cluster.start()?;
         let (started, mut rng, mut counts) = (Instant::now(), Rng::new(seed), BTreeMap::<String, u64>::new());
         for number in 1.. {
@@ -106,6 +115,12 @@ fn guarantees_hold_under_random_faults() -> Result<()> {
             .chain(REQUIRED.map(str::to_owned));
         let missing: Vec<_> = required.filter(|kind| !counts.contains_key(kind)).collect();
         ensure!(missing.is_empty(), "the run had none of these: {missing:?}");
+        let count = |kind: &str| counts.get(kind).copied().unwrap_or(0);
+        let (reads, received) = (count(STORE_READS), count(VALUES_RECEIVED));
+        ensure!(
+            received > 0 && 2 * reads > received,
+            "the value stores served only {reads} reads for {received} values"
+        );
         Ok(())
     })
 }
@@ -170,6 +185,7 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
         epoch.stop_probes.store(true, Ordering::Relaxed);
         result
     })?;
+    SERVERS.for_each(|server| epoch.count_store_reads(server));
     // If this request fails, the keys only take up some space.
     let _ = epoch
         .client(0)
