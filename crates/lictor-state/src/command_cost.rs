@@ -118,9 +118,9 @@ impl State {
             || oldest_tombstone().is_some_and(|row| row.index() <= self.indexes.tombstone_horizon)
     }
 
-    /// Estimates how many locks `command` releases by invalidating sessions, or how many rows it expires or
-    /// moves to the history recursively, up to [`CLEANUP_ROWS_MAX`]. The leader limits the sum over the unapplied commands, so that many such
-    /// commands together delay other writes no longer than a large one.
+    /// Estimates how many locks `command` releases by invalidating sessions, or how many rows it expires or moves
+    /// to the history recursively, up to [`CLEANUP_ROWS_MAX`]. The leader limits the sum over the unapplied
+    /// commands, so that many such commands together delay other writes no longer than a large one.
     pub fn estimate_cleanup_rows(&self, command: &Command) -> usize {
         let rows = match command {
             Command::Cleanup(_) => CLEANUP_ROWS_MAX,

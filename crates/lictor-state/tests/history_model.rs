@@ -99,9 +99,11 @@ fn command() -> impl Strategy<Value = Command> {
         20 => (key(), value()).prop_map(|(key, value)| common::set(key, &value)),
         2 => (key(), value()).prop_map(|(key, value)| common::cas(key, &value, 0)),
         6 => key().prop_map(common::delete),
-        3 => (prefix(), any::<bool>()).prop_map(|(prefix, no_history)| Command::KvDeleteTree(v1::KvDeleteTree { prefix, no_history })),
+        3 => (prefix(), any::<bool>())
+            .prop_map(|(prefix, no_history)| Command::KvDeleteTree(v1::KvDeleteTree { prefix, no_history })),
         10 => txn(),
-        4 => (key(), 0..2_u8, any::<u8>()).prop_map(|(key, id, request)| common::enqueue(key, "held", &session(id), u64::MAX, request)),
+        4 => (key(), 0..2_u8, any::<u8>())
+            .prop_map(|(key, id, request)| common::enqueue(key, "held", &session(id), u64::MAX, request)),
         4 => (key(), 0..2_u8).prop_map(|(key, id)| common::unlock(key, "free", &session(id))),
         2 => key().prop_map(|key| Command::KvSetTtl(v1::KvSetTtl {
             set: Some(v1::KvSet { key: key.into(), ..v1::KvSet::default() }),
