@@ -138,6 +138,7 @@ mod tests {
             permissions: None,
             since: 0,
             replaced_at: LogIndex(0),
+            history_floor: None,
             index,
         }
     }
