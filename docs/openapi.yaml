@@ -522,7 +522,7 @@ paths:
                 MaxAge:
                   description: How long a version is kept after it was replaced, from 1 second to 366 days.
                   $ref: "#/components/schemas/Duration"
-                MaxBytes: {type: [integer, "null"], minimum: 1024, maximum: 68719476736, default: 67108864}
+                MaxBytes: {type: [integer, "null"], minimum: 1024, maximum: 68719476736, description: Defaults to the current limit or 64 MiB.}
             example: {MaxAge: 1h}
       responses:
         "200":

@@ -79,6 +79,53 @@ fn rules_are_listed_changed_and_deleted() -> Result<()> {
 }
 
 #[test]
+fn rule_keeps_its_byte_limit_when_only_its_age_changes() -> Result<()> {
+    with_rule(r#"{"MaxAge": "1h", "MaxBytes": 200000000}"#, |server| {
+        ensure!(
+            server
+                .put("/v1/kv-retention/app/", r#"{"MaxAge": "2h"}"#)?
+                .is_true()
+        );
+
+        let rule = server.get("/v1/kv-retention/app/")?.entry()?;
+        assert_eq!(
+            json!([rule["MaxAge"], rule["MaxBytes"]]),
+            json!(["2h0m0s", 200_000_000])
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn ambiguous_writes_change_neither_keys_nor_history() -> Result<()> {
+    with_rule(HOUR, |server| {
+        let (index, before) = (put(server, "app/a", "1")?, floor(server)?);
+
+        for target in [
+            "app/?recurse&deleted",
+            "app/a?history",
+            &format!("app/a?at={index}"),
+        ] {
+            assert_eq!(
+                server.delete(&format!("/v1/kv/{target}"))?.status,
+                400,
+                "{target}"
+            );
+            assert_eq!(
+                server.put(&format!("/v1/kv/{target}"), "2")?.status,
+                400,
+                "{target}"
+            );
+        }
+        assert_eq!(server.put("/v1/kv-retention/app/?purge=false", "")?.status, 400);
+
+        assert_eq!(server.get("/v1/kv/app/a?raw")?.text(), "1");
+        assert_eq!(floor(server)?, before);
+        Ok(())
+    })
+}
+
+#[test]
 fn invalid_requests_are_rejected() -> Result<()> {
     with_rule(HOUR, |server| {
         let index = put(server, "app/a", "1")?;

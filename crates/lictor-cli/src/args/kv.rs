@@ -189,7 +189,7 @@ pub(crate) struct RetentionSetArgs {
     /// How long a version is retained after it is overwritten or deleted, such as 24h.
     #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration)]
     pub(crate) max_age: SignedDuration,
-    /// Maximum total size of the retained versions, in bytes. Default: 67108864 (64 MiB).
+    /// Maximum total size of the retained versions, in bytes. Default: the current limit, or 67108864 (64 MiB) for a new rule.
     #[arg(long, value_name = "BYTES")]
     pub(crate) max_bytes: Option<u64>,
     #[command(flatten)]

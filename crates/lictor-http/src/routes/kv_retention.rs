@@ -1,9 +1,10 @@
 //! Handlers for `/v1/kv-retention`, a Lictor extension that manages the rules that keep the history of keys.
 
 use bytes::Bytes;
+use lictor_node::Consistency;
 use lictor_proto::limits::RETENTION_DEFAULT_BYTES;
 use lictor_proto::{Command, go_compat, v1};
-use lictor_state::Outcome;
+use lictor_state::{Outcome, RetentionRule, State};
 use serde::Deserialize;
 
 use crate::request::acl::{RequestAuthorizer, Resource};
@@ -37,8 +38,17 @@ pub(crate) async fn serve(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let prefix = Bytes::copy_from_slice(ctx.param());
     let command = match ctx.verb {
         Verb::Delete => Command::KvRetentionDelete(v1::KvRetentionDelete { prefix }),
-        _ if ctx.query().has("purge") => Command::KvHistoryPurge(v1::KvHistoryPurge { prefix }),
-        _ => Command::KvRetentionSet(decode(prefix, &ctx.body(BODY_MAX_BYTES).await?)?),
+        _ if ctx.query().has("purge") => match ctx.query().non_empty("purge") {
+            Some(value) if value != "true" => {
+                return Err(invalid_param("purge", value.as_bytes(), "expected no value"));
+            }
+            _ => Command::KvHistoryPurge(v1::KvHistoryPurge { prefix }),
+        },
+        _ => {
+            let body = ctx.body(BODY_MAX_BYTES).await?;
+            ctx.read_barrier(Consistency::Default).await?;
+            Command::KvRetentionSet(decode(&ctx.api.node.view(), prefix, &body)?)
+        }
     };
     match ctx.api.node.propose(&permit, command).await?? {
         Outcome::Bool(true) => Ok(Reply::bool(true)),
@@ -54,24 +64,26 @@ pub(crate) async fn serve(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     }
 }
 
-fn decode(prefix: Bytes, body: &[u8]) -> Result<v1::KvRetentionSet, ApiError> {
+fn decode(state: &State, prefix: Bytes, body: &[u8]) -> Result<v1::KvRetentionSet, ApiError> {
     let request: RuleRequest =
         json_decode::first(&json_decode::text(body)).map_err(|cause| ApiError::decode(&cause))?;
     let nanos = go_compat::parse_duration(&request.max_age)
         .map_err(|error| invalid_param("MaxAge", request.max_age.as_bytes(), &error.to_string()))?;
+    // An existing rule keeps its limit, because falling back to a lower default would discard history.
+    let existing = state
+        .retention_rules(&prefix)
+        .find(|rule| rule.prefix() == &prefix[..]);
+    let default_bytes = existing.map_or(RETENTION_DEFAULT_BYTES, RetentionRule::max_bytes);
     Ok(v1::KvRetentionSet {
         prefix,
         // Round up, so that no version expires early.
         max_age_ms: u64::try_from(nanos).unwrap_or(0).div_ceil(1_000_000),
-        max_bytes: request.max_bytes.unwrap_or(RETENTION_DEFAULT_BYTES),
+        max_bytes: request.max_bytes.unwrap_or(default_bytes),
     })
 }
 
 /// Renders the rules that the token may see.
-fn list<'a>(
-    rules: impl Iterator<Item = &'a lictor_state::RetentionRule>,
-    reader: &RequestAuthorizer,
-) -> Reply {
+fn list<'a>(rules: impl Iterator<Item = &'a RetentionRule>, reader: &RequestAuthorizer) -> Reply {
     let (is_operator, filter) = (reader.can_see(Resource::Operator), reader.key_filter());
     let mut out = vec![b'['];
     for rule in rules.filter(|rule| is_operator || !filter.mask().hides_all(rule.prefix())) {

@@ -30,7 +30,8 @@ pub(super) fn run_checks(server: &str, metrics: &str, findings: &mut Findings) {
     if metric("corrupt") > 0 {
         let text = format!(
             "Server {server} has corrupt or missing values, so reads of their keys fail. It repairs itself once the \
-             other servers have a quorum without it. On a single server, overwrite or delete the keys."
+             other servers have a quorum without it. On a single server, overwrite or delete the keys, and \
+             purge their history."
         );
         findings.add(Critical, text);
     } else if errors > 0 {
