@@ -292,6 +292,10 @@ fn run(cluster: &mut Cluster, model: &mut Model) -> Result<()> {
     let agent = cluster.start_client_agent("agent")?;
     model.write(&agent, 30)?;
     model.check(&agent)?;
+    wait_until("the history to reach its size limit", TIMEOUT, || {
+        model.write(&agent, 10)?;
+        Ok((rule(&agent, "size/", "Floor")? > first_floor).then_some(()))
+    })?;
 
     // After a graceful shutdown, the history comes from the checkpoint.
     let pid = cluster.server(follower).pid();
