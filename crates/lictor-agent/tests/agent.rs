@@ -443,14 +443,13 @@ async fn alias_mirrors_local_service_and_catalog_node() {
 
     agent.update_ttl("service:web", Health::Critical, "down").unwrap();
 
+    // The sync may first replay the check's initial critical status, which has no output.
     wait_until(&node, |state| {
-        status(state, "of-web").as_deref() == Some("critical")
+        state.check("n1", "of-web").is_some_and(|check| {
+            check.status == "critical" && check.output == "Aliased check \"web check\" failing: down"
+        })
     })
     .await;
-    assert_eq!(
-        output("of-web").as_deref(),
-        Some("Aliased check \"web check\" failing: down")
-    );
 }
 
 #[tokio::test]
