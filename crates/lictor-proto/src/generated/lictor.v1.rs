@@ -242,8 +242,8 @@ pub struct KvDelete {
 pub struct KvDeleteTree {
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// What happens if the deleted keys do not fit in the history of a retention rule. True: that history is purged.
-    /// False: the command fails.
+    /// If true, a retention rule whose history cannot hold the deleted keys is purged.
+    /// If false, the command fails in that case.
     #[prost(bool, tag = "2")]
     pub no_history: bool,
 }

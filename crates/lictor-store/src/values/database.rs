@@ -75,7 +75,7 @@ impl ValueKey {
 
 type Contents = (Vec<ValueKey>, Vec<BlobFile>);
 
-/// What is known to be corrupt or missing.
+/// The values and blob files that are known to be corrupt or missing.
 #[derive(Debug, Default)]
 pub(super) struct CorruptValues(Mutex<Findings>);
 
