@@ -34,6 +34,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("lictor-peer", &["lictor-proto"]),
     ("lictor-outbound", &["lictor-peer"]),
+    ("lictor-discovery", &[]),
+    ("lictor-dns", &[]),
     ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
     ("lictor-watch", &["lictor-state"]),
     ("lictor-telemetry", &[]),

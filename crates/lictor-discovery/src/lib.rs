@@ -1,0 +1,1 @@
+//! Address templates and the discovery of servers to join.
