@@ -31,7 +31,7 @@ use rocksdb::{BoundColumnFamily, DBWithThreadMode, FlushOptions, MultiThreaded, 
 pub(crate) use self::open::{has_current, to_store_error};
 use crate::values::Inventory;
 use crate::volume::DataVolume;
-use crate::{FORMAT, RocksValueStore, StoreError, ValueOptions, corruption};
+use crate::{FORMAT, RocksValueStore, StoreError, ValueOptions, check_writable, corruption};
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
@@ -369,6 +369,7 @@ impl CheckpointStore for StateStore {
     }
 
     fn flush(&mut self) -> Result<LogIndex, CheckpointError> {
+        check_writable(&self.db).map_err(from_rocksdb_error)?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let columns = Table::ALL

@@ -22,6 +22,9 @@ pub mod log;
 #[cfg(feature = "rocksdb")]
 mod quorum_recovery;
 mod read_watermark_file;
+#[cfg(test)]
+#[cfg(feature = "rocksdb")]
+mod small_disk_test;
 #[cfg(feature = "rocksdb")]
 mod values;
 #[cfg(feature = "rocksdb")]
@@ -42,6 +45,15 @@ pub use quorum_recovery::{RecoverError, SurvivingServer};
 pub use read_watermark_file::WatermarkFile;
 #[cfg(feature = "rocksdb")]
 pub use values::{RocksValueStore, ValueOptions};
+
+/// Returns the error that has made a database without a WAL read-only, if there is one. Must precede every flush.
+///
+/// A read-only database rejects a flush too, but first queues it, and then takes a second to discard it. RocksDB
+/// resumes only once that queue is empty, so retried flushes would keep the database read-only forever.
+#[cfg(feature = "rocksdb")]
+fn check_writable<T: rocksdb::ThreadMode>(db: &rocksdb::DBWithThreadMode<T>) -> Result<(), rocksdb::Error> {
+    db.write_without_wal(rocksdb::WriteBatch::default())
+}
 
 /// Returns the options that all RocksDB databases start from.
 #[cfg(feature = "rocksdb")]

@@ -1,5 +1,4 @@
 use std::collections::BTreeSet;
-use std::process::Command as Process;
 use std::time::{Duration, Instant};
 
 use lictor_core::{CheckpointStore, WriteSet};
@@ -13,6 +12,7 @@ use proptest::prelude::*;
 use rocksdb::LiveFile;
 
 use super::*;
+use crate::small_disk_test::on_small_disk;
 
 /// Applies commands to a state machine and writes each batch to a checkpoint store, as the apply and
 /// checkpoint threads do.
@@ -476,50 +476,9 @@ fn rows_in_multiple_sst_files_are_all_loaded() {
     assert_same(&opened.state, &harness.state);
 }
 
-/// Tests that a full disk is reported and that writes resume once space is freed. The test reruns itself in a
-/// child process, on a 24 MB file system in a private mount namespace.
 #[test]
 fn full_disk_is_reported_and_writes_succeed_after_space_is_freed() {
-    const TEST: &str = "checkpoint::tests::full_disk_is_reported_and_writes_succeed_after_space_is_freed";
-    const DISK_PATH_ENV: &str = "LICTOR_TEST_FULL_DISK";
-    if let Some(disk) = std::env::var_os(DISK_PATH_ENV) {
-        return fill_and_recover(Path::new(&disk));
-    }
-    let disk = tempfile::tempdir().unwrap();
-    let namespace = || {
-        let mut command = Process::new("unshare");
-        command.args(["--map-root-user", "--mount", "sh", "-ec"]);
-        command
-    };
-    let mount = format!("mount -t tmpfs -o size=24m tmpfs {}", disk.path().display());
-    if !namespace()
-        .arg(&mount)
-        .status()
-        .is_ok_and(|status| status.success())
-    {
-        // Report the skipped test in the format of `lictor_tests::skip`. Write directly to stderr, in one
-        // call, so that the test harness does not capture the line.
-        let line = format!("\nSKIPPED {TEST}: needs root to mount a file system\n");
-        std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
-        return;
-    }
-
-    let script = format!("{mount}; exec \"$0\" --exact {TEST} --nocapture");
-    let outcome = namespace()
-        .arg(script)
-        .arg(std::env::current_exe().unwrap())
-        .env(DISK_PATH_ENV, disk.path())
-        .output();
-
-    let outcome = outcome.unwrap();
-    assert!(
-        outcome.status.success(),
-        "{}",
-        String::from_utf8_lossy(&outcome.stderr)
-    );
-    // The child process also exits successfully if `TEST` matches no test, so check that one test really ran.
-    let stdout = String::from_utf8_lossy(&outcome.stdout);
-    assert!(stdout.contains(" 1 passed;"), "{stdout}");
+    on_small_disk(fill_and_recover);
 }
 
 fn fill_and_recover(disk: &Path) {
@@ -550,7 +509,10 @@ fn fill_and_recover(disk: &Path) {
     };
     let (set, error) = failure;
     assert!(matches!(error, CheckpointError::Full(_)), "{error:?}");
-    assert!(matches!(harness.store.flush(), Err(CheckpointError::Full(_))));
+    // If each of these retries queued a flush, RocksDB would not resume for 100 seconds.
+    for _ in 0..100 {
+        assert!(matches!(harness.store.flush(), Err(CheckpointError::Full(_))));
+    }
 
     std::fs::remove_file(&ballast).unwrap();
     retry(&mut || harness.store.write(&set));

@@ -24,7 +24,7 @@ use super::blob_files::{self, BlobFile};
 use super::lock;
 use crate::checkpoint::{has_current, is_disk_full, to_store_error};
 use crate::volume::DataVolume;
-use crate::{StoreError, base_options, corruption};
+use crate::{StoreError, base_options, check_writable, corruption};
 
 /// The size of the memtable on a large disk, and therefore the size of the largest blob files.
 const MEMTABLE_BYTES: usize = 16 << 20;
@@ -255,6 +255,7 @@ impl Database {
     }
 
     pub(super) fn flush(&self) -> Result<(), ValueError> {
+        check_writable(&self.db).map_err(write_error)?;
         self.db.flush().map_err(write_error)
     }
 

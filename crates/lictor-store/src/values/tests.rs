@@ -10,6 +10,7 @@ use super::blob_files::BlobFile;
 use super::collector::files_to_rewrite;
 use super::*;
 use crate::StateStore;
+use crate::small_disk_test::on_small_disk;
 
 const OPTIONS: ValueOptions = ValueOptions {
     cache_bytes: 8 << 20,
@@ -403,4 +404,25 @@ fn only_much_garbage_or_many_small_files_cause_a_rewrite() {
     assert_eq!(chosen(&[(100, 0), (100, 60), (100, 30), (100, 90)]), [3, 1]);
     assert_eq!(chosen(&[(1, 0); 63]).len(), 0);
     assert_eq!(chosen(&[(1, 0); 64]).len(), 64);
+}
+
+#[test]
+fn flush_that_is_retried_on_a_full_disk_succeeds_after_space_is_freed() {
+    on_small_disk(|disk| {
+        let (store, value) = (open(disk, &[]), value(1));
+        store.put(&value, &Sha256::digest(&value)).unwrap();
+        let foreign = disk.join("foreign");
+        fs::write(&foreign, vec![0; 24 << 20]).unwrap_err();
+        for _ in 0..100 {
+            assert!(matches!(store.flush(), Err(ValueError::DiskFull(_))));
+        }
+
+        fs::remove_file(&foreign).unwrap();
+
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while let Err(error) = store.flush() {
+            assert!(Instant::now() < deadline, "{error}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    });
 }
