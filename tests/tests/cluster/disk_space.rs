@@ -27,14 +27,17 @@ impl Disk {
         self.0.path("foreign")
     }
 
-    /// Takes all free space except `left_bytes`, as another program might.
-    fn fill(&self, left_bytes: u64) -> Result<()> {
-        let file = File::create(self.foreign_file())?;
-        // The server's own files may grow between the two calls.
-        wait_until("the disk to be filled", TIMEOUT, || {
+    /// Takes all free space except `left_bytes`, as another program might, unless `server` has already released its
+    /// ballast file. The server is paused meanwhile, or it could release that file in time for the fill to take its
+    /// space too.
+    fn fill(&self, server: &Server, left_bytes: u64) -> Result<()> {
+        server.pause()?;
+        if self.0.path("data/BALLAST").exists() {
+            let file = File::create(self.foreign_file())?;
             let bytes = free_bytes(&self.0.path(""))? - left_bytes;
-            Ok(Some(fallocate(&file, FallocateFlags::empty(), 0, bytes)?))
-        })
+            fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
+        }
+        server.signal(Signal::CONT)
     }
 }
 
@@ -187,8 +190,8 @@ fn cluster_on_filled_disks_keeps_serving_essential_requests_after_a_restart() ->
             );
             sessions.push(session);
         }
-        for (disk, left_bytes) in disks.iter().zip([0, 1 << 20, 10 << 20]) {
-            disk.fill(left_bytes)?;
+        for (number, left_bytes) in [0, 1 << 20, 10 << 20].into_iter().enumerate() {
+            disks[number].fill(cluster.server(number), left_bytes)?;
         }
         await_writes(server, false)?;
 
@@ -283,12 +286,7 @@ fn deleting_data_frees_space_on_a_disk_that_another_program_filled() -> Result<(
         }
         // The fill usually interrupts a flush. Repeat it if a compaction returned some space afterwards.
         wait_until("the fill to stop writes", TIMEOUT, || {
-            // Pause the server, or it could release its ballast file in time for the fill to take that space too.
-            server.pause()?;
-            if disks[0].0.path("data/BALLAST").exists() {
-                disks[0].fill(0)?;
-            }
-            server.signal(Signal::CONT)?;
+            disks[0].fill(server, 0)?;
             await_writes_within(server, false, Duration::from_secs(5)).map(Some)
         })?;
 
