@@ -225,7 +225,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("discard_check_output", Bool, "discard the output of health checks instead of storing it").default("false"),
     key("domain", Text,
         "domain of the cluster; server certificates must have the name `server.DATACENTER.DOMAIN`")
-        .flag("domain", "DOMAIN").default("lictor"),
+        .flag("domain", "DOMAIN").default("consul"),
     key("enable_local_script_checks", Bool,
         "allow script checks that are defined in configuration files")
         .flag("enable-local-script-checks", "").default("false"),

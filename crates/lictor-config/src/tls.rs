@@ -161,7 +161,7 @@ pub(crate) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option
         ca_file,
         cert_file,
         key_file,
-        domain: domain.to_owned(),
+        domain: domain.to_ascii_lowercase(),
     }))
 }
 
@@ -232,7 +232,7 @@ mod tests {
 
             let tls = internal_rpc(&merged(keys), true).expect("configuration should be valid");
 
-            assert_eq!(tls.map(|tls| tls.domain).as_deref(), Some("lictor"), "{key}");
+            assert_eq!(tls.map(|tls| tls.domain).as_deref(), Some("consul"), "{key}");
         }
         let mut https_only = files.clone();
         https_only["verify_incoming"] = json!(true);

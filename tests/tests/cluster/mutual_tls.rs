@@ -50,9 +50,9 @@ impl TestCa {
             Ok(path)
         };
         Ok(hcl(
-            &file("lictor-agent-ca.pem".to_owned())?,
-            &file(format!("dc1-{role}-lictor-{number}.pem"))?,
-            &file(format!("dc1-{role}-lictor-{number}-key.pem"))?,
+            &file("consul-agent-ca.pem".to_owned())?,
+            &file(format!("dc1-{role}-consul-{number}.pem"))?,
+            &file(format!("dc1-{role}-consul-{number}-key.pem"))?,
         ))
     }
 }
@@ -126,7 +126,7 @@ fn ca_can_be_rotated_without_restart() -> Result<()> {
     let (test_ca, next) = (TestCa::new()?, TestCa::new()?);
     let read = |test_ca: &TestCa, name: &str| fs::read_to_string(test_ca.0.path().join(name));
     let replace = |name: &str, text: String| fs::write(test_ca.0.path().join(name), text);
-    let ca = "lictor-agent-ca.pem";
+    let ca = "consul-agent-ca.pem";
     Cluster::new(3, 3)?.run_test(|cluster| {
         for number in 0..3 {
             cluster.set_hcl(&test_ca.issue(number)?);
@@ -146,7 +146,7 @@ fn ca_can_be_rotated_without_restart() -> Result<()> {
         reload(cluster)?;
         for number in 0..3 {
             for suffix in ["", "-key"] {
-                let name = format!("dc1-server-lictor-{number}{suffix}.pem");
+                let name = format!("dc1-server-consul-{number}{suffix}.pem");
                 replace(&name, read(&next, &name)?)?;
             }
         }

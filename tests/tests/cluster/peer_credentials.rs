@@ -42,7 +42,7 @@ const AGENT_RPCS: [u16; 4] = [AGENT_HEARTBEAT, AGENT_PROPOSE, AGENT_LEAVE, 67];
 const AGENT_STREAMS: [u16; 3] = [AGENT_TUNNEL, 68, 69];
 /// An upper bound on the identifiers of RPCs and streams.
 const KINDS_END: u16 = 128;
-const CA_FILE: &str = "lictor-agent-ca.pem";
+const CA_FILE: &str = "consul-agent-ca.pem";
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -193,14 +193,14 @@ impl TestPeer {
 /// Returns the credentials of a peer that trusts `trusted` and has the first `role` certificate of `issuer`.
 fn credentials(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Security> {
     let read = |ca: &TestCa, name: &str| fs::read(ca.0.path().join(name));
-    let certificate = read(issuer, &format!("dc1-{role}-lictor-0.pem"))?;
-    let key = read(issuer, &format!("dc1-{role}-lictor-0-key.pem"))?;
+    let certificate = read(issuer, &format!("dc1-{role}-consul-0.pem"))?;
+    let key = read(issuer, &format!("dc1-{role}-consul-0-key.pem"))?;
     Ok(Security::agent_certificates(
         &read(trusted, CA_FILE)?,
         &certificate,
         &key,
         "dc1",
-        "lictor",
+        "consul",
     )?)
 }
 

@@ -32,7 +32,7 @@ pub(crate) enum CertCommand {
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
     /// Domain of the cluster, used in the file names.
-    #[arg(long, default_value = "lictor")]
+    #[arg(long, default_value = "consul")]
     pub(crate) domain: String,
     /// Validity period of the CA certificate, in days.
     #[arg(long, default_value_t = 1825)]
@@ -64,7 +64,7 @@ pub(crate) struct CertArgs {
     #[arg(long, default_value = "dc1")]
     pub(crate) dc: String,
     /// Domain of the cluster, used in the certificate's DNS name and in the file names.
-    #[arg(long, default_value = "lictor")]
+    #[arg(long, default_value = "consul")]
     pub(crate) domain: String,
     /// Node name to add to a server certificate as a subject alternative name. Requires -server.
     #[arg(long)]

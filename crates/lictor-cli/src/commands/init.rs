@@ -72,12 +72,12 @@ pub(crate) fn run(args: &InitArgs, ui: &mut Ui<'_>) -> CommandResult {
         // Name the CA files as `tls cert create` expects by default, so that it can issue more certificates
         // from this directory.
         (
-            "authority/lictor-agent-ca.pem".into(),
+            "authority/consul-agent-ca.pem".into(),
             cluster.ca.certificate.clone(),
             0o644,
         ),
         (
-            "authority/lictor-agent-ca-key.pem".into(),
+            "authority/consul-agent-ca-key.pem".into(),
             cluster.ca.key.clone(),
             0o600,
         ),
@@ -127,8 +127,8 @@ impl ClusterPlan<'_> {
         let name = format!("server-{number}");
         let dc = &self.args.dc;
         let mut names = vec![
-            format!("server.{dc}.lictor"),
-            format!("{name}.server.{dc}.lictor"),
+            format!("server.{dc}.consul"),
+            format!("{name}.server.{dc}.consul"),
         ];
         names.push("localhost".to_owned());
         names.extend_from_slice(&self.args.dnsname);

@@ -180,8 +180,8 @@ mod tests {
     ) -> Result<Security, lictor_peer::SecurityError> {
         let read = |file: &str| std::fs::read(dir.join(file)).expect("failed to read generated file");
         let [certificate, key] = file_names(name);
-        let (ca, certificate, key) = (read("lictor-agent-ca.pem"), read(&certificate), read(&key));
-        Security::certificates(&ca, &certificate, &key, datacenter, "lictor")
+        let (ca, certificate, key) = (read("consul-agent-ca.pem"), read(&certificate), read(&key));
+        Security::certificates(&ca, &certificate, &key, datacenter, "consul")
     }
 
     #[test]
@@ -195,21 +195,21 @@ mod tests {
 
         assert_eq!(
             ca,
-            "==> Saved lictor-agent-ca.pem\n==> Saved lictor-agent-ca-key.pem\n"
+            "==> Saved consul-agent-ca.pem\n==> Saved consul-agent-ca-key.pem\n"
         );
-        let suffix = "==> Using lictor-agent-ca.pem and lictor-agent-ca-key.pem\n\
-                   ==> Saved dc1-server-lictor-0.pem\n==> Saved dc1-server-lictor-0-key.pem\n";
+        let suffix = "==> Using consul-agent-ca.pem and consul-agent-ca-key.pem\n\
+                   ==> Saved dc1-server-consul-0.pem\n==> Saved dc1-server-consul-0-key.pem\n";
         assert!(
             first.starts_with("==> WARNING: ") && first.ends_with(suffix),
             "{first}"
         );
         assert!(
-            other.ends_with("==> Saved dc2-server-lictor-0-key.pem\n"),
+            other.ends_with("==> Saved dc2-server-consul-0-key.pem\n"),
             "{other}"
         );
-        assert!(load_server_security(dir.path(), "dc1-server-lictor-0", "dc1").is_ok());
-        assert!(load_server_security(dir.path(), "dc2-server-lictor-0", "dc2").is_ok());
-        assert!(load_server_security(dir.path(), "dc1-server-lictor-0", "dc2").is_err());
+        assert!(load_server_security(dir.path(), "dc1-server-consul-0", "dc1").is_ok());
+        assert!(load_server_security(dir.path(), "dc2-server-consul-0", "dc2").is_ok());
+        assert!(load_server_security(dir.path(), "dc1-server-consul-0", "dc2").is_err());
     }
 
     #[test]
@@ -221,7 +221,7 @@ mod tests {
         tls(dir.path(), "lictor tls cert create -cli").expect("failed to issue certificate");
 
         assert!(client.starts_with("==> Using"), "{client}");
-        for name in ["dc1-client-lictor-0", "dc1-cli-lictor-0"] {
+        for name in ["dc1-client-consul-0", "dc1-cli-consul-0"] {
             assert!(load_server_security(dir.path(), name, "dc1").is_err(), "{name}");
         }
     }
@@ -235,12 +235,12 @@ mod tests {
         let again = tls(dir.path(), "lictor tls ca create");
         let second = tls(dir.path(), "lictor tls cert create -server").expect("failed to issue certificate");
 
-        assert_eq!(again, Err("lictor-agent-ca.pem already exists.".to_owned()));
+        assert_eq!(again, Err("consul-agent-ca.pem already exists.".to_owned()));
         assert!(
-            second.ends_with("==> Saved dc1-server-lictor-1-key.pem\n"),
+            second.ends_with("==> Saved dc1-server-consul-1-key.pem\n"),
             "{second}"
         );
-        let key = dir.path().join("dc1-server-lictor-0-key.pem");
+        let key = dir.path().join("dc1-server-consul-0-key.pem");
         let mode = std::fs::metadata(key)
             .expect("the key file should exist")
             .permissions()

@@ -30,13 +30,13 @@ fn certificate(ca_pair: &CertKeyPair, name: &str) -> CertKeyPair {
 }
 
 fn server_security(ca_pair: &CertKeyPair, datacenter: &str) -> Security {
-    let own = certificate(ca_pair, &format!("server.{datacenter}.lictor"));
+    let own = certificate(ca_pair, &format!("server.{datacenter}.consul"));
     let (ca, own_certificate, own_key) = (
         ca_pair.certificate.as_bytes(),
         own.certificate.as_bytes(),
         own.key.as_bytes(),
     );
-    Security::certificates(ca, own_certificate, own_key, datacenter, "lictor").unwrap()
+    Security::certificates(ca, own_certificate, own_key, datacenter, "consul").unwrap()
 }
 
 #[tokio::test]
@@ -116,16 +116,16 @@ async fn certificate_with_the_wrong_name_is_rejected_in_both_directions() {
 #[test]
 fn invalid_credentials_are_rejected_at_construction() {
     let ca_pair = new_ca();
-    let client = certificate(&ca_pair, "client.dc1.lictor");
+    let client = certificate(&ca_pair, "client.dc1.consul");
     let (ca, own, own_key) = (
         ca_pair.certificate.as_bytes(),
         client.certificate.as_bytes(),
         client.key.as_bytes(),
     );
 
-    let wrong_name = Security::certificates(ca, own, own_key, "dc1", "lictor");
-    let no_certificate = Security::certificates(ca, own_key, own_key, "dc1", "lictor");
-    let no_key = Security::certificates(ca, own, own, "dc1", "lictor");
+    let wrong_name = Security::certificates(ca, own, own_key, "dc1", "consul");
+    let no_certificate = Security::certificates(ca, own_key, own_key, "dc1", "consul");
+    let no_key = Security::certificates(ca, own, own, "dc1", "consul");
     let short = Security::cluster_key(&[0; 15]);
 
     assert!(matches!(wrong_name, Err(SecurityError::Certificate(_))));
@@ -308,13 +308,13 @@ async fn other_datacenters_can_only_use_wan_rpcs() {
 #[tokio::test]
 async fn client_agent_certificate_does_not_grant_the_server_role() {
     let ca_pair = new_ca();
-    let own = certificate(&ca_pair, "client.dc1.lictor");
+    let own = certificate(&ca_pair, "client.dc1.consul");
     let agent = Security::agent_certificates(
         ca_pair.certificate.as_bytes(),
         own.certificate.as_bytes(),
         own.key.as_bytes(),
         "dc1",
-        "lictor",
+        "consul",
     );
     let a = TestServerConfig::secured(1, agent.unwrap()).start().await;
     let b = TestServerConfig::secured(2, server_security(&ca_pair, "dc1"))

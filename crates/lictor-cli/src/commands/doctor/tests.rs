@@ -116,20 +116,20 @@ fn expiring_and_mismatched_certificates_are_reported() {
         path_of("key")
     );
     let cert_path = path_of("own");
-    let good = issue("server.dc1.lictor", 365);
+    let good = issue("server.dc1.consul", 365);
 
     for (pair, expected) in [
         (&good, "No problems found.".to_owned()),
         (
-            &issue("server.dc1.lictor", 10),
+            &issue("server.dc1.consul", 10),
             format!("WARNING   {cert_path} expires in "),
         ),
         (
-            &issue("server.dc1.lictor", 0),
+            &issue("server.dc1.consul", 0),
             format!("CRITICAL  {cert_path} has expired. Renew it"),
         ),
         (
-            &issue("server.dc2.lictor", 365),
+            &issue("server.dc2.consul", 365),
             format!("CRITICAL  Servers will reject the certificate {cert_path}: "),
         ),
     ] {
@@ -141,7 +141,7 @@ fn expiring_and_mismatched_certificates_are_reported() {
             result.out
         );
     }
-    files(&good, &issue("server.dc1.lictor", 365).key);
+    files(&good, &issue("server.dc1.consul", 365).key);
     let result = doctor(dir.path(), &configuration);
     assert!(
         result.out.contains("does not match private key"),
