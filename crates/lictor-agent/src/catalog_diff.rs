@@ -108,6 +108,9 @@ impl DesiredState {
                 Some((Arc::clone(&check.row), check.output_is_deferred())),
             );
         }
+        // The next batch writes these checks. If their recovery were published first, the failure that the batch
+        // replays would invalidate sessions that were created afterwards.
+        desired.checks.retain(|id, _| !local.sync.is_interrupted(id));
         desired
     }
 

@@ -86,6 +86,11 @@ impl SyncQueue {
         }
     }
 
+    /// Returns whether the next batch will write an earlier failure of a check before its current state.
+    pub(crate) fn is_interrupted(&self, id: &str) -> bool {
+        self.pending.interrupted.contains_key(id)
+    }
+
     /// Makes the next batch write only the rows that differ from the catalog. Called at startup, when the
     /// rows are new to the local state but usually not to the catalog.
     pub(crate) fn compare_all(&mut self) {

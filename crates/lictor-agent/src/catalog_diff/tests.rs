@@ -341,3 +341,20 @@ fn only_the_rejected_registration_is_retried() {
     let retry = DesiredState::for_pending(&local.sync.start_batch(), &local);
     assert_eq!(retry.commands(&self_entries(), &catalog.state), [rejected]);
 }
+
+#[test]
+fn full_sync_does_not_publish_a_recovery_before_its_failure() {
+    let (mut catalog, mut local) = (Catalog::default(), local());
+    put_check(&mut local, "new", "", Health::Critical);
+    local
+        .update_ttl("new", Health::Passing, "", Instant::now())
+        .unwrap();
+
+    catalog.reconcile(&local);
+
+    // A session that was created now would be invalidated by these commands.
+    let replayed = interruptions(&local.sync.start_batch(), &self_entries().node, &catalog.state);
+    assert_eq!(replayed, []);
+    catalog.reconcile(&local);
+    assert!(catalog.checks().contains(&("new", "passing")));
+}
