@@ -297,9 +297,8 @@ fn requests_with_same_value_share_one_waiter() -> Result<()> {
         granted_index(&acquire(server, "l?ttl=60", "value=holder")?)?;
         let shared = PendingRequest::enqueue(server, "l?ttl=60", "value=twin")?;
         let behind = PendingRequest::enqueue(server, "l?ttl=60", "value=behind")?;
-        let before = server.open_connections()?;
         let shared_late = PendingRequest::spawn(server, "POST", "lock/l?ttl=60", "value=twin");
-        server.await_open_connections(before + 1)?;
+        server.await_open_connections(3)?;
         let rejected = acquire(server, "l?ttl=60&timeout=0", "value=twin")?;
         assert_eq!(
             (rejected.status, rejected.text().as_str()),
@@ -726,9 +725,8 @@ fn next_candidate_is_elected_when_leader_is_deleted_or_expires() -> Result<()> {
         granted_index(&mod_request(server, "PUT", "leader/l?ttl=8", "name=one")?)?;
         let two = PendingRequest::spawn(server, "PUT", path, "name=two");
         await_waiter_count(server, 1)?;
-        let before = server.open_connections()?;
         let two_again = PendingRequest::spawn(server, "PUT", path, "name=two");
-        server.await_open_connections(before + 1)?;
+        server.await_open_connections(2)?;
         let three = PendingRequest::spawn(server, "PUT", path, "name=three");
         await_waiter_count(server, 2)?;
         let try_acquire = mod_request(server, "PUT", &format!("{path}&timeout=0"), "name=four")?;
