@@ -2,7 +2,7 @@
 //! by script checks.
 //!
 //! The umask is process-wide. While it is temporarily relaxed, a file that another thread creates may get
-//! wider permissions, but its parent directory is still private.
+//! wider permissions, but its parent directory is normally private, and files with secrets have an explicit mode.
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 

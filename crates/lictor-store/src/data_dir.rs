@@ -15,8 +15,9 @@
 //! | `values/` | large values; absent until the first one is stored |
 //! | `restore/` | snapshot files that are being saved or restored |
 //! | `corrupt/` | the files that the latest repair moved aside |
+//! | `agent/`, `acl-tokens.json` | the local services, checks and tokens, which `lictor-agent` manages |
 //!
-//! Other components may create additional subdirectories.
+//! Entries with other names belong to the operator. Lictor never modifies them.
 
 pub(crate) mod repair;
 
@@ -62,7 +63,7 @@ impl DataDir {
     /// # Errors
     ///
     /// Returns a [`StoreError`] if the directory is inaccessible, in use, corrupt, in an unsupported format,
-    /// or contains files that Lictor did not write.
+    /// or contains Consul's Raft data.
     pub fn open(path: &Path, new_identity: impl FnOnce() -> DirIdentity) -> Result<Self, StoreError> {
         let io_error = |cause| StoreError::Io {
             path: path.to_owned(),
@@ -76,7 +77,7 @@ impl DataDir {
             // unreadable file is reported below.
             check_format(path, &fs::read_to_string(&format_file).unwrap_or_default())?;
         } else {
-            ensure_empty(path)?;
+            ensure_unused(path)?;
         }
         let lock = lock(path)?;
         if has_format {
@@ -267,10 +268,55 @@ fn from_hex(line: &str) -> Option<Vec<u8>> {
     (rest.is_empty() && !bytes.is_empty()).then_some(bytes)
 }
 
-/// Recursively removes all group and other permissions from the directory. Files created later rely on the
+/// Returns whether `name` is the Raft log, a checkpoint, or another entry that is replaced when a server resyncs.
+fn is_replicated_entry(name: &str) -> bool {
+    let generation = name.strip_prefix("state-");
+    ["raft", "values", "SHOWN", "state", "state.at"].contains(&name)
+        || generation.is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
+/// Returns whether Lictor creates an entry called `name`, and does so only after it has written `FORMAT`.
+fn is_data_entry(name: &str) -> bool {
+    const NAMES: [&str; 8] = [
+        "RELEASE",
+        "CLUSTER",
+        "KEYRING",
+        "MUTUAL_TLS",
+        "BALLAST",
+        "restore",
+        "corrupt",
+        "agent",
+    ];
+    let name = name.strip_suffix(".new").unwrap_or(name);
+    is_replicated_entry(name) || NAMES.contains(&name)
+}
+
+/// Returns whether Lictor writes to an entry called `name`.
+fn is_own_entry(name: &str) -> bool {
+    is_data_entry(name) || ["LOCK", "FORMAT", "FORMAT.new", "acl-tokens.json"].contains(&name)
+}
+
+fn entry_names(dir: &Path) -> io::Result<Vec<String>> {
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
+    names.collect()
+}
+
+/// Recursively removes all group and other permissions from Lictor's entries. The directory itself is restricted
+/// only if it has no other entries, because other users may need to reach those. Files created later rely on the
 /// process umask.
 fn restrict_permissions(dir: &Path) {
+    let names = entry_names(dir).unwrap_or_default();
     let mut paths = vec![dir.to_owned()];
+    if names
+        .iter()
+        .any(|name| !is_own_entry(name) && name != "lost+found")
+    {
+        let own = names.iter().filter(|name| is_own_entry(name));
+        paths = own
+            .map(|name| dir.join(name))
+            .filter(|path| !path.is_symlink())
+            .collect();
+    }
     while let Some(path) = paths.pop() {
         if let Err(error) = restrict_path(&path, &mut paths) {
             // A mounted volume may be owned by another user and still be usable, so this is not fatal.
@@ -299,30 +345,27 @@ fn restrict_path(path: &Path, pending: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks that a directory without a `FORMAT` file contains at most the leftovers of an interrupted creation.
-fn ensure_empty(path: &Path) -> Result<(), StoreError> {
-    const ALLOWED: [&str; 3] = ["LOCK", "FORMAT.new", "lost+found"];
-    let io_error = |cause| StoreError::Io {
+/// Checks that a directory without a `FORMAT` file contains neither Consul's Raft data nor Lictor's data.
+fn ensure_unused(path: &Path) -> Result<(), StoreError> {
+    const CONSUL_RAFT_ENTRIES: [&str; 4] = ["raft.db", "wal", "snapshots", "peers.info"];
+    if (CONSUL_RAFT_ENTRIES.iter()).any(|name| path.join("raft").join(name).exists()) {
+        return Err(StoreError::ConsulData {
+            path: path.to_owned(),
+        });
+    }
+    let names = entry_names(path).map_err(|cause| StoreError::Io {
         path: path.to_owned(),
         cause,
-    };
-    for entry in fs::read_dir(path).map_err(io_error)? {
-        let name = entry.map_err(io_error)?.file_name();
-        if name == "raft" || name == "values" || name.to_string_lossy().starts_with("state") {
-            return Err(corrupt(
-                path,
-                "the FORMAT file is missing, although the data directory contains a Raft log or state",
-            ));
-        }
-        if !ALLOWED.iter().any(|allowed| name == *allowed) {
-            let found = name.to_string_lossy().into_owned();
-            return Err(StoreError::ForeignDirectory {
-                path: path.to_owned(),
-                found,
-            });
-        }
+    })?;
+    match names.iter().filter(|name| is_data_entry(name)).max() {
+        Some(name) => Err(corrupt(
+            path,
+            &format!(
+                "the FORMAT file is missing, although the directory contains `{name}`, a name that Lictor uses for its data"
+            ),
+        )),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn lock(path: &Path) -> Result<File, StoreError> {
@@ -502,29 +545,26 @@ mod tests {
     }
 
     #[test]
-    fn foreign_directory_is_rejected_and_left_unchanged() {
-        let root = tempfile::tempdir().unwrap();
-        fs::write(root.path().join("letters.txt"), "dear").unwrap();
-
-        let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();
-
-        assert!(
-            matches!(&error, StoreError::ForeignDirectory { found, .. } if found == "letters.txt"),
-            "{error}"
-        );
-        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
-    }
-
-    #[test]
     fn missing_format_file_is_corruption() {
-        let root = tempfile::tempdir().unwrap();
-        drop(DataDir::open(root.path(), identity).unwrap());
-        fs::create_dir(root.path().join("state")).unwrap();
-        fs::remove_file(root.path().join("FORMAT")).unwrap();
+        for name in [
+            "state",
+            "state-3",
+            "state.at",
+            "raft",
+            "values",
+            "CLUSTER",
+            "KEYRING",
+            "corrupt.new",
+            "agent",
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            fs::create_dir(root.path().join(name)).unwrap();
+            fs::write(root.path().join(".gitkeep"), "").unwrap();
 
-        let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();
+            let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();
 
-        assert!(matches!(error, StoreError::Corrupt { .. }), "{error}");
+            assert!(matches!(error, StoreError::Corrupt { .. }), "{name}: {error}");
+        }
     }
 
     #[test]

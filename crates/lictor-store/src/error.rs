@@ -63,16 +63,16 @@ pub enum StoreError {
         /// The path of the data directory.
         path: PathBuf,
     },
-    /// The directory contains files that Lictor did not write.
+    /// The directory contains the Raft data of a Consul server.
     #[error(
-        "data directory {path}: not empty and not written by Lictor (found {found}); choose an empty \
-         or new -data-dir"
+        "data directory {path}: contains Consul's Raft data, which Lictor cannot read; no data was modified. To \
+         migrate, save a snapshot while Consul is running (`consul snapshot save all.snap`), stop Consul and move \
+         `raft` out of the data directory on every server, start Lictor, and restore the snapshot (`lictor snapshot \
+         restore all.snap`). See docs/getting-started/migration.md"
     )]
-    ForeignDirectory {
+    ConsulData {
         /// The path of the data directory.
         path: PathBuf,
-        /// The name of the first unexpected file.
-        found: String,
     },
     /// A file system operation failed.
     #[error("data directory {path}: {cause}; check the directory's owner, permissions and disk")]

@@ -268,17 +268,51 @@ fn data_dir_from_newer_version_is_rejected_with_required_version() -> Result<()>
 }
 
 #[test]
-fn directory_with_foreign_files_is_rejected_without_changes() -> Result<()> {
-    if lictor_tests::is_consul()? {
-        return skip("Consul accepts a data directory that contains other files");
-    }
+fn unrelated_files_are_accepted_and_left_unchanged() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    fs::write(dir.path().join("thesis.tex"), "years of work")?;
+    let data = dir.path();
+    fs::create_dir(data.join("tls"))?;
+    let files = [".gitkeep", "tls/ca.pem", "statements.txt"];
+    for name in files {
+        fs::write(data.join(name), "unrelated")?;
+    }
+    let shared = [".", "tls", "tls/ca.pem", "statements.txt"].map(|name| data.join(name));
+    for path in &shared {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
+    }
 
-    let log = startup_error(dir.path())?;
+    let mut server = Server::start_with(ServerOptions {
+        data_dir: Some(data.to_owned()),
+        args: vec![format!("-log-file={}/agent.log", data.display())],
+        ..ServerOptions::default()
+    })?;
+    server.put("/v1/kv/k", "v")?;
+    server.kill()?;
+    fs::set_permissions(data.join("raft"), fs::Permissions::from_mode(0o755))?;
+    server.relaunch()?;
+    server.await_ready()?;
 
-    assert!(log.contains("thesis.tex"), "{log}");
-    assert_eq!(fs::read_dir(dir.path())?.count(), 1);
+    assert_eq!(server.get("/v1/kv/k?raw")?.text(), "v");
+    for name in files {
+        assert_eq!(fs::read(data.join(name))?, b"unrelated");
+    }
+    for path in &shared {
+        assert_eq!(
+            fs::metadata(path)?.permissions().mode() & 0o777,
+            0o755,
+            "{}",
+            path.display()
+        );
+    }
+    if !lictor_tests::is_consul()? {
+        assert_eq!(
+            fs::metadata(data.join("raft"))?.permissions().mode() & 0o777,
+            0o700
+        );
+        server.kill()?;
+        fs::remove_file(data.join("FORMAT"))?;
+        assert!(startup_error(data)?.contains("the FORMAT file is missing"));
+    }
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use lictor_fs::{sync_parent, write_atomic};
 use lictor_proto::RaftId;
 use lictor_proto::v1::BootstrapRecord;
 
-use super::{DataDir, render};
+use super::{DataDir, is_replicated_entry, render};
 use crate::StoreError;
 
 impl DataDir {
@@ -50,8 +50,7 @@ impl DataDir {
             sync_parent(&aside)?;
             for entry in fs::read_dir(&self.path)?.collect::<io::Result<Vec<_>>>()? {
                 let name = entry.file_name();
-                let is_replicated = ["raft", "values", "SHOWN"].iter().any(|known| name == *known);
-                if is_replicated || name.to_string_lossy().starts_with("state") {
+                if is_replicated_entry(&name.to_string_lossy()) {
                     let target = aside.join(name);
                     fs::rename(entry.path(), &target)?;
                     sync_parent(&target)?;
@@ -101,6 +100,7 @@ mod tests {
             "state-2",
             "values",
             "agent/services",
+            "statements",
         ] {
             fs::create_dir_all(root.path().join(name)).unwrap();
         }
@@ -123,6 +123,7 @@ mod tests {
                 "corrupt/state-2",
                 "corrupt/values",
                 "agent/services",
+                "statements",
                 "KEYRING"
             ]
             .into_iter()
