@@ -15,7 +15,8 @@ info:
 
     * A path parameter extends to the end of the path, so a key or lock name can contain `/`, encoded or not.
     * A path with repeated slashes or with `.` or `..` segments is redirected to its clean form with 307, which preserves the
-      method and the body. `/v1/kv` and similar paths are redirected to the path with a trailing slash.
+      method and the body. `/v1/kv` and similar paths are redirected to the path with a trailing slash. A
+      recursive delete with such segments gets 400 instead, even if they are percent-encoded.
     * A path with an unprintable character or a malformed escape gets 400.
     * `OPTIONS` gets 200. Any other method that a path does not support, including `HEAD`, gets 405. Both responses have an
       `Allow` header.

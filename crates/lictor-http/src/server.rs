@@ -13,6 +13,7 @@ mod header_validation;
 mod http2_backpressure;
 pub(crate) mod https_config;
 pub(crate) mod request_dispatch;
+mod request_log;
 mod request_timing;
 mod timeouts;
 mod worker_threads;

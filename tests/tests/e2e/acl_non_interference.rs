@@ -368,7 +368,7 @@ fn comparable(probe: &str, response: &Response, with_flag: bool) -> String {
     let mut text = response.text();
     if !with_flag {
         text = text.replace("ByACLs\":true", "ByACLs\":false");
-        if has_flag(response) {
+        if has_flag(response) && !probe.contains("filter=") {
             text = text.replace("\"Services\":[]", "\"Services\":null");
         }
     }

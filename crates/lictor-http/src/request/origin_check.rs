@@ -3,11 +3,11 @@
 //! Loopback clients are often trusted, and any web page open in a local browser is such a client. A request
 //! from a foreign page is recognizable by its `Origin` header or, with DNS rebinding, by the attacker's
 //! domain in `Host`. Requests that arrive over the network are not checked, because they can legitimately use
-//! any host name.
+//! any host name. Neither are requests that provably come from a reverse proxy, which relays the network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use hyper::{Method, Request, header};
+use hyper::{Method, Request, Version, header};
 
 use super::cors::Cors;
 
@@ -49,7 +49,7 @@ pub(crate) fn check<B>(
     hosts: &AllowedHosts,
     cors: &Cors,
 ) -> Result<(), String> {
-    if !client.is_loopback() {
+    if !client.is_loopback() || is_from_proxy(request) {
         return Ok(());
     }
     let in_header = request.headers().get(header::HOST);
@@ -61,7 +61,7 @@ pub(crate) fn check<B>(
     if !hosts.allows(host) {
         return Err(format!(
             "Host {host:?} is not allowed; if it is a name of this server, add it to \
-             http_config.allowed_hosts\n"
+             http_config.allowed_hosts, or make the reverse proxy send a Via header\n"
         ));
     }
     match request.headers().get(header::ORIGIN) {
@@ -79,11 +79,17 @@ pub(crate) fn check<B>(
             }
             Err(format!(
                 "Cross-origin requests from {origin:?} are not allowed; to allow them, add the \
-                 origin to the cors setting\n"
+                 origin to the cors setting, or make the reverse proxy send a Via header\n"
             ))
         }
         _ => Ok(()),
     }
+}
+
+/// Returns whether the request has a property that a web page cannot give it. Browsers do not let scripts set `Via`,
+/// and never use HTTP/1.0, which is the default of nginx. `X-Forwarded-For` proves nothing, because scripts can set it.
+fn is_from_proxy<B>(request: &Request<B>) -> bool {
+    request.version() == Version::HTTP_10 || request.headers().contains_key(header::VIA)
 }
 
 /// Returns `true` for an IPv4 address or a bracketed IPv6 address.

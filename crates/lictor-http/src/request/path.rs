@@ -31,6 +31,11 @@ pub(crate) fn cleaned(path: &str) -> Option<String> {
     (clean != path).then_some(clean)
 }
 
+/// Returns whether the path has an empty or dot segment, however it is percent-encoded.
+pub(crate) fn has_empty_or_dot_segment(path: &str) -> bool {
+    !is_clean(&Cow::from(percent_encoding::percent_decode_str(path)))
+}
+
 fn is_clean(path: &[u8]) -> bool {
     if path.first() != Some(&b'/') {
         return false;

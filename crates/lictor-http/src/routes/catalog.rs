@@ -200,16 +200,13 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
             let Some(node) = find_node(&ctx, state, &name) else {
                 return Reply::json_bytes(&b"{\"Node\":null,\"Services\":null}"[..]);
             };
-            // Consul returns `null` if there are no services, but `[]` if ACLs hide all of them. That reveals as
-            // much as the filtered flag, so an anonymous caller gets `null` in both cases.
+            // Without a filter, Consul returns `null` if there are no services, but `[]` if ACLs hide all of them.
+            // That reveals as much as the filtered flag, so an anonymous caller gets `null` in both cases.
             let is_listed_or_reported = |service: &Arc<ServiceRow>| {
-                if ctx.authz().can_read(Resource::Service(&service.service)) {
-                    params.selector.matches(&**service)
-                } else {
-                    !ctx.authz().is_anonymous()
-                }
+                !ctx.authz().is_anonymous() || ctx.authz().can_read(Resource::Service(&service.service))
             };
-            if !state.services_of_node(&node.node).any(is_listed_or_reported) {
+            let has_filter = ctx.query().non_empty("filter").is_some();
+            if !has_filter && !state.services_of_node(&node.node).any(is_listed_or_reported) {
                 let mut text = node_prefix(node, b'[');
                 text.truncate(text.len() - 1);
                 text.extend_from_slice(b"null}");

@@ -114,7 +114,7 @@ pub(super) fn call(
         mandatory_record.take_if(|record| audit.is_enforced || record.unknown_secret.is_some())
     {
         let (server, caller) = (Arc::clone(server), caller.clone());
-        return ResponseFuture::Audited(Box::pin(async move {
+        return ResponseFuture::Logged(Box::pin(async move {
             record.look_up_token().await;
             if !record.audit.is_enforced || record.begin().await {
                 record
@@ -133,7 +133,7 @@ pub(super) fn call(
         return future;
     }
     let record = mandatory_record.unwrap_or_else(|| record(false));
-    ResponseFuture::Audited(Box::pin(record.end(future)))
+    ResponseFuture::Logged(Box::pin(record.end(future)))
 }
 
 /// Returns `true` if a request may change the state, or its response may contain token secrets or cluster keys.

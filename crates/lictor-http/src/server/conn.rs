@@ -295,7 +295,7 @@ fn poll_batched(
 ) -> Poll<Response<Body>> {
     match future {
         ResponseFuture::Ready(_) | ResponseFuture::Forwarded(..) => Pin::new(future).poll(cx),
-        ResponseFuture::Handler(..) | ResponseFuture::Audited(_) => {
+        ResponseFuture::Handler(..) | ResponseFuture::Logged(_) => {
             let waker = cross_thread_wakeups::wrap(cx.waker(), waker);
             Pin::new(future).poll(&mut Context::from_waker(waker.as_ref().unwrap_or(cx.waker())))
         }

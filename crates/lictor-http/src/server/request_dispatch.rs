@@ -20,6 +20,7 @@ use lictor_telemetry::request_trace;
 use super::Server;
 use super::audit;
 use super::conn;
+use super::request_log;
 use super::request_timing::{self, Trace};
 use crate::request::api_state::ApiState;
 use crate::request::body::UnreadBody;
@@ -54,8 +55,8 @@ pub(crate) enum ResponseFuture {
     ),
     /// A request that a client agent has forwarded to a server.
     Forwarded(BoxFuture<'static, Response<Body>>, Option<CorsHeaders>, Trace),
-    /// A response future of any other variant, wrapped so that the request is written to the audit log.
-    Audited(BoxFuture<'static, Response<Body>>),
+    /// A response future of any other variant, wrapped so that the request is written to the audit log or the debug log.
+    Logged(BoxFuture<'static, Response<Body>>),
 }
 
 impl ResponseFuture {
@@ -63,7 +64,7 @@ impl ResponseFuture {
     fn with_cors(mut self, cors_headers: CorsHeaders) -> Self {
         match &mut self {
             Self::Ready(Some(response)) => cors::apply(response.headers_mut(), &cors_headers),
-            Self::Ready(None) | Self::Audited(_) => {}
+            Self::Ready(None) | Self::Logged(_) => {}
             Self::Handler(.., slot, _) | Self::Forwarded(_, slot, _) => *slot = Some(cors_headers),
         }
         self
@@ -79,9 +80,9 @@ impl Future for ResponseFuture {
                 Some(response) => Poll::Ready(response),
                 None => Poll::Pending,
             },
-            Self::Audited(future) => future.as_mut().poll(cx),
+            Self::Logged(future) => future.as_mut().poll(cx),
             Self::Forwarded(future, cors_headers, trace) => future.as_mut().poll(cx).map(|mut response| {
-                trace.end(response.status());
+                trace.end(&response);
                 if let Some(cors_headers) = cors_headers {
                     cors::apply(response.headers_mut(), cors_headers);
                 }
@@ -98,7 +99,7 @@ impl Future for ResponseFuture {
                     if let Some(write_index) = write_index {
                         response.extensions_mut().insert(write_index);
                     }
-                    trace.end(response.status());
+                    trace.end(&response);
                     if let Some(cors_headers) = cors_headers {
                         cors::apply(response.headers_mut(), cors_headers);
                     }
@@ -140,12 +141,16 @@ struct RequestTiming {
     duration: Option<Duration>,
 }
 
-/// Handles one request, with audit logging if it is enabled.
+/// Handles one request, with audit logging and debug logging if they are enabled.
 pub(crate) fn call(server: &Arc<Server>, request: Request<Incoming>, caller: &Caller) -> ResponseFuture {
-    match &server.api.audit {
+    let handle = |request| match &server.api.audit {
         Some(audit) => audit::call(audit, server, request, caller),
         None => call_unaudited(server, request, caller),
+    };
+    if tracing::enabled!(tracing::Level::DEBUG) {
+        return request_log::call(request, caller, handle);
     }
+    handle(request)
 }
 
 /// Handles one request without audit logging.
@@ -225,8 +230,8 @@ fn dispatch(
     context::apply_agent_default_token(&api.acl, matches!(caller, Caller::Agent(_)), &mut parts);
     let mut body = UnreadBody::new(body, &parts.headers);
     let path = parts.uri.path();
-    if let Some(clean) = path::cleaned(path) {
-        return non_api_response(redirect(&parts.method, &clean, parts.uri.query()), parts.headers);
+    if let Some(reply) = unclean_path_reply(&parts) {
+        return non_api_response(reply, parts.headers);
     }
     let decoded = match path::decoded(path) {
         Ok(decoded) => decoded,
@@ -290,6 +295,21 @@ fn dispatch(
     let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent());
     // The handler must not retain `parts`, because they keep hyper's read buffer allocated.
     start_handler(route, ctx, is_stream.then_some(&parts.headers), timing)
+}
+
+/// Redirects a path that has empty or dot segments to its clean form. A recursive delete is rejected instead: cleaning
+/// `tenants//`, which a client builds from an empty name, would widen it to all of `tenants/`.
+fn unclean_path_reply(parts: &Parts) -> Option<Reply> {
+    let (path, query) = (parts.uri.path(), parts.uri.query());
+    if parts.method == Method::DELETE
+        && Query::new(query.unwrap_or_default().as_bytes()).has("recurse")
+        && path::has_empty_or_dot_segment(path)
+    {
+        let text =
+            "Invalid recursive delete: the path has an empty, `.` or `..` segment; nothing was deleted";
+        return Some(Reply::text(StatusCode::BAD_REQUEST, text));
+    }
+    Some(redirect(&parts.method, &path::cleaned(path)?, query))
 }
 
 /// Starts the route's handler. If `stream` holds the headers of an event stream request, serves the route as

@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hyper::StatusCode;
+use futures_util::FutureExt as _;
+use http_body_util::BodyExt as _;
+use hyper::{Response, StatusCode};
 use lictor_node::EntryTimings;
 use lictor_proto::LogIndex;
 use lictor_telemetry::RequestTrace;
@@ -13,6 +15,7 @@ use tracing::Span;
 
 use crate::request::api_state::ApiState;
 use crate::request::metrics::RequestLabels;
+use crate::response::body::Body;
 use crate::response::reply::Reply;
 use crate::routes::route_table;
 
@@ -102,7 +105,8 @@ impl Trace {
     }
 
     /// Records the completed request in the metrics, and logs it if it failed or was slow.
-    pub(crate) fn end(&self, status: StatusCode) {
+    pub(crate) fn end(&self, response: &Response<Body>) {
+        let status = response.status();
         let metrics = &self.api.metrics;
         if !self.records_latency {
             metrics.record_request(self.labels, status, None);
@@ -126,6 +130,7 @@ impl Trace {
                 route,
                 key,
                 status = status.as_u16(),
+                error = loggable_error(route, response.body()),
                 suppressed,
                 "Request error"
             );
@@ -220,6 +225,21 @@ fn loggable_param(labels: RequestLabels, (target, len): &(Arc<[u8]>, u32)) -> St
     }
     let key = target.get(..*len as usize).unwrap_or_default();
     escape_key(key)
+}
+
+/// Returns the message of an error response that this agent produced. A server logs the errors of forwarded requests.
+fn loggable_error(route: &str, body: &Body) -> Option<String> {
+    // The errors of ACL endpoints may quote an ID from the request, which may be a secret.
+    if route.starts_with("/v1/acl/") {
+        return None;
+    }
+    let Body::Buffered(body) = body else { return None };
+    let bytes = body.clone().frame().now_or_never()??.ok()?.into_data().ok()?;
+    Some(
+        String::from_utf8_lossy(&bytes)
+            .trim_end()
+            .replace(char::is_control, " "),
+    )
 }
 
 /// Truncates a key and escapes it so that it is safe to log.

@@ -20,7 +20,6 @@ pub(super) fn authorize_agent_read(ctx: &RequestContext) -> Result<(), ApiError>
 pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_read(&ctx)?;
     let identity = ctx.api.node.identity();
-    let status = ctx.api.node.status();
     let agent = &ctx.api.agent;
     let is_server = !ctx.api.node.is_client();
     Ok(Reply::json(&json!({
@@ -50,19 +49,7 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
         },
         "Coord": {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1.0e-5},
         "Member": this_member(&ctx),
-        "Stats": {
-            "agent": {
-                "check_monitors": "0",
-                "check_ttls": agent.checks().iter().filter(|check| check.r#type == "ttl").count().to_string(),
-                "checks": agent.checks().len().to_string(),
-                "services": agent.services().len().to_string(),
-            },
-            "build": {"version": agent.version(), "revision": "", "prerelease": "", "version_metadata": ""},
-            "consul": consul_stats(&ctx, &status),
-            "raft": raft_stats(&ctx, &status),
-            "runtime": runtime_stats(),
-            "serf_lan": is_server.then(|| lan_stats(&ctx)),
-        },
+        "Stats": stats(&ctx),
         "Meta": agent.own_node().meta,
         // API clients expect the `xDS` field, although Lictor has no xDS server. The values are those of
         // Consul with gRPC disabled.
@@ -70,16 +57,46 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     })))
 }
 
+/// Builds the `Stats` object of `/v1/agent/self`. Clients expect every section to be an object, so a section
+/// that does not apply to this agent is omitted.
+fn stats(ctx: &RequestContext) -> Value {
+    let (agent, status) = (&ctx.api.agent, ctx.api.node.status());
+    let mut stats = json!({
+        "agent": {
+            "check_monitors": "0",
+            "check_ttls": agent.checks().iter().filter(|check| check.r#type == "ttl").count().to_string(),
+            "checks": agent.checks().len().to_string(),
+            "services": agent.services().len().to_string(),
+        },
+        "build": {"version": agent.version(), "revision": "", "prerelease": "", "version_metadata": ""},
+        "consul": consul_stats(ctx, &status),
+    });
+    let mut lan = lan_stats(ctx);
+    match raft_stats(ctx, &status) {
+        Some(raft) => stats["raft"] = raft,
+        // A client agent has no member list to count.
+        None => lan = json!({"encrypted": lan["encrypted"]}),
+    }
+    stats["runtime"] = runtime_stats();
+    stats["serf_lan"] = lan;
+    stats
+}
+
 /// Builds the `Stats.consul` object of `/v1/agent/self`. As in Consul, a client agent reports the number of
 /// servers that it knows.
 fn consul_stats(ctx: &RequestContext, status: &Status) -> Value {
     let node = &ctx.api.node;
+    let acl = if ctx.api.acl.is_enabled() {
+        "enabled"
+    } else {
+        "disabled"
+    };
     if node.is_client() {
         let known = node.known_servers().len().to_string();
-        return json!({"acl": "disabled", "known_servers": known, "server": "false"});
+        return json!({"acl": acl, "known_servers": known, "server": "false"});
     }
     json!({
-        "acl": if ctx.api.acl.is_enabled() { "enabled" } else { "disabled" },
+        "acl": acl,
         "bootstrap": (status.peers.len() <= 1).to_string(),
         "known_datacenters": "1",
         "leader": status.is_leader.to_string(),
