@@ -3,7 +3,7 @@
 Usage: oci_image.py ROOT ARCHITECTURE VERSION TIMESTAMP ARCHIVE
 
 The output is reproducible: all timestamps are TIMESTAMP (seconds since the Unix epoch), entries are sorted by name, and
-root owns everything except the data directory.
+root owns everything except the data directories.
 """
 
 import gzip
@@ -17,6 +17,7 @@ from datetime import datetime, timezone
 
 USER = 65532
 DATA_DIR = "var/lib/lictor"
+CONSUL_DATA_DIR = "consul/data"
 SECOND_NS = 1_000_000_000
 
 
@@ -39,8 +40,8 @@ def layer(root, timestamp):
                 entry.linkname = os.readlink(path)
                 tar.addfile(entry)
             elif os.path.isdir(path):
-                mode = {"tmp": 0o1777, DATA_DIR: 0o700}.get(name, 0o755)
-                user = USER if name == DATA_DIR else 0
+                mode = {"tmp": 0o1777, DATA_DIR: 0o700, CONSUL_DATA_DIR: 0o700}.get(name, 0o755)
+                user = USER if name in (DATA_DIR, CONSUL_DATA_DIR) else 0
                 tar.addfile(tar_entry(name, timestamp, kind=tarfile.DIRTYPE, mode=mode, user=user))
             else:
                 mode = 0o755 if os.access(path, os.X_OK) else 0o644
@@ -57,11 +58,12 @@ def image_config(architecture, version, created, diff_id):
         "created": created,
         "config": {
             "User": f"{USER}:{USER}",
-            "Entrypoint": ["/usr/bin/lictor"],
+            # A link to the binary, which follows the conventions of Consul's image under this name.
+            "Entrypoint": ["/usr/local/bin/docker-entrypoint.sh"],
             "Cmd": ["agent", "-dev", "-client=0.0.0.0"],
-            "Env": ["PATH=/usr/bin"],
+            "Env": ["PATH=/usr/local/bin:/usr/bin"],
             "ExposedPorts": {"8300/tcp": {}, "8301/tcp": {}, "8500/tcp": {}},
-            "Volumes": {f"/{DATA_DIR}": {}},
+            "Volumes": {f"/{DATA_DIR}": {}, f"/{CONSUL_DATA_DIR}": {}},
             "WorkingDir": f"/{DATA_DIR}",
             "StopSignal": "SIGTERM",
             # Checks that the process responds, not that the cluster has a leader. Otherwise a supervisor that restarts

@@ -72,7 +72,12 @@ pub fn binary() -> Result<PathBuf> {
 /// Returns an error if the binary cannot be run.
 pub fn is_consul() -> Result<bool> {
     let output = Command::new(binary()?).arg("version").output()?;
-    Ok(output.stdout.starts_with(b"Consul"))
+    Ok(is_consul_version(&output.stdout))
+}
+
+/// Returns whether the output of `version` is Consul's. Lictor has the same first line if it is invoked as `consul`.
+fn is_consul_version(output: &[u8]) -> bool {
+    output.starts_with(b"Consul") && !String::from_utf8_lossy(output).contains("Lictor")
 }
 
 /// Returns the path of a real Consul binary, if available: `$CONSUL_BIN`, or else `consul` on `$PATH`.
@@ -93,7 +98,7 @@ pub fn consul_binary() -> Result<Option<PathBuf>> {
     };
     let output = Command::new(&path).arg("version").output();
     let output = output.with_context(|| path.display().to_string())?;
-    Ok(output.stdout.starts_with(b"Consul").then_some(path))
+    Ok(is_consul_version(&output.stdout).then_some(path))
 }
 
 /// Runs the binary under test to completion and returns its output.

@@ -455,8 +455,7 @@ impl Agent {
     }
 
     /// Applies a reloaded configuration: agent tokens, service and check definitions, and node metadata. If
-    /// any definition is rejected, all definitions and the metadata stay unchanged; the tokens are applied
-    /// first and are not rolled back.
+    /// any definition is rejected, nothing changes.
     ///
     /// # Errors
     ///
@@ -469,7 +468,7 @@ impl Agent {
         tokens: TokenMap,
     ) -> Result<(), Error> {
         let _guard = self.shared.registrations.lock().await;
-        self.shared.tokens.configure(tokens)?;
+        let tokens = self.shared.tokens.with_persisted(tokens)?;
         let now = Instant::now();
         let removed_checks = self.shared.update_local(|local| {
             definitions
@@ -484,6 +483,7 @@ impl Agent {
             let removed_checks = remove_stale_definitions(local, &definitions);
             put_definitions(local, definitions, &|id| existing.get(id).cloned(), now)
                 .inspect_err(|_| *local = before)?;
+            self.shared.tokens.replace(tokens);
             Ok::<_, LocalError>(removed_checks)
         })?;
         self.shared.notify_services_changed();

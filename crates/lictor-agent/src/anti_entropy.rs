@@ -235,12 +235,13 @@ async fn propose(node: &lictor_node::Node, token: &str, command: Command) -> Res
         Ok(Outcome::Failed(error)) => error.to_string(),
         Err(ProposeError::Refused(reason)) => reason,
         Err(error @ ProposeError::TooLarge(_)) => error.to_string(),
-        outcome => {
+        Err(error) => return Err(error),
+        Ok(_) => {
             tracing::debug!(
                 change = description,
                 "anti-entropy synced local change to the catalog"
             );
-            return outcome.map(drop);
+            return Ok(());
         }
     };
     tracing::warn!(

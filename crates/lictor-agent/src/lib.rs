@@ -22,6 +22,7 @@ mod catalog_diff;
 mod check_runner;
 mod check_status_saver;
 mod connect_ca;
+pub mod consul_state;
 mod content_hash;
 pub mod json_decode;
 mod local_state;

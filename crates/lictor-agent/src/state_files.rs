@@ -64,7 +64,11 @@ impl Store {
     ///
     /// Returns an error if a directory cannot be created.
     pub(crate) fn open(data_dir: Option<&Path>) -> io::Result<Self> {
-        let dir = data_dir.map(|data_dir| data_dir.join("agent"));
+        Self::open_at(data_dir.map(|data_dir| data_dir.join("agent")))
+    }
+
+    /// Like [`Self::open`], with the path of the store's own directory.
+    pub(crate) fn open_at(dir: Option<PathBuf>) -> io::Result<Self> {
         if let Some(dir) = &dir {
             fs::create_dir_all(dir.join("services"))?;
             fs::create_dir_all(dir.join("checks"))?;
@@ -116,6 +120,12 @@ impl Store {
     /// Returns an error if the file cannot be written.
     pub(crate) fn save_check(&self, check: &StoredCheck) -> io::Result<()> {
         self.save("checks", &check.definition.id, check)
+    }
+
+    /// Sets the time from which the TTL of a persisted check counts.
+    pub(crate) fn backdate_check(&self, id: &str, updated: SystemTime) -> io::Result<()> {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        fs::File::open(dir.join("checks").join(file_name(id)))?.set_modified(updated)
     }
 
     /// Deletes a service's file.

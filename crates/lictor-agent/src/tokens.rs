@@ -32,6 +32,7 @@ pub enum TokenKind {
     /// Used for the agent's internal operations, such as anti-entropy.
     Agent,
     /// Grants access to this agent's management endpoints even when no server is reachable.
+    #[serde(alias = "agent_master")]
     AgentRecovery,
     /// Used to register services and checks from configuration files that do not specify a token.
     ConfigFileServiceRegistration,
@@ -78,15 +79,19 @@ impl Tokens {
             current: Mutex::default(),
             file,
         };
-        tokens.configure(configured)?;
+        tokens.replace(tokens.with_persisted(configured)?);
         Ok(tokens)
     }
 
-    /// Replaces all tokens with those of a new configuration. Persisted tokens override them.
-    pub(crate) fn configure(&self, mut configured: TokenMap) -> io::Result<()> {
+    /// Returns the tokens of a configuration, overridden by the persisted tokens.
+    pub(crate) fn with_persisted(&self, mut configured: TokenMap) -> io::Result<TokenMap> {
         configured.extend(self.load_persisted()?);
-        *self.current.lock() = configured;
-        Ok(())
+        Ok(configured)
+    }
+
+    /// Replaces all tokens.
+    pub(crate) fn replace(&self, tokens: TokenMap) {
+        *self.current.lock() = tokens;
     }
 
     fn load_persisted(&self) -> io::Result<TokenMap> {

@@ -151,6 +151,9 @@ pub(crate) struct VersionArgs {
     /// Output format of the version information.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,
+    /// Whether the binary was invoked as `consul`.
+    #[arg(skip)]
+    pub(crate) as_consul: bool,
 }
 
 /// The output format of a command.

@@ -12,6 +12,7 @@
 
 mod args;
 mod commands;
+mod container_entrypoint;
 mod stdout;
 #[cfg(test)]
 mod testing;
@@ -27,7 +28,7 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 pub use args::raft_kv_demo::RaftKvDemoArgs;
 pub use args::recover::RecoverArgs;
 pub use commands::version::{CONSUL_VERSION, VERSION};
-pub use stdout::program_name;
+pub use stdout::{is_consul, program_name};
 
 use lictor_config::{ConfigSources, DefinitionValidators};
 
@@ -82,8 +83,16 @@ impl Invocation {
     ///
     /// Returns a [`UsageError`] if the command line is invalid or requests help.
     pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, UsageError> {
+        let (arguments, virtual_file) = container_entrypoint::expand(arguments.into_iter().collect())
+            .map_err(|message| UsageError {
+                error: clap::Error::raw(clap::error::ErrorKind::InvalidValue, message + "\n"),
+                known_command: true,
+            })?;
         Ok(match parse(arguments)?.command {
-            Command::Agent(args) => Self::Agent(Box::new(args.into_sources())),
+            Command::Agent(args) => Self::Agent(Box::new(ConfigSources {
+                virtual_file,
+                ..args.into_sources()
+            })),
             Command::RaftKvDemo(args) => Self::RaftKvDemo(args),
             Command::Recover(args) => Self::Recover(args),
             command => Self::Client(ClientCommand(Box::new(command))),
@@ -126,7 +135,13 @@ impl ClientCommand {
 }
 
 fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, UsageError> {
+    let mut arguments = arguments.into_iter().peekable();
+    let as_consul = arguments.peek().is_some_and(|program| stdout::is_consul(program));
     let mut command = args::go_flag_syntax::with_go_flag_syntax(Cli::command());
+    if as_consul {
+        // The entry point of Consul's image recognizes a command by `consul COMMAND` in its help.
+        command = command.bin_name("consul");
+    }
     command.build();
     let arguments = args::go_flag_syntax::normalize(&command, insert_multicall_command(arguments));
     let known = arguments
@@ -136,6 +151,12 @@ fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, UsageErro
     command
         .try_get_matches_from(arguments)
         .and_then(|matches| Cli::from_arg_matches(&matches))
+        .map(|mut cli| {
+            if let Command::Version(args) = &mut cli.command {
+                args.as_consul = as_consul;
+            }
+            cli
+        })
         .map_err(|error| UsageError {
             error,
             known_command: known,

@@ -2,7 +2,11 @@
 //! used in output.
 
 use std::cell::Cell;
+use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+use crate::container_entrypoint;
 
 /// Exit code if stdout is closed early. It is the shell's code for a process killed by SIGPIPE, as Consul
 /// would be.
@@ -11,10 +15,17 @@ pub(crate) const EXIT_BROKEN_PIPE: u8 = 141;
 /// Returns the name by which the binary was invoked, for use in example commands.
 pub fn program_name() -> String {
     let program = std::env::args_os().next();
+    let program = program.filter(|program| !container_entrypoint::is_entrypoint(program));
     program.map_or_else(
         || "lictor".to_owned(),
         |program| program.to_string_lossy().into_owned(),
     )
+}
+
+/// Returns whether the path `program` names the binary `consul`, or a variant such as `consul-1.20.6`.
+pub fn is_consul(program: &OsStr) -> bool {
+    let name = Path::new(program).file_name().unwrap_or_default();
+    name.as_encoded_bytes().starts_with(b"consul")
 }
 
 /// A writer that records a broken pipe in a flag. The command fails and cleans up as for any other error; the

@@ -11,6 +11,8 @@
 mod acl;
 mod addr;
 mod audit;
+mod auto_reload;
+mod clamped_limits;
 mod cors;
 mod definition_schema;
 mod duration;
@@ -24,6 +26,7 @@ mod runtime_config;
 pub mod schema;
 mod schema_validation;
 mod storage;
+mod syslog;
 mod tls;
 mod watches;
 

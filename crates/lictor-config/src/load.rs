@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use crate::error::{ConfigError, SourceLocation};
 use crate::runtime_config::RuntimeConfig;
 use crate::schema_validation::{self, Diagnostics};
-use crate::{hcl, resolve_settings};
+use crate::{auto_reload, clamped_limits, hcl, resolve_settings};
 
 /// Maximum size of a configuration file. A larger file is almost certainly the wrong file.
 const FILE_MAX_BYTES: u64 = 32 * 1024 * 1024;
@@ -44,6 +44,9 @@ pub struct ConfigSources {
     /// Configuration files and directories in command-line order. The `.json` and `.hcl` files of a directory
     /// are read in alphabetical order; subdirectories are ignored.
     pub paths: Vec<PathBuf>,
+    /// The path and text of a file that exists only in memory. It hides a real file with that path. The container
+    /// image supplies `CONSUL_LOCAL_CONFIG` in this way, so that its configuration directory can be read-only.
+    pub virtual_file: Option<(PathBuf, String)>,
     /// The format of all files, overriding their extensions.
     pub format: Option<ConfigFormat>,
     /// Values of command-line flags, keyed by configuration key.
@@ -67,6 +70,25 @@ impl ConfigSources {
     ///
     /// Returns the first [`ConfigError`] found.
     pub fn load(&self) -> Result<RuntimeConfig, ConfigError> {
+        self.load_with(|_| {})
+    }
+
+    /// Like [`Self::load`], for a reload that no operator requested. The CA paths and the `verify_*` keys keep their
+    /// values in `running`. Also returns the names of the keys whose change was withheld.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first [`ConfigError`] found.
+    pub fn load_keeping_trust(
+        &self,
+        running: &RuntimeConfig,
+    ) -> Result<(RuntimeConfig, Vec<String>), ConfigError> {
+        let mut withheld = Vec::new();
+        let config = self.load_with(|merged| withheld = auto_reload::keep_trust_settings(merged, running))?;
+        Ok((config, withheld))
+    }
+
+    fn load_with(&self, adjust: impl FnOnce(&mut Map<String, Value>)) -> Result<RuntimeConfig, ConfigError> {
         let mut diagnostics = Diagnostics::default();
         let mut merged = self.merge_files(&mut diagnostics)?;
         let flags = hcl::from_json(Value::Object(self.flags.clone()));
@@ -83,6 +105,8 @@ impl ConfigSources {
         {
             merged.entry(name).or_insert(value);
         }
+        adjust(&mut merged);
+        clamped_limits::clamp(&mut merged, &mut diagnostics.warnings);
         let (unsupported, warnings) = (diagnostics.unsupported.clone(), diagnostics.warnings.clone());
         let config = resolve_settings::resolve(merged, unsupported, warnings, self.dev)
             .map_err(|error| diagnostics.with_location(error))?;
@@ -115,7 +139,11 @@ impl ConfigSources {
     fn merge_files(&self, diagnostics: &mut Diagnostics) -> Result<Map<String, Value>, ConfigError> {
         let mut merged = Map::new();
         for path in self.files()? {
-            let (name, text) = (path.display().to_string(), read(&path)?);
+            let text = match &self.virtual_file {
+                Some((virtual_path, text)) if *virtual_path == path => text.clone(),
+                _ => read(&path)?,
+            };
+            let name = path.display().to_string();
             let Some(format) = self.format.or_else(|| format_of(&path)) else {
                 diagnostics.warnings.push(format!(
                     "skipping configuration file {name}: the extension must be .json or .hcl, or \
@@ -184,7 +212,10 @@ impl ConfigSources {
                 files.push(path);
             }
         }
+        let virtual_path = self.virtual_file.iter().map(|(path, _)| path);
+        files.extend(virtual_path.filter(|path| path.parent() == Some(dir)).cloned());
         files.sort();
+        files.dedup();
         Ok(files)
     }
 }

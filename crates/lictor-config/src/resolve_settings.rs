@@ -27,7 +27,7 @@ use crate::{acl, audit, cors, log_file_and_socket_owner, storage};
 
 /// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. It
 /// also ensures that a KV value fits in a Raft log entry.
-const VALUE_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
+pub(crate) const VALUE_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
 /// Upper bound for `limits.txn_max_ops`. All operations of a transaction are applied in one step, so a larger
 /// transaction would delay other writes for too long.
 const TXN_OPS_MAX: usize = 8192;
@@ -128,6 +128,7 @@ fn log(merged: &MergedConfig) -> Result<LogSettings> {
         level: log_level(merged.text("log_level").unwrap_or_default())?,
         json: merged.is_enabled("log_json"),
         file: log_file_and_socket_owner::log_file(merged)?,
+        syslog_facility: crate::syslog::facility(merged)?,
         slow_threshold: merged.duration("slow_operation_threshold")?,
     })
 }

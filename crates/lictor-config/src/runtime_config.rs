@@ -388,6 +388,8 @@ pub struct LogSettings {
     pub json: bool,
     /// A file that receives the log in addition to stderr.
     pub file: Option<LogFileSettings>,
+    /// The facility number (0 to 23) with which the log is also sent to syslog, or `None` if syslog is disabled.
+    pub syslog_facility: Option<u8>,
     /// Duration above which a request, a Raft log sync or an apply is logged as slow. Zero disables these
     /// messages.
     pub slow_threshold: Duration,

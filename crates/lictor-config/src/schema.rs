@@ -183,6 +183,8 @@ pub(crate) const ROOT: &[Key] = &[
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
     key("auto_encrypt", Object(AUTO_ENCRYPT), ""),
+    key("auto_reload_config", Bool, "[reload](#reload) when a configuration file, certificate or private key changes")
+        .flag("auto-reload-config", "").default("false"),
     key("autopilot", Object(AUTOPILOT), ""),
     key("bind_addr", Text,
         "IP address to bind for communication between agents")
@@ -210,7 +212,7 @@ pub(crate) const ROOT: &[Key] = &[
         "comma-separated origins that may make [cross-origin (CORS) requests](#cross-origin-requests)")
         .flag("cors", "ORIGINS").default_description("none").reloadable(),
     key("data_dir", Text,
-        "directory for persistent data; created if missing and accessible only to its owner; \
+        "directory for persistent data; created if missing; may contain other files; \
          required without `-dev`")
         .flag("data-dir", "DIR"),
     key("datacenter", Text, "name of the datacenter; may contain letters, digits, `-` and `_`").flag("datacenter", "NAME").default("dc1"),
@@ -232,6 +234,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("enable_script_checks", Bool,
         "allow script checks, including those registered through the HTTP API")
         .flag("enable-script-checks", "").default("false"),
+    key("enable_syslog", Bool, "also send the log to the local syslog daemon").flag("syslog", "").default("false"),
     key("encrypt", Text, "cluster encryption key from `lictor keygen`; must be the same on all agents").flag("encrypt", "KEY"),
     key("http_config", Object(HTTP_CONFIG), ""),
     key("key_file", Text, "deprecated alias of `tls.defaults.key_file`").reloadable(),
@@ -287,6 +290,7 @@ pub(crate) const ROOT: &[Key] = &[
         .default("1s").reloadable(),
     key("start_join", Texts, "alias of `retry_join`: addresses of servers to join at startup").flag("join", "ADDRESS"),
     key("storage", Object(STORAGE), ""),
+    key("syslog_facility", Text, "facility of the messages that are sent to syslog, such as `DAEMON`").default("LOCAL0"),
     key("tls", Object(TLS), ""),
     key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloadable(),
     key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloadable(),
@@ -316,7 +320,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("advertise_reconnect_timeout"),
     ignored("ae_interval"),
     ignored_flag("alt_domain", "alt-domain", Text),
-    ignored_flag("auto_reload_config", "auto-reload-config", Bool),
     ignored("cache"),
     ignored("check_deregister_interval_min"),
     ignored("check_reap_interval"),
@@ -333,13 +336,16 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("enable_agent_tls_for_checks"),
     ignored("enable_central_service_config"),
     ignored("enable_debug"),
-    ignored_flag("enable_syslog", "syslog", Bool),
     ignored("encrypt_verify_incoming"),
     ignored("encrypt_verify_outgoing"),
     ignored("experiments"),
     ignored("gossip_lan"),
     ignored("gossip_wan"),
     ignored("license_path"),
+    ignored("license_poll_base_time"),
+    ignored("license_poll_max_time"),
+    ignored("license_update_base_time"),
+    ignored("license_update_max_time"),
     ignored("locality"),
     ignored_flag("non_voting_server", "non-voting-server", Bool),
     ignored("partition"),
@@ -376,7 +382,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored_flag("start_join_wan", "join-wan", Texts),
     ignored("sync_coordinate_interval_min"),
     ignored("sync_coordinate_rate_target"),
-    ignored("syslog_facility"),
     ignored("tagged_addresses"),
     ignored("telemetry"),
     ignored("tls_prefer_server_cipher_suites"),
@@ -386,6 +391,7 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("xds"),
     // The following keys are ignored without a warning. They control Consul's update check, host-based node
     // ID, reporting and version string, none of which Lictor has.
+    silent("build_date"),
     silent("disable_anonymous_signature"),
     Key { support: Support::Silent, ..ignored_flag("disable_host_node_id", "disable-host-node-id", Bool) },
     silent("disable_update_check"),

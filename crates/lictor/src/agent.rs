@@ -1,6 +1,7 @@
 //! The agent that `lictor agent` runs.
 
 mod cluster_setup;
+mod consul_import;
 mod listeners;
 mod member_settings;
 mod memory_limit;

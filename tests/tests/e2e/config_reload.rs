@@ -98,6 +98,67 @@ fn invalid_reload_changes_nothing() -> Result<()> {
 }
 
 #[test]
+fn invalid_reload_keeps_the_agent_tokens() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul applies part of an invalid reload");
+    }
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("a.hcl");
+    let acl = |default: &str| {
+        let tokens = format!(r#"tokens {{ initial_management = "root" default = "{default}" }}"#);
+        format!(r#"acl {{ enabled = true default_policy = "deny" {tokens} }}"#)
+    };
+    let server = started_with(&file, &acl("root"))?;
+    fs::write(
+        &file,
+        acl("unknown") + r#" check { name = "c" ttl = "9s" service_id = "nobody" }"#,
+    )?;
+
+    assert_eq!(server.put("/v1/agent/reload?token=root", "")?.status, 500);
+
+    assert!(
+        lictor_tests::Client::new(server.http_addr())
+            .put("/v1/kv/k", "v")?
+            .is_true()
+    );
+    Ok(())
+}
+
+#[test]
+fn ignored_settings_are_named_once() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul implements these settings");
+    }
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("a.hcl");
+    fs::write(
+        &file,
+        "gossip_lan { probe_interval = \"1s\" } disable_remote_exec = false raft_protocol = 3",
+    )?;
+    let server = Server::start_with(ServerOptions {
+        hcl: "gossip_lan { gossip_nodes = 4 } limits { rpc_rate = 9 }".to_owned(),
+        args: vec![
+            format!("-config-file={}", file.display()),
+            "-raft-protocol=3".to_owned(),
+        ],
+        ..ServerOptions::default()
+    })?;
+
+    assert_eq!(server.put("/v1/agent/reload", "")?.status, 200);
+
+    let log = server.log();
+    for key in [
+        "gossip_lan",
+        "disable_remote_exec",
+        "raft_protocol",
+        "limits.rpc_rate",
+    ] {
+        assert_eq!(log.matches(key).count(), 1, "{key}: {log}");
+    }
+    Ok(())
+}
+
+#[test]
 fn watch_handlers_run_on_change_and_are_reloaded() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (file, output_file) = (dir.path().join("a.hcl"), dir.path().join("seen"));

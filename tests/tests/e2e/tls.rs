@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use lictor_tests::{Response, Server, ServerOptions, exchange, free_port};
+use lictor_tests::{Response, Server, ServerOptions, exchange, free_port, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -164,6 +164,65 @@ fn removing_a_ca_closes_the_connections_of_its_clients() -> Result<()> {
         "the connection outlived its CA"
     );
     assert_eq!(send_get(&mut new, "/v1/status/leader")?.status, 200);
+    Ok(())
+}
+
+#[test]
+fn auto_reload_renews_certificates_but_keeps_client_verification() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return lictor_tests::skip("Consul words its reload warnings differently");
+    }
+    let (dir, timeout) = (tempfile::tempdir()?, Duration::from_secs(30));
+    let (path, port) = (|name: &str| dir.path().join(name), free_port()?);
+    let install = |ca: &TestCa| -> Result<()> {
+        let identity = ca.issue()?;
+        fs::write(path("cert.pem"), identity.cert)?;
+        Ok(fs::write(path("key.pem"), identity.key)?)
+    };
+    let configure = |verify: bool| {
+        let files = ["ca", "cert", "key"]
+            .map(|name| format!("{name}_file = \"{}/{name}.pem\"", dir.path().display()));
+        let https = format!("{} verify_incoming = {verify}", files.join(" "));
+        fs::write(
+            path("a.hcl"),
+            format!("ports {{ https = {port} }} tls {{ https {{ {https} }} }}"),
+        )
+    };
+    let old_ca = TestCa::new()?;
+    fs::write(path("ca.pem"), old_ca.pem())?;
+    install(&old_ca)?;
+    configure(true)?;
+    let server = Server::start_with(ServerOptions {
+        args: vec![
+            "-auto-reload-config".to_owned(),
+            format!("-config-file={}", path("a.hcl").display()),
+        ],
+        ..ServerOptions::default()
+    })?;
+    let (ca, files) = (TestCa::new()?, tempfile::tempdir()?);
+    let secure = TlsServer {
+        server,
+        port,
+        ca,
+        files,
+    };
+
+    configure(false)?;
+    wait_until("the withheld key to be logged", timeout, || {
+        Ok(secure
+            .server
+            .log()
+            .contains("keys=tls.https.verify_incoming")
+            .then_some(()))
+    })?;
+    install(&secure.ca)?;
+    wait_until("the new certificate to be served", timeout, || {
+        secure.get("/v1/status/leader", Some(&old_ca.issue()?)).map(Some)
+    })?;
+
+    assert!(secure.get("/v1/status/leader", None).is_err());
+    assert_eq!(secure.server.put("/v1/agent/reload", "")?.status, 200);
+    assert_eq!(secure.get("/v1/status/leader", None)?.status, 200);
     Ok(())
 }
 

@@ -91,6 +91,7 @@ impl AgentArgs {
             flags: self.flags,
             environment: Map::new(),
             paths: self.paths,
+            virtual_file: None,
             format: self.format,
             fragments: self.fragments,
             validators: None,
@@ -314,8 +315,6 @@ mod tests {
         assert_eq!(config.allow_write_http_from.len(), 1);
         for key in [
             "alt_domain",
-            "auto_reload_config",
-            "enable_syslog",
             "non_voting_server",
             "protocol",
             "recursors",

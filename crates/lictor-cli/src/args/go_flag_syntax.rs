@@ -17,6 +17,8 @@ pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsStri
     let mut out: Vec<OsString> = args.next().into_iter().collect();
     let mut current = command;
     let mut pending_flag = None;
+    // A help flag before a subcommand is moved behind it, so that `--help kv put` describes `kv put`.
+    let mut pending_help = None;
     for arg in args.by_ref() {
         let Some(text) = arg.to_str() else {
             out.push(arg);
@@ -35,9 +37,14 @@ pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsStri
             // Like Go programs, the top-level command accepts `-v` and `-version`.
             if std::ptr::eq(current, command) && ["v", "version"].contains(&text.trim_start_matches('-')) {
                 out.push("version".into());
-                break;
+                current = command.find_subcommand("version").unwrap_or(command);
+                continue;
             }
             let (flag, known) = flag(current, text);
+            if flag == "--help" && current.has_subcommands() {
+                pending_help = Some(OsString::from(flag));
+                continue;
+            }
             let value = flag.split_once('=').map(|(_, value)| value);
             if value == Some("") && known.is_some_and(empty_means_unset) {
                 continue;
@@ -47,6 +54,7 @@ pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsStri
         } else if let Some(sub) = current.find_subcommand(text) {
             current = sub;
             out.push(arg);
+            out.extend(pending_help.take_if(|_| !sub.has_subcommands()));
         } else if stops_at_first_positional(current) {
             out.extend(["--".into(), arg]);
             break;
@@ -54,7 +62,7 @@ pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsStri
             out.push(arg);
         }
     }
-    out.extend(args);
+    out.extend(args.chain(pending_help));
     out
 }
 

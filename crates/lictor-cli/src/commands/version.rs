@@ -16,6 +16,13 @@ pub const CONSUL_VERSION: &str = "1.20.6";
 
 pub(crate) fn run(args: &VersionArgs, ui: &mut Ui<'_>) -> CommandResult {
     match args.format {
+        // Configuration management tools read the version from the first line.
+        OutputFormat::Pretty if args.as_consul => {
+            ui.line(format_args!("Consul v{CONSUL_VERSION}"))?;
+            ui.line(format_args!(
+                "This is Lictor v{VERSION}, a server that is compatible with Consul"
+            ))?;
+        }
         OutputFormat::Pretty => {
             ui.line(format_args!("Lictor v{VERSION}"))?;
             ui.line(format_args!("Compatible with Consul v{CONSUL_VERSION}"))?;

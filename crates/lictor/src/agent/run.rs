@@ -19,7 +19,7 @@ use super::listeners::TlsConfigSender;
 use super::reload::Reloader;
 use super::startup::StartContext;
 use super::storage_backend::Backend;
-use super::{listeners, raft_kv_demo, storage_backend};
+use super::{consul_import, listeners, raft_kv_demo, storage_backend};
 use crate::lifecycle::{Leave, LogFile, Monitors};
 
 /// Free space that is required before writes to the audit log resume after a failure.
@@ -33,8 +33,9 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     storage_backend::check(config)?;
     let audit = audit(config)?;
     lictor_agent::umask::restrict_to_owner();
-    let new_identity = || generate_identity(config);
+    let new_identity = || generate_identity(config, &context.data_dir);
     let dir = DataDir::open(&context.data_dir, new_identity)?;
+    consul_import::run(config, &dir)?;
     let (listeners, tls_sender) = listeners::bind(config).await?;
     if !config.server {
         return run_client(&context, &dir, listeners, tls_sender, audit).await;
@@ -251,10 +252,12 @@ async fn serve_until_stop(
     }
 }
 
-fn generate_identity(config: &RuntimeConfig) -> DirIdentity {
+fn generate_identity(config: &RuntimeConfig, data_dir: &std::path::Path) -> DirIdentity {
     let new_uuid = || uuid::Uuid::new_v4().to_string();
     DirIdentity {
-        node_id: config.node_id.clone().unwrap_or_else(new_uuid),
+        node_id: (config.node_id.clone())
+            .or_else(|| lictor_agent::consul_state::node_id(data_dir))
+            .unwrap_or_else(new_uuid),
         raft_id: new_raft_id(),
         cluster_id: new_uuid(),
     }

@@ -8,12 +8,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use lictor_cli::{RaftKvDemoArgs, VERSION, program_name};
-use lictor_config::{ConfigError, ConfigSources, DataDir, ListenAddr, RuntimeConfig, connectable_addr};
+use lictor_config::{
+    ConfigError, ConfigSources, DataDir, ListenAddr, RaftKvDemoConfig, RuntimeConfig, connectable_addr,
+};
 use serde_json::{Map, Value};
 use tempfile::TempDir;
 
 use super::run::{self, DEFINITION_VALIDATORS};
-use crate::lifecycle::{self, Control, LogLevelHandle, Monitors, PidFile, Watches};
+use crate::lifecycle::{self, ConfigWatcher, Control, LogLevelHandle, Monitors, PidFile, Watches};
 
 /// Time that remaining runtime tasks get to finish after the server has stopped.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,7 +28,7 @@ const DEFAULT_HTTP: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST)
 pub(crate) struct StartContext {
     /// The resolved agent configuration.
     pub(crate) config: RuntimeConfig,
-    /// The data directory. It exists, and is empty on the first start.
+    /// The data directory. It exists, and may contain unrelated files.
     pub(crate) data_dir: PathBuf,
     /// Delivers shutdown and reload requests.
     pub(crate) control: Control,
@@ -95,22 +97,14 @@ fn banner(config: &RuntimeConfig, program: &str) -> String {
 pub(crate) fn run(mut sources: ConfigSources) -> ExitCode {
     sources.environment = environment();
     sources.validators = Some(DEFINITION_VALIDATORS);
-    let config = sources.load().map_err(Into::into);
-    exit_code(config.and_then(|config| try_run(sources, config)))
+    exit_code(try_run(sources, None))
 }
 
 /// Runs the agent for `lictor raft-kv-demo`, which emulates a node of the separate Raft-KV-Demo KV server.
 /// Returns the same exit codes as [`run()`].
 pub(crate) fn run_demo(args: RaftKvDemoArgs) -> ExitCode {
-    exit_code(
-        args.into_sources()
-            .map_err(Into::into)
-            .and_then(|(sources, demo)| {
-                let mut config = sources.load()?;
-                config.raft_kv_demo = Some(demo);
-                try_run(sources, config)
-            }),
-    )
+    let sources = args.into_sources().map_err(Into::into);
+    exit_code(sources.and_then(|(sources, demo)| try_run(sources, Some(demo))))
 }
 
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {
@@ -123,7 +117,12 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-fn try_run(sources: ConfigSources, config: RuntimeConfig) -> anyhow::Result<()> {
+fn try_run(sources: ConfigSources, demo: Option<RaftKvDemoConfig>) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let hangup = runtime.block_on(async { lifecycle::catch_signals() })?;
+    let watcher = ConfigWatcher::new(&sources);
+    let mut config = sources.load()?;
+    config.raft_kv_demo = demo;
     let monitors = Monitors::default();
     let log_level = lifecycle::start_logging(&config.log, &monitors)?;
     lifecycle::abort_on_panic();
@@ -137,15 +136,16 @@ fn try_run(sources: ConfigSources, config: RuntimeConfig) -> anyhow::Result<()> 
     let (data_dir, temporary) = open_data_dir(&config)?;
     let pid_file = config.pid_file.as_deref().map(PidFile::create).transpose()?;
 
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let has_other_outputs = config.log.file.is_some() || config.log.syslog_facility.is_some();
     let result = runtime.block_on(async {
         let control = Control::new(sources);
-        lifecycle::watch_signals(control.handle(), &config)?;
+        lifecycle::watch_signals(control.handle(), hangup, &config)?;
+        watcher.start(&config, control.handle());
         run::run(StartContext {
             config,
             data_dir,
             control,
-            log_level,
+            log_level: log_level.clone(),
             monitors,
             watches: Watches::default(),
         })
@@ -153,7 +153,12 @@ fn try_run(sources: ConfigSources, config: RuntimeConfig) -> anyhow::Result<()> 
     });
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     drop((pid_file, temporary));
-    tracing::info!("agent stopped");
+    match &result {
+        // The error is also printed to stderr, but service units often discard stderr if the log goes elsewhere.
+        Err(error) if has_other_outputs => tracing::error!(error = format!("{error:#}"), "agent stopped"),
+        _ => tracing::info!("agent stopped"),
+    }
+    log_level.flush();
     result
 }
 

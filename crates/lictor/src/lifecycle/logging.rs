@@ -1,5 +1,5 @@
-//! Sets up logging as text or JSON to stderr, to an optional file and to `/v1/agent/monitor` clients. The log
-//! level can be changed at runtime, and each monitor client has its own level.
+//! Sets up logging as text or JSON to stderr, to `/v1/agent/monitor` clients, and optionally to a file and syslog.
+//! The log level can be changed at runtime, and each monitor client has its own level.
 
 use std::io;
 use std::sync::Arc;
@@ -13,11 +13,12 @@ use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use tracing_subscriber::{Layer, Registry, reload};
 
 use super::log_format::LogFormatter;
+use super::syslog::Syslog;
 use super::{LogFile, Monitors};
 
-/// A handle for changing the log level at runtime.
+/// A handle for changing the log level at runtime, and for flushing the log.
 #[derive(Debug, Clone)]
-pub(crate) struct LogLevelHandle(reload::Handle<LevelFilter, Registry>);
+pub(crate) struct LogLevelHandle(reload::Handle<LevelFilter, Registry>, Option<Syslog>);
 
 impl LogLevelHandle {
     /// Sets the minimum level of the messages that are logged.
@@ -25,6 +26,13 @@ impl LogLevelHandle {
         // Ignore the error: changing the level fails only if the tracing subscriber has been dropped, at
         // process exit.
         let _ = self.0.modify(|current| *current = level);
+    }
+
+    /// Waits briefly for the lines that are still queued for syslog. Call it before the process exits.
+    pub(crate) fn flush(&self) {
+        if let Some(syslog) = &self.1 {
+            syslog.flush();
+        }
     }
 }
 
@@ -53,13 +61,17 @@ pub(crate) fn start(settings: &LogSettings, monitors: &Monitors) -> Result<LogLe
     };
     let mut outputs = vec![format_layer(settings.json, std::io::stderr)];
     outputs.extend(file);
+    let syslog = settings.syslog_facility.map(Syslog::start).transpose();
+    let syslog = syslog
+        .map_err(|error| ConfigError::Invalid(format!("failed to start the syslog thread: {error}")))?;
+    outputs.extend(syslog.clone().map(|syslog| format_layer(settings.json, syslog)));
     tracing_subscriber::registry()
         .with(vec![outputs.with_filter(level).boxed(), monitors.layer()])
         .try_init()
         .map_err(|error: TryInitError| {
             ConfigError::Invalid(format!("failed to initialize logging: {error}"))
         })?;
-    Ok(LogLevelHandle(handle))
+    Ok(LogLevelHandle(handle, syslog))
 }
 
 /// Adapts the shared `LogFile` to `io::Write`. Each write is one line.

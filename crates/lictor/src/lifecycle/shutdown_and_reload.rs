@@ -3,6 +3,7 @@
 //! ```text
 //! SIGINT, SIGTERM, PUT /v1/agent/leave ──> stop    (a second signal exits immediately)
 //! SIGHUP, PUT /v1/agent/reload ──────────> reload
+//! SIGUSR2, SIGALRM and the like ─────────> ignored
 //! ```
 
 use std::sync::Arc;
@@ -47,6 +48,8 @@ pub(crate) struct ControlHandle {
     stop: Arc<watch::Sender<Option<Leave>>>,
     reload: mpsc::Sender<ReloadRequest>,
     sources: Arc<ConfigSources>,
+    /// The configuration of the latest successful reload.
+    reloaded: Arc<parking_lot::Mutex<Option<RuntimeConfig>>>,
 }
 
 impl Control {
@@ -58,6 +61,7 @@ impl Control {
             stop: Arc::new(stop),
             reload,
             sources: Arc::new(sources),
+            reloaded: Arc::default(),
         };
         Self {
             stop: stopped,
@@ -116,6 +120,17 @@ impl ControlHandle {
             .map_err(|_| {
                 ConfigError::Invalid("failed to reload configuration: the agent is shutting down".to_owned())
             })??;
+        self.apply(config).await
+    }
+
+    /// Returns the configuration of the latest successful reload, if there was one.
+    pub(super) fn reloaded_config(&self) -> Option<RuntimeConfig> {
+        self.reloaded.lock().clone()
+    }
+
+    /// Passes a loaded configuration to the agent and waits until it is applied.
+    pub(super) async fn apply(&self, config: RuntimeConfig) -> Result<(), ConfigError> {
+        let applied = config.clone();
         let (done, outcome) = oneshot::channel();
         let shutting_down =
             || ConfigError::Invalid("failed to reload configuration: the agent is shutting down".to_owned());
@@ -126,8 +141,43 @@ impl ControlHandle {
         outcome
             .await
             .map_err(|_| shutting_down())?
-            .map_err(ConfigError::Invalid)
+            .map_err(ConfigError::Invalid)?;
+        *self.reloaded.lock() = Some(applied);
+        Ok(())
     }
+}
+
+/// Catches the signals that end a process by default but that Consul survives, and returns the SIGHUP stream for
+/// [`watch_signals`]. Call it within a tokio runtime, before any slow step of the startup.
+///
+/// The signals get a handler instead of being ignored, because script checks would inherit an ignored signal.
+/// The Rust runtime already ignores SIGPIPE.
+///
+/// # Errors
+///
+/// Returns an I/O error if the handler for SIGHUP cannot be installed.
+pub(crate) fn catch_signals() -> std::io::Result<Signal> {
+    use rustix::process::Signal as Number;
+    /// The real-time signals, without those that C libraries reserve.
+    const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=64;
+
+    let hangup = signal(SignalKind::hangup())?;
+    let named = [
+        Number::USR1,
+        Number::USR2,
+        Number::ALARM,
+        Number::VTALARM,
+        Number::PROF,
+        Number::XCPU,
+        Number::XFSZ,
+        Number::IO,
+        Number::POWER,
+    ];
+    for number in named.map(Number::as_raw).into_iter().chain(REAL_TIME) {
+        // The handler stays installed after its stream is dropped. An emulator may reserve some of these signals.
+        let _ = signal(SignalKind::from_raw(number));
+    }
+    Ok(hangup)
 }
 
 /// Spawns tasks that turn SIGINT, SIGTERM and SIGHUP into shutdown and reload requests.
@@ -135,10 +185,13 @@ impl ControlHandle {
 /// # Errors
 ///
 /// Returns an I/O error if a signal handler cannot be installed.
-pub(crate) fn watch_signals(handle: ControlHandle, config: &RuntimeConfig) -> std::io::Result<()> {
+pub(crate) fn watch_signals(
+    handle: ControlHandle,
+    hangup: Signal,
+    config: &RuntimeConfig,
+) -> std::io::Result<()> {
     let interrupt = signal(SignalKind::interrupt())?;
     let terminate = signal(SignalKind::terminate())?;
-    let hangup = signal(SignalKind::hangup())?;
     let on_interrupt = if config.skip_leave_on_interrupt {
         Leave::No
     } else {
