@@ -19,6 +19,8 @@
 #                    the same with fixed requests, at a server and through a client agent, as in CI
 # make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md;
 #                    needs Go, Python, Node and Maven
+# make deployments   run common Consul deployments, or only those in PATTERNS, with Lictor and Consul 1.14, or only with
+#                    WITH=lictor or WITH=consul; needs root, and Go for Consul
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
 # make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
 #
@@ -38,6 +40,8 @@ QUICK_BIN := $(CARGO_TARGET_DIR)/quick/lictor
 # The binary that the tests start. The default is the optimized one that ships; LICTOR_BIN selects another.
 TEST_BIN := $(or $(LICTOR_BIN),$(BIN))
 TEST_THREADS ?= 4
+# The products that `make deployments` runs.
+WITH ?= lictor consul
 BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
 # Cargo with the prebuilt RocksDB library.
@@ -52,7 +56,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
     consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks:: --skip documented_examples
 
 .PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
-    differential-fixed large-state dist ui proto deps
+    differential-fixed deployments large-state dist ui proto deps
 .DEFAULT_GOAL := build
 
 deps:
@@ -143,6 +147,12 @@ differential-fixed: $(if $(LICTOR_BIN),,build)
 
 clients: build
 	LICTOR_BIN=$(BIN) tests/clients/run --docs $(CLIENTS)
+
+deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
+	@scripts/install-deps deployments
+	$(if $(filter consul,$(WITH)),tests/peers/install.sh consul $(CACHE)/peers)
+	tests/deployments/run $(if $(filter lictor,$(WITH)),--lictor $(TEST_BIN)) \
+	    $(if $(filter consul,$(WITH)),--consul $(CACHE)/peers/consul) $(ARGS) $(PATTERNS)
 
 hcl:
 	mkdir -p $(CACHE)
