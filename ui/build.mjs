@@ -6,10 +6,23 @@ import { build } from "esbuild";
 
 export const DIST = new URL("dist/", import.meta.url);
 
+/** Returns a comment with the licence of each npm package that one of the bundled files belongs to. */
+async function licenseNotices(paths) {
+  const packages = new Set(paths.flatMap((path) => path.match(/node_modules\/((?:@[^/]+\/)?[^/]+)/)?.[1] ?? []));
+  let text = "";
+  for (const name of [...packages].sort()) {
+    const license = await readFile(new URL(`node_modules/${name}/LICENSE`, import.meta.url), "utf8");
+    text += `/*! The web UI includes the npm package "${name}", under the following licence.\n\n${license.trim()}\n*/\n`;
+  }
+  return Buffer.from(text);
+}
+
 /** Bundles the UI in memory and returns the contents of each output file by name. */
 export async function buildFiles() {
   const resolve = (path) => fileURLToPath(new URL(path, import.meta.url));
-  const { outputFiles } = await build({
+  const { outputFiles, metafile } = await build({
+    absWorkingDir: resolve("."),
+    metafile: true,
     entryPoints: { app: resolve("src/main.tsx") },
     outdir: resolve("dist"),
     write: false,
@@ -22,6 +35,7 @@ export async function buildFiles() {
     jsxImportSource: "preact",
   });
   const assets = new Map(outputFiles.map(({ path, contents }) => [path.split("/").pop(), Buffer.from(contents)]));
+  assets.set("app.js", Buffer.concat([assets.get("app.js"), await licenseNotices(Object.keys(metafile.inputs))]));
   assets.set("icon.svg", await readFile(resolve("src/icon.svg")));
   // Add a content hash to each asset URL. The server computes the same hash and, if the two match, marks the response as
   // immutable.

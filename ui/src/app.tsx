@@ -6,6 +6,7 @@ import { type ApiError, parseJson, request, resetLatestIndex, useLatestIndex, us
 import { Dialog, Toast } from "./components/dialog";
 import { EmptyState, Notice } from "./components/primitives";
 import { Icon, type IconName, Logo } from "./components/icons";
+import { parseConsulLink } from "./consul-links";
 import { navigate, useRoute, viewUrl } from "./router";
 import { currentToken, type Theme, updateSettings, useSettings } from "./settings";
 import { AclView } from "./views/acls";
@@ -24,7 +25,7 @@ const VIEWS = [
 ];
 
 export function App(): JSX.Element {
-  const { view, query } = useRoute();
+  const { view, query, path } = useRoute();
   const settings = useSettings();
   const [isConnectionOpen, setConnectionOpen] = useState(false);
   const [isHelpOpen, setHelpOpen] = useState(false);
@@ -60,7 +61,7 @@ export function App(): JSX.Element {
           {view === "services" && <ServicesView query={query} />}
           {view === "cluster" && <ClusterView />}
           {view === "access" && <AclView query={query} />}
-          {view === "missing" && <NotFound />}
+          {view === "missing" && <UnknownPath key={path} path={path} />}
         </main>
       </AclContext.Provider>
       {isConnectionOpen && <ConnectionDialog onClose={() => setConnectionOpen(false)} />}
@@ -68,6 +69,20 @@ export function App(): JSX.Element {
       <Toast />
     </>
   );
+}
+
+/** Follows a link to Consul's UI. A link to another datacenter is not followed, because it refers to other data. */
+function UnknownPath({ path }: { path: string }): JSX.Element {
+  const link = parseConsulLink(path);
+  const [isMissing, setMissing] = useState(link === null);
+  const error = usePoll(async (signal) => {
+    if (!link || isMissing) return;
+    const [datacenter] = parseJson<string[]>(await request("/v1/catalog/datacenters", { signal }));
+    if (datacenter === link.datacenter.toLowerCase()) navigate(viewUrl(link.view, link.query), "replace");
+    else setMissing(true);
+  }, 2000, [isMissing]);
+  if (isMissing) return <NotFound />;
+  return error ? <Notice tone="bad">{error}</Notice> : <></>;
 }
 
 function NotFound(): JSX.Element {

@@ -16,12 +16,15 @@ const VIEWS: Record<string, string[]> = {
   access: ["access", "acls"],
 };
 
-export type Route = { view: string; query: Record<string, string> };
+/** `path` is the percent-encoded path below the base path. */
+export type Route = { view: string; query: Record<string, string>; path: string };
 
 function currentRoute(): Route {
-  const name = location.pathname.slice(BASE_PATH.length).replace(/\/$/, "");
+  // Before version 1.1, Consul's UI kept its path in the fragment, as in `/ui/#/dc1/kv/`.
+  const path = location.pathname.slice(BASE_PATH.length) || (location.hash.startsWith("#/") ? location.hash.slice(2) : "");
+  const name = path.replace(/\/$/, "");
   const view = Object.keys(VIEWS).find((view) => VIEWS[view]!.includes(name)) ?? "missing";
-  return { view, query: Object.fromEntries(new URLSearchParams(location.search)) };
+  return { view, query: Object.fromEntries(new URLSearchParams(location.search)), path };
 }
 
 /** Returns the URL of a view. Undefined and empty query parameters are omitted. */

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { buildFiles, DIST } from "../build.mjs";
 
 /** The size budget of the script, which keeps the UI usable on slow connections. */
-const SCRIPT_MAX_BYTES = 100 * 1024;
+const SCRIPT_MAX_BYTES = 120 * 1024;
 
 test("dist/ matches the sources and app.js is within its size budget", async () => {
   const built = await buildFiles();
@@ -14,4 +14,12 @@ test("dist/ matches the sources and app.js is within its size budget", async () 
     assert.ok(isSame, `${name} does not match its sources: run "make ui" and commit ui/dist`);
   }
   assert.ok(built.get("app.js").length <= SCRIPT_MAX_BYTES);
+});
+
+test("app.js contains the licences of the libraries in it", async () => {
+  const script = await readFile(new URL("app.js", DIST), "utf8");
+  for (const name of ["preact", "diff"]) {
+    const license = await readFile(new URL(`../node_modules/${name}/LICENSE`, import.meta.url), "utf8");
+    assert.ok(script.includes(license.trim()), name);
+  }
 });

@@ -474,6 +474,47 @@ test("etcd's dashboard URLs open the corresponding views", async () => {
   await waitForText("Page not found");
 });
 
+test("links to Consul's UI open the matching views of this datacenter only", async () => {
+  await server.put("linked/a b/c%", "linked value");
+  for (const prefix of ["", "#/"]) {
+    await page.goto("about:blank");
+    await page.goto(`${server.base}/ui/${prefix}dc1/kv/linked/a%20b/c%25/edit`);
+    await waitForText("linked value", pane());
+  }
+  if (SCREENSHOT_DIR) await page.screenshot({ path: `${SCREENSHOT_DIR}/consul-link.png` });
+  await page.goto(`${server.base}/ui/dc1/kv/linked/`);
+  await page.getByRole("table", { name: "Keys under linked/" }).waitFor();
+  await page.goto(`${server.base}/ui/dc1/services/consul/instances`);
+  await pane().getByRole("link", { name: "alpha" }).waitFor();
+  await page.goto(`${server.base}/ui/dc1/nodes/alpha/health-checks`);
+  await waitForText("Serf Health Status", pane());
+  await page.goto(`${server.base}/ui/dc1/acls/tokens`);
+  await waitForText("ACLs are disabled");
+  await page.goto(`${server.base}/ui/dc2/kv/linked/`);
+  await waitForText("Page not found");
+  assert.deepEqual(errors, []);
+});
+
+test("the health of a service includes the checks of its node", async () => {
+  const register = (fields) => server.request("PUT", "/v1/catalog/register", JSON.stringify({ Node: "remote", Address: "10.0.0.9", ...fields }));
+  const setNodeStatus = (Status) => register({ Check: { CheckID: "alive", Name: "Node is alive", Status } });
+  await register({ Service: { Service: "checked" }, Check: { CheckID: "own", Name: "Own check", ServiceID: "checked", Status: "passing" } });
+  for (const ID of ["unchecked-1", "unchecked-2"]) await register({ Service: { ID, Service: "unchecked" } });
+  await setNodeStatus("passing");
+  const row = (name) => page.getByRole("row").filter({ has: page.getByRole("link", { name, exact: true }) });
+  await page.goto(viewUrl("services", { service: "checked" }));
+  await waitForText("2 checks passing", row("checked"));
+
+  await setNodeStatus("critical");
+
+  await waitForText("1 of 2 critical", row("checked"));
+  await waitForText("1 of 1 critical", row("unchecked"));
+  await waitForText("1 of 2 critical", pane());
+  await waitForText("1 check passing", row("consul"));
+  if (SCREENSHOT_DIR) await page.screenshot({ path: `${SCREENSHOT_DIR}/dead-node.png` });
+  await server.request("PUT", "/v1/catalog/deregister", JSON.stringify({ Node: "remote" }));
+});
+
 const VIEWS = {
   keys: ["keys", { in: "app/config/" }],
   entry: ["keys", { key: "app/config/database" }],

@@ -14,6 +14,7 @@ const { fromHex, valueKind, formatSize, toHex, toText } = await load("value-enco
 const { formatJson } = await load("json-format");
 const { diff, unifiedDiff } = await load("diff");
 const { parseLinks, formatLinks } = await load("acl-objects");
+const { parseConsulLink } = await load("consul-links");
 const { formatDuration } = await load("components/countdown", "tsx");
 const bytes = (...all) => Uint8Array.from(all);
 const utf8 = (text) => new TextEncoder().encode(text);
@@ -85,4 +86,32 @@ test("ACL links round-trip between parsing and formatting", () => {
   const inputs = { Policies: "app ops/more", Roles: "", ServiceIdentities: "web api:dc1,dc2", NodeIdentities: "node-a:dc1" };
   for (const [field, text] of Object.entries(inputs)) assert.equal(formatLinks(parseLinks(`  ${text}\n`, field), field).join(" "), text);
   assert.deepEqual(parseLinks(inputs.NodeIdentities, "NodeIdentities"), { NodeIdentities: [{ NodeName: "node-a", Datacenter: "dc1" }] });
+});
+
+test("links to Consul's UI map to views", () => {
+  for (const [path, expected] of Object.entries({
+    "dc1": "services {}",
+    "dc1/": "services {}",
+    "dc1/kv": 'keys {"in":""}',
+    "dc1/kv/a/b/": 'keys {"in":"a/b/"}',
+    "dc1/kv/a/b": 'keys {"in":"a/b/"}',
+    "dc1/kv/a/edit/": 'keys {"in":"a/edit/"}',
+    "dc1/kv/a%2Fb/c%20%25/edit": 'keys {"key":"a/b/c %"}',
+    "dc1/kv/create/edit": 'keys {"key":"create"}',
+    "dc1/kv/create": 'keys {"in":"","new":"1"}',
+    "dc1/kv/a/create": 'keys {"in":"a/","new":"1"}',
+    "_default/~default/dc1/services/web/instances/n1/web-1/health-checks": 'services {"service":"web"}',
+    "dc1/nodes": 'services {"kind":"nodes"}',
+    "dc1/nodes/n1/health-checks": 'services {"node":"n1"}',
+    "dc1/nodes/n1/lock-sessions": 'locks {"kind":"sessions"}',
+    "dc1/acls": 'access {"kind":"token"}',
+    "dc1/acls/policies/42": 'access {"kind":"policy","id":"42"}',
+    "dc1/acls/roles/create": 'access {"kind":"role","new":"1"}',
+    "dc1/acls/auth-methods": "access {}",
+    "dc1/overview/server-status": "cluster {}",
+  })) {
+    const { datacenter, view, query } = parseConsulLink(path);
+    assert.deepEqual([datacenter, `${view} ${JSON.stringify(query)}`], ["dc1", expected], path);
+  }
+  for (const path of ["", "dc1/intentions", "dc1/kv/%zz/edit"]) assert.equal(parseConsulLink(path), null, path);
 });

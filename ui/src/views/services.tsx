@@ -1,7 +1,7 @@
 // The Services view: services, nodes and their health checks.
 import type { JSX } from "preact";
-import { useMemo, useState } from "preact/hooks";
-import { type ApiResponse, parseJson, useWatch } from "../api";
+import { useMemo, useRef, useState } from "preact/hooks";
+import { type ApiResponse, parseJson, request, usePoll, useWatch } from "../api";
 import { Chip, EmptyState, formatCount, Notice, type Tone } from "../components/primitives";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
@@ -17,7 +17,7 @@ type Instance = {
   Service: { ID: string; Service: string; Tags: string[] | null; Address: string; Port: number; Meta: Record<string, string> | null };
   Checks: Check[];
 };
-type Row = { name: string; kind: "service" | "node"; tags: string[]; checks: Check[] };
+type Row = { name: string; kind: "service" | "node"; tags: string[] };
 
 const parseChecks = (response: ApiResponse) => parseJson<Check[]>(response);
 const parseServices = (response: ApiResponse) => parseJson<Record<string, string[]>>(response);
@@ -25,6 +25,9 @@ const parseNodes = (response: ApiResponse) => parseJson<Node[]>(response);
 const parseInstances = (response: ApiResponse) => parseJson<Instance[]>(response);
 
 const COLUMNS = ["Name", "Health", "Tags"].map((name) => ({ name, class: `col-${name.toLowerCase()}` }));
+
+/** The pause between two passes over the visible services. */
+const HEALTH_POLL_MS = 300;
 
 const TONES: Record<string, Tone> = { passing: "good", warning: "warn", critical: "bad" };
 
@@ -40,13 +43,14 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
   const [filter, setFilter] = useState("");
   const kind = query.node !== undefined || query.kind === "nodes" ? "node" : "service";
   const rows = useMemo(() => {
-    const all = checks.data ?? [];
     const found: Row[] = kind === "node"
-      ? (nodes.data ?? []).map(({ Node, Address }) => ({ name: Node, kind, tags: [Address], checks: all.filter((check) => check.Node === Node) }))
-      : Object.entries(services.data ?? {}).map(([name, tags]) => ({ name, kind, tags, checks: all.filter((check) => check.ServiceName === name) }));
+      ? (nodes.data ?? []).map(({ Node, Address }) => ({ name: Node, kind, tags: [Address] }))
+      : Object.entries(services.data ?? {}).map(([name, tags]) => ({ name, kind, tags }));
     return found.filter(({ name, tags }) => `${name} ${tags.join(" ")}`.toLowerCase().includes(filter.toLowerCase()));
-  }, [services.data, nodes.data, checks.data, filter, kind]);
-  const error = services.error ?? nodes.error ?? checks.error;
+  }, [services.data, nodes.data, filter, kind]);
+  const health = useServiceChecks(useMemo(() => ({}), [services.data, nodes.data, checks.data]));
+  const checksOfNode = (name: string) => checks.data?.filter((check) => check.Node === name);
+  const error = services.error ?? nodes.error ?? checks.error ?? health.error;
   const selected = kind === "node" ? query.node : query.service;
   return (
     <div class={`panes ${selected ? "with-side-pane" : ""}`}>
@@ -65,28 +69,55 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
         {error && <Notice tone="bad">{error}</Notice>}
         {(kind === "node" ? nodes.data : services.data) && (rows.length > 0
           ? <VirtualTable label={kind === "node" ? "Nodes" : "Services"} columns={COLUMNS} items={rows} idOf={({ name }) => name} selected={selected}
-              row={(row) => <ServiceRow row={row} />} />
+              onView={health.onView} row={(row) => <ServiceRow row={row} checks={kind === "node" ? checksOfNode(row.name) : health.checksOf(row.name)} />} />
           : <EmptyState title="No results" />)}
         <p class="footer" aria-live="polite">{formatCount(rows.length, kind)}</p>
       </section>
       {selected !== undefined && (kind === "node"
-        ? <NodePane key={selected} name={selected} checks={checks.data?.filter((check) => check.Node === selected)} />
+        ? <NodePane key={selected} name={selected} checks={checksOfNode(selected)} />
         : <ServicePane key={selected} name={selected} />)}
     </div>
   );
 }
 
-function ServiceRow({ row }: { row: Row }): JSX.Element {
-  const status = worstStatus(row.checks);
-  const failing = row.checks.filter((check) => check.Status !== "passing").length;
+/**
+ * Loads the checks of the visible services, including those of their nodes. The list of all checks does not suffice, because it
+ * does not say on which nodes a service without checks runs. A service is loaded again after `catalogVersion` has changed.
+ */
+function useServiceChecks(catalogVersion: object) {
+  const wanted = useRef({ names: [] as string[], catalogVersion });
+  wanted.current.catalogVersion = catalogVersion;
+  const loaded = useRef(new Map<string, { checks: Check[]; catalogVersion: object }>());
+  const [, rerender] = useState(0);
+  const error = usePoll(async (signal) => {
+    const { names, catalogVersion } = wanted.current;
+    for (const name of names.filter((name) => loaded.current.get(name)?.catalogVersion !== catalogVersion)) {
+      const instances = parseInstances(await request(`/v1/health/service/${encodeURIComponent(name)}`, { signal }));
+      // Instances on one node share its checks.
+      const checks = new Map(instances.flatMap(({ Checks }) => Checks).map((check) => [`${check.Node}\0${check.CheckID}`, check]));
+      loaded.current.set(name, { checks: [...checks.values()], catalogVersion });
+      rerender((count) => count + 1);
+    }
+  }, HEALTH_POLL_MS, []);
+  const onView = (rows: Row[]) => {
+    wanted.current.names = rows.filter(({ kind }) => kind === "service").map(({ name }) => name);
+  };
+  return { checksOf: (name: string) => loaded.current.get(name)?.checks, onView, error };
+}
+
+function HealthChip({ checks }: { checks: Check[] }): JSX.Element {
+  if (checks.length === 0) return <span class="muted">no checks</span>;
+  const status = worstStatus(checks);
+  const failing = checks.filter((check) => check.Status !== "passing").length;
+  return <Chip tone={TONES[status]}>{status === "passing" ? formatCount(checks.length, "check") + " passing" : `${failing} of ${checks.length} ${status}`}</Chip>;
+}
+
+/** `checks` is undefined until they are loaded. */
+function ServiceRow({ row, checks }: { row: Row; checks?: Check[] }): JSX.Element {
   return (
     <>
       <span role="cell" class="col-name"><a href={viewUrl("services", { [row.kind]: row.name })}>{row.name}</a></span>
-      <span role="cell" class="col-health">
-        {row.checks.length === 0
-          ? <span class="muted">no checks</span>
-          : <Chip tone={TONES[status]}>{status === "passing" ? formatCount(row.checks.length, "check") + " passing" : `${failing} of ${row.checks.length} ${status}`}</Chip>}
-      </span>
+      <span role="cell" class="col-health">{checks && <HealthChip checks={checks} />}</span>
       <span role="cell" class="col-tags">{row.tags.map((tag) => <Chip>{tag}</Chip>)}</span>
     </>
   );
@@ -100,7 +131,7 @@ function ServicePane({ name }: { name: string }): JSX.Element {
       {data?.length === 0 && <EmptyState title="This service has no instances" />}
       {data?.map(({ Node, Service, Checks }) => (
         <section class="instance">
-          <h2>{Service.ID}</h2>
+          <h2>{Service.ID} <HealthChip checks={Checks} /></h2>
           <p>
             on <a href={viewUrl("services", { node: Node.Node })}>{Node.Node}</a> at <code>{Service.Address || Node.Address}{Service.Port ? `:${Service.Port}` : ""}</code>{" "}
             {Service.Tags?.map((tag) => <Chip>{tag}</Chip>)}
