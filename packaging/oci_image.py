@@ -67,9 +67,9 @@ def image_config(architecture, version, created, diff_id):
             "WorkingDir": f"/{DATA_DIR}",
             "StopSignal": "SIGTERM",
             # Checks that the process responds, not that the cluster has a leader. Otherwise a supervisor that restarts
-            # unhealthy containers would restart every server when the cluster loses its leader.
+            # unhealthy containers would restart every server when the cluster loses its leader. The command needs no ACL token.
             "Healthcheck": {
-                "Test": ["CMD", "/usr/bin/lictor", "info"],
+                "Test": ["CMD", "/usr/bin/lictor", "catalog", "datacenters"],
                 "Interval": 10 * SECOND_NS,
                 "Timeout": 5 * SECOND_NS,
                 "StartPeriod": 60 * SECOND_NS,

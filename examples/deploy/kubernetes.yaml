@@ -94,8 +94,9 @@ spec:
             - {name: server, containerPort: 8300}
             - {name: join, containerPort: 8301}
           # Checks only that the process responds. The probe passes without a leader, because restarts do not restore a quorum.
+          # Neither probe needs an ACL token.
           livenessProbe:
-            httpGet: {path: /v1/agent/self, port: http}
+            httpGet: {path: /v1/status/leader, port: http}
             initialDelaySeconds: 10
             periodSeconds: 10
             timeoutSeconds: 5

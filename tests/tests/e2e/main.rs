@@ -30,6 +30,7 @@ mod expansion_limits;
 mod fair_locks;
 mod file_permissions;
 mod headers;
+mod kubernetes_probes;
 mod kv;
 mod kv_history;
 mod kv_lists;
