@@ -27,6 +27,7 @@ pub mod schema;
 mod schema_validation;
 mod storage;
 mod syslog;
+mod telemetry;
 mod tls;
 mod watches;
 
@@ -39,5 +40,6 @@ pub use runtime_config::{
     PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig,
     StorageSettings, TlsFiles,
 };
+pub use telemetry::TelemetrySettings;
 pub use tls::read_pem;
 pub use watches::{WatchConfig, WatchHandler};

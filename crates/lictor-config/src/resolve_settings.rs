@@ -102,6 +102,7 @@ pub(crate) fn resolve(
         raft_kv_demo: None,
         limits: limits(&merged)?,
         storage: storage::resolve_storage(&merged)?,
+        telemetry: crate::telemetry::resolve(&merged, &mut warnings)?,
         raft_multiplier: merged.number("performance.raft_multiplier", (1, 10))?,
         autopilot: autopilot(&merged)?,
         retry_join: retry_join(&merged)?,

@@ -15,6 +15,7 @@ use serde_json::Value;
 use crate::addr::ListenAddr;
 use crate::merged_config::MergedConfig;
 use crate::schema::{self, Support};
+use crate::telemetry::TelemetrySettings;
 use crate::watches::WatchConfig;
 
 /// The complete, validated configuration of an agent.
@@ -95,6 +96,8 @@ pub struct RuntimeConfig {
     pub limits: Limits,
     /// Settings for large values.
     pub storage: StorageSettings,
+    /// The names of metrics, and the servers that they are sent to.
+    pub telemetry: TelemetrySettings,
     /// Factor from 1 to 10 by which the Raft timeouts are multiplied.
     pub raft_multiplier: u32,
     /// Autopilot settings.

@@ -98,12 +98,12 @@ impl Key {
         self
     }
 
-    const fn default_description(mut self, description: &'static str) -> Self {
+    pub(crate) const fn default_description(mut self, description: &'static str) -> Self {
         self.default_description = description;
         self
     }
 
-    const fn reloadable(mut self) -> Self {
+    pub(crate) const fn reloadable(mut self) -> Self {
         self.is_reloadable = true;
         self
     }
@@ -122,7 +122,7 @@ pub(crate) const fn key(name: &'static str, kind: ValueKind, description: &'stat
     }
 }
 
-const fn ignored(name: &'static str) -> Key {
+pub(crate) const fn ignored(name: &'static str) -> Key {
     Key {
         support: Support::Ignored,
         ..key(name, ValueKind::Any, "")
@@ -146,7 +146,7 @@ const fn rejected(key: Key, message: &'static str) -> Key {
     }
 }
 
-const fn silent(name: &'static str) -> Key {
+pub(crate) const fn silent(name: &'static str) -> Key {
     Key {
         support: Support::Silent,
         ..key(name, ValueKind::Any, "")
@@ -291,6 +291,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("start_join", Texts, "alias of `retry_join`: addresses of servers to join at startup").flag("join", "ADDRESS"),
     key("storage", Object(STORAGE), ""),
     key("syslog_facility", Text, "facility of the messages that are sent to syslog, such as `DAEMON`").default("LOCAL0"),
+    key("telemetry", Object(crate::telemetry::KEYS), ""),
     key("tls", Object(TLS), ""),
     key("tls_cipher_suites", Text, "deprecated alias of `tls.defaults.tls_cipher_suites`").reloadable(),
     key("tls_min_version", Text, "deprecated alias of `tls.defaults.tls_min_version`").reloadable(),
@@ -383,7 +384,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("sync_coordinate_interval_min"),
     ignored("sync_coordinate_rate_target"),
     ignored("tagged_addresses"),
-    ignored("telemetry"),
     ignored("tls_prefer_server_cipher_suites"),
     ignored("translate_wan_addrs"),
     ignored_flag("ui_dir", "ui-dir", Text),

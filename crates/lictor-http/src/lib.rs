@@ -29,11 +29,14 @@ mod wire;
 
 pub use ipnet::IpNet;
 pub use lictor_auth::{AclSettings, DownPolicy};
+pub use lictor_telemetry::MetricNames;
 pub use request::api_options::{Monitor, Options};
 pub use request::audit::{Audit, AuditSettings, AuditSink};
 pub use request::cors::Cors;
 pub use request::limits::Limits;
 pub use request::origin_check::AllowedHosts;
 pub use request::rate_limit::{RequestLimits, RequestMode};
+pub use request::telemetry::Telemetry;
+pub use routes::agent::metrics::MetricsDumper;
 pub use server::https_config::HttpsConfig;
 pub use server::{Api, Handle, Listener, serve};

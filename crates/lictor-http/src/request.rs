@@ -21,3 +21,4 @@ pub(crate) mod position;
 pub(crate) mod query_string;
 pub(crate) mod rate_limit;
 pub(crate) mod response_cache;
+pub(crate) mod telemetry;

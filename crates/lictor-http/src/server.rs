@@ -39,6 +39,7 @@ use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
 use crate::request::limits::Limits;
+use crate::routes::agent::metrics::{self, MetricsDumper};
 use crate::routes::{blocking_query, event, route_table};
 
 /// A bound socket to serve the API on.
@@ -164,10 +165,11 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     })
 }
 
-/// Receives user events and watches for the loss of the leader, until the server shuts down.
+/// Receives user events, watches for the loss of the leader and samples the metrics, until the server shuts down.
 async fn run_background_tasks(api: Arc<ApiState>, mut stage: watch::Receiver<ShutdownStage>) {
     tokio::select! {
         _ = async { tokio::join!(event::receive_events(&api), blocking_query::wake_on_leader_loss(&api)) } => {}
+        () = metrics::run_sampler(&api) => {}
         // `wait_for` fails only if the server's `Handle` was dropped, in which case the task must also end.
         _ = stage.wait_for(|stage| *stage != ShutdownStage::Serve) => {}
     }
@@ -198,6 +200,11 @@ impl Handle {
     /// Replaces the API options. Subsequent requests use the new options.
     pub fn set_options(&self, options: Options) {
         self.server.api.set_options(options);
+    }
+
+    /// Returns a source of the metrics as text, which does not keep the server alive.
+    pub fn metrics_dumper(&self) -> MetricsDumper {
+        MetricsDumper::new(&self.server.api)
     }
 
     /// Changes [`Limits::connections_per_client`]. Connections that are already open are not affected.

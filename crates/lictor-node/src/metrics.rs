@@ -2,13 +2,15 @@
 
 pub(crate) mod entry_timings;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use lictor_proto::Command;
-use lictor_raft::RoleChange;
+use lictor_raft::{RoleChange, Status};
 use lictor_state::Effect;
-use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricsEncoder, SizeHistogram};
+use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricKind, MetricsEncoder, SizeHistogram};
+use parking_lot::Mutex;
 
 use crate::metrics::entry_timings::EntryTimingRing;
 
@@ -26,6 +28,12 @@ pub(crate) struct Metrics {
     pub(crate) leader_changes: Counter,
     pub(crate) elections: Counter,
     pub(crate) elections_won: Counter,
+    became_follower: Counter,
+    /// Samples of the time since the leader heard from each voter.
+    pub(crate) follower_contact: DurationHistogram,
+    /// Samples of the round-trip time to each follower, by node ID. Only the sampler and scrapes lock it.
+    pub(crate) follower_round_trips: Mutex<BTreeMap<String, DurationHistogram>>,
+    pub(crate) consistent_reads: DurationHistogram,
     pub(crate) messages_received: Counter,
     pub(crate) inbox_dropped: Counter,
     pub(crate) read_index_requests: Counter,
@@ -34,6 +42,8 @@ pub(crate) struct Metrics {
     pub(crate) log_entries: Counter,
     pub(crate) log_bytes: Counter,
     pub(crate) log_sync: DurationHistogram,
+    pub(crate) leader_log_sync: DurationHistogram,
+    pub(crate) follower_log_sync: DurationHistogram,
     pub(crate) commit: DurationHistogram,
     pub(crate) apply: DurationHistogram,
     pub(crate) commands: [Counter; COMMAND_KINDS],
@@ -46,9 +56,11 @@ pub(crate) struct Metrics {
     pub(crate) checkpoint_rows: Counter,
     pub(crate) snapshots_sent: OutcomeCounters,
     pub(crate) snapshots_received: OutcomeCounters,
+    pub(crate) snapshot_fetch: DurationHistogram,
     pub(crate) entry_timings: EntryTimingRing,
     pub(crate) slow: SlowOps,
     was_candidate: AtomicBool,
+    was_follower: AtomicBool,
     /// Raft ID of the last known leader; 0 before the first.
     last_leader: AtomicU64,
     /// The last term in which this server was the leader.
@@ -151,6 +163,10 @@ impl Metrics {
             leader_changes: Counter::new(),
             elections: Counter::new(),
             elections_won: Counter::new(),
+            became_follower: Counter::new(),
+            follower_contact: DurationHistogram::default(),
+            follower_round_trips: Mutex::default(),
+            consistent_reads: DurationHistogram::default(),
             messages_received: Counter::new(),
             inbox_dropped: Counter::new(),
             read_index_requests: Counter::new(),
@@ -159,6 +175,8 @@ impl Metrics {
             log_entries: Counter::new(),
             log_bytes: Counter::new(),
             log_sync: DurationHistogram::default(),
+            leader_log_sync: DurationHistogram::default(),
+            follower_log_sync: DurationHistogram::default(),
             commit: DurationHistogram::default(),
             apply: DurationHistogram::default(),
             commands: [const { Counter::new() }; COMMAND_KINDS],
@@ -171,6 +189,7 @@ impl Metrics {
             checkpoint_rows: Counter::new(),
             snapshots_sent: OutcomeCounters::default(),
             snapshots_received: OutcomeCounters::default(),
+            snapshot_fetch: DurationHistogram::default(),
             entry_timings: EntryTimingRing::new(start),
             slow: SlowOps {
                 threshold_ns: AtomicU64::new(u64::MAX),
@@ -180,17 +199,23 @@ impl Metrics {
                 apply_log_limiter: LogLimiter::new(SLOW_LOG_MAX, SLOW_LOG_PERIOD),
             },
             was_candidate: AtomicBool::new(false),
+            was_follower: AtomicBool::new(false),
             last_leader: AtomicU64::new(0),
             last_led_term: AtomicU64::new(0),
         }
     }
 
-    /// Counts an election when this server becomes a candidate. Called by the Raft thread after each step.
-    pub(crate) fn record_candidacy(&self, is_candidate: bool) {
-        if self.was_candidate.load(Ordering::Relaxed) != is_candidate {
-            self.was_candidate.store(is_candidate, Ordering::Relaxed);
-            self.elections.add(is_candidate.into());
-        }
+    /// Counts this server's transitions to candidate and to follower. Called by the Raft thread after each step.
+    pub(crate) fn record_raft_state(&self, status: &Status) {
+        let count_transition = |was: &AtomicBool, is: bool, transitions: &Counter| {
+            if was.load(Ordering::Relaxed) != is {
+                was.store(is, Ordering::Relaxed);
+                transitions.add(is.into());
+            }
+        };
+        count_transition(&self.was_candidate, status.is_candidate, &self.elections);
+        let is_follower = !status.is_candidate && !status.is_leader;
+        count_transition(&self.was_follower, is_follower, &self.became_follower);
     }
 
     /// Counts leader changes and elections won. Called by the Raft thread when the leader, term or role
@@ -226,6 +251,7 @@ impl Metrics {
     /// Encodes the counters and histograms.
     pub(crate) fn encode(&self, encoder: &mut MetricsEncoder) {
         self.encode_raft(encoder);
+        self.encode_consul_timers(encoder);
         self.encode_log(encoder);
         self.encode_apply(encoder);
         self.encode_checkpoint_and_snapshots(encoder);
@@ -272,10 +298,10 @@ impl Metrics {
             "Total number of reads that waited for a ReadIndex request.",
             self.read_index_reads.get(),
         );
-        encoder.milliseconds(
-            "consul.raft.commitTime",
-            "Time in milliseconds from appending an entry on the leader to the start of its apply.",
-            &self.commit,
+        encoder.counter(
+            "consul.raft.state.follower",
+            "Total number of times that this server became a Raft follower.",
+            self.became_follower.get(),
         );
         encoder.durations(
             "lictor.raft.commit_duration_seconds",
@@ -283,6 +309,62 @@ impl Metrics {
              batch.",
             &self.commit,
         );
+    }
+
+    fn encode_consul_timers(&self, encoder: &mut MetricsEncoder) {
+        encoder.milliseconds(
+            "consul.raft.commitTime",
+            "Time in milliseconds from appending an entry on the leader to the start of its apply.",
+            &self.commit,
+        );
+        encoder.milliseconds(
+            "consul.raft.leader.lastContact",
+            "Time in milliseconds since the leader heard from each other voter, sampled once a second.",
+            &self.follower_contact,
+        );
+        encoder.milliseconds(
+            "consul.raft.leader.dispatchLog",
+            "Time in milliseconds to write and fsync one batch of the Raft log on the leader.",
+            &self.leader_log_sync,
+        );
+        encoder.milliseconds(
+            "consul.raft.rpc.appendEntries.storeLogs",
+            "Time in milliseconds to write and fsync one batch of the Raft log on a follower.",
+            &self.follower_log_sync,
+        );
+        encoder.milliseconds(
+            "consul.raft.boltdb.storeLogs",
+            "Time in milliseconds to write and fsync one batch of the Raft log, which is in RocksDB.",
+            &self.log_sync,
+        );
+        encoder.milliseconds(
+            "consul.raft.fsm.apply",
+            "Time in milliseconds to apply one batch of committed entries.",
+            &self.apply,
+        );
+        encoder.milliseconds(
+            "consul.raft.snapshot.persist",
+            "Time in milliseconds to flush the state checkpoint to disk.",
+            &self.checkpoint_flush,
+        );
+        encoder.milliseconds(
+            "consul.raft.rpc.installSnapshot",
+            "Time in milliseconds to fetch and load a Raft snapshot from the leader.",
+            &self.snapshot_fetch,
+        );
+        encoder.milliseconds(
+            "consul.rpc.consistentRead",
+            "Time in milliseconds that a consistent read waited for the confirmation of the leader.",
+            &self.consistent_reads,
+        );
+        let heartbeats = encoder.family(
+            MetricKind::Summary,
+            "consul.raft.replication.heartbeat",
+            "Round-trip time in milliseconds of the leader's latest ping to a follower, sampled once a second.",
+        );
+        for (node_id, round_trips) in &*self.follower_round_trips.lock() {
+            heartbeats.distribution(&[("peer_id", node_id)], round_trips.snapshot());
+        }
     }
 
     fn encode_log(&self, encoder: &mut MetricsEncoder) {

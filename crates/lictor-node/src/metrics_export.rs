@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lictor_core::ClusterMembership;
+use lictor_core::{ClusterHealth, ClusterMembership, DEAD_AFTER};
 use lictor_peer::PeerTraffic;
 use lictor_proto::RaftId;
 use lictor_state::ValueStoreStats;
@@ -90,7 +90,6 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
     let Subsystems {
         replica,
         transport,
-        members,
         proposer,
         ..
     } = subsystems;
@@ -134,10 +133,8 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
         "Number of Raft voters in the cluster.",
         membership.members().voters().count() as u64,
     );
-    let health = tokio::time::timeout(HEALTH_QUERY_TIMEOUT, members.cluster_health()).await;
-    let followers = health
-        .ok()
-        .flatten()
+    let followers = leader_view(subsystems)
+        .await
         .map(|health| health.peers)
         .unwrap_or_default();
     let lags = followers
@@ -150,6 +147,51 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
         "peer",
         lags.iter().map(|(peer, lag)| (peer.as_str(), *lag)),
     );
+}
+
+/// Returns the progress of the followers if this server is the leader and its Raft thread responds in time.
+async fn leader_view(subsystems: &Subsystems) -> Option<ClusterHealth> {
+    if !subsystems.replica.raft_status.is_serving() {
+        return None;
+    }
+    let health = subsystems.members.cluster_health();
+    tokio::time::timeout(HEALTH_QUERY_TIMEOUT, health).await.ok()?
+}
+
+/// Records one sample of the leader's contact with each follower. Cancel safe.
+pub(crate) async fn sample_followers(subsystems: &Subsystems) {
+    let Some(health) = leader_view(subsystems).await else {
+        return;
+    };
+    let (metrics, membership) = (&subsystems.replica.metrics, subsystems.replica.membership());
+    let mut round_trips = metrics.follower_round_trips.lock();
+    round_trips.retain(|node_id, _| membership.servers().any(|server| server.node_id == *node_id));
+    for peer in &health.peers {
+        if let Some(silence) = health.since_raft_contact(peer).filter(|_| !peer.is_learner) {
+            metrics.follower_contact.observe(silence);
+        }
+        let connection = subsystems
+            .transport
+            .peers()
+            .and_then(|peers| peers.health_of(peer.id));
+        let round_trip =
+            connection.and_then(|connection| connection.round_trip.filter(|_| connection.connected));
+        if let (Some(server), Some(round_trip)) = (membership.get(peer.id), round_trip) {
+            round_trips
+                .entry(server.node_id.clone())
+                .or_default()
+                .observe(round_trip);
+        }
+    }
+}
+
+/// Returns the number of servers that this server has heard from recently, including itself.
+pub(crate) fn reachable_servers(subsystems: &Subsystems) -> usize {
+    let contacts = subsystems.members.last_contacts();
+    let others = contacts
+        .iter()
+        .filter(|(id, silence)| **id != subsystems.replica.me && **silence <= DEAD_AFTER);
+    1 + others.count()
 }
 
 fn encode_values(stats: &ValueStoreStats, encoder: &mut MetricsEncoder) {

@@ -172,7 +172,11 @@ impl Reads {
                 .map(|()| LINEARIZABLE)
         };
         let ready = tokio::time::timeout_at(deadline.into(), ready).await;
-        request_trace::add(request_trace::Stage::ReadIndex, from.elapsed());
+        let waited = from.elapsed();
+        request_trace::add(request_trace::Stage::ReadIndex, waited);
+        if consistency == Consistency::Consistent {
+            self.replica.metrics.consistent_reads.observe(waited);
+        }
         match ready {
             _ if raft_status.has_diverged() => Err(ReadError::Diverged),
             Ok(done) => done,

@@ -1,11 +1,18 @@
-//! Encodes metrics in the Prometheus text format and in the JSON format of Consul's telemetry.
+//! Collects metrics, and encodes them in the Prometheus text format. The submodules have the other formats.
 
+mod interval_summary;
+mod names;
+mod statsd;
+
+use std::borrow::Cow;
 use std::fmt::Write as _;
-use std::time::Duration;
 
-use serde_json::{Map, Value, json};
-
+pub use self::names::{HostnameUse, MetricNames};
+pub use self::statsd::StatsdDialect;
 use crate::{DurationHistogram, HistogramSnapshot, SizeHistogram};
+
+/// The quantiles of a summary, as in Consul.
+const QUANTILES: [f64; 3] = [0.5, 0.9, 0.99];
 
 /// The Prometheus type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +23,7 @@ pub enum MetricKind {
     Counter,
     /// Observations counted in buckets.
     Histogram,
-    /// The count and sum of observations.
+    /// The count and sum of all observations, and quantiles of the recent ones.
     Summary,
 }
 
@@ -32,9 +39,9 @@ impl MetricKind {
 }
 
 /// A metric with all of its labelled series.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct MetricFamily {
-    name: &'static str,
+    name: Cow<'static, str>,
     help: &'static str,
     kind: MetricKind,
     series: Vec<(Labels, SeriesValue)>,
@@ -42,11 +49,14 @@ pub struct MetricFamily {
 
 type Labels = Vec<(&'static str, String)>;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum SeriesValue {
     Number(f64),
     Distribution(HistogramSnapshot),
-    Summary { count: u64, sum: f64 },
+    Summary {
+        values: HistogramSnapshot,
+        quantiles: [f64; 3],
+    },
 }
 
 impl MetricFamily {
@@ -64,14 +74,15 @@ impl MetricFamily {
         self.number(labels, value as f64);
     }
 
-    /// Adds a histogram or summary series. A summary's sum is converted from seconds to milliseconds, the
+    /// Adds a histogram or summary series. A summary is converted from seconds to milliseconds, the
     /// unit of Consul's timers.
     pub fn distribution(&mut self, labels: &[(&'static str, &str)], values: HistogramSnapshot) {
         let reading = match self.kind {
-            MetricKind::Summary => SeriesValue::Summary {
-                count: values.count(),
-                sum: values.sum * 1000.0,
-            },
+            MetricKind::Summary => {
+                let values = values.in_milliseconds();
+                let quantiles = QUANTILES.map(|fraction| values.quantile(fraction));
+                SeriesValue::Summary { values, quantiles }
+            }
             _ => SeriesValue::Distribution(values),
         };
         self.add(labels, reading);
@@ -85,7 +96,7 @@ impl MetricFamily {
 
 /// Collects the current values of all metrics and encodes them. Metric names are dot-separated, as in
 /// Consul's telemetry; the Prometheus format uses underscores instead.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct MetricsEncoder {
     families: Vec<MetricFamily>,
 }
@@ -98,7 +109,7 @@ impl MetricsEncoder {
             "metric {name} was added twice"
         );
         self.families.push(MetricFamily {
-            name,
+            name: name.into(),
             help,
             kind,
             series: Vec::new(),
@@ -163,12 +174,79 @@ impl MetricsEncoder {
         family.distribution(&[], values.snapshot());
     }
 
+    /// Reduces the counters, histograms and summaries to what was recorded after the `earlier` collection.
+    #[must_use]
+    pub fn since(mut self, earlier: &Self) -> Self {
+        self.pair_with(earlier, |now, then| match (now, then) {
+            (SeriesValue::Number(now), SeriesValue::Number(then)) => *now = (*now - then).max(0.0),
+            (SeriesValue::Distribution(now), SeriesValue::Distribution(then))
+            | (SeriesValue::Summary { values: now, .. }, SeriesValue::Summary { values: then, .. }) => {
+                now.subtract(then);
+            }
+            _ => {}
+        });
+        self
+    }
+
+    /// Restricts the quantiles of summaries to what was recorded after the `earlier` collection.
+    #[must_use]
+    pub fn with_quantiles_since(mut self, earlier: &Self) -> Self {
+        self.pair_with(earlier, |now, then| {
+            if let (SeriesValue::Summary { values, quantiles }, SeriesValue::Summary { values: then, .. }) =
+                (now, then)
+            {
+                let mut recent = values.clone();
+                recent.subtract(then);
+                *quantiles = QUANTILES.map(|fraction| recent.quantile(fraction));
+            }
+        });
+        self
+    }
+
+    /// Combines the gauges of this collection with the counters, histograms and summaries of `other`.
+    #[must_use]
+    pub fn with_events_of(mut self, other: &Self) -> Self {
+        self.families.retain(|family| family.kind == MetricKind::Gauge);
+        let events = other
+            .families
+            .iter()
+            .filter(|family| family.kind != MetricKind::Gauge);
+        self.families.extend(events.cloned());
+        self
+    }
+
+    /// Calls `update` for each series, except gauges, that `earlier` also has.
+    fn pair_with(&mut self, earlier: &Self, update: impl Fn(&mut SeriesValue, &SeriesValue)) {
+        for family in self
+            .families
+            .iter_mut()
+            .filter(|family| family.kind != MetricKind::Gauge)
+        {
+            let Some(earlier) = earlier.families.iter().find(|other| other.name == family.name) else {
+                continue;
+            };
+            for (labels, now) in &mut family.series {
+                if let Some((_, then)) = earlier.series.iter().find(|(other, _)| other == labels) {
+                    update(now, then);
+                }
+            }
+        }
+    }
+
+    /// Returns every series with its family and labels.
+    fn series(&self) -> impl Iterator<Item = (&MetricFamily, &Labels, &SeriesValue)> {
+        self.families.iter().flat_map(|family| {
+            let series = family.series.iter();
+            series.map(move |(labels, value)| (family, labels, value))
+        })
+    }
+
     /// Encodes the metrics in the Prometheus text format. A metric without series still gets its `HELP` and
     /// `TYPE` lines.
     pub fn prometheus(&self) -> String {
         let mut text = String::with_capacity(64 * 1024);
         for family in &self.families {
-            let name = underscored(family.name);
+            let name = prometheus_name(&family.name);
             // Writing to a `String` cannot fail.
             let _ = writeln!(
                 text,
@@ -179,15 +257,18 @@ impl MetricsEncoder {
             for (labels, reading) in &family.series {
                 match reading {
                     SeriesValue::Number(value) => line(&mut text, &name, "", labels, None, *value),
-                    SeriesValue::Summary { count, sum } => {
-                        line(&mut text, &name, "_sum", labels, None, *sum);
-                        line(&mut text, &name, "_count", labels, None, *count);
+                    SeriesValue::Summary { values, quantiles } => {
+                        for (fraction, value) in QUANTILES.into_iter().zip(quantiles) {
+                            line(&mut text, &name, "", labels, Some(("quantile", fraction)), value);
+                        }
+                        line(&mut text, &name, "_sum", labels, None, values.sum());
+                        line(&mut text, &name, "_count", labels, None, values.count());
                     }
                     SeriesValue::Distribution(values) => {
                         for (bound, count) in values.cumulative() {
-                            line(&mut text, &name, "_bucket", labels, Some(bound), count);
+                            line(&mut text, &name, "_bucket", labels, Some(("le", bound)), count);
                         }
-                        line(&mut text, &name, "_sum", labels, None, values.sum);
+                        line(&mut text, &name, "_sum", labels, None, values.sum());
                         line(&mut text, &name, "_count", labels, None, values.count());
                     }
                 }
@@ -195,115 +276,30 @@ impl MetricsEncoder {
         }
         text
     }
+}
 
-    /// Encodes the metrics in the JSON format of Consul's telemetry.
-    ///
-    /// Consul reports its last 10-second interval, whereas these values cover the whole `uptime`. Minimum and
-    /// maximum are bucket bounds. As in Consul, the names of `consul.*` gauges include the hostname.
-    pub fn json(&self, timestamp: &str, hostname: &str, uptime: Duration) -> Value {
-        let (mut gauges, mut counters, mut samples) = (Vec::new(), Vec::new(), Vec::new());
-        for family in &self.families {
-            for (labels, reading) in &family.series {
-                let pairs = labels
-                    .iter()
-                    .map(|(name, value)| ((*name).to_owned(), json!(value)));
-                let labels: Map<String, Value> = pairs.collect();
-                match reading {
-                    SeriesValue::Number(value) if family.kind == MetricKind::Gauge => gauges.push(json!({
-                        "Name": with_host(family.name, hostname), "Value": number(*value), "Labels": labels,
-                    })),
-                    SeriesValue::Number(value) => {
-                        let each = i32::from(*value > 0.0);
-                        let sample = Sample {
-                            // Truncate `Count` even if the counter measures fractional seconds, because API
-                            // clients decode it as an integer.
-                            count: number(value.trunc()),
-                            sum: *value,
-                            extent: (each.into(), each.into()),
-                            mean: each.into(),
-                            deviation: 0.0,
-                        };
-                        counters.push(sample.into_json(family.name, &labels, uptime));
-                    }
-                    SeriesValue::Summary { count, sum } => {
-                        let mean = mean(*sum, *count);
-                        let sample = Sample {
-                            count: json!(count),
-                            sum: *sum,
-                            extent: (mean, mean),
-                            mean,
-                            deviation: 0.0,
-                        };
-                        samples.push(sample.into_json(family.name, &labels, uptime));
-                    }
-                    SeriesValue::Distribution(values) => {
-                        let sample = Sample {
-                            count: json!(values.count()),
-                            sum: values.sum,
-                            extent: values.extent(),
-                            mean: mean(values.sum, values.count()),
-                            deviation: values.deviation(),
-                        };
-                        samples.push(sample.into_json(family.name, &labels, uptime));
-                    }
-                }
-            }
-        }
-        json!({
-            "Timestamp": timestamp, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": samples,
-        })
+/// Replaces the characters that Prometheus does not allow. A configured prefix or a host name can contain any.
+fn prometheus_name(name: &str) -> String {
+    let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    if name.starts_with(|c: char| c.is_ascii_digit()) {
+        return format!("_{name}");
     }
+    name
 }
 
-/// Aggregated values in the form of Consul's `SampledValue`.
-struct Sample {
-    count: Value,
-    sum: f64,
-    extent: (f64, f64),
-    mean: f64,
-    deviation: f64,
+/// Appends the label values to a metric's name, for formats that have no labels.
+fn flat_name(name: &str, labels: &Labels) -> String {
+    let values = labels.iter().map(|(_, value)| value.as_str());
+    let parts: Vec<_> = std::iter::once(name)
+        .chain(values)
+        .map(without_delimiters)
+        .collect();
+    parts.join(".")
 }
 
-impl Sample {
-    fn into_json(self, name: &str, labels: &Map<String, Value>, uptime: Duration) -> Value {
-        let seconds = uptime.as_secs_f64().max(1.0);
-        json!({
-            "Name": name, "Count": self.count, "Rate": self.sum / seconds, "Sum": number(self.sum),
-            "Min": number(self.extent.0), "Max": number(self.extent.1), "Mean": number(self.mean),
-            "Stddev": number(self.deviation), "Labels": labels,
-        })
-    }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "the mean does not need to be exact")]
-fn mean(sum: f64, count: u64) -> f64 {
-    if count == 0 { 0.0 } else { sum / count as f64 }
-}
-
-/// Converts a value to JSON, as an integer if it is a non-negative integer that `f64` represents exactly.
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "the value was checked to be an integer within range"
-)]
-fn number(value: f64) -> Value {
-    const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
-    if (0.0..=EXACT_MAX).contains(&value) && value.fract() == 0.0 {
-        json!(value as u64)
-    } else {
-        json!(value)
-    }
-}
-
-fn underscored(name: &str) -> String {
-    name.replace(['.', '-'], "_")
-}
-
-fn with_host(name: &str, hostname: &str) -> String {
-    match name.strip_prefix("consul.") {
-        Some(rest) => format!("consul.{hostname}.{rest}"),
-        None => name.to_owned(),
-    }
+/// Replaces the characters that delimit the fields of a statsd line.
+fn without_delimiters(text: &str) -> String {
+    text.replace(|c: char| c.is_whitespace() || ":|,".contains(c), "_")
 }
 
 /// Appends one sample line in the Prometheus text format.
@@ -312,14 +308,14 @@ fn line(
     name: &str,
     suffix: &str,
     labels: &Labels,
-    bound: Option<f64>,
+    bound: Option<(&'static str, f64)>,
     value: impl std::fmt::Display,
 ) {
     text.push_str(name);
     text.push_str(suffix);
-    let bound = bound.map(|bound| match bound {
-        f64::INFINITY => ("le", "+Inf".to_owned()),
-        bound => ("le", bound.to_string()),
+    let bound = bound.map(|(label, bound)| match bound {
+        f64::INFINITY => (label, "+Inf".to_owned()),
+        bound => (label, bound.to_string()),
     });
     let mut delimiter = '{';
     for (label, value) in labels.iter().chain(&bound) {
@@ -351,9 +347,11 @@ fn push_escaped(text: &mut String, value: &str) {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
-    fn sample_metrics() -> MetricsEncoder {
+    pub(super) fn sample_metrics() -> MetricsEncoder {
         let (durations, sizes) = (DurationHistogram::default(), SizeHistogram::default());
         durations.observe(Duration::from_millis(2));
         durations.observe(Duration::from_secs(20));
@@ -401,22 +399,28 @@ mod tests {
     }
 
     #[test]
-    fn json_output_has_gauges_counters_and_samples() {
-        let json = sample_metrics().json("now", "host", Duration::from_secs(10));
+    fn quantiles_cover_only_recent_values_and_totals_cover_all() {
+        let durations = DurationHistogram::default();
+        let collect = || {
+            let mut encoder = MetricsEncoder::default();
+            encoder.milliseconds("time", "Times.", &durations);
+            encoder
+        };
+        (0..100).for_each(|_| durations.observe(Duration::from_secs(1)));
+        let earlier = collect();
+        let idle = collect().with_quantiles_since(&earlier).prometheus();
+        durations.observe(Duration::from_micros(4500));
 
-        assert_eq!(json["Gauges"][0]["Name"], "consul.host.raft.term");
-        assert_eq!(json["Gauges"][0]["Value"], 7);
-        assert_eq!(json["Counters"][0]["Count"], 1);
-        assert_eq!(json["Counters"][0]["Labels"]["name"], "a\"b\\c\nd");
-        let busy = &json["Counters"][1];
-        assert_eq!((&busy["Count"], &busy["Sum"]), (&json!(2), &json!(2.75)));
-        let time = &json["Samples"][0];
-        assert_eq!(
-            (&time["Name"], &time["Count"]),
-            (&json!("lictor.time_seconds"), &json!(2))
-        );
-        assert_eq!((&time["Min"], &time["Max"]), (&json!(0.001), &json!(10)));
-        assert_eq!(json["Points"], json!([]));
-        assert_eq!(json["Timestamp"], "now");
+        let text = collect().with_quantiles_since(&earlier).prometheus();
+
+        assert!(idle.contains("time{quantile=\"0.5\"} NaN\n"), "{idle}");
+        assert!(text.contains("time{quantile=\"0.5\"} 4.5\n"), "{text}");
+        assert!(text.contains("time{quantile=\"0.99\"} 4.99\n"), "{text}");
+        assert!(text.ends_with("time_sum 100004.5\ntime_count 101\n"), "{text}");
+    }
+
+    #[test]
+    fn names_are_valid_for_prometheus() {
+        assert_eq!(prometheus_name("1a.b-c d/é"), "_1a_b_c_d__");
     }
 }

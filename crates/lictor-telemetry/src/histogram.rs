@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds of the buckets of [`DurationHistogram`], in nanoseconds: from 10 microseconds to 10 seconds.
-const BOUNDS_NS: [u64; 19] = [
+/// The bucket bounds that a [`DurationHistogram`] exports, in nanoseconds. They are a subset of [`BOUNDS_NS`].
+const EXPORTED_BOUNDS_NS: [u64; 19] = [
     10_000,
     25_000,
     50_000,
@@ -25,21 +25,26 @@ const BOUNDS_NS: [u64; 19] = [
     5_000_000_000,
     10_000_000_000,
 ];
-/// [`BOUNDS_NS`] in seconds, the unit used for export.
-const BOUNDS_S: [f64; 19] = [
-    0.00001, 0.000_025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
-    0.5, 1.0, 2.5, 5.0, 10.0,
-];
+/// Upper bounds of the buckets of [`DurationHistogram`], in nanoseconds: from 10 microseconds to 10 seconds.
+/// Neighbours differ by at most 25 %, which bounds the error of a quantile.
+const BOUNDS_NS: [u64; 79] = {
+    const DECADE_PERCENT: [u64; 13] = [100, 125, 150, 175, 200, 250, 300, 350, 400, 500, 600, 700, 800];
+    let (mut bounds, mut at, mut one_percent_ns) = ([0; 79], 0, 100);
+    while at < bounds.len() {
+        bounds[at] = DECADE_PERCENT[at % DECADE_PERCENT.len()] * one_percent_ns;
+        at += 1;
+        if at % DECADE_PERCENT.len() == 0 {
+            one_percent_ns *= 10;
+        }
+    }
+    bounds
+};
 /// Upper bounds of the buckets of [`SizeHistogram`].
 const BOUNDS_SIZES: [u64; 14] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192];
-/// [`BOUNDS_SIZES`] as floats, for export.
-const BOUNDS_SIZES_F64: [f64; 14] = [
-    1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0, 8192.0,
-];
 
 /// A histogram of durations, with buckets from 10 microseconds to 10 seconds.
 #[derive(Debug, Default)]
-pub struct DurationHistogram(Buckets<20>);
+pub struct DurationHistogram(Buckets<80>);
 
 /// A histogram of sizes or counts, with power-of-two buckets from 1 to 8192.
 #[derive(Debug, Default)]
@@ -68,19 +73,22 @@ impl<const N: usize> Buckets<N> {
         self.sum.fetch_add(value, Ordering::Relaxed);
     }
 
-    #[expect(
-        clippy::cast_precision_loss,
-        reason = "rounding a sum above 2^53 is acceptable"
-    )]
-    fn snapshot(&self, bounds: &'static [f64], unit: f64) -> HistogramSnapshot {
+    fn snapshot(
+        &self,
+        bounds: &'static [u64],
+        exported_bounds: &'static [u64],
+        unit: f64,
+    ) -> HistogramSnapshot {
         HistogramSnapshot {
             bounds,
+            exported_bounds,
+            unit,
             counts: self
                 .counts
                 .iter()
                 .map(|count| count.load(Ordering::Relaxed))
                 .collect(),
-            sum: self.sum.load(Ordering::Relaxed) as f64 / unit,
+            sum: self.sum.load(Ordering::Relaxed),
         }
     }
 }
@@ -94,7 +102,7 @@ impl DurationHistogram {
 
     /// Returns a snapshot of the histogram, in seconds.
     pub fn snapshot(&self) -> HistogramSnapshot {
-        self.0.snapshot(&BOUNDS_S, 1e9)
+        self.0.snapshot(&BOUNDS_NS, &EXPORTED_BOUNDS_NS, 1e9)
     }
 }
 
@@ -106,7 +114,7 @@ impl SizeHistogram {
 
     /// Returns a snapshot of the histogram.
     pub fn snapshot(&self) -> HistogramSnapshot {
-        self.0.snapshot(&BOUNDS_SIZES_F64, 1.0)
+        self.0.snapshot(&BOUNDS_SIZES, &BOUNDS_SIZES, 1.0)
     }
 }
 
@@ -114,13 +122,20 @@ impl SizeHistogram {
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistogramSnapshot {
     /// Upper bounds of all buckets except the overflow bucket.
-    pub(crate) bounds: &'static [f64],
+    bounds: &'static [u64],
+    exported_bounds: &'static [u64],
+    /// The number of recorded units per exported unit.
+    unit: f64,
     /// Number of values in each bucket, not cumulative.
-    pub(crate) counts: Vec<u64>,
+    counts: Vec<u64>,
     /// The sum of all values.
-    pub(crate) sum: f64,
+    sum: u64,
 }
 
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "rounding a number above 2^53 is acceptable"
+)]
 impl HistogramSnapshot {
     /// Returns the number of recorded values.
     pub fn count(&self) -> u64 {
@@ -132,25 +147,67 @@ impl HistogramSnapshot {
         for (count, other_count) in self.counts.iter_mut().zip(&other.counts) {
             *count += other_count;
         }
-        self.sum += other.sum;
+        self.sum = self.sum.wrapping_add(other.sum);
     }
 
-    /// Returns each upper bound with the number of values at or below it. The last bound is infinity.
+    /// Removes the values of an `earlier` snapshot of the same histogram.
+    pub(crate) fn subtract(&mut self, earlier: &Self) {
+        for (count, earlier_count) in self.counts.iter_mut().zip(&earlier.counts) {
+            *count = count.saturating_sub(*earlier_count);
+        }
+        self.sum = self.sum.saturating_sub(earlier.sum);
+    }
+
+    /// Changes the unit of a snapshot of durations to milliseconds.
+    pub(crate) fn in_milliseconds(self) -> Self {
+        Self { unit: 1e6, ..self }
+    }
+
+    pub(crate) fn sum(&self) -> f64 {
+        self.sum as f64 / self.unit
+    }
+
+    pub(crate) fn mean(&self) -> f64 {
+        self.sum() / self.count().max(1) as f64
+    }
+
+    /// Returns each exported bound with the number of values at or below it. The last bound is infinity.
     pub(crate) fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
-        let bounds = self.bounds.iter().copied().chain([f64::INFINITY]);
-        bounds.zip(self.counts.iter().scan(0, |total, count| {
-            *total += count;
-            Some(*total)
-        }))
+        let finite = self.exported_bounds.iter().map(|exported| {
+            let buckets = self.bounds.partition_point(|bound| bound <= exported);
+            (*exported as f64 / self.unit, self.counts[..buckets].iter().sum())
+        });
+        finite.chain([(f64::INFINITY, self.count())])
     }
 
     /// Returns a bucket's lower and upper bound. For the overflow bucket, both are its lower bound.
     fn range(&self, bucket: usize) -> (f64, f64) {
-        let low = match bucket {
-            0 => 0.0,
-            _ => self.bounds[bucket - 1],
-        };
-        (low, self.bounds.get(bucket).copied().unwrap_or(low))
+        let low = bucket.checked_sub(1).map_or(0, |below| self.bounds[below]);
+        let high = self.bounds.get(bucket).copied().unwrap_or(low);
+        (low as f64 / self.unit, high as f64 / self.unit)
+    }
+
+    /// Estimates the quantile `fraction`, from 0 to 1, by interpolating within its bucket. Returns NaN if there
+    /// are no values.
+    pub(crate) fn quantile(&self, fraction: f64) -> f64 {
+        let mut rank = fraction * self.count() as f64;
+        for (bucket, count) in self.counts.iter().enumerate() {
+            let count = *count as f64;
+            if count > 0.0 && rank <= count {
+                let (low, high) = self.range(bucket);
+                return low + (high - low) * rank / count;
+            }
+            rank -= count;
+        }
+        f64::NAN
+    }
+
+    /// Returns `len` values that have the distribution and the mean of the recorded ones, which must not be empty.
+    pub(crate) fn representatives(&self, len: u64) -> Vec<f64> {
+        let values = (0..len).map(|at| self.quantile((at as f64 + 0.5) / len as f64));
+        let values: Vec<_> = values.collect();
+        let scale = self.mean() * len as f64 / values.iter().sum::<f64>();
+        values.into_iter().map(|value| value * scale).collect()
     }
 
     /// Estimates the minimum and maximum from the bounds of the first and last non-empty buckets.
@@ -165,13 +222,12 @@ impl HistogramSnapshot {
     }
 
     /// Estimates the standard deviation, assuming that every value is at the midpoint of its bucket.
-    #[expect(clippy::cast_precision_loss, reason = "the result is only an estimate")]
     pub(crate) fn deviation(&self) -> f64 {
         let count = self.count();
         if count == 0 {
             return 0.0;
         }
-        let mean = self.sum / count as f64;
+        let mean = self.mean();
         let squares = self.counts.iter().enumerate().map(|(bucket, count)| {
             let (low, high) = self.range(bucket);
             *count as f64 * (f64::midpoint(low, high) - mean).powi(2)
@@ -200,20 +256,29 @@ mod tests {
         let snapshot = durations.snapshot();
 
         assert_eq!((snapshot.counts[0], snapshot.counts[1]), (2, 1));
-        assert_eq!((snapshot.counts[18], snapshot.counts[19]), (1, 1));
+        assert_eq!((snapshot.counts[78], snapshot.counts[79]), (1, 1));
         assert_eq!(snapshot.count(), 5);
-        assert!((snapshot.sum - 21.000_020_001).abs() < 1e-9);
+        assert!((snapshot.sum() - 21.000_020_001).abs() < 1e-9);
         assert_eq!(snapshot.cumulative().last(), Some((f64::INFINITY, 5)));
     }
 
     #[test]
-    fn exported_bounds_equal_internal_bounds() {
-        for (ns, seconds) in BOUNDS_NS.iter().zip(BOUNDS_S) {
-            assert_eq!(Duration::from_nanos(*ns), Duration::from_secs_f64(seconds));
+    fn exported_bounds_are_bucket_bounds() {
+        assert!(BOUNDS_NS.is_sorted());
+        assert!(EXPORTED_BOUNDS_NS.iter().all(|bound| BOUNDS_NS.contains(bound)));
+    }
+
+    #[test]
+    fn quantiles_are_within_a_quarter_of_the_value() {
+        for micros in (11..10_000_000).step_by(997) {
+            let (durations, value) = (DurationHistogram::default(), Duration::from_micros(micros));
+            durations.observe(value);
+            for fraction in [0.5, 0.99] {
+                let ratio = durations.snapshot().quantile(fraction) / value.as_secs_f64();
+                assert!((0.75..=1.25).contains(&ratio), "{value:?}: {ratio}");
+            }
         }
-        for (size, exported) in BOUNDS_SIZES.iter().zip(BOUNDS_SIZES_F64) {
-            assert_eq!(size.to_string(), exported.to_string());
-        }
+        assert!(DurationHistogram::default().snapshot().quantile(0.5).is_nan());
     }
 
     #[test]
@@ -227,7 +292,7 @@ mod tests {
         both.merge(&b.snapshot());
 
         assert_eq!(both.count(), 3);
-        assert!((both.sum - 9004.0).abs() < f64::EPSILON);
+        assert!((both.sum() - 9004.0).abs() < f64::EPSILON);
         assert_eq!(both.extent(), (0.0, 8192.0));
         assert!(both.deviation() > 0.0);
     }

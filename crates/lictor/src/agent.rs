@@ -12,6 +12,7 @@ mod run;
 mod self_repair;
 mod startup;
 mod storage_backend;
+mod telemetry;
 
 pub(crate) use run::DEFINITION_VALIDATORS;
 pub(crate) use startup::{run, run_demo};

@@ -1,7 +1,7 @@
 //! Raft and peer transport metrics in a cluster.
 
 use anyhow::Result;
-use lictor_tests::{Cluster, skip, wait_until};
+use lictor_tests::{Cluster, Server, skip, wait_until};
 
 use super::{FAST_PROMOTION_HCL, TIMEOUT};
 
@@ -66,4 +66,104 @@ fn leader_and_followers_export_replication_metrics() -> Result<()> {
         );
         Ok(())
     })
+}
+
+/// Waits until each metric has exactly one series, with the given value.
+fn await_gauges(cluster: &Cluster, number: usize, expected: &[(&str, f64)]) -> Result<()> {
+    wait_until(
+        &format!("server {number} to report {expected:?}"),
+        TIMEOUT,
+        || {
+            for (metric, value) in expected {
+                if metric_values(cluster, number, metric)? != [*value] {
+                    return Ok(None);
+                }
+            }
+            Ok(Some(()))
+        },
+    )
+}
+
+/// Writes through `agent` until the leader and a follower report quantiles of their timers.
+fn await_raft_timers(cluster: &Cluster, agent: &Server) -> Result<()> {
+    wait_until(
+        "the leader and a follower to report their timers",
+        TIMEOUT,
+        || {
+            let leader = cluster.await_leader(&cluster.all())?;
+            agent.put("/v1/kv/a", "v")?;
+            cluster.server(leader).get("/v1/kv/a?consistent")?;
+            let mut are_reported = true;
+            for (metric, server, series) in [
+                ("consul_raft_leader_lastContact", leader, 3),
+                ("consul_raft_commitTime", leader, 3),
+                ("consul_raft_leader_dispatchLog", leader, 3),
+                ("consul_raft_replication_heartbeat", leader, 6),
+                ("consul_rpc_consistentRead", leader, 3),
+                (
+                    "consul_raft_rpc_appendEntries_storeLogs",
+                    cluster.others(leader)[0],
+                    3,
+                ),
+            ] {
+                let quantiles = metric_values(cluster, server, metric)?;
+                are_reported &= quantiles.len() == series && quantiles.iter().all(|value| *value > 0.0);
+            }
+            Ok(are_reported.then_some(()))
+        },
+    )
+}
+
+#[test]
+fn consul_key_metrics_follow_the_failure_of_servers() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    Cluster::new(3, 3)?
+        .with_hcl(FAST_PROMOTION_HCL)
+        .run_test(|cluster| {
+            cluster.start()?;
+            let agent = cluster.start_client_agent("agent")?;
+            let health = |healthy, tolerance, servers| {
+                [
+                    ("consul_autopilot_healthy", healthy),
+                    ("consul_autopilot_failure_tolerance", tolerance),
+                    ("consul_members_servers", servers),
+                    ("consul_members_clients", 1.0),
+                ]
+            };
+            for number in cluster.all() {
+                await_gauges(cluster, number, &health(1.0, 1.0, 3.0))?;
+            }
+            await_raft_timers(cluster, &agent)?;
+            let page = agent.get("/v1/agent/metrics?format=prometheus")?.text();
+            assert!(
+                page.contains("\nconsul_client_rpc ") && !page.contains("\nconsul_client_rpc 0\n"),
+                "{page}"
+            );
+            assert!(
+                !page.contains("\nconsul_autopilot_") && !page.contains("\nlictor_raft_has_leader"),
+                "{page}"
+            );
+
+            cluster.server_mut(2).kill()?;
+            for number in [0, 1] {
+                await_gauges(cluster, number, &health(0.0, 0.0, 2.0))?;
+            }
+            wait_until("the leader to name the dead server", TIMEOUT, || {
+                let leader = cluster.await_leader(&[0, 1])?;
+                let series = format!(
+                    "lictor_autopilot_server_healthy{{peer=\"{}\"}}",
+                    cluster.server(2).node()
+                );
+                Ok((metric_values(cluster, leader, &series)? == [0.0]).then_some(()))
+            })?;
+
+            cluster.server_mut(1).kill()?;
+            await_gauges(
+                cluster,
+                0,
+                &[("lictor_raft_has_leader", 0.0), ("consul_autopilot_healthy", 0.0)],
+            )
+        })
 }

@@ -53,6 +53,7 @@ mod sessions;
 mod shared_limits;
 mod signals_and_syslog;
 mod snapshots;
+mod telemetry;
 mod tls;
 mod tombstone_gc;
 mod txn;

@@ -313,16 +313,14 @@ fn rejected_connections_are_counted() -> Result<()> {
 #[test]
 fn json_metrics_match_consul_schema() -> Result<()> {
     let server = Server::start()?;
-    server.put("/v1/kv/a", "v")?;
-    // Consul reports the last complete 10 s interval, so the sample appears with a delay.
-    wait_until("the consul.kvs.apply sample to appear", TIMEOUT, || {
+    // The response covers the last complete 10 s interval, so the sample can appear with a delay.
+    let metrics = wait_until("the consul.kvs.apply sample to appear", TIMEOUT, || {
+        server.put("/v1/kv/a", "v")?;
         let metrics = server.get("/v1/agent/metrics")?.json()?;
         let samples = metrics["Samples"].as_array().cloned().unwrap_or_default();
         let is_present = samples.iter().any(|sample| sample["Name"] == "consul.kvs.apply");
-        Ok(is_present.then_some(()))
+        Ok(is_present.then_some(metrics))
     })?;
-
-    let metrics = server.get("/v1/agent/metrics")?.json()?;
 
     for list in ["Gauges", "Points", "Counters", "Samples"] {
         assert!(metrics[list].is_array(), "{list}");
@@ -520,17 +518,12 @@ fn dashboard_and_alerts_use_only_existing_metrics() -> Result<()> {
     let dashboard: Value = serde_json::from_str(&document("operations/grafana.json")?)?;
     let mut queries = BTreeSet::new();
     expressions(&dashboard, &mut queries);
-    let document = document("operations/monitoring.md")?;
-    let alerts = document
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("expr: "));
-    let alerts: Vec<_> = alerts.map(str::to_owned).collect();
     ensure!(
-        !alerts.is_empty() && queries.len() > 20,
-        "found no alerts or too few dashboard expressions: {}",
+        queries.len() > 20,
+        "found too few dashboard expressions: {}",
         queries.len()
     );
-    queries.extend(alerts);
+    queries.insert(document("operations/alerts.yaml")?);
 
     for expression in &queries {
         let tokens = expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == ':'));
@@ -548,6 +541,40 @@ fn dashboard_and_alerts_use_only_existing_metrics() -> Result<()> {
             );
         }
     }
+    Ok(())
+}
+
+#[test]
+fn manual_gives_a_runbook_for_every_alert() -> Result<()> {
+    let (rules, manual) = (
+        document("operations/alerts.yaml")?,
+        document("operations/monitoring.md")?,
+    );
+    let alerts = |text: &str| -> BTreeSet<String> {
+        let words = text.split(|c: char| !c.is_ascii_alphabetic());
+        words
+            .filter(|word| word.starts_with("Lictor") && *word != "Lictor")
+            .map(str::to_owned)
+            .collect()
+    };
+    assert_eq!(alerts(&manual), alerts(&rules));
+    Ok(())
+}
+
+#[test]
+fn alerts_fire_in_the_scenarios_of_promtool() -> Result<()> {
+    let root = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
+    let mut promtool = std::process::Command::new("promtool");
+    let output = match promtool
+        .args(["test", "rules", "alert-scenarios.yaml"])
+        .current_dir(root)
+        .output()
+    {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return skip("needs promtool on PATH"),
+        output => output?,
+    };
+    let report = [output.stdout, output.stderr].concat();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&report));
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use tracing::level_filters::LevelFilter;
 use super::cors::Cors;
 use super::origin_check::AllowedHosts;
 use super::query_string::Query;
+use super::telemetry::Telemetry;
 
 /// Settings that control the API's behaviour.
 #[derive(Debug, Clone, Default)]
@@ -50,6 +51,8 @@ pub struct Options {
     pub allow_unprintable_paths: bool,
     /// Whether to also serve the compatibility API for clients of Raft-KV-Demo, another Raft-based KV store.
     pub raft_kv_demo: bool,
+    /// The names of metrics, and the servers that they are sent to.
+    pub telemetry: Telemetry,
     /// Source of log lines for `/v1/agent/monitor`. If `None`, that endpoint returns an error.
     pub monitor: Option<Monitor>,
 }

@@ -155,6 +155,8 @@ pub(crate) struct RequestContext {
     pub(crate) verb: Verb,
     /// Whether the response to a write should explain its outcome (`?explain`).
     pub(crate) explain: bool,
+    /// Whether this is a request for the metrics whose `Accept` header asks for the Prometheus format.
+    pub(crate) accepts_prometheus: bool,
     /// The time at which the request arrived, from which `?wait` is counted.
     pub(crate) arrived: Instant,
     /// Set if a server-sent event stream is calling the handler. Boxed to keep ordinary requests small.
@@ -198,6 +200,7 @@ impl RequestContext {
             route,
             verb,
             explain: verb != Verb::Get && is_explain_requested(Query::new(query), headers),
+            accepts_prometheus: route == "/v1/agent/metrics" && super::telemetry::accepts_prometheus(headers),
             arrived: Instant::now(),
             stream_read: None,
             parsed_headers: ParsedHeaders::parse(headers),
@@ -238,6 +241,7 @@ impl RequestContext {
             route: self.route,
             verb: self.verb,
             explain: false,
+            accepts_prometheus: false,
             arrived: Instant::now(),
             stream_read: Some(Box::new(stream_read)),
             parsed_headers: self.parsed_headers,

@@ -8,10 +8,13 @@ use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
+use arc_swap::ArcSwapOption;
 use hyper::{Method, StatusCode};
 use lictor_telemetry::{
     Counter, DurationHistogram, HistogramSnapshot, LogLimiter, MetricKind, MetricsEncoder, shard,
 };
+
+use super::telemetry::CompletedInterval;
 
 /// Route number for requests that match no route.
 pub(crate) const UNMATCHED_ROUTE: u16 = 0;
@@ -53,7 +56,8 @@ pub(crate) struct Metrics {
     pub(crate) slow_log_limiter: LogLimiter,
     /// Rate limiter for log lines about failed requests.
     pub(crate) error_log_limiter: LogLimiter,
-    started: Instant,
+    /// `None` during the first interval after startup.
+    pub(crate) last_interval: ArcSwapOption<CompletedInterval>,
 }
 
 /// A counter aligned to its own cache line, to avoid false sharing.
@@ -138,13 +142,8 @@ impl Metrics {
             slow: Counter::new(),
             slow_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
             error_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
-            started: Instant::now(),
+            last_interval: ArcSwapOption::empty(),
         }
-    }
-
-    /// Returns the time since the HTTP server started.
-    pub(crate) fn uptime(&self) -> Duration {
-        self.started.elapsed()
     }
 
     /// Returns the number of open connections.
@@ -307,11 +306,68 @@ impl Metrics {
                 "Latency of catalog deregister requests, in milliseconds.",
                 merged(&["/v1/catalog/deregister"], &["PUT"]),
             ),
+            (
+                "consul.prepared-query.apply",
+                "Latency of requests that create, update or delete a prepared query, in milliseconds.",
+                merged(&["/v1/query", "/v1/query/"], &["POST", "PUT", "DELETE"]),
+            ),
         ];
         for (name, help, values) in summaries {
             encoder
                 .family(MetricKind::Summary, name, help)
                 .distribution(&[], values);
+        }
+    }
+
+    /// Exports Consul's RPC counters. The equivalent of an RPC is a request for cluster state, which is any request
+    /// except those that the agent handles alone.
+    pub(crate) fn export_rpcs(&self, encoder: &mut MetricsEncoder, is_server: bool, rate_limited: u64) {
+        let (mut requests, mut reads, mut failed) = (0, 0, 0);
+        for ([(_, method), (_, route)], endpoint) in self.endpoints() {
+            if route == self.routes[usize::from(UNMATCHED_ROUTE)] || route.starts_with("/v1/agent/") {
+                continue;
+            }
+            for [other_classes @ .., server_errors] in endpoint.0.iter().map(|slot| &slot.by_class) {
+                let count = other_classes.iter().map(Counter::get).sum::<u64>() + server_errors.get();
+                requests += count;
+                reads += if method == "GET" { count } else { 0 };
+                failed += server_errors.get();
+            }
+        }
+        let on_server = |count| if is_server { count } else { 0 };
+        for (name, help, count) in [
+            (
+                "consul.client.rpc",
+                "Total number of requests for cluster state that this agent served or forwarded.",
+                requests,
+            ),
+            (
+                "consul.client.rpc.exceeded",
+                "Total number of requests that exceeded a rate limit or the limit on forwarded requests.",
+                rate_limited + self.forwards_refused.get(),
+            ),
+            (
+                "consul.client.rpc.failed",
+                "Total number of requests for cluster state that failed with status 5xx.",
+                failed,
+            ),
+            (
+                "consul.rpc.request",
+                "Total number of requests for cluster state that this server served.",
+                on_server(requests),
+            ),
+            (
+                "consul.rpc.query",
+                "Total number of reads of cluster state that this server served.",
+                on_server(reads),
+            ),
+            (
+                "consul.rpc.request_error",
+                "Total number of requests for cluster state that failed with status 5xx on this server.",
+                on_server(failed),
+            ),
+        ] {
+            encoder.counter(name, help, count);
         }
     }
 

@@ -4,7 +4,7 @@ mod checks;
 mod health;
 mod info;
 mod members;
-mod metrics;
+pub(crate) mod metrics;
 mod monitor;
 mod services;
 mod token;

@@ -6,7 +6,9 @@ mod raft;
 mod security;
 mod version;
 
-pub(crate) use autopilot::{configuration as autopilot_configuration, health, state};
+pub(crate) use autopilot::{
+    add_metrics as add_autopilot_metrics, configuration as autopilot_configuration, health, state,
+};
 pub(crate) use raft::{configuration, remove_peer, transfer_leader};
 pub(crate) use security::security;
 pub(crate) use version::version;

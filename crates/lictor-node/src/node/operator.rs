@@ -340,6 +340,16 @@ impl Node {
         metrics_export::queues(self.subsystems(), self.0.backlogs.get())
     }
 
+    /// Samples the leader's contact with its followers, for the metrics. Call it once a second. Cancel safe.
+    pub async fn sample_followers(&self) {
+        metrics_export::sample_followers(self.subsystems()).await;
+    }
+
+    /// Returns the number of servers that this server has heard from recently, including itself.
+    pub fn reachable_servers(&self) -> usize {
+        metrics_export::reachable_servers(self.subsystems())
+    }
+
     /// Encodes all pipeline metrics except [`Self::queues`] and [`Self::slow_counts`]. Cancel safe.
     pub async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
         metrics_export::encode(self.subsystems(), encoder).await;

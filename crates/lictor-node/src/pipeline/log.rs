@@ -117,6 +117,11 @@ impl<W: LogWriter> LogWorker<W> {
         let duration = to - from;
         if tasks.iter().any(|task| task.must_sync) {
             metrics.log_sync.observe(duration);
+            if self.replica.raft_status.is_serving() {
+                metrics.leader_log_sync.observe(duration);
+            } else {
+                metrics.follower_log_sync.observe(duration);
+            }
         }
         let (Some(first), Some(last)) = (entries().next(), entries().last()) else {
             return;

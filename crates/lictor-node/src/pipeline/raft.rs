@@ -148,7 +148,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         self.server.step(events.drain(..), context, &mut actions);
         let raft = self.server.raft();
         let status = raft.status();
-        subsystems.replica.metrics.record_candidacy(status.is_candidate);
+        subsystems.replica.metrics.record_raft_state(&status);
         subsystems
             .replica
             .raft_status

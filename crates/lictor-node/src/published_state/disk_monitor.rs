@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use lictor_core::{DiskUsage, Volume};
 use lictor_raft::{DiskBudget, DiskStatus, Input};
-use lictor_telemetry::MetricsEncoder;
+use lictor_telemetry::{MetricKind, MetricsEncoder};
 use parking_lot::Mutex;
 
 use crate::published_state::Replica;
@@ -59,14 +59,32 @@ impl DiskMonitor {
     }
 
     pub(crate) fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
-        let (status, spare_bytes) = {
+        let (status, usage) = {
             let last = self.last.lock();
-            (last.status(), last.usage.spare_bytes())
+            (last.status(), last.usage)
         };
+        let is_measured = usage.total_bytes != 0 && usage.total_bytes != DiskUsage::UNLIMITED.total_bytes;
+        for (name, help, bytes) in [
+            (
+                "lictor.disk.free_bytes",
+                "Free space of the file system of a server's data directory.",
+                usage.free_bytes,
+            ),
+            (
+                "lictor.disk.size_bytes",
+                "Size of the file system of a server's data directory.",
+                usage.total_bytes,
+            ),
+        ] {
+            let family = encoder.family(MetricKind::Gauge, name, help);
+            if is_measured {
+                family.count(&[], bytes);
+            }
+        }
         encoder.gauge(
             "lictor.disk.spare_bytes",
             "Space that is left before the disk of the data directory counts as nearly full.",
-            self.volume.get().map_or(0, |_| spare_bytes),
+            self.volume.get().map_or(0, |_| usage.spare_bytes()),
         );
         encoder.gauge(
             "lictor.disk.status",

@@ -140,6 +140,7 @@ impl RaftSnapshots {
         self.replica.metrics.snapshots_received.record(fetched.is_ok());
         let delivered = match fetched {
             Ok((state, membership)) => {
+                self.replica.metrics.snapshot_fetch.observe(started.elapsed());
                 tracing::info!(
                     peer = membership.name(from),
                     peer_id = %from,

@@ -76,6 +76,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     };
     let http =
         lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
+    super::telemetry::dump_on_signal(http.metrics_dumper())?;
     context.announce_ready();
     let peers = node.peers().cloned();
     let reloader = Reloader::new(&context, &node, &agent, &http, tls_sender, peers.clone());
@@ -186,6 +187,7 @@ async fn run_client(
     };
     let http =
         lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
+    super::telemetry::dump_on_signal(http.metrics_dumper())?;
     context.announce_ready();
     let reloader = Reloader::new(context, &node, &agent, &http, tls_sender, Some(peers.clone()));
     let result = serve_until_stop(context, reloader, None).await;
@@ -402,6 +404,7 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
             },
         }),
         raft_kv_demo: config.raft_kv_demo.is_some(),
+        telemetry: super::telemetry::settings(config),
         monitor: Some(Monitor::new(move |level, is_json| monitors.watch(level, is_json))),
     }
 }

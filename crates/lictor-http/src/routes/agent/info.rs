@@ -45,6 +45,7 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
             "ServerPort": identity.server_port,
             "SerfAdvertiseAddrLAN": format!("tcp://{}:{}", identity.address, agent.serf_lan_port()),
             "SerfPortLAN": agent.serf_lan_port(),
+            "Telemetry": ctx.api.options().telemetry.debug_config(),
             "Version": agent.version(),
         },
         "Coord": {"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1.0e-5},
@@ -223,7 +224,7 @@ fn host_info() -> Value {
     })
 }
 
-pub(super) fn hostname() -> String {
+fn hostname() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.trim().to_owned()
 }

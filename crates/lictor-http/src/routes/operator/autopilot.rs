@@ -6,16 +6,20 @@ use hyper::StatusCode;
 use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_node::{AutopilotConfig, DiskStatus};
 use lictor_proto::go_compat;
+use lictor_telemetry::{MetricKind, MetricsEncoder};
 use serde_json::{Map, Value, json};
 
 use super::{ClusterView, ServerView};
 use crate::request::acl::{Access, Resource};
+use crate::request::api_state::ApiState;
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::wire::json_decode;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
+/// How long a scrape of the metrics waits for the leader's health report.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles `GET` and `PUT /v1/operator/autopilot/configuration`.
 pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError> {
@@ -140,6 +144,54 @@ impl HealthSummary {
             failure_tolerance: healthy_voters.saturating_sub(voters / 2 + 1),
         }
     }
+}
+
+/// Adds autopilot's gauges, which only servers report. A cluster whose leader does not respond is unhealthy.
+pub(crate) async fn add_metrics(encoder: &mut MetricsEncoder, api: &ApiState) {
+    let (node, mut servers) = (&api.node, None);
+    let has_leader = node.leader_contact().known_leader;
+    if !node.is_client()
+        && has_leader
+        && let Ok(Ok(health_report)) = tokio::time::timeout(METRICS_TIMEOUT, node.server_health()).await
+    {
+        servers = Some(ClusterView {
+            membership: node.membership(),
+            health_report,
+        });
+    }
+    let summary = servers.as_ref().map(HealthSummary::from_servers);
+    for (name, help, value) in [
+        (
+            "consul.autopilot.healthy",
+            "1 if the cluster has a leader and all servers are healthy, otherwise 0.",
+            summary.as_ref().is_some_and(|summary| summary.healthy).into(),
+        ),
+        (
+            "consul.autopilot.failure_tolerance",
+            "Number of voters that can fail without the loss of the quorum.",
+            summary.map_or(0, |summary| summary.failure_tolerance as u64),
+        ),
+        (
+            "lictor.raft.has_leader",
+            "1 if this server knows the leader, otherwise 0.",
+            has_leader.into(),
+        ),
+    ] {
+        let family = encoder.family(MetricKind::Gauge, name, help);
+        if !node.is_client() {
+            family.count(&[], value);
+        }
+    }
+    let servers = servers.filter(|servers| servers.health_report.leader == node.raft_id().0);
+    encoder.gauges(
+        "lictor.autopilot.server_healthy",
+        "1 if autopilot considers the server healthy, otherwise 0. Reported only by the leader.",
+        "peer",
+        servers
+            .iter()
+            .flat_map(ClusterView::iter)
+            .map(|server| (server.row.name.as_str(), server.health.healthy.into())),
+    );
 }
 
 /// Handles `GET /v1/operator/autopilot/health`. Responds with 429 if any server is unhealthy.

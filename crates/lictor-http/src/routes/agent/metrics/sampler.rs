@@ -1,0 +1,85 @@
+//! The background task that completes each metrics interval and sends metrics to statsd servers.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use lictor_telemetry::MetricsEncoder;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::statsd_sinks::{Protocol, Sink};
+use super::{add_status, collect_activity};
+use crate::request::api_state::ApiState;
+use crate::request::telemetry::{CompletedInterval, INTERVAL};
+
+/// The interval between samples of the followers, and between transmissions of counters and timers.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Runs until it is cancelled. A slow statsd server delays only its own transmissions.
+pub(crate) async fn run_sampler(api: &ApiState) {
+    tokio::join!(
+        sample_followers(api),
+        complete_intervals(api),
+        send_to(api, Protocol::Statsd),
+        send_to(api, Protocol::Statsite),
+        send_to(api, Protocol::DogStatsd),
+    );
+}
+
+fn ticker(period: Duration) -> tokio::time::Interval {
+    let mut ticker = tokio::time::interval_at(Instant::now() + period, period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticker
+}
+
+async fn sample_followers(api: &ApiState) {
+    let mut ticker = ticker(TICK);
+    loop {
+        ticker.tick().await;
+        api.node.sample_followers().await;
+    }
+}
+
+async fn complete_intervals(api: &ApiState) {
+    let mut ticker = ticker(INTERVAL);
+    let mut start = (SystemTime::now(), MetricsEncoder::default());
+    loop {
+        ticker.tick().await;
+        let end = (SystemTime::now(), collect_activity(api).await);
+        let events = end.1.clone().since(&start.1);
+        let (started, baseline) = std::mem::replace(&mut start, end);
+        let interval = CompletedInterval {
+            started,
+            baseline,
+            events,
+        };
+        api.metrics.last_interval.store(Some(Arc::new(interval)));
+    }
+}
+
+/// Sends the new events at each tick and the gauges once per [`INTERVAL`], while `protocol` has an address.
+async fn send_to(api: &ApiState, protocol: Protocol) {
+    let (mut ticker, mut sink) = (ticker(TICK), Sink::new(protocol));
+    // `None` after a tick without an address, so that a reload does not send all earlier events at once.
+    let mut sent = Some(MetricsEncoder::default());
+    let mut gauges_due = Instant::now();
+    loop {
+        let now = ticker.tick().await;
+        if protocol.address(&api.options().telemetry).is_none() {
+            sent = None;
+            continue;
+        }
+        let mut current = collect_activity(api).await;
+        let Some(earlier) = sent.replace(current.clone()) else {
+            continue;
+        };
+        let batch = if now >= gauges_due {
+            gauges_due = now + INTERVAL;
+            add_status(&mut current, api).await;
+            current
+        } else {
+            MetricsEncoder::default().with_events_of(&current)
+        };
+        let settings = api.options().telemetry.clone();
+        sink.send(&batch.since(&earlier), &settings).await;
+    }
+}

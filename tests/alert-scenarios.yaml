@@ -1,0 +1,146 @@
+# Run with `promtool test rules alert-scenarios.yaml`. Each scenario lists all the alerts that fire in it.
+rule_files: [../docs/operations/alerts.yaml]
+evaluation_interval: 30s
+tests:
+  - name: a healthy cluster beside another program that is down
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x20}
+      - {series: 'up{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_build_info{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_autopilot_server_healthy{job="kv", instance="a", peer="b"}', values: 1x20}
+      - {series: 'lictor_disk_size_bytes{job="kv", instance="a"}', values: 1000x20}
+      - {series: 'lictor_disk_free_bytes{job="kv", instance="a"}', values: 300x20}
+      - {series: 'lictor_tls_certificate_expiry_seconds{job="kv", instance="a"}', values: 9000000x20}
+      - {series: 'lictor_state_size_bytes{job="kv", instance="a"}', values: 90x20}
+      - {series: 'lictor_state_quota_bytes{job="kv", instance="a"}', values: 0x20}
+      - {series: 'up{job="other", instance="x"}', values: 0x20}
+      - {series: 'process_open_fds{job="other", instance="y"}', values: 99x20}
+      - {series: 'process_max_fds{job="other", instance="y"}', values: 100x20}
+    promql_expr_test:
+      - expr: &firing count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: []
+
+  - name: one server is dead
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_raft_has_leader{job="kv", instance="b"}', values: 1x4 stale}
+      - {series: 'up{job="kv", instance="b"}', values: 1x4 0x15}
+      - {series: 'lictor_build_info{job="kv", instance="b"}', values: 1x4 stale}
+      - {series: 'lictor_autopilot_server_healthy{job="kv", instance="a", peer="b"}', values: 1x4 0x15}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorAgentDown", job="kv", instance="b"}', value: 1}
+          - {labels: '{alertname="LictorServerUnhealthy", job="kv"}', value: 1}
+
+  - name: all servers of one cluster are dead, and their targets are gone
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x4 stale}
+      - {series: 'lictor_raft_has_leader{job="kv", instance="b"}', values: 1x4 stale}
+      - {series: 'lictor_raft_has_leader{job="other", instance="c"}', values: 1x20}
+      - {series: 'lictor_build_info{job="kv", instance="client"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorAllServersDown", job="kv"}', value: 1}
+
+  - name: all servers were dead before Prometheus started
+    interval: 1m
+    input_series:
+      - {series: 'up{job="lictor", instance="a"}', values: 0x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorAgentDown", job="lictor", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorAllServersDown"}', value: 1}
+
+  - name: the surviving server has no leader
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x4 0x15}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorNoLeader", job="kv", instance="a"}', value: 1}
+
+  - name: an election is brief
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x9 0 1x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+
+  - name: one disk is nearly full, and another fills quickly
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_disk_size_bytes{job="kv", instance="a"}', values: 1000x20}
+      - {series: 'lictor_disk_free_bytes{job="kv", instance="a"}', values: 50x20}
+      - {series: 'lictor_disk_status{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_disk_size_bytes{job="kv", instance="b"}', values: 1000x20}
+      - {series: 'lictor_disk_free_bytes{job="kv", instance="b"}', values: 450-5x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorDiskFilling", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorDiskFilling", job="kv", instance="b"}', value: 1}
+          - {labels: '{alertname="LictorDiskNearlyFull", job="kv", instance="a"}', value: 1}
+
+  - name: one certificate expires in a week, and another has expired
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_tls_certificate_expiry_seconds{job="kv", instance="a"}', values: 604800-60x20}
+      - {series: 'lictor_tls_certificate_expiry_seconds{job="kv", instance="b"}', values: 0-60x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorCertificateExpiring", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorCertificateExpiring", job="kv", instance="b"}', value: 1}
+
+  - name: a server is overloaded
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_build_info{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_raft_leader_changes_total{job="kv", instance="a"}', values: 0+1x20}
+      - {series: 'lictor_raft_follower_lag_entries{job="kv", instance="a"}', values: 20000x20}
+      - {series: 'lictor_raft_log_sync_duration_seconds_bucket{job="kv", instance="a", le="0.5"}', values: 0+9x20}
+      - {series: 'lictor_raft_log_sync_duration_seconds_bucket{job="kv", instance="a", le="+Inf"}', values: 0+9x20}
+      - {series: 'lictor_queue_refused_total{job="kv", instance="a"}', values: 0+1x20}
+      - {series: 'lictor_http_requests_total{job="kv", instance="a", status="5xx"}', values: 0+60x20}
+      - {series: 'lictor_queue_depth{job="kv", instance="a"}', values: 90x20}
+      - {series: 'lictor_state_size_bytes{job="kv", instance="a"}', values: 90x20}
+      - {series: 'lictor_state_value_bytes{job="kv", instance="a"}', values: 90x20}
+      - {series: 'process_open_fds{job="kv", instance="a"}', values: 90x20}
+      - {series: 'lictor_queue_capacity{job="kv", instance="a"}', values: 100x20}
+      - {series: 'lictor_state_quota_bytes{job="kv", instance="a"}', values: 100x20}
+      - {series: 'lictor_state_value_quota_bytes{job="kv", instance="a"}', values: 100x20}
+      - {series: 'process_max_fds{job="kv", instance="a"}', values: 100x20}
+      - {series: 'lictor_values_corrupt{job="kv", instance="a"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorFrequentLeaderChanges", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorFollowerLag", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorSlowDisk", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorRequestsRejected", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorServerErrors", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorQueueNearlyFull", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorStateNearQuota", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorValuesNearQuota", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorFileDescriptorsLow", job="kv", instance="a"}', value: 1}
+          - {labels: '{alertname="LictorCorruptValues", job="kv", instance="a"}', value: 1}
