@@ -270,6 +270,11 @@ impl Agent {
         anti_entropy::register_self(&self.shared).await
     }
 
+    /// Starts a full sync of the local services and checks to the catalog, without waiting for it.
+    pub fn request_full_sync(&self) {
+        self.shared.wake_full.notify_one();
+    }
+
     /// Waits until the catalog has the current state of `check`, or of all local services and checks if
     /// `check` is `None`. As in Consul, a failure is not reported: without a leader, this returns after about
     /// seven seconds, and anti-entropy syncs the state later.

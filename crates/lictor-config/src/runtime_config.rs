@@ -345,7 +345,7 @@ pub struct Limits {
 /// Autopilot settings (the `autopilot` block).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AutopilotSettings {
-    /// Whether dead servers are removed when a new server joins.
+    /// Whether a server is removed after 45 seconds without contact.
     pub cleanup_dead_servers: bool,
     /// Maximum time without contact with the leader before a server is unhealthy.
     pub last_contact_threshold: Duration,

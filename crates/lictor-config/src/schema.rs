@@ -264,6 +264,8 @@ pub(crate) const ROOT: &[Key] = &[
     key("ports", Object(PORTS), ""),
     key("primary_datacenter", Text,
         "must equal `datacenter` if ACLs are enabled, because ACLs are not replicated between datacenters").default_description("`datacenter`"),
+    key("rejoin_after_leave", Bool, "has no effect, because a server that left always rejoins at its next start")
+        .flag("rejoin", "").default("false"),
     key("retry_interval", Duration,
         "interval between join attempts while no address responds")
         .flag("retry-interval", "DURATION").default_description("less than a second"),
@@ -366,7 +368,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("reconnect_timeout"),
     ignored("reconnect_timeout_wan"),
     ignored_flag("recursors", "recursor", Texts),
-    ignored_flag("rejoin_after_leave", "rejoin", Bool),
     ignored_flag("retry_interval_wan", "retry-interval-wan", Text),
     ignored_flag("retry_join_wan", "retry-join-wan", Texts),
     ignored_flag("retry_max_wan", "retry-max-wan", Int),
@@ -502,7 +503,7 @@ const AUTO_ENCRYPT: &[Key] = &[
 
 #[rustfmt::skip]
 const AUTOPILOT: &[Key] = &[
-    key("cleanup_dead_servers", Bool, "remove dead servers automatically when a new server joins").default("true"),
+    key("cleanup_dead_servers", Bool, "remove a server after 45 seconds without contact, if at least three voters remain").default("true"),
     key("last_contact_threshold", Duration, "maximum time without contact with the leader before a server is considered unhealthy").default("200ms"),
     key("max_trailing_logs", Int, "maximum number of log entries that a server may lag behind before it is considered unhealthy").default("250"),
     key("min_quorum", Int, "number of servers below which autopilot does not remove dead servers").default("0"),

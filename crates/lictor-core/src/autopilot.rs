@@ -1,5 +1,5 @@
 //! Autopilot: the leader's automatic management of members. It adds learners, promotes them once they have
-//! caught up, removes replaced servers, and maintains the `serfHealth` check of every server and client
+//! caught up, removes dead servers, and maintains the `serfHealth` check of every server and client
 //! agent.
 //!
 //! All changes go through the Raft log, so a deposed leader cannot make any.
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lictor_proto::v1::{AutopilotRow, CheckRow, Deregister, MembersContext, NodeRow, Register, ServerRow};
 use lictor_proto::{Command, RaftId};
-use lictor_raft::{MemberChange, PeerProgress};
+use lictor_raft::{DiskStatus, MemberChange, PeerProgress, ReplicationState};
 
 use crate::member_health::NodeKind;
 use crate::{ALIVE_WITHIN, AutopilotInput, ClusterHealth, ClusterMembership, DEAD_AFTER, LastContacts};
@@ -17,6 +17,12 @@ use crate::{ALIVE_WITHIN, AutopilotInput, ClusterHealth, ClusterMembership, DEAD
 /// A gap this long between autopilot runs means that the leader stalled. Heartbeats missed during a stall are
 /// not evidence that a peer has failed.
 const STALL_THRESHOLD: Duration = Duration::from_secs(2);
+/// Time without contact after which a server is removed from the cluster (`cleanup_dead_servers`). It leaves
+/// time for a restart.
+const CLEANUP_AFTER: Duration = Duration::from_secs(45);
+/// Minimum number of voters that remain after a dead voter is removed. Fewer voters tolerate no failure, and
+/// keep fewer copies of the data.
+const CLEANUP_VOTERS_MIN: usize = 3;
 /// Grace period before the catalog node of a server that is not a Raft member is marked as failed. The server
 /// may be about to join.
 const FORMER_SERVER_DEAD_AFTER: Duration = Duration::from_secs(30);
@@ -33,13 +39,13 @@ const HEALTH_UPDATES_MAX: usize = 1024;
 /// Autopilot settings, as in Consul.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AutopilotConfig {
-    /// Whether a dead voter is removed when a new server is promoted to replace it.
+    /// Whether a server is removed from the cluster after 45 seconds without contact.
     pub cleanup_dead_servers: bool,
     /// Maximum time since the last contact with the leader for a server to count as healthy.
     pub last_contact_threshold: Duration,
     /// Maximum number of entries by which a healthy server may trail the commit index.
     pub max_trailing_logs: u64,
-    /// Minimum number of voters that must remain after a dead server is removed; 0 means no minimum.
+    /// Minimum number of voters that must remain after a dead server is removed. At least three always remain.
     pub min_quorum: u32,
     /// Time that a learner must stay healthy before it is promoted to voter.
     pub server_stabilization_time: Duration,
@@ -189,12 +195,12 @@ impl Autopilot {
             };
             health_change(node, check.as_deref()?, liveness)
         });
-        AutopilotPlan {
-            commands: updates.take(HEALTH_UPDATES_MAX).collect(),
-            ..self
-                .next_membership_change(health, input, now)
-                .unwrap_or_default()
-        }
+        let mut plan = self
+            .next_membership_change(health, input, now)
+            .unwrap_or_default();
+        // A health update must not follow the deregistration of its node.
+        plan.commands.splice(..0, updates.take(HEALTH_UPDATES_MAX));
+        plan
     }
 
     /// Returns the time since the last contact with a server or client agent, capped at the time for which
@@ -291,28 +297,34 @@ impl Autopilot {
                 return Some(plan(vec![MemberChange::AddLearner(old.id)], reason));
             }
         }
+        if let Some(dead) = self.removable_server(health, input) {
+            let mut plan = plan(
+                vec![MemberChange::Remove(dead)],
+                "server is dead (cleanup_dead_servers)",
+            );
+            plan.commands
+                .extend(membership.name(dead).map(deregister_command));
+            return Some(plan);
+        }
         let is_stable = |since: &Duration| now.saturating_sub(*since) >= config.server_stabilization_time;
         let mut learners = health.peers.iter().filter(|peer| peer.is_learner);
         let new = learners.find(|peer| self.healthy_since.get(&peer.id).is_some_and(is_stable))?;
-        let new = MemberChange::AddVoter(new.id);
-        // A dead voter is removed only when a learner is promoted in its place. A voter that is stopped
-        // temporarily, for example for an upgrade, therefore keeps its seat.
-        if config.cleanup_dead_servers && voters.len() >= config.min_quorum as usize {
-            let voter = |liveness| {
-                let mut peers = health.peers.iter();
-                peers.find(|peer| !peer.is_learner && self.member_liveness(peer, health, input) == liveness)
-            };
-            if let Some(dead) = voter(Liveness::Dead) {
-                let reason = "learner has caught up and replaces a dead voter";
-                return Some(plan(vec![new, MemberChange::Remove(dead.id)], reason));
-            }
-            if voter(Liveness::Suspect).is_some() {
-                // Postpone the promotion until a later autopilot run finds the suspect voter either alive or
-                // dead.
-                return None;
-            }
-        }
-        Some(plan(vec![new], "learner has caught up"))
+        Some(plan(
+            vec![MemberChange::AddVoter(new.id)],
+            "learner has caught up",
+        ))
+    }
+
+    /// Returns a server that has been silent for [`CLEANUP_AFTER`], if the settings permit its removal.
+    fn removable_server(&self, health: &ClusterHealth, input: &AutopilotInput) -> Option<RaftId> {
+        let config = &input.autopilot;
+        let voters_min = CLEANUP_VOTERS_MIN.max(config.min_quorum as usize);
+        let has_spare_voter = input.membership.members().voters().count() > voters_min;
+        let is_removable = |peer: &&PeerProgress| {
+            let silence = self.observed_silence(health.since_any_contact(peer, &input.last_contacts));
+            config.cleanup_dead_servers && silence > CLEANUP_AFTER && (peer.is_learner || has_spare_voter)
+        };
+        health.peers.iter().find(is_removable).map(|peer| peer.id)
     }
 }
 
@@ -342,8 +354,9 @@ fn describe(change: &MemberChange) -> (&'static str, RaftId) {
 /// The error for a server that tries to rejoin after an operator removed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this server was removed from the cluster (by leave, force-leave, remove-peer, or a new server with the \
-     same name) and cannot rejoin; to add it again, stop it, empty its data directory and start it"
+    "this server was removed from the cluster (by force-leave, remove-peer, or a new server with the same \
+     name) and does not rejoin by itself; to add it again, run `lictor join` with the address of a member, or \
+     start it with an empty data directory"
 )]
 pub struct RemovedByOperator;
 
@@ -398,6 +411,11 @@ pub(crate) fn plan_add_member(
                 plan.commands.push(deregister_command(&old.name));
             }
         }
+        // The same applies to a former member with this name.
+        let former = membership.departed(&server.name).filter(|former| *former != id);
+        plan.context
+            .removed_by_operator
+            .extend(former.map(|former| former.0));
         plan.changes.push(MemberChange::AddLearner(id));
         server
     };
@@ -419,6 +437,39 @@ pub(crate) fn plan_add_member(
     Ok(plan)
 }
 
+/// Plans the promotion of a learner in place of the voter `leaving`, without the stabilization time. The plan
+/// is empty if no learner is up to date.
+///
+/// Otherwise a rolling restart that does not wait for promotions would leave a single voter, and then stop it.
+pub(crate) fn plan_successor(
+    leaving: RaftId,
+    membership: &ClusterMembership,
+    health: &ClusterHealth,
+    config: &AutopilotConfig,
+) -> AutopilotPlan {
+    let is_voter = membership.members().voters().any(|voter| voter == leaving);
+    let is_ready = |peer: &&PeerProgress| {
+        peer.is_learner
+            && peer.state == ReplicationState::Replicating
+            && peer.disk == DiskStatus::Ok
+            && health.status.commit.0.saturating_sub(peer.matched.0) <= config.max_trailing_logs
+            && health
+                .since_raft_contact(peer)
+                .is_some_and(|ago| ago < ALIVE_WITHIN)
+    };
+    let mut plan = AutopilotPlan::default();
+    if let Some(learner) = health.peers.iter().find(is_ready).filter(|_| is_voter) {
+        tracing::info!(
+            server = membership.name(learner.id),
+            server_id = learner.id.0,
+            leaving = membership.name(leaving),
+            "promoting a learner in place of a voter that is leaving"
+        );
+        plan.changes.push(MemberChange::AddVoter(learner.id));
+    }
+    plan
+}
+
 /// Returns the member that a new server replaces, as after a wiped data directory. That member has the same
 /// name or node ID and is unreachable. Rejects the join if the member is still alive.
 fn predecessor<'a>(
@@ -427,7 +478,7 @@ fn predecessor<'a>(
     health: &ClusterHealth,
     last_contacts: &LastContacts,
 ) -> Result<Option<&'a ServerRow>, JoinRefusal> {
-    let same = |old: &&ServerRow| old.name == new.name || old.node_id == new.node_id;
+    let same = |old: &&ServerRow| old.name.eq_ignore_ascii_case(&new.name) || old.node_id == new.node_id;
     let Some(old) = membership.servers().find(same) else {
         return Ok(None);
     };
@@ -441,7 +492,11 @@ fn predecessor<'a>(
     if health.status.leader == Some(id)
         || since_contact.is_some_and(|since_contact| since_contact < dead_after)
     {
-        let attribute = if old.name == new.name { "name" } else { "node ID" };
+        let attribute = if old.name.eq_ignore_ascii_case(&new.name) {
+            "name"
+        } else {
+            "node ID"
+        };
         return Err(JoinRefusal::Conflict {
             member: old.name.clone(),
             attribute,

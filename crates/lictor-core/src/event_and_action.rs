@@ -10,8 +10,8 @@ use lictor_raft::{Input, LogPosition, Membership, Output, Proposal, ProposalId, 
 use lictor_session::SessionManager;
 
 use crate::{
-    AclCheck, AclConfig, AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand,
-    ReadPolicy,
+    AclCheck, AclConfig, AddMemberRequest, AutopilotConfig, AutopilotInput, ClusterHealth, ClusterMembership,
+    DueAclCommand, ReadPolicy,
 };
 
 /// An input to [`crate::Server::step`].
@@ -28,6 +28,9 @@ pub enum Event {
     /// A request to add a server as a learner, or to update a member's address. Its caller receives the
     /// result in the same way as for [`Event::Propose`].
     AddMember(ProposalId, Box<AddMemberRequest>),
+    /// This member is about to leave, so the leader promotes an up-to-date learner in its place, if there is
+    /// one. The caller receives the result in the same way as for [`Event::Propose`].
+    PromoteSuccessor(ProposalId, RaftId, Arc<AutopilotConfig>),
     /// Reads are waiting for a ReadIndex request; see [`Action::ReadIndexStarted`].
     Read(ReadPolicy),
     /// The apply stage has applied a membership change. Sent before the entry is reported as applied.

@@ -10,6 +10,8 @@ use prost::Message as _;
 /// Maximum number of operator-removed servers that are remembered. A server that was evicted from this list
 /// can rejoin like any other.
 const REMOVED_MAX: usize = 256;
+/// Maximum number of former members that are remembered.
+const DEPARTED_MAX: usize = 64;
 
 /// The Raft configuration, the members' names and addresses, and the cluster-wide settings, as of one log
 /// entry.
@@ -20,6 +22,8 @@ pub struct ClusterMembership {
     autopilot: Option<AutopilotRow>,
     /// Raft IDs of servers that an operator removed, oldest first.
     removed: Vec<u64>,
+    /// Former members whose names no member has taken, oldest first.
+    departed: Vec<ServerRow>,
     version: u32,
 }
 
@@ -84,6 +88,7 @@ impl ClusterMembership {
                 .collect(),
             autopilot: stored.autopilot,
             removed: stored.removed_by_operator,
+            departed: stored.departed,
             version: stored.cluster_version,
         })
     }
@@ -95,6 +100,7 @@ impl ClusterMembership {
             servers: self.servers.values().cloned().collect(),
             autopilot: self.autopilot,
             removed_by_operator: self.removed.clone(),
+            departed: self.departed.clone(),
             cluster_version: self.version,
         }
         .encode_to_vec()
@@ -128,6 +134,20 @@ impl ClusterMembership {
     /// Returns whether an operator removed this server and it has not been added back.
     pub fn was_removed_by_operator(&self, id: RaftId) -> bool {
         self.removed.contains(&id.0)
+    }
+
+    /// Returns the Raft ID of the former member with this node name, ignoring ASCII case. Returns `None` if a
+    /// member has taken the name since.
+    pub fn departed(&self, name: &str) -> Option<RaftId> {
+        let mut departed = self.departed.iter();
+        let server = departed.find(|server| server.name.eq_ignore_ascii_case(name))?;
+        Some(RaftId(server.raft_id))
+    }
+
+    /// Returns the last record of a former member that may rejoin by itself.
+    pub fn may_rejoin(&self, id: RaftId) -> Option<&ServerRow> {
+        let server = self.departed.iter().find(|server| server.raft_id == id.0);
+        server.filter(|_| !self.was_removed_by_operator(id))
     }
 
     /// Returns the cluster version, which determines the features that the cluster may use. It increases
@@ -192,7 +212,18 @@ impl ClusterMembership {
                 is_applied = set_autopilot(&mut autopilot, set, index);
             }
         }
+        let mut departed = self.departed.clone();
+        let leaving = servers
+            .values()
+            .filter(|server| !members.contains(RaftId(server.raft_id)));
+        departed.extend(leaving.cloned());
         servers.retain(|&id, _| members.contains(RaftId(id)));
+        departed.retain(|old| {
+            let is_successor =
+                |new: &ServerRow| new.raft_id == old.raft_id || new.name.eq_ignore_ascii_case(&old.name);
+            !servers.values().any(is_successor)
+        });
+        departed.drain(..departed.len().saturating_sub(DEPARTED_MAX));
         removed.retain(|&id| !members.contains(RaftId(id)));
         removed.drain(..removed.len().saturating_sub(REMOVED_MAX));
         let changed = Self {
@@ -201,6 +232,7 @@ impl ClusterMembership {
             servers,
             autopilot,
             removed,
+            departed,
         };
         (changed, is_applied)
     }
@@ -279,6 +311,12 @@ mod tests {
 
         let names: Vec<_> = after.servers().map(|server| server.name.as_str()).collect();
         assert_eq!(names, ["a", "c"]);
+        let after = ClusterMembership::decode(&after.encode()).unwrap();
+        assert_eq!(
+            (after.departed("B"), after.departed("a")),
+            (Some(RaftId(2)), None)
+        );
+        assert!(after.may_rejoin(RaftId(2)).is_some() && after.may_rejoin(RaftId(1)).is_none());
     }
 
     #[test]

@@ -294,6 +294,11 @@ impl<R: LogReader> Server<R> {
             Event::Propose(proposal) => self.batcher.push((None, proposal), self.now),
             Event::ProposeInTerm(term, proposal) => self.batcher.push((Some(term), proposal), self.now),
             Event::AddMember(id, request) => self.add_member(id, *request),
+            Event::PromoteSuccessor(id, leaving, config) => {
+                let plan =
+                    autopilot::plan_successor(leaving, &self.membership, &self.cluster_health(), &config);
+                self.propose_requested_plan(plan, id);
+            }
             Event::Read(policy) => self.read_index.request(policy),
             Event::MembershipChanged(membership) => self.membership = membership,
             Event::TimersArmed(epoch) if epoch == self.epoch => {
@@ -574,8 +579,16 @@ impl<R: LogReader> Server<R> {
         }
         match autopilot::plan_add_member(request, &self.membership, &self.cluster_health()) {
             Err(reason) => self.reject(id, ProposeError::Refused(reason.to_string())),
-            Ok(plan) if plan.changes.is_empty() => self.actions.push(Action::CompleteProposal(id, Ok(()))),
-            Ok(plan) => self.propose_plan(plan, id),
+            Ok(plan) => self.propose_requested_plan(plan, id),
+        }
+    }
+
+    /// Proposes a plan for which a caller waits. A plan without a membership change succeeds at once.
+    fn propose_requested_plan(&mut self, plan: AutopilotPlan, id: ProposalId) {
+        if plan.changes.is_empty() {
+            self.actions.push(Action::CompleteProposal(id, Ok(())));
+        } else {
+            self.propose_plan(plan, id);
         }
     }
 

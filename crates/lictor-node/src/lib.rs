@@ -66,6 +66,7 @@ pub use membership::add_member::{AddMemberError, NewMember};
 pub use membership::bootstrap::{
     BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry,
 };
+pub use membership::join_command::JoinError;
 pub use membership::wan::{WanJoinError, WanMember};
 pub use metrics::entry_timings::EntryTimings;
 pub use metrics_export::QueueStats;

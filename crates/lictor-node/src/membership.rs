@@ -3,11 +3,13 @@
 
 pub(crate) mod add_member;
 pub(crate) mod bootstrap;
+pub(crate) mod join_command;
 pub(crate) mod operator_rpc;
 pub(crate) mod rejoin;
 pub(crate) mod wan;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -32,6 +34,9 @@ use crate::transport::{Transport, rpc_kind};
 use crate::write::pending_proposals::{ProposalClass, ResultDetail};
 use crate::write::{Precondition, Proposer};
 
+/// How long a leader that is being removed waits for a leadership transfer before it starts another.
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Changes and monitors the set of servers in the cluster.
 #[derive(Debug)]
 pub(crate) struct Members {
@@ -40,6 +45,8 @@ pub(crate) struct Members {
     proposer: Arc<Proposer>,
     /// Locally configured autopilot settings. Replicated settings take precedence.
     autopilot: ArcSwap<AutopilotConfig>,
+    /// Whether this server is leaving the cluster, and so must not rejoin it.
+    is_leaving: AtomicBool,
 }
 
 impl Members {
@@ -53,6 +60,7 @@ impl Members {
             transport: Arc::clone(transport),
             proposer: Arc::clone(proposer),
             autopilot: ArcSwap::default(),
+            is_leaving: AtomicBool::new(false),
         })
     }
 
@@ -94,20 +102,46 @@ impl Members {
     }
 
     /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
-    /// necessary. Does nothing if `id` is not a member.
+    /// necessary. The server does not rejoin by itself, also if it had left already.
     pub(crate) async fn remove_member(
         &self,
         precondition: Option<&Precondition<'_>>,
         id: RaftId,
     ) -> Result<(), ProposeError> {
+        let request = Leave {
+            raft_id: id.0,
+            is_voluntary: false,
+        };
+        self.request_removal(precondition, request).await
+    }
+
+    /// Removes this server from the cluster until its next start. The last voter remains a member.
+    pub(crate) async fn leave(&self) -> Result<(), ProposeError> {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        let (me, membership) = (self.replica.me, self.replica.membership());
+        if membership.get(me).is_none() || !self.replica.has_peers() {
+            return Ok(());
+        }
+        let request = Leave {
+            raft_id: me.0,
+            is_voluntary: true,
+        };
+        self.request_removal(None, request).await
+    }
+
+    async fn request_removal(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        request: Leave,
+    ) -> Result<(), ProposeError> {
+        let id = RaftId(request.raft_id);
         if id == self.replica.me && self.replica.was_removed() {
             return Ok(());
         }
         let since = now();
         self.check_removal(id).await?;
         let check = || self.proposer.recheck(precondition, since);
-        let request = Leave { raft_id: id.0 };
-        let local = || self.remove_on_leader(id);
+        let local = || self.remove_on_leader(request);
         self.transport
             .forward_to_leader_if(check, rpc_kind::LEAVE, &request, RetryPolicy::Idempotent, local)
             .await
@@ -123,12 +157,17 @@ impl Members {
             return Ok(());
         }
         let mut dead = Vec::new();
-        for other in &others {
-            if !self.is_alive(*other).await? {
-                dead.extend(membership.get(*other).map(|server| &*server.name));
+        for other in others {
+            if !self.is_alive(other).await? {
+                dead.push(other);
             }
         }
-        if dead.len() * 2 < others.len() {
+        // Count the voters again: a server that has left in the meantime is not dead.
+        let membership = self.replica.membership();
+        let others = || membership.members().voters().filter(|voter| *voter != id);
+        let dead = others().filter(|voter| dead.contains(voter));
+        let dead: Vec<_> = dead.filter_map(|voter| membership.name(voter)).collect();
+        if dead.is_empty() || dead.len() * 2 < others().count() {
             return Ok(());
         }
         Err(ProposeError::Refused(format!(
@@ -146,43 +185,76 @@ impl Members {
             .collect()
     }
 
-    /// Removes a member. Must be called on the leader.
-    pub(crate) async fn remove_on_leader(&self, id: RaftId) -> Result<(), ProposeError> {
-        let membership = self.replica.membership();
+    /// Removes a member. Must be called on the leader. Returns [`ProposeError::NoLeader`] whenever the caller
+    /// must retry.
+    pub(crate) async fn remove_on_leader(&self, request: Leave) -> Result<(), ProposeError> {
+        match self
+            .try_remove(RaftId(request.raft_id), request.is_voluntary)
+            .await
+        {
+            Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
+            result => result,
+        }
+    }
+
+    async fn try_remove(&self, id: RaftId, is_voluntary: bool) -> Result<(), ProposeError> {
         if !self.replica.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }
-        let Some(server) = membership.get(id) else {
-            return Ok(());
-        };
-        if id == self.replica.me {
-            if self.replica.raft_status.is_sole_voter() {
-                let text = "the last server of a cluster cannot leave it".to_owned();
-                return Err(ProposeError::Storage(text));
-            }
-            // The leader cannot remove itself. It transfers leadership, and the caller retries the removal on
-            // the next leader. If the transfer fails, the retry starts another transfer.
-            let _ = self.transfer_and_wait(RaftId(0)).await;
-            return Err(ProposeError::NoLeader);
+        if is_voluntary {
+            self.promote_successor(id).await?;
         }
+        let (me, membership) = (self.replica.me, self.replica.membership());
         let context = MembersContext {
-            removed_by_operator: vec![id.0],
+            removed_by_operator: if is_voluntary { Vec::new() } else { vec![id.0] },
             ..MembersContext::default()
         };
-        match self
-            .change_members_with(vec![MemberChange::Remove(id)], &context)
-            .await
-        {
-            Ok(_) => self
-                .proposer
-                .propose(deregister_command(&server.name))
-                .await
-                .map(drop),
-            // Another membership change is in progress. Report `NoLeader`, because that error makes the
-            // caller retry.
-            Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
-            Err(error) => Err(error),
+        let Some(server) = membership.get(id) else {
+            if !is_voluntary && membership.may_rejoin(id).is_some() {
+                // Raft ignores the removal of a server that is not a member, so only the context takes effect.
+                self.change_members_with(vec![MemberChange::Remove(id)], &context)
+                    .await?;
+            }
+            return Ok(());
+        };
+        if id == me && membership.members().is_sole_voter(me) {
+            let text = "the last server of a cluster cannot leave it".to_owned();
+            return if is_voluntary {
+                Ok(())
+            } else {
+                Err(ProposeError::Storage(text))
+            };
         }
+        if id == me {
+            // The leader cannot remove itself. It transfers leadership, and the caller retries the removal on
+            // the next leader. If the transfer fails, the retry starts another transfer.
+            self.transfer_leadership(None);
+            let _ =
+                tokio::time::timeout(TRANSFER_RETRY_INTERVAL, self.replica.leader_changed(Some(me))).await;
+            return Err(ProposeError::NoLeader);
+        }
+        self.change_members_with(vec![MemberChange::Remove(id)], &context)
+            .await?;
+        self.proposer
+            .propose(deregister_command(&server.name))
+            .await
+            .map(drop)
+    }
+
+    /// Promotes an up-to-date learner in place of the voter `leaving`. After a promotion, returns
+    /// [`ProposeError::ChangePending`]: the pause before the retry lets the new voter apply the change, without
+    /// which it would ignore a leadership transfer.
+    async fn promote_successor(&self, leaving: RaftId) -> Result<(), ProposeError> {
+        let voters = || self.replica.membership().members().voters().count();
+        let (before, config) = (voters(), self.autopilot_config());
+        let event = |id| Event::PromoteSuccessor(id, leaving, config);
+        self.proposer
+            .submit(ProposalClass::Internal, 0, ResultDetail::Plain, event)
+            .await?;
+        if voters() > before {
+            return Err(ProposeError::ChangePending);
+        }
+        Ok(())
     }
 
     /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
@@ -210,7 +282,7 @@ impl Members {
         let server = join.server.unwrap_or_default();
         let Some(outcome) = bootstrapper.outcome() else {
             let text = "the contacted server is not a member of a cluster yet";
-            return Err(refusal(RefusalKind::Refused, text));
+            return Err(refusal(RefusalKind::NotLeader, text));
         };
         if server.raft_id == 0 || server.name.is_empty() {
             return Err(refusal(
@@ -220,7 +292,7 @@ impl Members {
         }
         let id = RaftId(server.raft_id);
         let is_new = !self.replica.membership().members().contains(id);
-        let added = self.add_learner_on_leader(server, false).await;
+        let added = self.add_learner_on_leader(server, join.is_operator_request).await;
         let membership = self.replica.membership();
         match added {
             Ok(()) => Ok(JoinReply {
@@ -229,7 +301,7 @@ impl Members {
                 servers: membership.servers().cloned().collect(),
             }),
             // A follower reports this too, so that a removed server learns of its removal without a leader.
-            Err(_) if membership.was_removed_by_operator(id) => Err(refusal(
+            Err(_) if !join.is_operator_request && membership.was_removed_by_operator(id) => Err(refusal(
                 RefusalKind::RemovedByOperator,
                 &RemovedByOperator.to_string(),
             )),

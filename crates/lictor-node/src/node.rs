@@ -58,6 +58,8 @@ struct Inner {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Connection to the servers. Set only on a client agent.
     upstream: OnceLock<Arc<Upstream>>,
+    /// Set on a server that has a peer transport.
+    bootstrapper: OnceLock<Arc<Bootstrapper>>,
     /// Set on a server before its pipeline starts.
     cluster_id: OnceLock<Uuid>,
 }
@@ -96,6 +98,7 @@ impl Node {
             backlogs: OnceLock::new(),
             threads: Mutex::default(),
             upstream: OnceLock::new(),
+            bootstrapper: OnceLock::new(),
             cluster_id: OnceLock::new(),
         })))
     }
@@ -129,6 +132,7 @@ impl Node {
         bootstrapper: Arc<Bootstrapper>,
         peers: impl FnOnce(Arc<PeerHandler>) -> Peers,
     ) -> Peers {
+        self.0.bootstrapper.get_or_init(|| Arc::clone(&bootstrapper));
         let peers = peers(Arc::new(self.peer_handler(bootstrapper)));
         let subsystems = self.subsystems();
         subsystems.transport.connect(peers.clone());

@@ -86,7 +86,7 @@ impl PeerHandler {
                 })
             }
             rpc_kind::LEAVE => respond(body, |leave: Leave| async move {
-                leader_reply::encode(subsystems.members.remove_on_leader(RaftId(leave.raft_id)).await)
+                leader_reply::encode(subsystems.members.remove_on_leader(leave).await)
             }),
             rpc_kind::OPERATOR => respond(body, |operation| async move {
                 leader_reply::encode(subsystems.members.handle_operator(operation).await)

@@ -1,5 +1,7 @@
 //! Simulates cluster bootstrap while RPCs are delayed or lost and processes crash.
 //!
+//! Only some servers may have `bootstrap_expect`, and the join addresses may point in one direction only.
+//!
 //! After the faults end, exactly one cluster must exist, and every server in its initial membership must have
 //! started as a member of it. Otherwise the cluster would have a voter that never votes.
 
@@ -43,13 +45,14 @@ impl BootstrapStore for Disk {
 struct Machine {
     server: ServerRow,
     address: String,
+    expect: u32,
+    contacts: Vec<String>,
     disk: Disk,
     process: Mutex<Option<Arc<Bootstrapper>>>,
 }
 
 struct BootstrapSim {
     machines: Vec<Machine>,
-    expect: u32,
     random: Mutex<SplitMix>,
     heals_at: tokio::time::Instant,
 }
@@ -61,13 +64,28 @@ pub(crate) async fn simulate_bootstrap(seed: u64) -> CheckResult {
     // Start fewer than twice `bootstrap_expect` servers, because that many could legitimately form two
     // clusters.
     let count = u64::from(expect) + random.below(3);
+    let (hub, configured) = (1 + random.below(count), 1 + random.below(count));
+    let (topology, settings) = (random.below(3), random.below(4));
     let machine = |id| {
+        let names = |other: &u64| {
+            *other != id && [true, id == hub, *other == hub][usize::try_from(topology).unwrap_or(0)]
+        };
+        let expect = match settings {
+            0 => u32::from(id == configured),
+            1 if id != configured && random.below(3) > 0 => 0,
+            _ => expect,
+        };
         let server = ServerRow {
             address: format!("10.0.0.{id}"),
             ..member(id, CLUSTER_VERSION_MAX)
         };
         Machine {
             address: format!("{}:{}", server.address, server.port),
+            expect,
+            contacts: (1..=count)
+                .filter(names)
+                .map(|id| format!("10.0.0.{id}:{}", server.port))
+                .collect(),
             server,
             disk: Disk::default(),
             process: Mutex::default(),
@@ -75,7 +93,6 @@ pub(crate) async fn simulate_bootstrap(seed: u64) -> CheckResult {
     };
     let sim = BootstrapSim {
         machines: (1..=count).map(machine).collect(),
-        expect,
         random: Mutex::new(random),
         heals_at: tokio::time::Instant::now() + FAULT_DURATION,
     };
@@ -99,14 +116,10 @@ impl BootstrapSim {
 
     /// Runs one server, restarting it after each crash, until it has bootstrapped or joined a cluster.
     async fn run(&self, machine: &Machine) {
-        let others = self
-            .machines
-            .iter()
-            .filter(|other| other.address != machine.address);
-        let contacts: Vec<String> = others.map(|other| other.address.clone()).collect();
         loop {
             sleep(self.random_delay(1000)).await;
-            let Ok(bootstrap) = Bootstrapper::new(machine.server.clone(), self.expect, machine.disk.clone())
+            let Ok(bootstrap) =
+                Bootstrapper::new(machine.server.clone(), machine.expect, machine.disk.clone())
             else {
                 return;
             };
@@ -117,9 +130,12 @@ impl BootstrapSim {
             } else {
                 FAULT_DURATION + RECOVERY_TIMEOUT
             };
-            if timeout(lifetime, bootstrap.run(self, &contacts, JoinRetry::default()))
-                .await
-                .is_ok()
+            if timeout(
+                lifetime,
+                bootstrap.run(self, &machine.contacts, JoinRetry::default()),
+            )
+            .await
+            .is_ok()
             {
                 return;
             }

@@ -655,6 +655,15 @@ impl Process {
         }));
     }
 
+    /// Starts to leave the cluster, as before a graceful shutdown.
+    pub(crate) fn leave(&mut self) {
+        let node = self.sim_node.node().clone();
+        self.tasks.add(Box::pin(async move {
+            // A server that fails to leave remains a member.
+            let _ = node.leave_as_server().await;
+        }));
+    }
+
     /// Proposes a service registration with a negative port. This command requires cluster version 1, so it
     /// must not reach the Raft log until all servers are upgraded.
     pub(crate) fn register_negative_port(&mut self) {

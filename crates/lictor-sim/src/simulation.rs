@@ -35,6 +35,8 @@ use long_delays::ConnectionEvent;
 use snapshot_restore::{RESTORE_ONE_IN, tolerates_restore};
 
 const SECOND: Micros = 1_000_000;
+/// Servers leave and rejoin the cluster in the runs whose seed is a multiple of this number.
+const LEAVES_ONE_IN: u64 = 5;
 /// Time after which a client gives up on a request.
 const CLIENT_TIMEOUT: Micros = 2 * SECOND;
 
@@ -73,6 +75,8 @@ enum Event {
         body: PeerMessage,
     },
     Start(u64),
+    /// Kills a server that was leaving the cluster, and starts it again later.
+    Restart(u64),
     Resume {
         id: u64,
         incarnation: u64,
@@ -231,6 +235,7 @@ impl World {
             verbose,
             random,
         };
+        world.operator.has_leaves = seed.is_multiple_of(LEAVES_ONE_IN);
         world.disks.has_values = values::are_on_disk(seed);
         world.schedule_initial_events(size, has_restore);
         world
@@ -332,6 +337,7 @@ impl World {
                 }
             }
             Event::Start(id) => self.start(id),
+            Event::Restart(id) => self.crash(id, false),
             Event::Resume { id, incarnation } => self.resume(id, incarnation),
             Event::Client(client) => self.send_client_request(client),
             Event::ClientTimeout { client, request_id } => {

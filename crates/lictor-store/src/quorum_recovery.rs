@@ -132,6 +132,8 @@ impl<'a> SurvivingServer<'a> {
             .chain([&membership])
             .rev()
             .find_map(|membership| membership.get(dir.identity().raft_id))
+            // If all servers left one by one and the last is lost, only former members have the data.
+            .or_else(|| membership.may_rejoin(dir.identity().raft_id))
             .cloned();
         let record = dir.bootstrap_file().load()?;
         Ok(Self {

@@ -44,7 +44,7 @@ pub(crate) fn await_log_line(server: &Server, fragments: &[&str]) -> Result<Stri
 }
 
 /// Waits until the server responds to HTTP, which it does before it has joined a cluster.
-fn await_http(server: &Server) -> Result<()> {
+pub(crate) fn await_http(server: &Server) -> Result<()> {
     wait_until("the HTTP API to respond", TIMEOUT, || {
         Ok(Some(server.get("/v1/status/leader")?))
     })

@@ -1,11 +1,10 @@
 //! Routine maintenance: rolling restarts, and replacing, renaming and removing servers.
 
 use std::io::{Write as _, stderr};
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, Server, binary, skip, wait_until, wipe_data_dir};
+use lictor_tests::{Cluster, Load, Server, wait_until, wipe_data_dir};
 use rustix::process::Signal;
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, term, with_cluster};
@@ -54,7 +53,7 @@ pub(crate) fn await_log_text(cluster: &Cluster, at: usize, text: &str) -> Result
 }
 
 /// Follows `docs/operations/upgrades.md`: restart one server at a time, the leader last. `UPGRADES` sets the number of
-/// rounds (default 1). From the second round on, servers stay down for up to a minute.
+/// rounds (default 1). From the second round on, servers stay down for up to 40 seconds.
 #[test]
 fn an_upgrade_of_five_servers_keeps_all_voters_and_locks() -> Result<()> {
     let upgrades = std::env::var("UPGRADES").map_or(Ok(1), |text| text.parse::<u64>())?;
@@ -66,7 +65,7 @@ fn an_upgrade_of_five_servers_keeps_all_voters_and_locks() -> Result<()> {
         for upgrade in 0..upgrades {
             let leader = cluster.await_leader(&all)?;
             for number in cluster.others(leader).into_iter().chain([leader]) {
-                let extra_secs = upgrade * (7 * number as u64 + 11 * upgrade) % 53;
+                let extra_secs = upgrade * (7 * number as u64 + 11 * upgrade) % 33;
                 unplanned += restart(cluster, number, DOWNTIME + Duration::from_secs(extra_secs))?;
             }
             await_voters(cluster, &all)?;
@@ -127,69 +126,6 @@ fn restart(cluster: &mut Cluster, number: usize, downtime: Duration) -> Result<u
         ensure_no_failed_writes(&histories, "while a server was down")?;
     }
     Ok(unplanned)
-}
-
-/// A server that autopilot replaced as dead, but that was only offline, rejoins the cluster automatically
-/// when it restarts.
-#[test]
-fn server_replaced_while_offline_rejoins_automatically() -> Result<()> {
-    with_cluster(3, |cluster| {
-        let offline = cluster.others(cluster.await_leader(&[0, 1, 2])?)[0];
-        cluster.server_mut(offline).kill()?;
-        std::thread::sleep(DOWNTIME);
-        let remaining = cluster.others(offline);
-        ensure!(
-            voters(cluster, remaining[0])? == [0, 1, 2],
-            "a failed server should remain a voter until it is replaced"
-        );
-        let new = cluster.add_server()?;
-        cluster.launch(new)?;
-        let expected_voters: Vec<_> = remaining.iter().copied().chain([new]).collect();
-        await_voters(cluster, &expected_voters)?;
-
-        cluster.server_mut(offline).relaunch()?;
-
-        cluster.await_ready()?;
-        await_log_text(cluster, offline, "rejoining as a learner")?;
-        await_voters(cluster, &[0, 1, 2, 3])?;
-        ensure!(cluster.server(offline).put("/v1/kv/k", "v")?.is_true());
-        cluster.await_convergence(&[0, 1, 2, 3]).map(|_| ())
-    })
-}
-
-/// A server removed with `force-leave` or `leave` must not rejoin automatically, and must log the reason.
-#[test]
-fn manually_removed_server_does_not_rejoin_and_logs_why() -> Result<()> {
-    if lictor_tests::is_consul()? {
-        return skip("this test is specific to Lictor servers");
-    }
-    Cluster::new(5, 5)?
-        .with_hcl(FAST_PROMOTION_HCL)
-        .run_test(|cluster| {
-            cluster.start()?;
-            let leader = cluster.await_leader(&cluster.all())?;
-            let [forced, leaving] = [cluster.others(leader)[0], cluster.others(leader)[1]];
-            cluster.server_mut(forced).kill()?;
-            let target = format!("/v1/agent/force-leave/server-{forced}");
-            let response = cluster.server(leader).put(&target, "")?;
-            ensure!(response.status == 200, "{} {}", response.status, response.text());
-            let http = format!("-http-addr={}", cluster.server(leaving).http_addr());
-            ensure!(Command::new(binary()?).args(["leave", &http]).status()?.success());
-            cluster.server_mut(leaving).await_exit()?;
-            let remaining: Vec<_> = cluster
-                .all()
-                .into_iter()
-                .filter(|number| ![forced, leaving].contains(number))
-                .collect();
-            await_voters(cluster, &remaining)?;
-
-            for number in [forced, leaving] {
-                cluster.server_mut(number).relaunch()?;
-                await_log_text(cluster, number, "and cannot rejoin")?;
-                await_voters(cluster, &remaining)?;
-            }
-            Ok(())
-        })
 }
 
 /// Acquires a lock with a session that depends on this server's health check.

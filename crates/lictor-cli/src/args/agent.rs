@@ -318,7 +318,6 @@ mod tests {
             "non_voting_server",
             "protocol",
             "recursors",
-            "rejoin_after_leave",
             "start_join_wan",
         ] {
             assert!(

@@ -30,7 +30,7 @@ pub(crate) struct MembersArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct JoinArgs {
-    /// Addresses of existing cluster members to join.
+    /// Addresses of servers to join.
     #[arg(value_name = "ADDRESS")]
     pub(crate) addresses: Vec<String>,
     /// Join the servers of another datacenter over the WAN.

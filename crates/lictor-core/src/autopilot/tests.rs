@@ -83,23 +83,122 @@ fn health(kind: NodeKind, before: &str, run_times: impl Iterator<Item = u64>) ->
     }
 }
 
-#[test]
-fn only_dead_voter_is_replaced_and_only_by_stable_learner() {
-    let changes = |seconds, silences| last_plan(0..=seconds, silences, MonitoredNodes::default()).changes;
-    let (promote, remove) = (MemberChange::AddVoter(RaftId(4)), |id| {
-        MemberChange::Remove(RaftId(id))
-    });
+/// Returns the servers 1 to `count`, named after their Raft IDs, as voters.
+fn voters(count: u64) -> ClusterMembership {
+    ClusterMembership::initial((1..=count).map(|id| server(id, id)))
+}
 
-    assert_eq!(changes(60, [60, 0, 60]), []);
-    assert_eq!(changes(9, [60, 0, 0]), []);
-    assert_eq!(changes(10, [0, 0, 0]), [promote]);
+fn server(raft_id: u64, name: u64) -> ServerRow {
+    ServerRow {
+        raft_id,
+        name: format!("server-{name}"),
+        node_id: raft_id.to_string(),
+        ..ServerRow::default()
+    }
+}
+
+/// Returns the plan after `seconds` of leadership, if server 4 is a voter too.
+fn plan_with_four_voters(seconds: u64, silences: [u64; 3], config: AutopilotConfig) -> AutopilotPlan {
+    let input = AutopilotInput {
+        membership: Arc::new(voters(4)),
+        autopilot: Arc::new(config),
+        last_contacts: LastContacts::new(),
+        updated_members: Vec::new(),
+        nodes: MonitoredNodes::default(),
+    };
+    let (mut autopilot, mut cluster) = (Autopilot::default(), cluster_health(silences));
+    cluster.peers[2].is_learner = false;
+    (0..=seconds).fold(AutopilotPlan::default(), |_, at| {
+        autopilot.run(&cluster, &input, Duration::from_secs(at))
+    })
+}
+
+#[test]
+fn stable_learner_is_promoted_and_replaces_no_voter() {
+    let changes = |seconds, silences| last_plan(0..=seconds, silences, MonitoredNodes::default()).changes;
+
+    assert_eq!(changes(9, [0, 0, 0]), []);
+    for silence in [0, 3, 6, 60] {
+        assert_eq!(changes(10, [silence, 0, 0]), [MemberChange::AddVoter(RaftId(4))]);
+    }
+}
+
+#[test]
+fn dead_voters_are_removed_one_at_a_time_after_45_seconds() {
+    let plan = |seconds, silences| plan_with_four_voters(seconds, silences, AutopilotConfig::default());
+
+    assert_eq!(plan(90, [45, 0, 0]).changes, []);
     assert_eq!(
-        changes(10, [3, 0, 0]),
+        plan(45, [90, 0, 0]).changes,
         [],
-        "promotion must wait while a voter is suspect"
+        "a new leader must observe the silence itself"
     );
-    assert_eq!(changes(10, [3, 6, 0]), [promote, remove(3)]);
-    assert_eq!(changes(10, [6, 3, 0]), [promote, remove(2)]);
+    let removal = plan(46, [0, 46, 46]);
+    assert_eq!(removal.changes, [MemberChange::Remove(RaftId(3))]);
+    assert_eq!(removal.commands, [deregister_command("server-3")]);
+    assert!(
+        removal.context.removed_by_operator.is_empty(),
+        "the server must be able to rejoin"
+    );
+}
+
+#[test]
+fn cleanup_keeps_three_voters_and_follows_its_settings() {
+    let removals = |cleanup_dead_servers, min_quorum| {
+        let config = AutopilotConfig {
+            cleanup_dead_servers,
+            min_quorum,
+            ..AutopilotConfig::default()
+        };
+        plan_with_four_voters(90, [90, 0, 0], config).changes.len()
+    };
+
+    assert_eq!(
+        [removals(true, 3), removals(true, 4), removals(false, 0)],
+        [1, 0, 0]
+    );
+    assert_eq!(
+        last_plan(0..=90, [90, 0, 90], MonitoredNodes::default()).changes,
+        [MemberChange::Remove(RaftId(4))],
+        "of three voters and a learner, only the learner may be removed"
+    );
+}
+
+#[test]
+fn only_an_up_to_date_learner_succeeds_a_leaving_voter() {
+    let changes = |leaving, change: fn(&mut ClusterHealth)| {
+        let mut health = cluster_health([0, 0, 0]);
+        change(&mut health);
+        plan_successor(RaftId(leaving), &voters(3), &health, &AutopilotConfig::default()).changes
+    };
+
+    assert_eq!(changes(2, |_| {}), [MemberChange::AddVoter(RaftId(4))]);
+    assert_eq!(changes(4, |_| {}), []);
+    assert_eq!(changes(2, |health| health.now.0 += 2000), []);
+    assert_eq!(changes(2, |health| health.status.commit.0 += 1000), []);
+    assert_eq!(
+        changes(2, |health| health.peers[2].state = ReplicationState::Snapshotting),
+        []
+    );
+}
+
+#[test]
+fn former_member_rejoins_unless_another_server_has_taken_its_name() {
+    let (left, _) = voters(3).apply_change(voters(2).members().clone(), LogIndex(8), &[]);
+    let join = |server| {
+        let request = AddMemberRequest {
+            server,
+            is_operator_request: false,
+            last_contacts: LastContacts::new(),
+        };
+        plan_add_member(request, &left, &cluster_health([0, 0, 0]))
+    };
+
+    let rejoin = join(server(3, 3)).unwrap();
+    assert_eq!(rejoin.changes, [MemberChange::AddLearner(RaftId(3))]);
+    assert!(rejoin.context.removed_by_operator.is_empty());
+    assert_eq!(join(server(9, 3)).unwrap().context.removed_by_operator, [3]);
+    assert!(matches!(join(server(3, 2)), Err(JoinRefusal::Conflict { .. })));
 }
 
 #[test]

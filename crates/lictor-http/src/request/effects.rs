@@ -16,8 +16,8 @@ use lictor_agent::{
     TokenKind,
 };
 use lictor_node::{
-    AddMemberError, AutopilotConfig, KeyringChange, KeyringResponse, LockAttempt, LockRequest, NewMember,
-    Node, Precondition, ProposeError, RestoreError, SnapshotUpload, UpstreamError, WanJoinError,
+    AddMemberError, AutopilotConfig, JoinError, KeyringChange, KeyringResponse, LockAttempt, LockRequest,
+    NewMember, Node, Precondition, ProposeError, RestoreError, SnapshotUpload, UpstreamError, WanJoinError,
 };
 use lictor_proto::v1::{NodeRow, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
@@ -87,6 +87,7 @@ impl GuardedNode {
         async fn add_member(new_member: &NewMember) -> Result<(), AddMemberError>;
         async fn change_cluster_keys(change: KeyringChange) -> Vec<KeyringResponse>;
         async fn join_at(contact: &str) -> Result<(), UpstreamError>;
+        async fn join_server(contact: &str) -> Result<(), JoinError>;
         async fn join_wan(contact: &str) -> Result<(), WanJoinError>;
         async fn leave_as_client_agent() -> Result<(), UpstreamError>;
     }

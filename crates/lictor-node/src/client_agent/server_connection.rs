@@ -4,7 +4,7 @@
 //! A client agent has no Raft log and no replicated state. Its local state contains only its own node, as of
 //! the last heartbeat response, so that anti-entropy can determine which registrations are missing.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -97,6 +97,8 @@ pub(crate) struct Upstream {
     me: Mutex<NodeRow>,
     /// Server addresses from the configuration and from join requests.
     contacts: Mutex<Vec<String>>,
+    /// Addresses of the servers that responded without a cluster. The agent introduces them to each other.
+    unjoined: Mutex<BTreeSet<String>>,
     /// The server list from the latest heartbeat response.
     servers: Mutex<BTreeMap<u64, ServerRow>>,
     /// The current upstream server.
@@ -209,6 +211,7 @@ impl Upstream {
             peers,
             me: Mutex::new(me),
             contacts: Mutex::new(contacts),
+            unjoined: Mutex::default(),
             servers: Mutex::default(),
             current: watch::Sender::new(None),
             is_isolated: watch::Sender::new(false),
@@ -342,18 +345,18 @@ impl Upstream {
     }
 
     /// Verifies that a server responds at `contact` (`host:port`), adds it to the join addresses, and waits
-    /// until this client agent has an upstream server.
+    /// until this client agent has an upstream server. Does not wait if that server has no cluster yet.
     pub(crate) async fn join_at(&self, contact: &str) -> Result<(), UpstreamError> {
         let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let request = self.peers.call_address(
             contact,
             rpc_kind::AGENT_HEARTBEAT,
-            self.encode_heartbeat(),
+            self.encode_heartbeat(self.servers.lock().values().map(address).collect()),
             deadline,
         );
-        let refusal = AgentHeartbeatReply::decode(request.await?.1)?.refusal;
-        if !refusal.is_empty() {
-            return Err(UpstreamError::Refused(refusal));
+        let reply = AgentHeartbeatReply::decode(request.await?.1)?;
+        if !reply.refusal.is_empty() {
+            return Err(UpstreamError::Refused(reply.refusal));
         }
         {
             let mut contacts = self.contacts.lock();
@@ -366,6 +369,9 @@ impl Upstream {
         }
         if self.current.borrow().is_none() {
             self.failover.notify_one();
+        }
+        if reply.cluster_id.is_empty() {
+            return Ok(());
         }
         let mut current = self.current.subscribe();
         let found = tokio::time::timeout(JOIN_LEAVE_TIMEOUT, current.wait_for(Option::is_some)).await;
@@ -516,7 +522,8 @@ impl Upstream {
     /// rejects the handshake.
     async fn probe(&self, address: String, rejected_by: &Mutex<Vec<String>>) -> Result<Candidate, String> {
         let sent = Instant::now();
-        let (heartbeat, deadline) = (self.encode_heartbeat(), sent + HEARTBEAT_TIMEOUT);
+        let unjoined = self.unjoined.lock().iter().cloned().collect();
+        let (heartbeat, deadline) = (self.encode_heartbeat(unjoined), sent + HEARTBEAT_TIMEOUT);
         let response = self
             .peers
             .call_address(&address, rpc_kind::AGENT_HEARTBEAT, heartbeat, deadline)
@@ -529,8 +536,13 @@ impl Upstream {
         if !reply.refusal.is_empty() {
             return Err(format!("{address}: {}", reply.refusal));
         }
-        let cluster = Uuid::parse_str(&reply.cluster_id)
-            .map_err(|_| format!("{address}: server is not a member of a cluster yet"))?;
+        let Ok(cluster) = Uuid::parse_str(&reply.cluster_id) else {
+            let mut unjoined = self.unjoined.lock();
+            if unjoined.len() < CONTACTS_MAX {
+                unjoined.insert(remote.identity.address);
+            }
+            return Err(format!("{address}: server is not a member of a cluster yet"));
+        };
         Ok(Candidate {
             server: remote.identity.raft_id,
             address,
@@ -570,6 +582,7 @@ impl Upstream {
         self.handle_heartbeat_reply(candidate.reply, candidate.sent).await;
         // Discard a pending failover request, which concerns the previous server.
         let _ = self.failover.notified().now_or_never();
+        self.unjoined.lock().clear();
         self.is_isolated.send_replace(false);
         self.current.send_replace(Some(candidate.server));
         candidate.server
@@ -591,7 +604,7 @@ impl Upstream {
                 let request = self.peers.call(
                     server,
                     rpc_kind::AGENT_HEARTBEAT,
-                    self.encode_heartbeat(),
+                    self.encode_heartbeat(Vec::new()),
                     deadline,
                 );
                 let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
@@ -638,8 +651,9 @@ impl Upstream {
         }
     }
 
-    fn encode_heartbeat(&self) -> Bytes {
+    fn encode_heartbeat(&self, server_addresses: Vec<String>) -> Bytes {
         let heartbeat = AgentHeartbeat {
+            server_addresses,
             node: Some(self.me.lock().clone()),
             node_index: self.local_node.lock().node_index,
             keys_digest: self.peers.keyring_hash().into(),

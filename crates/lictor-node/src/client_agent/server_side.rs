@@ -354,18 +354,20 @@ impl AgentService {
         peer: &Identity,
         body: Bytes,
     ) -> Bytes {
-        let Some(outcome) = bootstrapper.outcome() else {
-            return AgentHeartbeatReply::default().encode_to_vec().into();
-        };
         let Ok(AgentHeartbeat {
             node: Some(agent),
             node_index,
             keys_digest,
             events_within_ms,
             settings,
+            server_addresses,
         }) = AgentHeartbeat::decode(body)
         else {
             return Bytes::new();
+        };
+        let Some(outcome) = bootstrapper.outcome() else {
+            bootstrapper.introduce(server_addresses);
+            return AgentHeartbeatReply::default().encode_to_vec().into();
         };
         if !AgentId::new(peer).is_own_row(&agent) {
             return Bytes::new();

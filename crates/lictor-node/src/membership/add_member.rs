@@ -268,7 +268,11 @@ impl Members {
         let Some(leader) = leader else {
             return;
         };
-        let body = Join { server: Some(me) }.encode_to_vec();
+        let body = Join {
+            server: Some(me),
+            is_operator_request: false,
+        }
+        .encode_to_vec();
         let deadline = Instant::now() + ADVERTISE_INTERVAL;
         let reply = self
             .transport

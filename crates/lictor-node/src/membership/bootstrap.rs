@@ -15,8 +15,16 @@
 //! abort before that. Each attempt has a unique cluster ID, and an aborted attempt is never resumed. A member
 //! discards an accepted record only after querying the coordinator itself and finding that the coordinator no
 //! longer holds the record. If two coordinators conflict, the one with the higher Raft ID aborts.
+//!
+//! That separates only groups that overlap. So that servers which can find each other do not form disjoint
+//! groups, a coordinator proposes and commits a record only after a round in which no new server appeared.
+//!
+//! # Different values of `bootstrap_expect`
+//!
+//! A server with 0 never coordinates, but can be an initial member. A server with 1 bootstraps alone, and the others
+//! join it. Different values above 1 are a configuration error, and no cluster forms.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::time::{Duration, Instant};
@@ -44,6 +52,8 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of peers that discovery remembers.
 const DISCOVERED_MAX: usize = 256;
+/// Maximum length of an address that a client agent reports: a DNS name and a port.
+const ADDRESS_MAX_BYTES: usize = 260;
 
 /// Sends RPCs to servers that are known only by address, before this server is part of a cluster. The
 /// simulator provides its own implementation.
@@ -109,6 +119,18 @@ struct BootstrapState {
     record: Option<BootstrapRecord>,
     /// Discovered peers, by Raft ID.
     known: BTreeMap<u64, DiscoveredPeer>,
+    /// Addresses of other servers that client agents reported.
+    introduced: BTreeSet<String>,
+}
+
+/// One round of discovery requests.
+struct Round {
+    /// The bootstrap record that this server held before it sent the requests. A response from before this
+    /// server accepted a record could wrongly suggest that the coordinator has aborted it.
+    record: Option<BootstrapRecord>,
+    /// The number of peers that this server knew before it sent the requests.
+    known: usize,
+    replies: Vec<DiscoveryReply>,
 }
 
 /// The last known name and address of a discovered server.
@@ -169,7 +191,7 @@ impl BootstrapOutcome {
 
 impl Bootstrapper {
     /// Creates a bootstrapper and loads the saved record. `expect` is the number of initial members
-    /// (`bootstrap_expect`); with 0, this server only joins an existing cluster.
+    /// (`bootstrap_expect`); with 0, this server leaves it to another to start the cluster.
     ///
     /// # Errors
     ///
@@ -178,7 +200,7 @@ impl Bootstrapper {
         let record = store.load()?;
         let state = Mutex::new(BootstrapState {
             record,
-            known: BTreeMap::new(),
+            ..BootstrapState::default()
         });
         Ok(Self {
             me,
@@ -304,8 +326,8 @@ impl Bootstrapper {
             .servers
             .iter()
             .any(|server| server.raft_id == self.me.raft_id);
-        let is_acceptable =
-            proposed.servers.len() == self.expect as usize && includes_me && !proposed.is_complete;
+        let has_expected_size = self.expect == 0 || proposed.servers.len() == self.expect as usize;
+        let is_acceptable = has_expected_size && includes_me && !proposed.is_complete;
         if state.record.is_none()
             && is_acceptable
             && let Err(error) = self.persist(&mut state, Some(proposed.clone()))
@@ -340,14 +362,21 @@ impl Bootstrapper {
             if let Some(outcome) = self.outcome() {
                 return Ok(outcome);
             }
-            // Read the local bootstrap record before sending discovery requests. A response from before this
-            // server accepted the record could wrongly suggest that the coordinator has aborted it.
-            let record = self.state.lock().record.clone();
+            let (record, known) = {
+                let state = self.state.lock();
+                (state.record.clone(), state.known.len())
+            };
             let replies = self.discover(peers, contacts, &mut problems).await;
-            self.advance(peers, record, &replies, &mut problems).await?;
+            let round = Round {
+                record,
+                known,
+                replies,
+            };
+            self.advance(peers, &round, &mut problems).await?;
             if self.outcome().is_some() {
                 continue;
             }
+            let replies = round.replies;
             failed_attempts = if replies.is_empty() && !contacts.is_empty() {
                 failed_attempts + 1
             } else {
@@ -376,6 +405,52 @@ impl Bootstrapper {
         self.discover(peers, contacts, &mut debug_log).await;
     }
 
+    /// Exchanges addresses and known peers with the server at `address`, and returns its response. Returns `None`
+    /// if the address is this server's own.
+    pub(crate) async fn greet(
+        &self,
+        peers: &dyn DiscoveryTransport,
+        address: &str,
+    ) -> Result<Option<DiscoveryReply>, RpcError> {
+        let hello = DiscoveryRequest {
+            server: Some(self.me.clone()),
+            expect: self.expect,
+        };
+        let sent_at = now();
+        match call_address(peers, address, rpc_kind::HELLO, &hello).await {
+            Ok(reply) => {
+                self.merge_reply(&mut self.state.lock(), &reply, sent_at);
+                Ok(Some(reply))
+            }
+            Err(RpcError::NotSent(NotSentReason::SelfConnection)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Records the addresses of other servers that a client agent knows, for the next discovery round.
+    pub(crate) fn introduce(&self, addresses: Vec<String>) {
+        let mut state = self.state.lock();
+        let capacity = DISCOVERED_MAX.saturating_sub(state.introduced.len());
+        let addresses = addresses
+            .into_iter()
+            .filter(|address| address.len() <= ADDRESS_MAX_BYTES);
+        state.introduced.extend(addresses.take(capacity));
+    }
+
+    /// Returns the addresses of the other servers that this one has heard of.
+    pub(crate) fn known_addresses(&self) -> Vec<String> {
+        let state = self.state.lock();
+        // A discovered address is newer than the one in the record.
+        let recorded = state.record.iter().flat_map(|record| &record.servers);
+        let recorded = recorded.filter(|server| !state.known.contains_key(&server.raft_id));
+        let servers = state.known.values().map(|peer| &peer.server).chain(recorded);
+        let others = servers.filter(|server| server.raft_id != self.me.raft_id);
+        others
+            .map(address)
+            .chain(state.introduced.iter().cloned())
+            .collect()
+    }
+
     /// Sends a discovery request to every known address and returns one response per server.
     async fn discover(
         &self,
@@ -384,30 +459,10 @@ impl Bootstrapper {
         problems: &mut RateLimitedLog,
     ) -> Vec<DiscoveryReply> {
         let mut addresses = contacts.to_vec();
-        {
-            let state = self.state.lock();
-            let initial_members = state.record.iter().flat_map(|record| &record.servers);
-            let others = state
-                .known
-                .values()
-                .map(|peer| &peer.server)
-                .chain(initial_members);
-            addresses.extend(
-                others
-                    .filter(|server| server.raft_id != self.me.raft_id)
-                    .map(address),
-            );
-        }
+        addresses.extend(self.known_addresses());
         addresses.sort_unstable();
         addresses.dedup();
-        let hello = DiscoveryRequest {
-            server: Some(self.me.clone()),
-            expect: self.expect,
-        };
-        let from = now();
-        let requests = addresses
-            .iter()
-            .map(|to| call_address::<DiscoveryReply>(peers, to, rpc_kind::HELLO, &hello));
+        let requests = addresses.iter().map(|to| self.greet(peers, to));
         let mut replies: BTreeMap<u64, DiscoveryReply> = BTreeMap::new();
         for (address, response) in addresses
             .iter()
@@ -415,28 +470,23 @@ impl Bootstrapper {
         {
             match response {
                 Ok(reply) => {
-                    self.merge_reply(&mut self.state.lock(), &reply, from);
-                    if let Some(id) = reply.server.as_ref().map(|server| server.raft_id) {
-                        replies.insert(id, reply);
-                    }
+                    replies.extend(reply.and_then(|reply| Some((reply.server.as_ref()?.raft_id, reply))));
                 }
-                Err(RpcError::NotSent(NotSentReason::SelfConnection)) => {}
                 Err(error) => problems.log(&format!("{address}: {error}")),
             }
         }
         replies.into_values().collect()
     }
 
-    /// Acts on the responses of one discovery round. `record` is the bootstrap record held at the start of
-    /// the round.
+    /// Acts on the responses of one discovery round.
     async fn advance(
         &self,
         peers: &dyn DiscoveryTransport,
-        record: Option<BootstrapRecord>,
-        replies: &[DiscoveryReply],
+        round: &Round,
         problems: &mut RateLimitedLog,
     ) -> io::Result<()> {
-        match record {
+        let replies = &round.replies;
+        match round.record.clone() {
             Some(record) if Self::cluster_exists(&record, replies) => self.persist(
                 &mut self.state.lock(),
                 Some(BootstrapRecord {
@@ -445,21 +495,41 @@ impl Bootstrapper {
                 }),
             ),
             Some(record) if record.coordinator == self.me.raft_id => {
-                self.coordinate(peers, record, replies).await
+                self.coordinate(peers, record, round).await
             }
             Some(record) => self.check_coordinator(&record, replies, problems),
             None => {
-                if let Some(member) = replies.iter().find(|reply| {
-                    reply
-                        .bootstrap_record
-                        .as_ref()
-                        .is_some_and(|record| record.is_complete)
-                }) {
-                    return self.join(peers, member, problems).await;
+                let is_member = |reply: &&DiscoveryReply| {
+                    let record = reply.bootstrap_record.as_ref();
+                    record.is_some_and(|record| record.is_complete)
+                };
+                if replies.iter().any(|reply| is_member(&reply)) {
+                    // A former member may know no leader, so do not stop at the first response.
+                    for member in replies.iter().filter(is_member) {
+                        if self.outcome().is_none() {
+                            self.join(peers, member, problems).await?;
+                        }
+                    }
+                    return Ok(());
                 }
-                self.try_coordinate(replies)
+                if let Some(other) = self.conflicting_server(replies) {
+                    let name = other.server.as_ref().map_or("", |server| &server.name);
+                    problems.log(&format!(
+                        "server {name} has bootstrap_expect = {}, but this server has {}; use one value",
+                        other.expect, self.expect
+                    ));
+                    return Ok(());
+                }
+                self.try_coordinate(round)
             }
         }
+    }
+
+    /// Returns the response of a server that could start another cluster, because it expects another number of
+    /// initial members.
+    fn conflicting_server<'a>(&self, replies: &'a [DiscoveryReply]) -> Option<&'a DiscoveryReply> {
+        let differs = |reply: &&DiscoveryReply| self.expect > 1 && ![0, self.expect].contains(&reply.expect);
+        replies.iter().find(differs)
     }
 
     fn cluster_exists(record: &BootstrapRecord, replies: &[DiscoveryReply]) -> bool {
@@ -470,20 +540,27 @@ impl Bootstrapper {
             .any(|reply| reply.bootstrap_record.as_ref().is_some_and(is_same_cluster))
     }
 
-    /// Starts to coordinate the bootstrap of a new cluster if enough new servers are available and this one
-    /// has the lowest Raft ID.
-    fn try_coordinate(&self, replies: &[DiscoveryReply]) -> io::Result<()> {
-        let candidates = replies
-            .iter()
-            .filter(|reply| reply.expect == self.expect && reply.bootstrap_record.is_none())
-            .filter_map(|reply| reply.server.clone());
-        let mut servers: Vec<ServerRow> = candidates.chain([self.me.clone()]).collect();
-        servers.sort_unstable_by_key(|server| server.raft_id);
-        let enough = self.expect > 0 && servers.len() >= self.expect as usize;
-        if !enough || servers[0].raft_id != self.me.raft_id {
+    /// Starts to coordinate the bootstrap of a new cluster if enough new servers are available, and this one has
+    /// the lowest Raft ID of those with its `bootstrap_expect`.
+    fn try_coordinate(&self, round: &Round) -> io::Result<()> {
+        let mut servers = vec![self.me.clone()];
+        for reply in &round.replies {
+            let Some(server) = &reply.server else { continue };
+            let has_precedence = reply.expect == self.expect && server.raft_id < self.me.raft_id;
+            // Another bootstrap is in progress, or about to start.
+            if reply.bootstrap_record.is_some() || has_precedence {
+                return Ok(());
+            }
+            servers.push(server.clone());
+        }
+        let mut state = self.state.lock();
+        // This server may have accepted another coordinator's record, or found another server, in the meantime.
+        let is_current = state.record.is_none() && state.known.len() == round.known;
+        if self.expect == 0 || servers.len() < self.expect as usize || !is_current {
             return Ok(());
         }
         servers.truncate(self.expect as usize);
+        servers.sort_unstable_by_key(|server| server.raft_id);
         let record = BootstrapRecord {
             cluster_id: uuid::Uuid::new_v4().to_string(),
             coordinator: self.me.raft_id,
@@ -495,12 +572,7 @@ impl Bootstrapper {
             servers = names(&record.servers).join(","),
             "starting cluster bootstrap as coordinator"
         );
-        let mut state = self.state.lock();
-        // Check again: this server may have accepted another coordinator's bootstrap record in the meantime.
-        if state.record.is_none() {
-            self.persist(&mut state, Some(record))?;
-        }
-        Ok(())
+        self.persist(&mut state, Some(record))
     }
 
     /// As bootstrap coordinator, asks the other initial members to accept the bootstrap record, and commits
@@ -509,15 +581,18 @@ impl Bootstrapper {
         &self,
         peers: &dyn DiscoveryTransport,
         record: BootstrapRecord,
-        replies: &[DiscoveryReply],
+        round: &Round,
     ) -> io::Result<()> {
-        if replies.iter().any(|reply| {
-            reply
-                .bootstrap_record
-                .as_ref()
-                .is_some_and(|other| other.is_complete)
-        }) {
-            tracing::info!("aborting bootstrap: a cluster already exists");
+        let mut records = round
+            .replies
+            .iter()
+            .filter_map(|reply| reply.bootstrap_record.as_ref());
+        let has_precedence =
+            |other: &BootstrapRecord| other.is_complete || other.coordinator < self.me.raft_id;
+        if records.any(has_precedence) || self.conflicting_server(&round.replies).is_some() {
+            tracing::info!(
+                "aborting bootstrap: another server is bootstrapping or has bootstrapped a cluster"
+            );
             return self.persist(&mut self.state.lock(), None);
         }
         let request = BootstrapRequest {
@@ -544,20 +619,21 @@ impl Bootstrapper {
             let other = reply.record.filter(|other| other.cluster_id != record.cluster_id);
             // Abort if the peer already belongs to a cluster or has accepted a coordinator with a lower Raft
             // ID.
-            if other.is_some_and(|other| other.is_complete || other.coordinator < self.me.raft_id) {
+            if other.as_ref().is_some_and(has_precedence) {
                 tracing::info!(
                     "aborting bootstrap: another server is bootstrapping or has bootstrapped a cluster"
                 );
                 return self.persist(&mut self.state.lock(), None);
             }
         }
-        if all_accepted {
+        let mut state = self.state.lock();
+        if all_accepted && state.known.len() == round.known {
             tracing::info!(
                 servers = names(&record.servers).join(","),
                 "cluster bootstrap complete"
             );
             return self.persist(
-                &mut self.state.lock(),
+                &mut state,
                 Some(BootstrapRecord {
                     is_complete: true,
                     ..record
@@ -610,6 +686,7 @@ impl Bootstrapper {
         };
         let join = Join {
             server: Some(self.me.clone()),
+            is_operator_request: false,
         };
         // Try the discovered member first, then the leader to which it redirects.
         for _ in 0..2 {

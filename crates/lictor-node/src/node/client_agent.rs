@@ -122,7 +122,7 @@ impl Node {
     }
 
     /// Verifies that a server responds at `contact` (`host:port`), adds it to the join addresses, and waits
-    /// until this client agent has an upstream server.
+    /// until this client agent has an upstream server. Does not wait if that server has no cluster yet.
     ///
     /// # Errors
     ///

@@ -15,6 +15,7 @@ use crate::keyring::{KeyringChange, KeyringResponse};
 use crate::member_settings::MemberReport;
 use crate::membership::add_member::{AddMemberError, NewMember};
 use crate::membership::bootstrap::Bootstrapper;
+use crate::membership::join_command::JoinError;
 use crate::membership::wan::{WanJoinError, WanMember};
 use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export::{self, QueueStats};
@@ -30,7 +31,7 @@ use crate::write::Precondition;
 /// [`ProposeError::Refused`] if the condition stops holding while the method waits for a leader.
 impl Node {
     /// Removes a member from the cluster and its node from the catalog, forwarding to the leader if
-    /// necessary. Does nothing if `id` is not a member.
+    /// necessary. The server does not rejoin by itself, also if it had left already.
     ///
     /// # Errors
     ///
@@ -42,6 +43,29 @@ impl Node {
         id: RaftId,
     ) -> Result<(), ProposeError> {
         self.subsystems().members.remove_member(precondition, id).await
+    }
+
+    /// Removes this server from the cluster and its node from the catalog, before a shutdown. The server rejoins
+    /// at its next start. The last voter remains a member, and so keeps the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::remove_member`].
+    pub async fn leave_as_server(&self) -> Result<(), ProposeError> {
+        self.subsystems().members.leave().await
+    }
+
+    /// Connects this server with the servers at `contact` (`host:port`), for the `join` command. A server without
+    /// a cluster then bootstraps or joins one in the background. If both have the same cluster, the leader readmits
+    /// whichever was removed.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`JoinError`] if no server of this cluster, or without a cluster, responds, or if the leader
+    /// does not readmit a removed server.
+    pub async fn join_server(&self, contact: &str) -> Result<(), JoinError> {
+        let bootstrapper = self.0.bootstrapper.get().ok_or(JoinError::NoTransport)?;
+        self.subsystems().members.join_server(bootstrapper, contact).await
     }
 
     /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the

@@ -192,6 +192,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             if let Event::Propose(Proposal { id, .. })
             | Event::ProposeInTerm(_, Proposal { id, .. })
             | Event::AddMember(id, ..)
+            | Event::PromoteSuccessor(id, ..)
             | Event::Raft(Input::ChangeMembers { id, .. }) = event
             {
                 self.subsystems

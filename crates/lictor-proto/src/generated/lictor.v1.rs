@@ -1353,6 +1353,9 @@ pub struct Members {
     /// need a higher version are not written to the log.
     #[prost(uint32, tag = "5")]
     pub cluster_version: u32,
+    /// The latest former members, oldest first.
+    #[prost(message, repeated, tag = "6")]
+    pub departed: ::prost::alloc::vec::Vec<ServerRow>,
 }
 /// The cluster-wide autopilot configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1784,6 +1787,9 @@ pub struct BootstrapReply {
 pub struct Join {
     #[prost(message, optional, tag = "1")]
     pub server: ::core::option::Option<ServerRow>,
+    /// True if an operator ran `join`, which also readmits a server that an operator removed.
+    #[prost(bool, tag = "2")]
+    pub is_operator_request: bool,
 }
 /// The response to a join request, once the server is a member of the cluster.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1801,6 +1807,9 @@ pub struct JoinReply {
 pub struct Leave {
     #[prost(uint64, tag = "1")]
     pub raft_id: u64,
+    /// True if the member itself is leaving. It may then rejoin by itself.
+    #[prost(bool, tag = "2")]
+    pub is_voluntary: bool,
 }
 /// A user event, which is broadcast to all servers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1880,6 +1889,10 @@ pub struct AgentHeartbeat {
     /// How far back, in milliseconds, the response should include user events.
     #[prost(uint32, tag = "4")]
     pub events_within_ms: u32,
+    /// The addresses of other servers, as host:port, for a receiver that has no cluster yet. Empty in the
+    /// heartbeats to the upstream server.
+    #[prost(string, repeated, tag = "5")]
+    pub server_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Absent while the agent is starting.
     #[prost(message, optional, tag = "20")]
     pub settings: ::core::option::Option<MemberSettings>,

@@ -42,6 +42,8 @@ pub struct RunStats {
     pub lost_log_ends: u64,
     /// Number of corrupt servers that rejoined under a new Raft ID.
     pub self_repairs: u64,
+    /// Number of join requests from servers that had left the cluster.
+    pub rejoins: u64,
     /// Number of server upgrades and downgrades.
     pub version_changes: u64,
     /// Number of Raft log entries whose command requires a cluster version (feature level) above 0, so that
@@ -103,6 +105,7 @@ impl RunStats {
         self.corruptions += other.corruptions;
         self.lost_log_ends += other.lost_log_ends;
         self.self_repairs += other.self_repairs;
+        self.rejoins += other.rejoins;
         self.version_changes += other.version_changes;
         self.versioned_entries += other.versioned_entries;
         self.blocking_queries += other.blocking_queries;

@@ -18,6 +18,9 @@ pub(super) struct Operator {
     pub(super) has_restored: bool,
     /// Whether this run corrupts a server's files. Chosen at the first fault.
     pub(super) allows_corruption: Option<bool>,
+    /// Whether servers leave the cluster before they restart. One server may then have the only copy of a write,
+    /// so no server loses data in such a run.
+    pub(super) has_leaves: bool,
 }
 
 impl World {
@@ -34,8 +37,12 @@ impl World {
         let next = 100_000 + self.random.below(1_400_000);
         self.schedule(next, Event::Fault);
         let id = self.pick();
-        self.restore(id)?;
-        self.corrupt_storage(id)?;
+        if self.operator.has_leaves {
+            self.leave_and_restart(id)?;
+        } else {
+            self.restore(id)?;
+            self.corrupt_storage(id)?;
+        }
         self.toggle_long_delays();
         match self.random.below(100) {
             0..12 => self.isolate(id),
@@ -68,8 +75,25 @@ impl World {
                     })?;
                 }
             }
-            92..96 => self.replace(id)?,
+            92..96 if !self.operator.has_leaves => self.replace(id)?,
             _ => self.provoke_election(),
+        }
+        Ok(())
+    }
+
+    /// Occasionally makes server `id`, or all servers at once, leave the cluster. Each restarts soon after,
+    /// whether or not it has finished leaving.
+    fn leave_and_restart(&mut self, id: u64) -> CheckResult {
+        let leaving = match self.random.below(6) {
+            0 => self.servers.keys().copied().collect(),
+            1..4 => vec![id],
+            _ => Vec::new(),
+        };
+        for id in leaving {
+            self.trace(|| format!("server {id} is leaving"));
+            self.with_process(id, Process::leave)?;
+            let after = self.random.below(SECOND);
+            self.schedule(after, Event::Restart(id));
         }
         Ok(())
     }
@@ -242,6 +266,7 @@ impl World {
         };
         if let Some(server) = self.servers.values().find(is_outside) {
             let server = member(server.id, server.max_version);
+            self.stats.rejoins += u64::from(membership.may_rejoin(RaftId(server.raft_id)).is_some());
             return self.with_process(leader, |process| process.add_member(server));
         }
         if !self.all_servers_are_voters(&membership) {

@@ -64,9 +64,8 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     }
     if is_sole_leader(&node, config).await? {
         agent.register_self().await?;
-    } else {
-        tokio::spawn(register(node.clone(), agent.clone()));
     }
+    tokio::spawn(stay_registered(node.clone(), agent.clone()));
 
     let api = Api {
         node: node.clone(),
@@ -86,10 +85,9 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     http.shutdown().await;
     agent.stop().await;
     if let Ok(Leave::Yes) = result
-        && !node.membership().members().is_sole_voter(node.raft_id())
-        && let Err(error) = node.remove_member(None, node.raft_id()).await
+        && let Err(error) = node.leave_as_server().await
     {
-        tracing::warn!(%error, "failed to leave the cluster before shutdown; remove this server with `lictor force-leave`");
+        tracing::warn!(%error, "failed to leave the cluster before shutdown; this server may still be a member");
     }
     tokio::task::spawn_blocking(move || node.stop())
         .await
@@ -204,8 +202,23 @@ async fn run_client(
     result.map(drop)
 }
 
+/// Registers this server in the catalog at startup, and again if its node is missing after a time without a
+/// leader. Autopilot deregisters a server that was unreachable for too long.
+async fn stay_registered(node: Node, agent: Agent) {
+    register(&node, &agent).await;
+    loop {
+        node.leader_changed(node.leader()).await;
+        while node.read(Consistency::Default).await.is_err() {
+            tokio::time::sleep(REGISTER_RETRY_INTERVAL).await;
+        }
+        if node.view().node(&node.identity().node).is_none() {
+            agent.request_full_sync();
+        }
+    }
+}
+
 /// Registers this server in the catalog once a leader is available, retrying until it succeeds.
-async fn register(node: Node, agent: Agent) {
+async fn register(node: &Node, agent: &Agent) {
     loop {
         if node.read(Consistency::Default).await.is_ok() {
             match agent.register_self().await {

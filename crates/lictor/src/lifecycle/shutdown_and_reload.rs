@@ -19,7 +19,7 @@ const RELOAD_QUEUE_CAPACITY: usize = 8;
 /// Whether the agent leaves the cluster before it shuts down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Leave {
-    /// Shut down but remain a member, to rejoin after a restart.
+    /// Shut down but remain a member.
     No,
     /// Leave the cluster, then shut down.
     Yes,

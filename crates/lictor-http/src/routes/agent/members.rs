@@ -182,6 +182,8 @@ fn is_failed(ctx: &RequestContext, node: &str) -> bool {
         .is_some_and(|check| is_critical(check))
 }
 
+/// Consul's default Serf LAN port.
+const SERF_LAN_PORT: u16 = 8301;
 /// Consul's default Serf WAN port.
 const SERF_WAN_PORT: u16 = 8302;
 /// Serf's member status codes.
@@ -264,8 +266,8 @@ pub(super) fn this_member(ctx: &RequestContext) -> Member {
     member
 }
 
-/// Handles `PUT /v1/agent/join/:address`. A client agent joins the given server. A server cannot join another
-/// cluster this way: the request succeeds only if the address already belongs to a member.
+/// Handles `PUT /v1/agent/join/:address`: connects this agent with the server at that address. Two existing
+/// clusters never merge.
 pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let permit = authorize_agent_write(&ctx)?;
@@ -273,34 +275,22 @@ pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     if ctx.query().non_empty("wan").is_some() {
         return join_wan(&ctx, &permit, &address).await;
     }
-    let own_address = &ctx.api.node.identity().address;
-    let is_own = *address == **own_address
-        || address.rsplit_once(':').is_some_and(|(host, port)| {
-            host == own_address && port.parse() == Ok(ctx.api.agent.serf_lan_port())
-        });
-    if ctx.api.node.is_client() {
-        let joined = ctx.api.node.join_at(&permit, &address).await?;
-        return joined
-            .map(|()| Reply::empty_json())
-            .map_err(|cause| join_error(&address, &cause));
-    }
-    let membership = ctx.api.node.membership();
-    let mut servers = membership.servers();
-    let mut is_member = || {
-        servers.any(|server| {
-            *address == *server.address
-                || membership.address(RaftId(server.raft_id)).as_deref() == Some(&*address)
-        })
-    };
-    if is_own || is_member() {
-        return Ok(Reply::empty_json());
-    }
-    let cause = if ctx.api.node.leader().is_some() {
-        "this server already belongs to a cluster; start the other server with -retry-join"
+    let node = &ctx.api.node;
+    let port = Some(ctx.api.agent.serf_lan_port()).filter(|port| *port != 0);
+    let port = port.unwrap_or(SERF_LAN_PORT);
+    let contact = with_port(&address, port);
+    let joined = if node.is_client() {
+        let joined = node.join_at(&permit, &contact).await?;
+        joined.map_err(|cause| join_error(&address, cause))
     } else {
-        "this server can only join the addresses given in -retry-join at startup"
+        let joined = node.join_server(&permit, &contact).await?;
+        joined.map_err(|cause| join_error(&address, cause))
     };
-    Err(join_error(&address, cause))
+    // Joining itself succeeds, even if this agent does not listen on the port.
+    if contact != with_port(&node.identity().address, port) {
+        joined?;
+    }
+    Ok(Reply::empty_json())
 }
 
 /// Joins this server with a server of another datacenter.
@@ -309,17 +299,21 @@ async fn join_wan(ctx: &RequestContext, permit: &Permit, address: &str) -> Resul
     if node.is_client() {
         return Err(ApiError::internal("Must be a server to join a WAN cluster"));
     }
-    let contact = match address.rsplit_once(':') {
-        Some((host, port)) if port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')) => {
-            address.to_owned()
-        }
-        _ if address.contains(':') && !address.ends_with(']') => format!("[{address}]:{SERF_WAN_PORT}"),
-        _ => format!("{address}:{SERF_WAN_PORT}"),
-    };
-    let joined = node.join_wan(permit, &contact).await?;
+    let joined = node.join_wan(permit, &with_port(address, SERF_WAN_PORT)).await?;
     joined
         .map(|()| Reply::empty_json())
         .map_err(|cause| join_error(address, &cause))
+}
+
+/// Returns `address` as `host:port`, with `default_port` if it has no port.
+fn with_port(address: &str, default_port: u16) -> String {
+    match address.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')) => {
+            address.to_owned()
+        }
+        _ if address.contains(':') && !address.ends_with(']') => format!("[{address}]:{default_port}"),
+        _ => format!("{address}:{default_port}"),
+    }
 }
 
 fn join_error(address: &str, cause: impl std::fmt::Display) -> ApiError {
@@ -329,7 +323,8 @@ fn join_error(address: &str, cause: impl std::fmt::Display) -> ApiError {
 }
 
 /// Handles `PUT /v1/agent/force-leave/:node`: removes a failed server or client agent. A live member stays,
-/// because in Consul it would rejoin immediately. Removal is complete, so `?prune` has no effect.
+/// because in Consul it would rejoin immediately. Removal is complete, so `?prune` has no effect. A
+/// server that has already left no longer rejoins by itself.
 pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let permit = ctx.permit(Resource::Operator)?;
@@ -348,12 +343,19 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     // WAN member names have the form `<node>.<datacenter>`.
     let datacenter = &ctx.api.node.identity().datacenter;
     let bare = name.strip_suffix(&format!(".{datacenter}")).unwrap_or(&name);
+    let membership = ctx.api.node.membership();
+    let departed = membership.departed(bare);
+    if let Some(id) = departed {
+        ctx.api.node.remove_member(&permit, id).await??;
+    }
     let former = ctx.api.node.former_servers();
-    if former.iter().any(|name| name.eq_ignore_ascii_case(bare)) {
+    let is_in_catalog = former.iter().any(|name| name.eq_ignore_ascii_case(bare));
+    if is_in_catalog {
         ctx.api.node.deregister(&permit, bare).await??;
+    }
+    if departed.is_some() || is_in_catalog {
         return Ok(Reply::empty_json());
     }
-    let membership = ctx.api.node.membership();
     let mut servers = membership.servers();
     let server = servers.find(|server| server.name.eq_ignore_ascii_case(bare));
     let server = server.ok_or_else(unknown)?;
