@@ -594,9 +594,7 @@ fn push_member(out: &mut Vec<u8>, name: &str, value: &impl Serialize) {
 }
 
 fn find_node<'a>(ctx: &RequestContext, state: &'a State, name: &str) -> Option<&'a Arc<NodeRow>> {
-    let is_readable = |node: &&Arc<NodeRow>| ctx.authz().can_read(Resource::Node(&node.node));
-    let by_name = state.node(name).filter(is_readable);
-    by_name.or_else(|| state.node_by_id(name).filter(is_readable))
+    lictor_query::find_node(state, name, &|kind, name| ctx.authz().can_read_named(kind, name))
 }
 
 /// Returns the name in the URL path after the route's prefix.

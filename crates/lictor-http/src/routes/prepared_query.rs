@@ -4,7 +4,6 @@
 
 mod definition;
 mod execute;
-mod template;
 
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use hyper::StatusCode;
 use lictor_node::Topic;
 use lictor_proto::v1::{PreparedQueryDelete, PreparedQueryRow, PreparedQuerySet};
 use lictor_proto::{Command, go_compat};
+use lictor_query::ResolveError;
 use lictor_state::{Outcome, State, WatchScope};
 use serde_json::json;
 use uuid::Uuid;
@@ -24,7 +24,7 @@ use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, FnView};
 use crate::wire::json_decode;
 
-use definition::{Definition, PreparedQueryRequest, PreparedQueryResponse};
+use definition::{PreparedQueryRequest, PreparedQueryResponse};
 
 /// Maximum body size of a prepared query definition.
 const BODY_MAX_BYTES: usize = 512 * 1024;
@@ -134,7 +134,7 @@ async fn set(
         ..
     } = request;
     if definition.is_template() {
-        template::check(&definition).map_err(|cause| {
+        lictor_query::check_template(&definition).map_err(|cause| {
             ApiError::internal(format!("raft apply failed: failed compiling template: {cause}"))
         })?;
     }
@@ -143,7 +143,7 @@ async fn set(
         name,
         session,
         is_template: definition.is_template(),
-        definition_json: definition.to_json(),
+        definition_json: definition::to_json(&definition),
         ..PreparedQueryRow::default()
     };
     propose(
@@ -192,7 +192,7 @@ fn parse_id(id: &str) -> Result<Uuid, String> {
 }
 
 fn not_found() -> ApiError {
-    ApiError::not_found("Query not found").with_failed_read_headers()
+    ApiError::not_found(ResolveError::NotFound.to_string()).with_failed_read_headers()
 }
 
 async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
@@ -253,7 +253,7 @@ async fn read(
 fn list_response<'a>(ctx: &RequestContext, rows: impl Iterator<Item = &'a Arc<PreparedQueryRow>>) -> Reply {
     let can_read_tokens = ctx.authz().can_read_secrets();
     let rows: Vec<_> = rows
-        .map(|row| (row, Definition::for_response(row, can_read_tokens)))
+        .map(|row| (row, definition::for_response(row, can_read_tokens)))
         .collect();
     let responses: Vec<_> = rows
         .iter()

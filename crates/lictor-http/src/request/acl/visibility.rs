@@ -94,6 +94,15 @@ impl RequestAuthorizer {
             .unwrap_or(false)
     }
 
+    /// Like [`Self::can_read`], for a resource that is given by its kind and name.
+    pub(crate) fn can_read_named(&self, kind: Kind, name: &str) -> bool {
+        let is_readable = self.allows(kind, Level::Read, name.as_bytes()).unwrap_or(false);
+        if !is_readable {
+            self.report_hidden_rows();
+        }
+        is_readable
+    }
+
     /// Returns whether the token may read every possible resource of this kind.
     pub(crate) fn can_see_all(&self, kind: Kind) -> bool {
         self.0.as_ref().is_none_or(|inner| {

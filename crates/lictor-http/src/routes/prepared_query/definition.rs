@@ -1,12 +1,11 @@
 //! The definition of a prepared query: decoding it from requests, storing it as JSON, and returning it to
 //! clients.
 
-use std::collections::BTreeMap;
-
 use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_proto::go_compat;
 use lictor_proto::v1::PreparedQueryRow;
-use serde::{Deserialize, Serialize};
+use lictor_query::{Definition, Dns, Failover, Service, Target, Template};
+use serde::Serialize;
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -20,68 +19,6 @@ pub(super) struct PreparedQueryRequest {
     pub(super) name: String,
     pub(super) session: String,
     pub(super) definition: Definition,
-}
-
-/// A prepared query without its ID, name and session. Fields are in Consul's order; `None` means `null` or
-/// absent.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Definition {
-    /// The ACL token used to execute the query. If empty, the caller's token is used.
-    pub(super) token: String,
-    pub(super) template: Template,
-    pub(super) service: Service,
-    #[serde(rename = "DNS")]
-    pub(super) dns: Dns,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Template {
-    /// The template type, or empty if the query is not a template.
-    pub(super) r#type: String,
-    pub(super) regexp: String,
-    pub(super) remove_empty_tags: bool,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-#[expect(clippy::struct_field_names, reason = "the field names match Consul's JSON")]
-pub(super) struct Service {
-    pub(super) service: String,
-    sameness_group: String,
-    pub(super) failover: Failover,
-    pub(super) only_passing: bool,
-    #[serde(rename = "IgnoreCheckIDs")]
-    pub(super) ignore_check_ids: Option<Vec<String>>,
-    pub(super) near: String,
-    pub(super) tags: Option<Vec<String>>,
-    pub(super) node_meta: Option<BTreeMap<String, String>>,
-    pub(super) service_meta: Option<BTreeMap<String, String>>,
-    pub(super) connect: bool,
-    peer: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Failover {
-    nearest_n: i64,
-    pub(super) datacenters: Option<Vec<String>>,
-    targets: Option<Vec<Target>>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Target {
-    peer: String,
-    datacenter: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Dns {
-    #[serde(rename = "TTL")]
-    ttl: String,
 }
 
 impl PreparedQueryRequest {
@@ -123,73 +60,56 @@ impl PreparedQueryRequest {
                 "Bad Token '{HIDDEN_TOKEN}', it looks like a query definition with a redacted token was submitted"
             ));
         }
-        definition.service.check()?;
-        definition.dns.check()
+        check_service(&definition.service)?;
+        check_dns(&definition.dns)
     }
 }
 
-impl Definition {
-    /// Decodes the definition of a stored query. Invalid JSON, which Lictor never writes, yields the empty
-    /// definition.
-    pub(super) fn from_row(row: &PreparedQueryRow) -> Self {
-        serde_json::from_str(&row.definition_json).unwrap_or_default()
+/// Decodes the definition of a stored query, and redacts its token unless `can_read_tokens` is set.
+pub(super) fn for_response(row: &PreparedQueryRow, can_read_tokens: bool) -> Definition {
+    let mut definition = Definition::from_row(row);
+    if !can_read_tokens {
+        hide_token(&mut definition);
     }
+    definition
+}
 
-    /// Like [`Self::from_row`], but redacts the token unless `can_read_tokens` is set.
-    pub(super) fn for_response(row: &PreparedQueryRow, can_read_tokens: bool) -> Self {
-        let mut definition = Self::from_row(row);
-        if !can_read_tokens {
-            definition.hide_token();
-        }
-        definition
-    }
-
-    pub(super) fn hide_token(&mut self) {
-        if !self.token.is_empty() {
-            HIDDEN_TOKEN.clone_into(&mut self.token);
-        }
-    }
-
-    pub(super) fn to_json(&self) -> String {
-        String::from_utf8(crate::wire::json::to_vec(self)).unwrap_or_default()
-    }
-
-    pub(super) fn is_template(&self) -> bool {
-        !self.template.r#type.is_empty()
+pub(super) fn hide_token(definition: &mut Definition) {
+    if !definition.token.is_empty() {
+        HIDDEN_TOKEN.clone_into(&mut definition.token);
     }
 }
 
-impl Service {
-    fn check(&self) -> Result<(), String> {
-        if self.service.is_empty() {
-            return Err("Must provide a Service name to query".to_owned());
-        }
-        let failover = &self.failover;
-        if failover.nearest_n < 0 {
-            return Err(format!("Bad NearestN '{}', must be >= 0", failover.nearest_n));
-        }
-        let is_empty = |count: Option<usize>| count.unwrap_or_default() == 0;
-        let names_datacenters =
-            failover.nearest_n != 0 || !is_empty(failover.datacenters.as_ref().map(Vec::len));
-        if names_datacenters && !is_empty(failover.targets.as_ref().map(Vec::len)) {
-            return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
-        }
-        Ok(())
-    }
+pub(super) fn to_json(definition: &Definition) -> String {
+    String::from_utf8(crate::wire::json::to_vec(definition)).unwrap_or_default()
 }
 
-impl Dns {
-    fn check(&self) -> Result<(), String> {
-        if self.ttl.is_empty() {
-            return Ok(());
-        }
-        let nanos = go_compat::parse_duration(&self.ttl)
-            .map_err(|cause| format!("Bad DNS TTL '{}': {cause}", self.ttl))?;
-        if nanos < 0 {
-            return Err(format!("DNS TTL '{nanos}', must be >=0"));
-        }
-        Ok(())
+fn check_service(service: &Service) -> Result<(), String> {
+    if service.service.is_empty() {
+        return Err("Must provide a Service name to query".to_owned());
     }
+    let failover = &service.failover;
+    if failover.nearest_n < 0 {
+        return Err(format!("Bad NearestN '{}', must be >= 0", failover.nearest_n));
+    }
+    let is_empty = |count: Option<usize>| count.unwrap_or_default() == 0;
+    let names_datacenters = failover.nearest_n != 0 || !is_empty(failover.datacenters.as_ref().map(Vec::len));
+    if names_datacenters && !is_empty(failover.targets.as_ref().map(Vec::len)) {
+        return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
+    }
+    Ok(())
+}
+
+fn check_dns(dns: &Dns) -> Result<(), String> {
+    if dns.ttl.is_empty() {
+        return Ok(());
+    }
+    let nanos =
+        go_compat::parse_duration(&dns.ttl).map_err(|cause| format!("Bad DNS TTL '{}': {cause}", dns.ttl))?;
+    if nanos < 0 {
+        return Err(format!("DNS TTL '{nanos}', must be >=0"));
+    }
+    Ok(())
 }
 
 fn read_template(value: Option<Value>) -> Result<Template, DecodeError> {
@@ -299,7 +219,7 @@ mod tests {
         });
         let request = PreparedQueryRequest::read(sent).unwrap();
         let row = PreparedQueryRow {
-            definition_json: request.definition.to_json(),
+            definition_json: to_json(&request.definition),
             ..PreparedQueryRow::default()
         };
 

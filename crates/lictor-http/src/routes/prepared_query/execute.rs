@@ -1,27 +1,21 @@
 //! Resolves a prepared query by ID or name, and executes or explains it.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
 use lictor_proto::go_compat;
-use lictor_proto::v1::{CheckRow, NodeRow, PreparedQueryRow, ServiceRow};
-use lictor_state::State;
+use lictor_proto::v1::PreparedQueryRow;
+use lictor_query::{Definition, Dns, Instance, ResolveError};
 use serde::Serialize;
 
-use super::definition::{Definition, Dns, PreparedQueryResponse, Service};
-use super::{not_found, parse_id, template};
+use super::definition::{PreparedQueryResponse, hide_token};
+use super::not_found;
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::query_meta::QueryMeta;
 use crate::wire;
-
-/// Number of leading results that are searched for an instance on the `near` node, to move it to the front.
-/// Consul uses the same limit.
-const NEAR_DEPTH: usize = 10;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -61,9 +55,9 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
         token => ctx.authz().with_token(token),
     };
     reader.check_token()?;
-    let mut found = instances(&view, &service, &|resource| reader.can_read(resource));
+    let mut found = lictor_query::execute(&view, &service, &|kind, name| reader.can_read_named(kind, name));
     let near = near.unwrap_or(Cow::Borrowed(&service.near));
-    put_near_first(
+    lictor_query::put_near_first(
         &mut found,
         if near == "_agent" { ctx.agent_node() } else { &near },
     );
@@ -73,7 +67,7 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
     tracing::trace!(query = row.name, count = found.len(), "executed prepared query");
     let response = ExecuteResponse {
         service: &service.service,
-        nodes: found.iter().map(Instance::to_service_health).collect(),
+        nodes: found.iter().map(service_health).collect(),
         dns: &definition.dns,
         datacenter: &ctx.api.node.identity().datacenter,
         peer_name: "",
@@ -88,7 +82,7 @@ pub(super) async fn explain(ctx: RequestContext, name: &str) -> Result<Reply, Ap
     let (query_meta, meta, row, mut definition) = resolve(&ctx, name).await?;
     ctx.authz().authorize_stored(Resource::Query(&row.name))?;
     if ctx.authorize(Resource::Acl, Access::Write).is_err() {
-        definition.hide_token();
+        hide_token(&mut definition);
     }
     let response = ExplainResponse {
         query: PreparedQueryResponse::new(&row, &definition),
@@ -114,121 +108,22 @@ async fn resolve(
         .map_err(ApiError::with_failed_read_headers)?;
     let meta = ctx.read_barrier(options.consistency).await?;
     let view = ctx.api.node.view();
-    let by_id = parse_id(name)
-        .ok()
-        .and_then(|id| view.prepared_query(id.as_bytes()));
-    if by_id.is_some_and(|row| row.is_template) {
-        let text = "prepared query templates can only be resolved up by name, not by ID";
-        return Err(ApiError::internal(text).with_failed_read_headers());
-    }
-    let row = by_id
-        .or_else(|| view.resolve_prepared_query(name))
-        .ok_or_else(not_found)?;
-    let mut definition = Definition::from_row(row);
-    if row.is_template {
-        definition = template::render(row, &definition, name)
-            .map_err(|cause| ApiError::internal(cause).with_failed_read_headers())?;
-    }
+    let (row, definition) = lictor_query::resolve(&view, name).map_err(|error| match error {
+        ResolveError::NotFound => not_found(),
+        other => ApiError::internal(other.to_string()).with_failed_read_headers(),
+    })?;
     let query_meta = QueryMeta::new(1, options, meta);
     let mut meta = QueryHeaders::new(1, meta);
     meta.effective_consistency = Some(options.effective_consistency());
     Ok((query_meta, meta, Arc::clone(row), definition))
 }
 
-/// A service instance with its node checks and service checks.
-struct Instance<'a> {
-    node: &'a NodeRow,
-    service: &'a ServiceRow,
-    checks: Vec<&'a CheckRow>,
-}
-
-impl Instance<'_> {
-    fn to_service_health(&self) -> wire::catalog_json::ServiceHealth<'_> {
-        wire::catalog_json::ServiceHealth {
-            node: wire::catalog_json::Node::from_row(self.node),
-            service: wire::catalog_json::Service::for_list(self.service),
-            checks: self
-                .checks
-                .iter()
-                .map(|check| wire::catalog_json::Check::for_list(check))
-                .collect(),
-        }
-    }
-}
-
-/// Returns the instances that match the query's filters and health requirement, in random order.
-fn instances<'a>(
-    state: &'a State,
-    query: &Service,
-    is_readable: &dyn Fn(Resource<'_>) -> bool,
-) -> Vec<Instance<'a>> {
-    if query.connect {
-        // Lictor has no service mesh, so no instance supports Connect.
-        return Vec::new();
-    }
-    let found = state.services_named(&query.service).filter_map(|service| {
-        let node = state.node(&service.node)?;
-        let is_match = is_readable(Resource::Service(&service.service))
-            && is_readable(Resource::Node(&node.node))
-            && has_all(query.node_meta.as_ref(), &node.meta)
-            && has_all(query.service_meta.as_ref(), &service.meta)
-            && tags_match(query, service);
-        let node_checks = state.checks_of_service(&node.node, "");
-        let service_checks = state.checks_of_service(&node.node, &service.id);
-        let checks: Vec<&CheckRow> = node_checks.chain(service_checks).map(|check| &**check).collect();
-        (is_match && is_healthy(query, &checks)).then_some(Instance {
-            node,
-            service,
-            checks,
-        })
-    });
-    let mut found: Vec<_> = found.collect();
-    // Shuffle, so that clients that use the first result spread their load.
-    let random = RandomState::new();
-    found.sort_by_cached_key(|instance| random.hash_one((&instance.node.node, &instance.service.id)));
-    found
-}
-
-fn has_all(required: Option<&BTreeMap<String, String>>, meta: &BTreeMap<String, String>) -> bool {
-    let mut pairs = required.into_iter().flatten();
-    pairs.all(|(key, value)| meta.get(key) == Some(value))
-}
-
-fn is_healthy(query: &Service, checks: &[&CheckRow]) -> bool {
-    checks.iter().all(|check| {
-        let is_ignored = query
-            .ignore_check_ids
-            .iter()
-            .flatten()
-            .any(|id| *id == check.check_id);
-        is_ignored || check.status == "passing" || (!query.only_passing && check.status != "critical")
-    })
-}
-
-/// Returns whether a service has every required tag and none of the tags prefixed with `!`. Comparison is
-/// case-insensitive.
-fn tags_match(query: &Service, service: &ServiceRow) -> bool {
-    query.tags.iter().flatten().all(|tag| {
-        let (is_required, tag) = match tag.strip_prefix('!') {
-            Some(tag) => (false, tag),
-            None => (true, tag.as_str()),
-        };
-        let has = service
-            .tags
-            .iter()
-            .any(|own| own.to_lowercase() == tag.to_lowercase());
-        has == is_required
-    })
-}
-
-/// Moves an instance on the node `near` to the front. Without network coordinates, no other distances are
-/// known.
-fn put_near_first(found: &mut [Instance<'_>], near: &str) {
-    let at = found
-        .iter()
-        .take(NEAR_DEPTH)
-        .position(|instance| instance.node.node == near);
-    if let Some(at) = at {
-        found.swap(0, at);
+fn service_health<'a>(instance: &Instance<'a>) -> wire::catalog_json::ServiceHealth<'a> {
+    wire::catalog_json::ServiceHealth {
+        node: wire::catalog_json::Node::from_row(instance.node),
+        service: wire::catalog_json::Service::for_list(instance.service),
+        checks: (instance.checks.iter())
+            .map(|check| wire::catalog_json::Check::for_list(check))
+            .collect(),
     }
 }

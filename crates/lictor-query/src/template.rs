@@ -8,7 +8,7 @@
 use lictor_proto::v1::PreparedQueryRow;
 use regex::Regex;
 
-use super::definition::Definition;
+use crate::definition::Definition;
 
 /// The only supported template type.
 const NAME_PREFIX_MATCH: &str = "name_prefix_match";
@@ -61,7 +61,7 @@ impl<'a> NameParts<'a> {
 /// # Errors
 ///
 /// Returns the text to report after `failed compiling template: `.
-pub(super) fn check(definition: &Definition) -> Result<(), String> {
+pub fn check(definition: &Definition) -> Result<(), String> {
     let template = &definition.template;
     if template.r#type != NAME_PREFIX_MATCH {
         return Err(format!("Bad Template.Type '{}'", template.r#type));
@@ -74,7 +74,7 @@ pub(super) fn check(definition: &Definition) -> Result<(), String> {
 /// # Errors
 ///
 /// Fails if the inserted values exceed [`INSERTED_MAX_BYTES`]. A stored template has already passed [`check`].
-pub(super) fn render(
+pub(crate) fn render(
     row: &PreparedQueryRow,
     definition: &Definition,
     name: &str,
