@@ -13,6 +13,8 @@ spec:
   selector: {app.kubernetes.io/name: lictor}
   ports:
     - {name: http, port: 8500, targetPort: http}
+    - {name: dns-tcp, port: 53, targetPort: dns-tcp}
+    - {name: dns-udp, port: 53, targetPort: dns-udp, protocol: UDP}
 ---
 # Headless service that gives each server a DNS name. It includes unready pods, because servers must join to become ready.
 apiVersion: v1
@@ -93,6 +95,8 @@ spec:
             - {name: http, containerPort: 8500}
             - {name: server, containerPort: 8300}
             - {name: join, containerPort: 8301}
+            - {name: dns-tcp, containerPort: 8600}
+            - {name: dns-udp, containerPort: 8600, protocol: UDP}
           # Checks only that the process responds. The probe passes without a leader, because restarts do not restore a quorum.
           # Neither probe needs an ACL token.
           livenessProbe:

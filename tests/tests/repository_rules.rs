@@ -26,6 +26,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lictor-acl", &["lictor-hcl"]),
     ("lictor-filter", &["lictor-proto"]),
     ("lictor-state", &["lictor-proto"]),
+    (
+        "lictor-query",
+        &["lictor-acl", "lictor-filter", "lictor-proto", "lictor-state"],
+    ),
     ("lictor-raft", &["lictor-proto"]),
     ("lictor-session", &["lictor-proto", "lictor-state"]),
     (
@@ -35,7 +39,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lictor-peer", &["lictor-proto"]),
     ("lictor-outbound", &["lictor-peer"]),
     ("lictor-discovery", &[]),
-    ("lictor-dns", &[]),
     ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
     ("lictor-watch", &["lictor-state"]),
     ("lictor-telemetry", &[]),
@@ -97,12 +100,26 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "lictor-dns",
+        &[
+            "lictor-acl",
+            "lictor-agent",
+            "lictor-auth",
+            "lictor-node",
+            "lictor-proto",
+            "lictor-query",
+            "lictor-state",
+            "lictor-telemetry",
+        ],
+    ),
+    (
         "lictor-http",
         &[
             "lictor-acl",
             "lictor-auth",
             "lictor-filter",
             "lictor-proto",
+            "lictor-query",
             "lictor-state",
             "lictor-archive",
             "lictor-node",
@@ -141,6 +158,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-store",
             "lictor-agent",
             "lictor-http",
+            "lictor-dns",
             "lictor-cli",
             "lictor-client",
             "lictor-config",

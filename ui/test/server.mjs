@@ -20,6 +20,7 @@ export class Server {
   static async start(name, flags = [], token = "") {
     const [http, server, serf] = await freePorts(3);
     const args = ["agent", "-dev", `-node=${name}`, `-http-port=${http}`, `-server-port=${server}`, `-serf-lan-port=${serf}`];
+    args.push("-dns-port=-1");
     const child = spawn(BINARY, [...args, "-log-level=err", ...flags], { stdio: ["ignore", "ignore", "inherit"] });
     const started = new Server();
     Object.assign(started, { child, base: `http://127.0.0.1:${http}`, headers: token ? { "X-Consul-Token": token } : {} });

@@ -38,7 +38,7 @@ pub enum TokenKind {
     ConfigFileServiceRegistration,
     /// Accepted for compatibility. Lictor does not replicate between datacenters.
     Replication,
-    /// Accepted for compatibility. Lictor does not serve DNS.
+    /// Used for DNS queries. If it is not set, the default token is used.
     Dns,
 }
 

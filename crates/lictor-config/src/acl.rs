@@ -58,6 +58,7 @@ pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
                 ),
             ),
             ("default", text("acl.tokens.default", "acl_token")),
+            ("dns", text("acl.tokens.dns", "acl.tokens.dns")),
         ]
         .into_iter()
         .filter(|(_, token)| !token.is_empty())

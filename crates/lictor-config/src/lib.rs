@@ -15,6 +15,7 @@ mod auto_reload;
 mod clamped_limits;
 mod cors;
 mod definition_schema;
+mod dns;
 mod duration;
 mod error;
 mod hcl;
@@ -32,6 +33,7 @@ mod tls;
 mod watches;
 
 pub use addr::{ListenAddr, connectable_addr, parse_host_port, resolve_host_port};
+pub use dns::DnsConfig;
 pub use duration::{ParseDurationError, parse_duration};
 pub use error::{ConfigError, SourceLocation};
 pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};

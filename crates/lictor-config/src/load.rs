@@ -487,7 +487,7 @@ mod tests {
         assert_eq!((config.ports.http, config.ports.server), (Some(11502), 11506));
         assert_eq!(
             config.unsupported_keys,
-            ["ports.dns", "ports.grpc", "ports.grpc_tls", "connect", "peering"]
+            ["ports.grpc", "ports.grpc_tls", "connect", "peering"]
         );
     }
 }

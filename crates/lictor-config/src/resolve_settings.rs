@@ -23,7 +23,7 @@ use crate::runtime_config::{
 };
 use crate::tls;
 use crate::watches::WatchConfig;
-use crate::{acl, audit, cors, log_file_and_socket_owner, storage};
+use crate::{acl, audit, cors, dns, log_file_and_socket_owner, storage};
 
 /// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. It
 /// also ensures that a KV value fits in a Raft log entry.
@@ -56,8 +56,6 @@ pub(crate) fn resolve(
     let (bootstrap, bootstrap_expect) = bootstrap(&merged, server, dev)?;
     let (bind_addr, advertise_addr) = own_addresses(&merged, dev)?;
     let ports = ports(&merged)?;
-    let mut http = listeners(&merged, "addresses.http", ports.http)?;
-    http.extend(extra_listeners(&merged.texts("addr"))?);
     let tls = tls::https(&merged)?;
     let peer_tls = tls::internal_rpc(&merged, server)?;
     if server && peer_tls.is_none() && !bind_addr.is_loopback() {
@@ -82,8 +80,9 @@ pub(crate) fn resolve(
         bind_addr,
         join_addrs: join_addresses(&merged, bind_addr)?,
         advertise_addr,
-        http,
+        http: http_listeners(&merged, ports.http)?,
         https,
+        dns: dns::resolve_dns(&merged)?,
         ports,
         unix_socket_mode: mode(&merged, "unix_sockets.mode")?,
         unix_socket_owner: log_file_and_socket_owner::socket_owner(&merged)?,
@@ -233,7 +232,7 @@ fn ports(merged: &MergedConfig) -> Result<Ports> {
 }
 
 /// Returns a port setting. As in Consul, zero or a negative value disables the port.
-fn port(merged: &MergedConfig, key: &str) -> Result<Option<u16>> {
+pub(crate) fn port(merged: &MergedConfig, key: &str) -> Result<Option<u16>> {
     match merged.int(key) {
         None | Some(..=0) => Ok(None),
         Some(port) => match u16::try_from(port) {
@@ -245,9 +244,9 @@ fn port(merged: &MergedConfig, key: &str) -> Result<Option<u16>> {
     }
 }
 
-/// Returns the listen addresses for HTTP or HTTPS: those in the configuration key `key` if it is set,
+/// Returns the listen addresses for HTTP, HTTPS or DNS: those in the configuration key `key` if it is set,
 /// otherwise those in `client_addr`.
-fn listeners(merged: &MergedConfig, key: &str, port: Option<u16>) -> Result<Vec<ListenAddr>> {
+pub(crate) fn listeners(merged: &MergedConfig, key: &str, port: Option<u16>) -> Result<Vec<ListenAddr>> {
     let Some(port) = port else { return Ok(Vec::new()) };
     let name = if merged.text(key).is_some() {
         key
@@ -277,14 +276,14 @@ fn https(
     Ok(Vec::new())
 }
 
-/// Returns the additional HTTP listen addresses from the `addr` key.
-fn extra_listeners(texts: &[String]) -> Result<Vec<ListenAddr>> {
-    let texts = texts.iter().filter(|text| !text.is_empty());
-    let listen = texts.map(|text| {
+/// Returns the HTTP listen addresses, including the additional ones from the `addr` key.
+fn http_listeners(merged: &MergedConfig, port: Option<u16>) -> Result<Vec<ListenAddr>> {
+    let mut http = listeners(merged, "addresses.http", port)?;
+    for text in merged.texts("addr").iter().filter(|text| !text.is_empty()) {
         let host_port = parse_host_port("addr", text)?;
-        Ok(ListenAddr::Tcp(resolve_host_port("addr", &host_port)?))
-    });
-    listen.collect()
+        http.push(ListenAddr::Tcp(resolve_host_port("addr", &host_port)?));
+    }
+    Ok(http)
 }
 
 fn retry_join(merged: &MergedConfig) -> Result<RetryJoin> {

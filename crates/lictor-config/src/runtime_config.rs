@@ -13,6 +13,7 @@ use rustls::CipherSuite;
 use serde_json::Value;
 
 use crate::addr::ListenAddr;
+use crate::dns::DnsConfig;
 use crate::merged_config::MergedConfig;
 use crate::schema::{self, Support};
 use crate::telemetry::TelemetrySettings;
@@ -56,6 +57,8 @@ pub struct RuntimeConfig {
     pub http: Vec<ListenAddr>,
     /// Listen addresses for HTTPS.
     pub https: Vec<ListenAddr>,
+    /// Settings of the DNS interface.
+    pub dns: DnsConfig,
     /// The port numbers.
     pub ports: Ports,
     /// File mode of Unix sockets. If `None`, the umask applies.

@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value};
 
 use crate::definition_schema::{CHECK, SERVICE, WATCH};
+use crate::dns::DNS_CONFIG;
 
 /// The type of a key's value, which also determines how values from several sources are merged.
 #[derive(Debug, Clone, Copy)]
@@ -180,6 +181,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("advertise_addr", Text,
         "IP address advertised to other agents and to clients")
         .flag("advertise", "IP").default_description("`bind_addr`, or the address of the default route"),
+    key("alt_domain", Text, "second domain in which [DNS queries](../operations/dns.md) are answered").flag("alt-domain", "DOMAIN"),
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
     key("auto_encrypt", Object(AUTO_ENCRYPT), ""),
@@ -206,7 +208,7 @@ pub(crate) const ROOT: &[Key] = &[
         .default("5m"),
     key("checks", Definitions("checks", CHECK), "a list of health check definitions").reloadable(),
     key("client_addr", Text,
-        "space-separated IP addresses to bind for HTTP and HTTPS; use `unix://PATH` for a Unix socket")
+        "space-separated IP addresses to bind for HTTP, HTTPS and DNS; use `unix://PATH` for a Unix socket")
         .flag("client", "ADDRESSES").default("127.0.0.1"),
     key("cors", Texts,
         "comma-separated origins that may make [cross-origin (CORS) requests](#cross-origin-requests)")
@@ -225,8 +227,9 @@ pub(crate) const ROOT: &[Key] = &[
     key("disable_keyring_file", Bool, "do not persist the keyring, so that a restart reverts to the `encrypt` key")
         .flag("disable-keyring-file", "").default("false"),
     key("discard_check_output", Bool, "discard the output of health checks instead of storing it").default("false"),
+    key("dns_config", Object(DNS_CONFIG), ""),
     key("domain", Text,
-        "domain of the cluster; server certificates must have the name `server.DATACENTER.DOMAIN`")
+        "domain of the cluster's DNS names; server certificates must have the name `server.DATACENTER.DOMAIN`")
         .flag("domain", "DOMAIN").default("consul"),
     key("enable_local_script_checks", Bool,
         "allow script checks that are defined in configuration files")
@@ -264,6 +267,8 @@ pub(crate) const ROOT: &[Key] = &[
     key("ports", Object(PORTS), ""),
     key("primary_datacenter", Text,
         "must equal `datacenter` if ACLs are enabled, because ACLs are not replicated between datacenters").default_description("`datacenter`"),
+    key("recursors", Texts, "DNS servers, as `HOST` or `HOST:PORT`, to which queries for other domains are forwarded")
+        .flag("recursor", "ADDRESS").default_description("none").reloadable(),
     key("rejoin_after_leave", Bool, "has no effect, because a server that left always rejoins at its next start")
         .flag("rejoin", "").default("false"),
     key("retry_interval", Duration,
@@ -322,7 +327,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("advertise_addr_wan_ipv6"),
     ignored("advertise_reconnect_timeout"),
     ignored("ae_interval"),
-    ignored_flag("alt_domain", "alt-domain", Text),
     ignored("cache"),
     ignored("check_deregister_interval_min"),
     ignored("check_reap_interval"),
@@ -334,7 +338,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("disable_coordinates"),
     ignored("disable_remote_exec"),
     ignored("discovery_max_stale"),
-    ignored("dns_config"),
     ignored("enable_acl_replication"),
     ignored("enable_agent_tls_for_checks"),
     ignored("enable_central_service_config"),
@@ -367,7 +370,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("reap"),
     ignored("reconnect_timeout"),
     ignored("reconnect_timeout_wan"),
-    ignored_flag("recursors", "recursor", Texts),
     ignored_flag("retry_interval_wan", "retry-interval-wan", Text),
     ignored_flag("retry_join_wan", "retry-join-wan", Texts),
     ignored_flag("retry_max_wan", "retry-max-wan", Int),
@@ -434,20 +436,20 @@ const ACL_TOKENS: &[Key] = &[
     key("config_file_service_registration", Text, "token for registering the services and checks in configuration files that have no token of their own")
         .default_description("`acl.tokens.default`").reloadable(),
     key("default", Text, "token used for requests that carry no token").default_description("the anonymous token").reloadable(),
+    key("dns", Text, "token for DNS queries").default_description("`acl.tokens.default`").reloadable(),
     key("initial_management", Text,
         "secret ID of a management token that each new leader creates if it is missing")
         .default_description("none; use `lictor acl bootstrap`").reloadable(),
     key("master", Text, "deprecated alias of `acl.tokens.initial_management`").reloadable(),
-    ignored("dns"),
     ignored("managed_service_provider"),
     ignored("replication"),
 ];
 
 #[rustfmt::skip]
 const ADDRESSES: &[Key] = &[
+    key("dns", Text, "addresses to bind for DNS, overriding `client_addr`").default_description("`client_addr`"),
     key("http", Text, "addresses to bind for HTTP, overriding `client_addr`").default_description("`client_addr`"),
     key("https", Text, "addresses to bind for HTTPS, overriding `client_addr`").default_description("`client_addr`"),
-    ignored("dns"),
     ignored("grpc"),
     ignored("grpc_tls"),
 ];
@@ -595,6 +597,8 @@ const PERFORMANCE: &[Key] = &[
 
 #[rustfmt::skip]
 const PORTS: &[Key] = &[
+    key("dns", Int, "port of the [DNS interface](../operations/dns.md), for UDP and TCP; 0 or less disables it")
+        .flag("dns-port", "PORT").default_description("8600, if it is free"),
     key("http", Int, "port of the HTTP API; 0 or less disables it").flag("http-port", "PORT").default("8500"),
     key("https", Int,
         "port of the HTTPS API; requires a certificate")
@@ -606,7 +610,6 @@ const PORTS: &[Key] = &[
     key("server", Int,
         "server RPC port, used for traffic between agents and shown in `/v1/status/leader`")
         .flag("server-port", "PORT").default("8300"),
-    ignored_flag("dns", "dns-port", Int),
     ignored_flag("grpc", "grpc-port", Int),
     ignored_flag("grpc_tls", "grpc-tls-port", Int),
     ignored("expose_max_port"),

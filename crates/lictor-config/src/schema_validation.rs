@@ -451,14 +451,14 @@ mod tests {
         let mut diagnostics = Diagnostics::default();
         let value = json!({
             "segments": null, "connect": {"enabled": true}, "peering": {"enabled": false},
-            "ports": {"dns": 8600, "grpc": -1}, "version": "1.22.0", "ui_dir": "",
+            "ports": {"grpc_tls": 8503, "grpc": -1}, "version": "1.22.0", "ui_dir": "",
         });
         for origin in ["a", "b"] {
             check(origin, hcl::from_json(value.clone()), None, &mut diagnostics)
                 .expect("all keys should be in the schema");
         }
 
-        assert_eq!(diagnostics.unsupported, ["ports.dns", "connect"]);
+        assert_eq!(diagnostics.unsupported, ["ports.grpc_tls", "connect"]);
     }
 
     #[test]

@@ -26,6 +26,7 @@ use std::time::Duration;
 use lictor_agent::Agent;
 use lictor_node::{Node, Tunnel};
 use lictor_state::Dirty;
+use lictor_telemetry::MetricsEncoder;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
@@ -205,6 +206,11 @@ impl Handle {
     /// Returns a source of the metrics as text, which does not keep the server alive.
     pub fn metrics_dumper(&self) -> MetricsDumper {
         MetricsDumper::new(&self.server.api)
+    }
+
+    /// Adds the metrics that `encode` writes to those that the API exports.
+    pub fn export_metrics_of(&self, encode: impl Fn(&mut MetricsEncoder) + Send + Sync + 'static) {
+        self.server.api.metric_sources.lock().push(Box::new(encode));
     }
 
     /// Changes [`Limits::connections_per_client`]. Connections that are already open are not affected.

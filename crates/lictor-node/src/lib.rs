@@ -52,7 +52,7 @@ mod write;
 
 pub use busy_poll::BusyPoll;
 pub use client_agent::server_connection::UpstreamError;
-pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, Tunnel};
+pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, DnsLookupHandler, Tunnel};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
     AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,

@@ -123,6 +123,10 @@ impl PeerHandler {
                 })
             }
             rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
+            rpc_kind::DNS_LOOKUP => match subsystems.agents.registry.dns_handler.get() {
+                Some(handler) => respond(body, |lookup| handler(&from.identity.name, lookup)),
+                None => empty_response(),
+            },
             rpc_kind::AGENT_ALIVE => Box::pin(ready(subsystems.agents.handle_agent_alive(&body))),
             rpc_kind::AGENT_LEAVE => {
                 let agent = Arc::clone(from);

@@ -2,6 +2,7 @@
 
 mod cluster_setup;
 mod consul_import;
+mod dns;
 mod listeners;
 mod member_settings;
 mod memory_limit;

@@ -15,6 +15,7 @@ mod client_agents;
 mod corruption;
 mod crash_and_disk_faults;
 mod disk_space;
+mod dns;
 mod expiry_timing;
 mod failover;
 mod fair_locks;

@@ -90,7 +90,7 @@ impl RaftKvDemoArgs {
             "data_dir": data_dir,
             "bind_addr": bind.ip().to_string(),
             "client_addr": serve.ip().to_string(),
-            "ports": {"server": raddr.port, "http": haddr.port, "serf_lan": -1},
+            "ports": {"server": raddr.port, "http": haddr.port, "serf_lan": -1, "dns": -1},
             // Membership changes only through `/join` and `/remove`, and a joining node becomes a voter as
             // soon as it has caught up.
             "autopilot": {"cleanup_dead_servers": false, "server_stabilization_time": "0s"},

@@ -12,6 +12,8 @@ use hyper::StatusCode;
 use lictor_agent::Agent;
 use lictor_node::{Node, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
 use lictor_state::WatchScope;
+use lictor_telemetry::MetricsEncoder;
+use parking_lot::Mutex;
 
 use super::acl::{Acl, RequestAuthorizer};
 use super::api_options::Options;
@@ -39,6 +41,9 @@ const DISK_WAITS_MAX_BYTES: usize = 256 * 1024 * 1024;
 /// The memory that each of those responses counts in addition to its buffer. It limits them to 32,768.
 const DISK_WAIT_BYTES: usize = 8 * 1024;
 
+/// Writes the metrics of a component outside this crate.
+type MetricSource = Box<dyn Fn(&mut MetricsEncoder) + Send + Sync>;
+
 /// State shared by all requests.
 pub(crate) struct ApiState {
     pub(crate) node: GuardedNode,
@@ -57,6 +62,7 @@ pub(crate) struct ApiState {
     monitors: Quota,
     disk_waits: Quota,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) metric_sources: Mutex<Vec<MetricSource>>,
     pub(crate) writer_pool: WriterPool,
     pub(crate) rate_limiter: RateLimiter,
     stopping: AtomicBool,
@@ -94,6 +100,7 @@ impl ApiState {
             monitors: Quota::default(),
             disk_waits: Quota::default(),
             metrics: Arc::new(Metrics::new(routes)),
+            metric_sources: Mutex::default(),
             writer_pool: WriterPool::start()?,
             rate_limiter,
             stopping: AtomicBool::new(false),

@@ -52,7 +52,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between warnings that no server was found.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed RPC.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for a join or a graceful leave.
 const JOIN_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each heartbeat requests the user events since the previous response, plus this overlap. It exceeds the
@@ -92,7 +92,7 @@ pub enum UpstreamError {
 pub(crate) struct Upstream {
     replica: Arc<Replica>,
     broadcasts: Arc<Broadcasts>,
-    peers: Peers,
+    pub(super) peers: Peers,
     /// The catalog record of this agent's node.
     me: Mutex<NodeRow>,
     /// Server addresses from the configuration and from join requests.
@@ -102,7 +102,7 @@ pub(crate) struct Upstream {
     /// The server list from the latest heartbeat response.
     servers: Mutex<BTreeMap<u64, ServerRow>>,
     /// The current upstream server.
-    current: watch::Sender<Option<RaftId>>,
+    pub(super) current: watch::Sender<Option<RaftId>>,
     /// Whether the last attempt to connect to each known server failed.
     is_isolated: watch::Sender<bool>,
     /// The time at which the last heartbeat that reached the leader was sent.

@@ -13,12 +13,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use lictor_core::{ProposeError, client_agents, deregister_command};
 use lictor_peer::{BulkStream, Identity, RawStream};
 use lictor_proto::Command;
 use lictor_proto::v1::{
-    AclPolicyRow, AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, CheckRow, NodeRow,
-    NodeRows, ResolveTokenReply, ServiceRow,
+    AclPolicyRow, AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, CheckRow, DnsLookup,
+    NodeRow, NodeRows, ResolveTokenReply, ServiceRow,
 };
 use lictor_state::{Outcome, State, fold_name};
 use parking_lot::Mutex;
@@ -52,6 +53,9 @@ const TUNNEL_BACKLOG: usize = 64;
 /// Checks that the ACL token with the given secret permits a client agent's command.
 pub type AgentAuthorizer = Box<dyn Fn(&str, &Command) -> Result<(), AgentDenied> + Send + Sync>;
 
+/// Executes a DNS lookup for the client agent with the given node name. Returns an encoded `DnsLookupReply`.
+pub type DnsLookupHandler = Box<dyn Fn(&str, DnsLookup) -> BoxFuture<'static, Bytes> + Send + Sync>;
+
 /// An [`AgentAuthorizer`] denied a command. The message is sent to the client agent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -66,6 +70,7 @@ pub(crate) struct AgentRegistry {
 
     /// Checks the ACL permissions of client agents' commands. Set only if ACLs are enabled.
     authorizer: OnceLock<AgentAuthorizer>,
+    pub(crate) dns_handler: OnceLock<DnsLookupHandler>,
     tunnels: mpsc::Sender<Tunnel>,
     /// Receiving end of `tunnels`, until the HTTP server takes it.
     tunnel_receiver: Mutex<Option<mpsc::Receiver<Tunnel>>>,
@@ -98,6 +103,7 @@ impl Default for AgentRegistry {
             left: Mutex::default(),
 
             authorizer: OnceLock::new(),
+            dns_handler: OnceLock::new(),
             tunnels,
             tunnel_receiver: Mutex::new(Some(tunnel_receiver)),
         }

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use lictor_core::ProposeError;
 use lictor_peer::{Handler, NotSentReason, Peers, RawStream};
-use lictor_proto::v1::{NodeRow, ResolveTokenReply, ServerRow};
+use lictor_proto::v1::{DnsLookup, DnsLookupReply, NodeRow, ResolveTokenReply, ServerRow};
 use lictor_proto::{LogIndex, RaftId};
 use tokio::sync::mpsc;
 
+use crate::client_agent::dns_lookup;
 use crate::client_agent::server_connection::{RejectAllHandler, Upstream, UpstreamError};
-use crate::client_agent::server_side::{AgentAuthorizer, Tunnel};
+use crate::client_agent::server_side::{AgentAuthorizer, DnsLookupHandler, Tunnel};
 use crate::node::Node;
 use crate::subsystem_wiring::Subsystems;
 use crate::write::Precondition;
@@ -143,6 +144,12 @@ impl Node {
         self.0.upstream.get()?.resolve_token(secret).await
     }
 
+    /// Sends a DNS lookup to the upstream server, and repeats it if the agent switches servers. Returns `None` if
+    /// no server responds, and does so immediately while all known servers are unreachable.
+    pub async fn forward_dns_lookup(&self, lookup: &DnsLookup) -> Option<DnsLookupReply> {
+        dns_lookup::forward(self.0.upstream.get()?, lookup).await
+    }
+
     /// Leaves the cluster gracefully: deregisters this client agent's node with its services and checks, and
     /// stops all further registration. Skips the deregistration if there is no upstream server.
     ///
@@ -163,6 +170,15 @@ impl Node {
     /// Installs the ACL check for commands from client agents. Only the first call has an effect.
     pub fn set_agent_authorizer(&self, authorizer: AgentAuthorizer) {
         self.subsystems().agents.set_agent_authorizer(authorizer);
+    }
+
+    /// Installs the handler for the DNS lookups of client agents. Only the first call has an effect.
+    pub fn set_dns_lookup_handler(&self, handler: DnsLookupHandler) {
+        self.subsystems()
+            .agents
+            .registry
+            .dns_handler
+            .get_or_init(|| handler);
     }
 
     /// Takes the receiver of the tunnels over which client agents forward HTTP API requests. Returns `None`

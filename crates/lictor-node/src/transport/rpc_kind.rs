@@ -66,6 +66,8 @@ pub(crate) const AGENT_ROWS: u16 = 68;
 /// Stream that resolves a token that was too large for `RESOLVE_TOKEN`. Header: the token's secret. Content:
 /// `ResolveTokenReply`.
 pub(crate) const RESOLVE_LARGE_TOKEN: u16 = 69;
+/// Looks up catalog rows for a DNS query at a client agent. Request: `DnsLookup`. Response: `DnsLookupReply`.
+pub(crate) const DNS_LOOKUP: u16 = 53;
 /// Lists or changes a server's keyring. Request: `KeyringRequest`. Response: `KeyringReply`.
 pub(crate) const KEYRING: u16 = 80;
 /// Exchanges WAN member lists. It is the only RPC accepted from other datacenters. Request and response:
@@ -125,6 +127,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (RESOLVE_TOKEN, Channel::Rpc, Callers::Member),
     (AGENT_ROWS, Channel::Stream, Callers::Member),
     (RESOLVE_LARGE_TOKEN, Channel::Stream, Callers::Member),
+    (DNS_LOOKUP, Channel::Rpc, Callers::Member),
     (KEYRING, Channel::Rpc, Callers::Server),
     (WAN_HELLO, Channel::Rpc, Callers::AnyServer),
     (MEMBER_SETTINGS, Channel::Rpc, Callers::Server),
@@ -173,7 +176,13 @@ mod tests {
     fn client_agents_and_other_datacenters_are_limited_to_their_own_requests() {
         assert_eq!(
             allowed(Channel::Rpc, Role::Agent, true),
-            [AGENT_HEARTBEAT, AGENT_PROPOSE, AGENT_LEAVE, RESOLVE_TOKEN]
+            [
+                DNS_LOOKUP,
+                AGENT_HEARTBEAT,
+                AGENT_PROPOSE,
+                AGENT_LEAVE,
+                RESOLVE_TOKEN
+            ]
         );
         assert_eq!(
             allowed(Channel::Stream, Role::Agent, true),

@@ -1959,6 +1959,76 @@ pub struct ResolveTokenReply {
     #[prost(bool, tag = "4")]
     pub token_omitted: bool,
 }
+/// The catalog lookup behind a DNS query. A client agent sends it to its upstream server.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DnsLookup {
+    /// For a service: the tag that its instances must have, or empty.
+    #[prost(string, tag = "5")]
+    pub tag: ::prost::alloc::string::String,
+    /// For a service: whether a check in the warning state excludes an instance.
+    #[prost(bool, tag = "6")]
+    pub only_passing: bool,
+    /// For a prepared query with Near = "_ip": the IP address of the DNS client.
+    #[prost(string, tag = "7")]
+    pub source_address: ::prost::alloc::string::String,
+    /// The secret ID of the ACL token; empty for the anonymous token.
+    #[prost(string, tag = "8")]
+    pub token: ::prost::alloc::string::String,
+    /// How long the server may have been without contact with the leader. Absent if the read must not be stale.
+    #[prost(uint64, optional, tag = "9")]
+    pub max_stale_ms: ::core::option::Option<u64>,
+    #[prost(oneof = "dns_lookup::Subject", tags = "1, 2, 3, 4")]
+    pub subject: ::core::option::Option<dns_lookup::Subject>,
+}
+/// Nested message and enum types in `DnsLookup`.
+pub mod dns_lookup {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Subject {
+        /// The healthy instances of the service with this name.
+        #[prost(string, tag = "1")]
+        Service(::prost::alloc::string::String),
+        /// The node with this name or ID.
+        #[prost(string, tag = "2")]
+        Node(::prost::alloc::string::String),
+        /// The result of the prepared query with this name or ID.
+        #[prost(string, tag = "3")]
+        PreparedQuery(::prost::alloc::string::String),
+        /// A node, or else a service instance, with this IP address.
+        #[prost(string, tag = "4")]
+        Address(::prost::alloc::string::String),
+    }
+}
+/// The result of a DnsLookup. A server that does not know the request sends the empty message.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DnsLookupReply {
+    #[prost(bool, tag = "1")]
+    pub succeeded: bool,
+    /// The reason why the lookup failed.
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "3")]
+    pub instances: ::prost::alloc::vec::Vec<DnsInstance>,
+    /// For a prepared query: its DNS.TTL in seconds, if it has one.
+    #[prost(uint32, optional, tag = "4")]
+    pub ttl_secs: ::core::option::Option<u32>,
+    /// For a prepared query: whether the first instance is on the node that Near selects.
+    #[prost(bool, tag = "5")]
+    pub first_is_nearest: bool,
+    /// Milliseconds since the server last heard from the leader.
+    #[prost(uint64, tag = "6")]
+    pub last_contact_ms: u64,
+}
+/// A node, or a service instance with its node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DnsInstance {
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<NodeRow>,
+    #[prost(message, optional, tag = "2")]
+    pub service: ::core::option::Option<ServiceRow>,
+    /// The weight of the instance's SRV record.
+    #[prost(uint32, tag = "3")]
+    pub weight: u32,
+}
 /// Announces servers to a server in another datacenter. The response is also a WanHello.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WanHello {

@@ -8,7 +8,7 @@ use lictor_peer::Peers;
 
 use super::listeners::{self, TlsConfigSender};
 use super::startup::StartContext;
-use super::{cluster_setup, memory_limit, run};
+use super::{cluster_setup, dns, memory_limit, run};
 
 /// The components that a reload updates, and the configuration with which they were started.
 pub(super) struct Reloader<'a> {
@@ -16,6 +16,7 @@ pub(super) struct Reloader<'a> {
     node: &'a Node,
     agent: &'a Agent,
     http: &'a lictor_http::Handle,
+    dns: &'a lictor_dns::Server,
     tls_sender: Option<TlsConfigSender>,
     peers: Option<Peers>,
 }
@@ -27,6 +28,7 @@ impl<'a> Reloader<'a> {
         node: &'a Node,
         agent: &'a Agent,
         http: &'a lictor_http::Handle,
+        dns: &'a lictor_dns::Server,
         tls_sender: Option<TlsConfigSender>,
         peers: Option<Peers>,
     ) -> Self {
@@ -36,6 +38,7 @@ impl<'a> Reloader<'a> {
             node,
             agent,
             http,
+            dns,
             tls_sender,
             peers,
         }
@@ -67,6 +70,7 @@ impl<'a> Reloader<'a> {
             .set_options(run::http_options(&config, &self.context.monitors));
         self.http
             .set_connections_per_client(run::connections_per_client(&config));
+        self.dns.handler().set_settings(dns::settings(&config.dns));
         self.context.watches.apply(&config, &self.context.control);
         let running = &self.context.config;
         super::member_settings::publish(self.node, self.agent, running, &config);

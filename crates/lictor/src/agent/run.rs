@@ -19,7 +19,7 @@ use super::listeners::TlsConfigSender;
 use super::reload::Reloader;
 use super::startup::StartContext;
 use super::storage_backend::Backend;
-use super::{consul_import, listeners, raft_kv_demo, storage_backend};
+use super::{consul_import, dns, listeners, raft_kv_demo, storage_backend};
 use crate::lifecycle::{Leave, LogFile, Monitors};
 
 /// Free space that is required before writes to the audit log resume after a failure.
@@ -45,11 +45,14 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     else {
         return Ok(());
     };
+    let dns_listeners = dns::bind(&config.dns).await?;
     let value_repair = backend.value_repair();
     let server = PendingServer::open(config, &dir, backend).await?;
     let node = server.node.clone();
     node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config(&context, &dir)?)?;
+    // Client agents send their DNS lookups here until the peer transport stops, so this is dropped last.
+    let dns = dns::start(&context, dns_listeners, &node, &agent)?;
     let joining = raft_kv_demo::join(config.raft_kv_demo.clone(), node.clone());
     let bootstrap_task = if server.can_start() {
         server.start().await?;
@@ -67,18 +70,10 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     }
     tokio::spawn(stay_registered(node.clone(), agent.clone()));
 
-    let api = Api {
-        node: node.clone(),
-        agent: agent.clone(),
-        options: http_options(config, &context.monitors),
-        audit,
-    };
-    let http =
-        lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
-    super::telemetry::dump_on_signal(http.metrics_dumper())?;
+    let http = serve_http(&context, listeners, &node, &agent, &dns, audit)?;
     context.announce_ready();
     let peers = node.peers().cloned();
-    let reloader = Reloader::new(&context, &node, &agent, &http, tls_sender, peers.clone());
+    let reloader = Reloader::new(&context, &node, &agent, &http, &dns, tls_sender, peers.clone());
     let serving = serve_until_stop(&context, reloader, Some(bootstrap_task));
     let result = value_repair.during(&node, Box::pin(serving)).await;
 
@@ -96,6 +91,30 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
         peers.stop().await;
     }
     result.map(drop)
+}
+
+/// Starts the HTTP server, which also exports the metrics of `dns`.
+fn serve_http(
+    context: &StartContext,
+    listeners: Vec<Listener>,
+    node: &Node,
+    agent: &Agent,
+    dns: &lictor_dns::Server,
+    audit: Option<Audit>,
+) -> anyhow::Result<lictor_http::Handle> {
+    let config = &context.config;
+    let api = Api {
+        node: node.clone(),
+        agent: agent.clone(),
+        options: http_options(config, &context.monitors),
+        audit,
+    };
+    let http =
+        lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
+    let dns = Arc::clone(dns.handler());
+    http.export_metrics_of(move |encoder| dns.encode_metrics(encoder));
+    super::telemetry::dump_on_signal(http.metrics_dumper())?;
+    Ok(http)
 }
 
 /// The bound HTTP listeners, and the sender for their TLS configuration.
@@ -171,23 +190,25 @@ async fn run_client(
     let config = &context.config;
     let agent_config = agent_config(context, dir)?;
     let me = lictor_agent::node_row(&cluster_setup::identity(config, dir), &agent_config);
+    let dns_listeners = dns::bind(&config.dns).await?;
     let (node, peers) = cluster_setup::start_client(config, dir, me)?;
     node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config)?;
+    let dns = dns::start(context, dns_listeners, &node, &agent)?;
     let registering = agent.clone();
     tokio::spawn(async move { registering.register_self().await });
 
-    let api = Api {
-        node: node.clone(),
-        agent: agent.clone(),
-        options: http_options(config, &context.monitors),
-        audit,
-    };
-    let http =
-        lictor_http::serve(listeners, api, limits(config)).context("failed to start the HTTP server")?;
-    super::telemetry::dump_on_signal(http.metrics_dumper())?;
+    let http = serve_http(context, listeners, &node, &agent, &dns, audit)?;
     context.announce_ready();
-    let reloader = Reloader::new(context, &node, &agent, &http, tls_sender, Some(peers.clone()));
+    let reloader = Reloader::new(
+        context,
+        &node,
+        &agent,
+        &http,
+        &dns,
+        tls_sender,
+        Some(peers.clone()),
+    );
     let result = serve_until_stop(context, reloader, None).await;
 
     http.shutdown().await;

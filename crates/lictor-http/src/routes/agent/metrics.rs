@@ -93,6 +93,9 @@ async fn collect_activity(api: &ApiState) -> MetricsEncoder {
     add_watches(&mut encoder, api);
     api.node.encode_metrics(&mut encoder).await;
     api.metrics.export(&mut encoder);
+    for encode in &*api.metric_sources.lock() {
+        encode(&mut encoder);
+    }
     add_queues(&mut encoder, api);
     add_rates(&mut encoder, api);
     let slow = api.node.slow_counts().into_iter();

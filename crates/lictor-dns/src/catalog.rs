@@ -1,0 +1,354 @@
+//! Finds the nodes and service instances that a query asks for: in the local state on a server, and through the
+//! upstream server on a client agent. The server applies ACLs and health in both cases.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_acl::{Access, Resource};
+use lictor_agent::{TokenKind, Tokens};
+use lictor_auth::{AclSettings, TokenError, TokenResolver};
+use lictor_node::{Consistency, Node, ReadError};
+use lictor_proto::v1::dns_lookup::Subject;
+use lictor_proto::v1::{DnsInstance, DnsLookup, DnsLookupReply, NodeRow, ServiceRow};
+use lictor_proto::{LogIndex, go_compat};
+use lictor_query::{CanRead, ResolveError};
+use lictor_state::{State, WatchScope};
+use prost::Message as _;
+use rand::seq::SliceRandom as _;
+use tokio::sync::Semaphore;
+
+use crate::settings::ttl_secs;
+
+/// Maximum number of lookups that a client agent has in flight. Its heartbeats share the connection's limit of
+/// 4,096 RPCs. Further lookups fail.
+const FORWARDED_MAX: usize = 1024;
+/// Maximum size of the instances in a response to a client agent. A larger result is cut to a random subset.
+const REPLY_MAX_BYTES: usize = 1024 * 1024;
+
+/// The ACL configuration of an agent that has ACLs enabled.
+#[derive(Debug)]
+pub struct Acl {
+    /// The agent's own tokens. Queries use the DNS token, or else the default token.
+    pub tokens: Arc<Tokens>,
+    /// The settings with which a server resolves those tokens.
+    pub settings: AclSettings,
+}
+
+/// The result of a lookup. It has no instances if the name is unknown, hidden or unhealthy.
+#[derive(Debug, Default)]
+pub(crate) struct Found {
+    pub(crate) instances: Vec<Instance>,
+    /// The TTL that a prepared query defines.
+    pub(crate) ttl_secs: Option<u32>,
+    /// Whether the first instance must stay first, because a prepared query's `Near` selected it.
+    first_is_nearest: bool,
+    /// Time since the server last heard from the leader.
+    pub(crate) last_contact_ms: u64,
+}
+
+/// A node, or a service instance with its node.
+#[derive(Debug)]
+pub(crate) struct Instance {
+    pub(crate) node: Arc<NodeRow>,
+    pub(crate) service: Option<Arc<ServiceRow>>,
+    /// The weight of the SRV record.
+    pub(crate) weight: u16,
+}
+
+/// The reason why a lookup failed. The client gets SERVFAIL.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum LookupError {
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error("failed to resolve the agent's DNS or default token, or that of the prepared query: {0}")]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    PreparedQuery(ResolveError),
+    #[error("no server is reachable")]
+    NoServer,
+    #[error("too many lookups are being forwarded to the upstream server")]
+    Busy,
+    #[error("the upstream server is starting, or runs a version without DNS")]
+    Unsupported,
+    #[error("the upstream server reported: {0}")]
+    Upstream(String),
+}
+
+/// Changes whenever the result of a lookup in the local state can change.
+pub(crate) type StateVersion = (LogIndex, u64);
+
+/// Executes lookups.
+pub(crate) struct Catalog {
+    pub(crate) node: Node,
+    acl: Option<(Arc<Tokens>, TokenResolver)>,
+    forwarded: Semaphore,
+}
+
+impl Catalog {
+    /// Creates the catalog. On a server, it also serves the lookups of client agents until it is dropped.
+    pub(crate) fn new(node: Node, acl: Option<Acl>) -> Arc<Self> {
+        let acl = acl.map(|Acl { tokens, settings }| {
+            (
+                Arc::clone(&tokens),
+                TokenResolver::new(node.clone(), tokens, settings),
+            )
+        });
+        let catalog = Arc::new(Self {
+            node,
+            acl,
+            forwarded: Semaphore::new(FORWARDED_MAX),
+        });
+        // A strong reference would form a cycle, because the catalog holds the node.
+        let weak = Arc::downgrade(&catalog);
+        catalog
+            .node
+            .set_dns_lookup_handler(Box::new(move |agent, lookup| {
+                let (catalog, agent) = (weak.upgrade(), agent.to_owned());
+                Box::pin(async move {
+                    let reply = match catalog {
+                        Some(catalog) => to_reply(catalog.read(&lookup, &agent).await),
+                        None => DnsLookupReply::default(),
+                    };
+                    reply.encode_to_vec().into()
+                })
+            }));
+        catalog
+    }
+
+    /// Returns the secret of the token that queries use, or an empty string for the anonymous token.
+    pub(crate) fn token(&self) -> String {
+        let Some((tokens, _)) = &self.acl else {
+            return String::new();
+        };
+        match tokens.get(TokenKind::Dns) {
+            secret if secret.is_empty() => tokens.get(TokenKind::Default),
+            secret => secret,
+        }
+    }
+
+    pub(crate) fn state_version(&self) -> StateVersion {
+        let state = self.node.view();
+        let scopes = [
+            WatchScope::Service,
+            WatchScope::PreparedQueries,
+            WatchScope::AclTokens,
+            WatchScope::AclPolicies,
+        ];
+        let indexes = scopes.into_iter().map(|scope| state.scope_index(scope).0);
+        (state.replaced_at(), indexes.max().unwrap_or_default())
+    }
+
+    /// Executes a lookup for this agent.
+    pub(crate) async fn lookup(&self, lookup: &DnsLookup) -> Result<Found, LookupError> {
+        if !self.node.is_client() {
+            return self.read(lookup, &self.node.identity().node).await;
+        }
+        let _permit = self.forwarded.try_acquire().map_err(|_| LookupError::Busy)?;
+        from_reply(
+            self.node
+                .forward_dns_lookup(lookup)
+                .await
+                .ok_or(LookupError::NoServer)?,
+        )
+    }
+
+    /// Executes a lookup in the local state. `agent` is the node that received the query.
+    async fn read(&self, lookup: &DnsLookup, agent: &str) -> Result<Found, LookupError> {
+        let consistency = match lookup.max_stale_ms {
+            Some(max_stale_ms) if self.node.leader_contact().last_contact_ms <= max_stale_ms => {
+                Consistency::Stale
+            }
+            _ => Consistency::Default,
+        };
+        let last_contact_ms = self.node.read(consistency).await?.last_contact_ms;
+        let state = self.node.view();
+        let can_read = self.permissions(&lookup.token)?;
+        let instances = match &lookup.subject {
+            Some(Subject::Service(name)) => {
+                lictor_query::readable_instances(&state, state.services_named(name), &can_read)
+                    .filter(|instance| lookup.tag.is_empty() || instance.has_tag(&lookup.tag))
+                    .filter(|instance| instance.is_healthy(lookup.only_passing, &[]))
+                    .map(Instance::of_service)
+                    .collect()
+            }
+            Some(Subject::Node(name)) => {
+                Vec::from_iter(lictor_query::find_node(&state, name, &can_read).map(Instance::of_node))
+            }
+            Some(Subject::Address(address)) => Vec::from_iter(owner_of(&state, address, &can_read)),
+            Some(Subject::PreparedQuery(name)) => {
+                let found = self.execute(&state, name, lookup, agent)?;
+                return Ok(Found {
+                    last_contact_ms,
+                    ..found
+                });
+            }
+            None => return Err(LookupError::Unsupported),
+        };
+        Ok(Found {
+            instances,
+            last_contact_ms,
+            ..Found::default()
+        })
+    }
+
+    /// Executes a prepared query, with its own token if it has one.
+    fn execute(
+        &self,
+        state: &State,
+        name: &str,
+        lookup: &DnsLookup,
+        agent: &str,
+    ) -> Result<Found, LookupError> {
+        let definition = match lictor_query::resolve(state, name) {
+            Ok((_, definition)) => definition,
+            Err(ResolveError::NotFound) => return Ok(Found::default()),
+            Err(error) => return Err(LookupError::PreparedQuery(error)),
+        };
+        let can_read = self.permissions(match &*definition.token {
+            "" => &lookup.token,
+            token => token,
+        })?;
+        let mut instances = lictor_query::execute(state, &definition.service, &can_read);
+        let near = match &*definition.service.near {
+            "_agent" => agent,
+            "_ip" => (instances.iter().map(|instance| instance.node))
+                .find(|node| node.address == lookup.source_address)
+                .map_or("", |node| &node.node),
+            node => node,
+        };
+        let ttl_nanos = go_compat::parse_duration(&definition.dns.ttl).ok();
+        Ok(Found {
+            first_is_nearest: lictor_query::put_near_first(&mut instances, near),
+            instances: instances.into_iter().map(Instance::of_service).collect(),
+            ttl_secs: ttl_nanos.map(|nanos| ttl_secs(Duration::from_nanos(nanos.unsigned_abs()))),
+            last_contact_ms: 0,
+        })
+    }
+
+    /// Returns the read permissions of the token with this secret.
+    fn permissions(&self, secret: &str) -> Result<impl Fn(Resource, &str) -> bool + use<>, TokenError> {
+        let resolved = (self.acl.as_ref())
+            .map(|(_, resolver)| resolver.resolve(&secret.to_owned().into()))
+            .transpose()?;
+        Ok(move |kind, name: &str| {
+            (resolved.as_ref())
+                .is_none_or(|token| token.authorizer().allows(kind, Access::Read, name.as_bytes()))
+        })
+    }
+}
+
+/// Returns the first readable node that has this address, or else the first such service instance, healthy or not.
+fn owner_of(state: &State, address: &str, can_read: CanRead<'_>) -> Option<Instance> {
+    let address: IpAddr = address.parse().ok()?;
+    let is_match = |text: &str| text.parse() == Ok(address);
+    let mut nodes = state.nodes();
+    let node = nodes.find(|node| is_match(&node.address) && can_read(Resource::Node, &node.node));
+    node.map(Instance::of_node).or_else(|| {
+        let services = state.services().filter(|service| is_match(&service.address));
+        let mut instances = lictor_query::readable_instances(state, services, can_read);
+        instances.next().map(Instance::of_service)
+    })
+}
+
+impl Found {
+    /// Returns the instances in a new random order.
+    pub(crate) fn shuffled(&self) -> Vec<&Instance> {
+        let mut instances: Vec<_> = self.instances.iter().collect();
+        if let Some(movable) = instances.get_mut(usize::from(self.first_is_nearest)..) {
+            movable.shuffle(&mut rand::rng());
+        }
+        instances
+    }
+}
+
+impl Instance {
+    fn of_node(node: &Arc<NodeRow>) -> Self {
+        Self {
+            node: Arc::clone(node),
+            service: None,
+            weight: 0,
+        }
+    }
+
+    fn of_service(instance: lictor_query::Instance<'_>) -> Self {
+        let lictor_query::Instance {
+            node,
+            service,
+            checks,
+        } = instance;
+        let has_status = |status| checks.iter().any(|check| check.status == status);
+        // An instance with a critical check is selected only if a prepared query ignores that check.
+        let weight = match (has_status("critical"), has_status("warning")) {
+            (true, _) => 0,
+            (false, true) => service.weight_warning,
+            (false, false) => service.weight_passing,
+        };
+        Self {
+            node: Arc::clone(node),
+            service: Some(Arc::clone(service)),
+            weight: u16::try_from(weight).unwrap_or(u16::MAX),
+        }
+    }
+
+    /// Converts the instance for a client agent, without the service's fields that no record contains.
+    fn to_message(&self) -> DnsInstance {
+        DnsInstance {
+            node: Some((*self.node).clone()),
+            service: self.service.as_ref().map(|service| ServiceRow {
+                service: service.service.clone(),
+                address: service.address.clone(),
+                tagged_addresses: service.tagged_addresses.clone(),
+                port: service.port,
+                ..ServiceRow::default()
+            }),
+            weight: self.weight.into(),
+        }
+    }
+}
+
+fn to_reply(result: Result<Found, LookupError>) -> DnsLookupReply {
+    let found = match result {
+        Ok(found) => found,
+        Err(error) => {
+            return DnsLookupReply {
+                error: error.to_string(),
+                ..DnsLookupReply::default()
+            };
+        }
+    };
+    let mut len_bytes = 0;
+    let instances = found.shuffled().into_iter().map(Instance::to_message);
+    let instances = instances.take_while(|instance| {
+        let has_capacity = len_bytes < REPLY_MAX_BYTES;
+        len_bytes += instance.encoded_len();
+        has_capacity
+    });
+    DnsLookupReply {
+        succeeded: true,
+        error: String::new(),
+        instances: instances.collect(),
+        ttl_secs: found.ttl_secs,
+        first_is_nearest: found.first_is_nearest,
+        last_contact_ms: found.last_contact_ms,
+    }
+}
+
+fn from_reply(reply: DnsLookupReply) -> Result<Found, LookupError> {
+    match (reply.succeeded, reply.error) {
+        (true, _) => {}
+        (false, error) if error.is_empty() => return Err(LookupError::Unsupported),
+        (false, error) => return Err(LookupError::Upstream(error)),
+    }
+    let instances = reply.instances.into_iter().map(|instance| Instance {
+        node: Arc::new(instance.node.unwrap_or_default()),
+        service: instance.service.map(Arc::new),
+        weight: u16::try_from(instance.weight).unwrap_or(u16::MAX),
+    });
+    Ok(Found {
+        instances: instances.collect(),
+        ttl_secs: reply.ttl_secs,
+        first_is_nearest: reply.first_is_nearest,
+        last_contact_ms: reply.last_contact_ms,
+    })
+}
