@@ -143,6 +143,7 @@ differential: $(if $(LICTOR_BIN),,build)
 	BIN=$(TEST_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/fuzz.py $(ARGS)
 
 differential-fixed: $(if $(LICTOR_BIN),,build)
+	@scripts/install-deps test
 	@scripts/differential-fixed $(TEST_BIN) $(CACHE)/peers
 
 clients: build

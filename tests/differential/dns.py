@@ -1,0 +1,215 @@
+#!/usr/bin/env python3
+"""Compares Lictor's DNS responses with those of Consul 1.14, as `dig` prints them.
+
+Usage: BIN=path/to/lictor CONSUL=path/to/consul dns.py [FIRST_PORT]
+
+Each product runs a server with the default DNS settings, and a client agent with many others. Both get the same catalog and
+the same queries. The comparison covers the code, the flags, OPT and every record, but not the order of the records or the
+SOA's serial. A query in DIFFERENT must differ, and give the listed result on Lictor.
+"""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+
+CLIENT_SETTINGS = """
+alt_domain = "example.test"
+dns_config {
+  only_passing = true
+  enable_truncate = true
+  udp_answer_limit = 4
+  a_record_limit = 40
+  enable_additional_node_meta_txt = false
+  node_ttl = "11s"
+  service_ttl { "*" = "12s", "we*" = "13s", "db" = "14s" }
+  soa { refresh = 1, retry = 2, expire = 3, min_ttl = 4 }
+}
+"""
+
+NODES = {
+    "n1": {"Address": "10.0.0.1", "NodeMeta": {"env": "a`b=c", "rfc1035-spf": "v=spf1"}},
+    "n2.rack": {"Address": "10.0.0.2"},
+    "N3": {"Address": "10.0.0.3", "ID": "33333333-3333-4333-8333-333333333333"},
+    "six": {"Address": "fd00::6"},
+    "dual": {"Address": "10.0.0.4", "TaggedAddresses": {"lan_ipv6": "fd00::4"}},
+    "named": {"Address": "host.example.com"},
+}
+
+WEIGHTS = {"Passing": 5, "Warning": 2}
+
+# The node, the service, and the status of its check.
+INSTANCES = [
+    ("n1", {"Service": "web", "Port": 80, "Tags": ["Primary", "v1.2", "udp", "a=b"], "Weights": WEIGHTS}, "passing"),
+    ("n2.rack", {"Service": "web", "Port": 81, "Weights": WEIGHTS}, "warning"),
+    ("N3", {"Service": "web", "Port": 82}, "critical"),
+    ("N3", {"Service": "db", "Port": 5432, "Address": "10.1.0.1"}, "passing"),
+    ("N3", {"Service": "my_db", "Port": 1, "Address": "10.0.0.3"}, "passing"),
+    ("N3", {"Service": "down", "Address": "10.1.0.2"}, "critical"),
+    ("six", {"Service": "v6", "Port": 6}, "passing"),
+    ("six", {"Service": "own6", "Port": 6, "Address": "fd00::7"}, "passing"),
+    ("dual", {"Service": "dual", "Port": 4}, "passing"),
+    ("dual", {"Service": "own4", "Port": 4, "Address": "10.1.0.4"}, "passing"),
+    ("N3", {"Service": "alias", "Port": 9, "Address": "db.service.consul"}, "passing"),
+    ("N3", {"Service": "itself", "Port": 9, "Address": "itself.service.consul"}, "passing"),
+    ("named", {"Service": "outside", "Port": 9}, "passing"),
+    ("named", {"Service": "mixed", "Port": 9}, "passing"),
+    ("N3", {"Service": "mixed", "Port": 9}, "passing"),
+] + [("N3", {"ID": f"big{n}", "Service": "big", "Port": 80, "Address": f"10.2.0.{n}"}, "passing") for n in range(100)]
+
+PREPARED_QUERIES = [
+    {"Name": "q.one", "Service": {"Service": "web", "Tags": ["primary"]}, "DNS": {"TTL": "21s"}},
+    {"Name": "all-", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "${name.suffix}"}},
+]
+
+SAME = """
+consul.service.consul A; consul.service.consul AAAA; client.node.dc1.consul A +noadditional
+web.service.consul A; web.service.consul SRV; web.service.consul ANY; web.service.consul MX; web.service.consul AAAA
+WEB.Service.DC1.Consul A; WEB.Service.DC1.Consul SRV; web.service.dc1.dc.consul A; web.service.dc2.consul A
+web.service.consul A +tcp; web.service.consul SRV +tcp; web.service.consul A +noedns; web.service.consul A +norecurse +cdflag
+web.service.consul A +bufsize=4000 +subnet=10.9.8.0/24
+web.service.example.test SRV +noedns; x.service.example.test A +noedns
+primary.web.service.consul A; v1.2.web.service.consul SRV; a=b.web.service.consul A; x.web.service.consul A
+_web._tcp.service.consul SRV; _web._udp.service.consul SRV; _web._primary.consul SRV; _web._tcp.dc1.consul SRV
+_web._tcp.service.consul A; _web._tcp.consul A; _web.service.consul SRV
+db.service.consul A; db.service.consul SRV; my_db.service.consul SRV; down.service.consul A; x.service.consul SRV
+v6.service.consul AAAA; v6.service.consul A; v6.service.consul SRV; own6.service.consul SRV
+dual.service.consul A; dual.service.consul AAAA; own4.service.consul A; own4.service.consul AAAA
+alias.service.consul A; alias.service.consul SRV; itself.service.consul A; itself.service.consul SRV
+outside.service.consul A; outside.service.consul SRV
+mixed.service.consul A; mixed.service.consul AAAA; mixed.service.consul SRV
+n1.node.consul A; n1.node.consul TXT; n1.node.consul ANY; N2.rack.node.dc1.consul A; n3.node.consul A; x.node.consul A
+33333333-3333-4333-8333-333333333333.node.consul A; six.node.consul AAAA; dual.node.consul AAAA; named.node.consul A
+0a000063.addr.consul A; 0a000063.addr.dc9.consul ANY; fd000000000000000000000000000001.addr.dc1.consul AAAA
+zzzzzzzz.addr.consul A
+q.one.query.consul A; q.one.query.dc1.consul SRV; all-web.query.consul A; all-x.query.consul A; x.query.consul A
+q.one.query.consul A +subnet=10.9.8.0/24; x.query.consul A +subnet=10.9.8.0/24; q.one.query.dc2.consul A
+-x 10.0.0.1; -x 10.0.0.3; -x 10.1.0.1; -x 10.1.0.2; -x fd00::6; -x fd00::7
+consul SOA; consul NS; x.consul A; web.connect.consul A; web.ingress.consul A
+example.com A +noedns; consul A +opcode=status +noedns +noadflag
+""".replace("\n", ";")
+
+# Queries whose records are a random subset, so that only their numbers are compared.
+SAME_COUNTS = """
+big.service.consul A +noedns; big.service.consul A +bufsize=512; big.service.consul A +bufsize=1232; big.service.consul A +tcp
+big.service.consul SRV +noedns; big.service.consul SRV +bufsize=1232; big.service.consul SRV +tcp
+""".replace("\n", ";")
+
+# Consul's bugs, with Lictor's code and its numbers of answer, authority and additional records at the server.
+DIFFERENT = {
+    "consul A": "NOERROR 0 1 0",
+    "service.consul A": "NOERROR 0 1 0",
+    "dc1.consul A": "NOERROR 0 1 0",
+    "n3.node.consul AAAA": "NOERROR 0 1 0",
+    "x.node.consul MX": "NXDOMAIN 0 1 0",
+    "0a000063.addr.consul AAAA": "NOERROR 0 1 1",
+    "x.consul SOA": "NXDOMAIN 0 1 0",
+    "db.service.consul NS": "NOERROR 0 1 0",
+    "-x 10.9.9.9": "NXDOMAIN 0 0 0",
+    "db.service.consul TXT": "NOERROR 0 1 0",
+    "alias.service.consul AAAA": "NOERROR 1 0 0",
+    "dual.service.consul SRV": "NOERROR 1 0 2",
+    "db.service.consul A +edns=1 +noednsnegotiation": "BADVERS 0 0 0",
+    "_q.one._tcp.query.consul SRV +noadditional": "NOERROR 1 0 0",
+}
+
+
+class Product:
+    """A server and a client agent of one binary, on ten ports."""
+
+    def __init__(self, binary, port, directory):
+        self.http_port, self.dns_ports, self.processes = port, {"server": port + 3, "client": port + 8}, []
+        client = ["-data-dir", f"{directory}/{port}", "-retry-join", f"127.0.0.1:{port + 1}", "-retry-interval", "200ms"]
+        for name, first, args in (("server", port, ["-dev"]), ("client", port + 5, [*client, "-hcl", CLIENT_SETTINGS])):
+            ports = f"http = {first}, serf_lan = {first + 1}, server = {first + 2}, dns = {first + 3}"
+            hcl = f"ports {{ {ports}, serf_wan = -1, grpc = -1, grpc_tls = -1 }}"
+            self.processes.append(subprocess.Popen(
+                [binary, "agent", "-node", name, "-bind", "127.0.0.1", "-log-level", "error", "-hcl", hcl, *args],
+                stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={**os.environ, "TMPDIR": directory}))
+
+    def load(self):
+        deadline = time.monotonic() + 120
+        while not all(self.dig("client", f"{name}.node.consul A")["ANSWER"] for name in ("server", "client")):
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"the agents of {self.processes[0].args[0]} did not become ready")
+            time.sleep(0.2)
+        for node, service, status in INSTANCES:
+            service_id = service.get("ID", service["Service"])
+            check = {"Name": service_id, "ServiceID": service_id, "Status": status}
+            self.send("PUT", "catalog/register", {"Node": node, **NODES[node], "Service": service, "Check": check})
+        for query in PREPARED_QUERIES:
+            self.send("POST", "query", query)
+
+    def send(self, method, path, body):
+        request = urllib.request.Request(f"http://127.0.0.1:{self.http_port}/v1/{path}", json.dumps(body).encode(), method=method)
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60).close()
+
+    def dig(self, agent, query):
+        """Returns the parts of a response by name. Each section is a sorted list of records."""
+        command = ["dig", "-r", "@127.0.0.1", "-p", str(self.dns_ports[agent]), "+tries=1", "+time=20", "+nocookie", "+ignore"]
+        text = subprocess.run(command + query.split(), capture_output=True, text=True).stdout
+        text = re.sub(r"(hostmaster\.\S+) \d+", r"\1 SERIAL", text)
+        response = {
+            "status": re.findall(r"status: (\w+)", text),
+            "flags": re.findall(r";; flags:([^;]*);", text),
+            "OPT": re.findall(r"^; ((?:EDNS|CLIENT-SUBNET): .*)", text, re.MULTILINE),
+        }
+        for section in ("ANSWER", "AUTHORITY", "ADDITIONAL"):
+            lines = "".join(re.findall(rf";; {section} SECTION:\n((?:.+\n)+)", text)).splitlines()
+            response[section] = sorted(" ".join(line.split()) for line in lines)
+        return response
+
+    def stop(self):
+        for process in self.processes:
+            process.kill()
+            process.wait()
+
+
+def counts(response):
+    return " ".join(response["status"] + [str(len(response[section])) for section in ("ANSWER", "AUTHORITY", "ADDITIONAL")])
+
+
+def compare(lictor, consul):
+    """Yields each query with whether it passed, and both results."""
+    def queries(text):
+        return [(agent, query.strip()) for query in text.split(";") if query.strip() for agent in ("server", "client")]
+
+    for agent, query in queries(SAME):
+        ours, theirs = lictor.dig(agent, query), consul.dig(agent, query)
+        yield f"{query} at the {agent}", ours == theirs and ours["status"], ours, theirs
+    for agent, query in queries(SAME_COUNTS):
+        responses = lictor.dig(agent, query), consul.dig(agent, query)
+        ours, theirs = ((counts(response), response["flags"]) for response in responses)
+        yield f"{query} at the {agent}", ours == theirs and ours[1], ours, theirs
+    for query, expected in DIFFERENT.items():
+        ours, theirs = lictor.dig("server", query), consul.dig("server", query)
+        yield f"{query}, which should differ", ours != theirs and counts(ours) == expected, ours, theirs
+
+
+def main():
+    port, products, passed, failed = int(sys.argv[1]) if len(sys.argv) > 1 else 30040, [], 0, 0
+    with tempfile.TemporaryDirectory() as directory:
+        try:
+            for offset, variable in ((0, "BIN"), (10, "CONSUL")):
+                products.append(Product(os.environ[variable], port + offset, directory))
+            for product in products:
+                product.load()
+            for name, has_passed, ours, theirs in compare(*products):
+                if has_passed:
+                    passed += 1
+                else:
+                    failed += 1
+                    print(f"FAIL {name}\n  Lictor: {ours}\n  Consul: {theirs}")
+        finally:
+            for product in products:
+                product.stop()
+    print(f"{passed} passed, {failed} failed")
+    return 1 if failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
