@@ -55,7 +55,7 @@ impl<'a> From<&'a Server> for Endpoints<'a> {
 
 impl Endpoints<'_> {
     /// Returns the combined resource usage of all servers.
-    fn usage(&self) -> Result<ResourceUsage> {
+    pub(crate) fn usage(&self) -> Result<ResourceUsage> {
         let usages = self.servers.iter().map(|server| server.usage());
         let sum = usages.reduce(|sum, one| Ok(sum?.combine(one?)));
         sum.unwrap_or_else(|| Ok(ResourceUsage::default()))

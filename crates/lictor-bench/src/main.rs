@@ -2,7 +2,7 @@
 //! Consul on the same machine.
 //!
 //! The tool starts each server with an empty data directory on loopback ports, sends load over plain
-//! HTTP/1.1, reads the kernel's counters for the server processes, and prints Markdown tables. It validates
+//! HTTP/1.1 or DNS, reads the kernel's counters for the server processes, and prints Markdown tables. It validates
 //! responses only as far as correct results require: every write must be acknowledged, every list must be
 //! complete, and every large value must be the one that was written.
 //!
@@ -19,6 +19,7 @@ mod child_process;
 mod client_scripts;
 mod cluster;
 mod disk_use;
+mod dns;
 mod etcd;
 mod history;
 mod http_client;

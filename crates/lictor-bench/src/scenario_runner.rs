@@ -83,6 +83,7 @@ impl Bench {
                 Self::run_history_phase as fn(&mut Self) -> Result<()>,
             ),
             (Phase::Acl, Self::run_acl_phase),
+            (Phase::Dns, Self::run_dns_phase),
             (Phase::Values, Self::run_values_phase),
         ] {
             if !self.selected(phase).is_empty() {
@@ -123,7 +124,7 @@ impl Bench {
         self.only.is_empty() || self.only.iter().any(|prefix| id.starts_with(prefix.as_str()))
     }
 
-    fn selected(&self, phase: Phase) -> Vec<&'static Scenario> {
+    pub(crate) fn selected(&self, phase: Phase) -> Vec<&'static Scenario> {
         SCENARIOS
             .iter()
             .filter(|scenario| scenario.phase == phase && self.is_selected(scenario))
@@ -138,7 +139,7 @@ impl Bench {
     }
 
     /// Returns the binaries with Consul's API on which at least one of `scenarios` is measured.
-    fn participants(&self, scenarios: &[&Scenario]) -> Vec<Binary> {
+    pub(crate) fn participants(&self, scenarios: &[&Scenario]) -> Vec<Binary> {
         let takes_part = |binary: &&Binary| {
             scenarios.iter().any(|scenario| match binary.product {
                 Product::Lictor | Product::Consul => true,

@@ -32,6 +32,9 @@ pub(crate) enum Phase {
     /// Scenarios on 10,000 keys, 10,000 ACL tokens and 1,000 policies. The servers, including a control
     /// without ACLs, keep running and are measured alternately.
     Acl,
+    /// DNS scenarios on a service with three instances. Each product's server and client agent keep running and
+    /// are measured alternately.
+    Dns,
     /// Two Lictor servers with 10,000 keys, one with history and one without, that are measured alternately.
     History,
     /// Scenarios on gigabytes of 16 KiB values. Each server is loaded once.
@@ -372,6 +375,30 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "idle CPU with 10,000 services and 20,000 TTL checks registered with the server's agent",
         Phase::Services,
         &[(IdleCpu, at_most(0.05, 0.05))],
+    ),
+    scenario(
+        "dns-server",
+        "DNS: A records of 3 instances over UDP, 64 queries in flight",
+        Phase::Dns,
+        &[(Rate, times(5.0, 3.0))],
+    ),
+    scenario(
+        "dns-agent",
+        "DNS through a client agent: A records of 3 instances over UDP, 64 queries in flight",
+        Phase::Dns,
+        &[(Rate, times(5.0, 3.0))],
+    ),
+    scenario(
+        "dns-server-change",
+        "DNS: longest time until a health change shows, of 100",
+        Phase::Dns,
+        &[(Time, at_most(0.1, 0.1))],
+    ),
+    scenario(
+        "dns-agent-change",
+        "DNS through a client agent: longest time until a health change shows, of 100",
+        Phase::Dns,
+        &[(Time, at_most(0.1, 0.1))],
     ),
     scenario(
         "access-get",

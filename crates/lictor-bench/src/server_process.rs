@@ -428,6 +428,7 @@ fn create_server_dir(parent: &Path, product: Product) -> Result<PathBuf> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ports {
     pub(crate) http: u16,
+    pub(crate) dns: u16,
     pub(crate) serf_lan: u16,
     pub(crate) serf_wan: u16,
     /// The server RPC port, which identifies the server in `/v1/status/leader`.
@@ -436,9 +437,10 @@ pub(crate) struct Ports {
 
 impl Ports {
     pub(crate) fn free() -> Result<Self> {
-        let [http, serf_lan, serf_wan, server] = free_ports()?;
+        let [http, dns, serf_lan, serf_wan, server] = free_ports()?;
         Ok(Self {
             http,
+            dns,
             serf_lan,
             serf_wan,
             server,
@@ -466,11 +468,12 @@ fn free_ports<const N: usize>() -> Result<[u16; N]> {
     Ok(ports)
 }
 
-/// Returns the HCL configuration, valid for both Lictor and Consul: the given ports, DNS and gRPC disabled,
+/// Returns the HCL configuration, valid for both Lictor and Consul: the given ports, gRPC disabled,
 /// and a connection limit above the benchmark's load.
 fn config(own: Ports, others: &[Ports]) -> String {
     let Ports {
         http,
+        dns,
         serf_lan,
         serf_wan,
         server,
@@ -481,7 +484,7 @@ fn config(own: Ports, others: &[Ports]) -> String {
         .collect();
     format!(
         "node_name = \"bench-{server}\"\nretry_join = [{}]\nports {{\n http = {http}\n serf_lan = {serf_lan}\n serf_wan = {serf_wan}\n server = {server}\n \
-         dns = -1\n grpc = -1\n grpc_tls = -1\n}}\nlimits {{\n http_max_conns_per_client = {CONNECTIONS_MAX}\n}}\n",
+         dns = {dns}\n grpc = -1\n grpc_tls = -1\n}}\nlimits {{\n http_max_conns_per_client = {CONNECTIONS_MAX}\n}}\n",
         others.join(", ")
     )
 }
