@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use lictor_tests::{Client, NodeConfig, Server, ServerOptions, binary, join_address, skip, wait_until};
 use serde_json::{Value, json};
 
@@ -224,7 +224,10 @@ fn container_entrypoint_applies_the_variables_of_consuls_image() -> Result<()> {
 
     let info = wait_until("the agent to respond", Duration::from_secs(30), || {
         let mut client = Client::new((node.address, node.http_port).into());
-        assert_eq!(client.put("/v1/agent/reload", "")?.status, 200);
+        ensure!(
+            client.put("/v1/agent/reload", "")?.status == 200,
+            "the reload failed"
+        );
         client.get("/v1/agent/self")?.json().map(Some)
     });
     agent.kill()?;
