@@ -20,6 +20,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -99,6 +100,17 @@ pub(crate) async fn dial(
     stream_kind: StreamKind,
     expected: Option<RaftId>,
 ) -> Result<(Stream, RemotePeer), HandshakeError> {
+    dial_with_progress(local, address, stream_kind, expected, &Notify::new()).await
+}
+
+/// Like [`dial`], but notifies `responded` when the server's first bytes arrive.
+pub(crate) async fn dial_with_progress(
+    local: &LocalPeer,
+    address: &str,
+    stream_kind: StreamKind,
+    expected: Option<RaftId>,
+    responded: &Notify,
+) -> Result<(Stream, RemotePeer), HandshakeError> {
     let socket = timeout(local.limits.connect_timeout, connect(address))
         .await
         .map_err(|_| {
@@ -110,7 +122,7 @@ pub(crate) async fn dial(
     configure_socket(&socket)?;
     timeout(
         local.limits.handshake_timeout,
-        client_handshake(local, socket, stream_kind, expected),
+        client_handshake(local, socket, stream_kind, expected, responded),
     )
     .await
     .map_err(|_| HandshakeError::Timeout)?
@@ -137,6 +149,7 @@ async fn client_handshake(
     mut socket: TcpStream,
     stream_kind: StreamKind,
     expected: Option<RaftId>,
+    responded: &Notify,
 ) -> Result<(Stream, RemotePeer), HandshakeError> {
     let peer = socket.peer_addr()?;
     let mode = local.security.mode();
@@ -144,6 +157,7 @@ async fn client_handshake(
     socket.write_all(&[MAGIC, preamble].concat()).await?;
     let mut response = [0; 8];
     socket.read_exact(&mut response).await.map_err(map_read_error)?;
+    responded.notify_one();
     let [magic @ .., status, low, high, peer_mode] = response;
     if magic != MAGIC {
         return Err(HandshakeError::UnknownProtocol);

@@ -18,7 +18,7 @@ use tracing::{debug, info, warn};
 
 use crate::config::{Limits, RemotePeer};
 use crate::error::{HandshakeError, NotSentReason};
-use crate::handshake::{LocalPeer, StreamKind, dial};
+use crate::handshake::{LocalPeer, StreamKind, dial, dial_with_progress};
 use crate::health::HealthTracker;
 use crate::send_queue::SendQueue;
 use crate::tcp_tls_stream::{CloseReason, Stream};
@@ -27,6 +27,9 @@ use crate::{raft_stream, rpc};
 /// The streams that are kept connected to each peer.
 pub(crate) const PERSISTENT_STREAMS: [StreamKind; 3] =
     [StreamKind::Urgent, StreamKind::Append, StreamKind::Rpc];
+/// The round trips that a one-shot RPC needs after the preamble: TLS, the hello, the request, and the server's own
+/// round trip to the leader or a quorum.
+const ONE_SHOT_ROUND_TRIPS: u32 = 4;
 
 /// The send queues and connection state for one remote server.
 #[derive(Debug)]
@@ -218,6 +221,30 @@ async fn dial_peer(
         tokio::select! {
             done = &mut dialing => return done,
             () = sleep(rpc::SWEEP_INTERVAL) => rpc::expire(&peer.rpc_client.send_queue, Instant::now()),
+        }
+    }
+}
+
+/// Opens the connection for a one-shot RPC. Also returns `deadline`, extended for the latency of the link. A server
+/// that does not respond at all still times out at the original deadline.
+pub(crate) async fn dial_one_shot(
+    local: &LocalPeer,
+    address: &str,
+    stream_kind: StreamKind,
+    mut deadline: std::time::Instant,
+) -> Result<(Stream, RemotePeer, std::time::Instant), NotSentReason> {
+    let (started, responded) = (Instant::now(), Notify::new());
+    let dialing = dial_with_progress(local, address, stream_kind, None, &responded);
+    tokio::pin!(dialing);
+    loop {
+        tokio::select! {
+            biased;
+            dialed = &mut dialing => {
+                let (stream, remote) = dialed?;
+                return Ok((stream, remote, deadline));
+            }
+            () = responded.notified() => deadline += started.elapsed() * ONE_SHOT_ROUND_TRIPS,
+            () = tokio::time::sleep_until(deadline.into()) => return Err(NotSentReason::Timeout),
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::handler::Handler;
 use crate::handshake::{LocalPeer, StreamKind, dial};
 use crate::health::{HealthTracker, PeerHealth};
 use crate::inbound::{InboundConnections, listen};
-use crate::outbound::{PERSISTENT_STREAMS, Peer, maintain_stream};
+use crate::outbound::{PERSISTENT_STREAMS, Peer, dial_one_shot, maintain_stream};
 use crate::rpc;
 use crate::security::{Security, SecurityMode};
 use crate::send_queue::PushError;
@@ -305,6 +305,9 @@ impl Peers {
     /// Sends a one-shot RPC to the server at `address` (`host:port`) over a new connection, and returns that
     /// server's identity and response. Works even if either side has not joined a cluster.
     ///
+    /// The handshake takes several round trips. Once the server has sent its first bytes, `deadline` is therefore
+    /// extended in proportion to the time that this took.
+    ///
     /// # Errors
     ///
     /// Fails like [`call`](Self::call). Returns [`NotSentReason::SelfConnection`] if the address belongs to
@@ -332,11 +335,8 @@ impl Peers {
             limits: local.limits.clone(),
             handler: Arc::clone(&local.handler),
         };
-        let dialed = dial(&unjoined, address, StreamKind::OneShotRpc, None);
-        let (_, remote) = tokio::time::timeout_at(deadline.into(), dialed)
-            .await
-            .ok()?
-            .ok()?;
+        let dialed = dial_one_shot(&unjoined, address, StreamKind::OneShotRpc, deadline);
+        let (_, remote, _) = dialed.await.ok()?;
         remote.cluster
     }
 
@@ -366,11 +366,7 @@ impl Peers {
         deadline: Instant,
     ) -> Result<(RemotePeer, Bytes), RpcError> {
         let local = &self.0.local;
-        let dialed = tokio::time::timeout_at(deadline.into(), dial(local, address, stream_kind, None));
-        let (stream, remote) = dialed
-            .await
-            .map_err(|_| NotSentReason::Timeout)?
-            .map_err(NotSentReason::from)?;
+        let (stream, remote, deadline) = dial_one_shot(local, address, stream_kind, deadline).await?;
         let client = rpc::RpcClient::new(&local.limits);
         let health = Arc::new(HealthTracker::new());
         let response = {

@@ -32,6 +32,9 @@
 //!   `new_leader_leaves_inherited_joint_consensus`.
 //! * A leader that is no longer a voter panics. The core steps down first:
 //!   `removed_leader_steps_down_and_cluster_continues`.
+//! * Election timeouts have a fixed range, which a slow link exceeds. The core lengthens them: [`election_backoff`].
+//! * A follower relays ReadIndex and transfer requests under another member's ID, which the recipient rejects.
+//!   The core drops them instead: `follower_sends_nothing_under_another_id`.
 //! * Election timeouts cannot be seeded. Tests set [`Config::election_ticks_fixed`].
 //! * By default a message carries one entry. The core sets [`Config::max_append_bytes`]:
 //!   `proposal_batch_is_one_append_per_follower_and_one_log_task`.
@@ -48,6 +51,7 @@
 mod apply;
 mod commit_notify;
 mod disk_space;
+mod election_backoff;
 mod lease;
 mod log_compaction;
 mod log_reversion;
@@ -79,6 +83,7 @@ use apply::ApplyProgress;
 use commit_notify::CommitNotifier;
 use disk_space::PeerDisks;
 pub use disk_space::{DiskBudget, DiskStatus};
+use election_backoff::ElectionBackoff;
 use lease::LeaderLease;
 use log_compaction::LogSizeTracker;
 pub use log_reversion::AckedPositions;
@@ -108,6 +113,7 @@ pub struct Core<R: LogReader> {
     /// Whether this leader has committed an entry in its current term.
     has_committed_in_term: bool,
     lease: LeaderLease,
+    backoff: ElectionBackoff,
     contacts: ContactTracker,
     reversion: ReversionTracker,
     proposals: PendingProposals,
@@ -185,6 +191,7 @@ impl<R: LogReader> Core<R> {
             leader_since: MonoTime::default(),
             has_committed_in_term: false,
             lease: LeaderLease::new(&config),
+            backoff: ElectionBackoff::new(),
             contacts: ContactTracker::default(),
             reversion: ReversionTracker::new(config.acked_positions.clone(), config.id),
             proposals: PendingProposals::default(),
@@ -242,7 +249,8 @@ impl<R: LogReader> Core<R> {
             Input::Flushed(index) => self.on_flushed(index, out),
             Input::DiskMeasured(budget) => self.on_disk_measured(budget, out),
             Input::Restored(index) => self.on_restored(index, out),
-            Input::TransferLeadership(to) => self.raw.transfer_leader(to.0),
+            Input::TransferLeadership(to) if self.is_leader() => self.raw.transfer_leader(to.0),
+            Input::TransferLeadership(_) => {}
             Input::SnapshotReady {
                 to,
                 position,
@@ -252,6 +260,7 @@ impl<R: LogReader> Core<R> {
             Input::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok),
             Input::Installed { position, ok } => self.on_snapshot_installed(position, ok, out),
         }
+        self.update_backoff();
         self.detect_role_change(out);
         self.drain_ready(out);
         self.request_snapshots(out);
@@ -370,7 +379,7 @@ impl<R: LogReader> Core<R> {
 
     fn may_tick(&mut self) -> bool {
         if self.is_leader() {
-            return true;
+            return self.ticks.is_multiple_of(self.backoff.factor());
         }
         // A sole voter can be demoted by a message with a higher term from a non-member. Do not tick it while
         // log writes are pending: it would win the election immediately, and raft-rs asserts that a new
@@ -380,9 +389,10 @@ impl<R: LogReader> Core<R> {
         }
         // Skip the tick that would start an election, but advance the election timer so that this member can
         // vote for others.
-        let raft = &mut self.raw.raft;
-        let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        if would_campaign && !self.may_campaign() {
+        let raft = &self.raw.raft;
+        let (elapsed, timeout) = (raft.election_elapsed + 1, raft.randomized_election_timeout());
+        let is_backing_off = elapsed < timeout * self.backoff.factor();
+        if elapsed >= timeout && (is_backing_off || !self.may_campaign()) {
             self.raw.raft.election_elapsed += 1;
             return false;
         }
@@ -422,6 +432,8 @@ impl<R: LogReader> Core<R> {
                 self.pending_writes.iter().any(|task| task.first.is_some())
             }
             MessageType::MsgHeartbeatResponse => self.throttle_heartbeat_response(message.from),
+            // The sender of a ReadIndex request resends it once it knows the new leader.
+            MessageType::MsgReadIndex | MessageType::MsgTransferLeader => !self.is_leader(),
             MessageType::MsgTimeoutNow => self.forms_quorum_alone() || !self.may_campaign(),
             // The leader resends a dropped append, as if it had been lost.
             MessageType::MsgAppend => self.snapshots.is_installing() || !self.trim_to_budget(&mut message),
@@ -436,6 +448,10 @@ impl<R: LogReader> Core<R> {
             MessageType::MsgSnapshot => self.on_snapshot_message(message, out),
             MessageType::MsgReadIndex if self.can_respond_under_lease(&message) => {
                 self.respond_under_lease(message, out);
+            }
+            MessageType::MsgRequestPreVote => {
+                self.withdraw_for_better_rival(&message);
+                self.step(message);
             }
             MessageType::MsgAppend => {
                 self.step(message);

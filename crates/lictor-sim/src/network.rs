@@ -10,6 +10,9 @@ use crate::server::Micros;
 
 /// Maximum length of a long delay.
 pub(crate) const LONG_DELAY_MAX: Micros = 4_000_000;
+/// How long slow links stay slow, and then fast. A lease is possible only if a round trip is shorter than it, so
+/// the change makes servers that have backed off hold leases.
+const SLOW_LINK_PERIOD: Micros = 3_000_000;
 
 /// The current network faults.
 #[derive(Debug, Default)]
@@ -24,9 +27,25 @@ pub(crate) struct Network {
     pub(crate) max_delay: Micros,
     /// Packets and client requests per thousand that are delayed by up to [`LONG_DELAY_MAX`].
     pub(crate) long_delayed_permille: u64,
+    /// The delay of every packet while the links are slow.
+    slow_link_delay: Micros,
 }
 
 impl Network {
+    /// Returns the network of a run. In one run of five, all links periodically have a delay of 80 to 300 ms.
+    pub(crate) fn new(seed: u64) -> Self {
+        let slow_link_delay = (seed % 5 == 2).then(|| 80_000 + SplitMix(seed).below(220_000));
+        Self {
+            slow_link_delay: slow_link_delay.unwrap_or(0),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the delay that every packet has at the time `now`.
+    pub(crate) fn link_delay(&self, now: Micros) -> Micros {
+        self.slow_link_delay * (now / SLOW_LINK_PERIOD % 2)
+    }
+
     pub(crate) fn heal(&mut self) {
         *self = Self::default();
     }

@@ -215,7 +215,7 @@ impl World {
             queue: BinaryHeap::new(),
             events: Slab::new(),
             servers,
-            network: Network::default(),
+            network: Network::new(seed),
             in_flight: vec![None; clients.len()],
             clients,
             histories: Histories::default(),
@@ -464,6 +464,7 @@ impl World {
                 ServerAction::Send { to, body } => {
                     for after in self.network.delivery_delays(&body, &mut self.random) {
                         let body = body.clone();
+                        let after = after + self.network.link_delay(self.now);
                         self.schedule(after, Event::Arrival { from: id, to, body });
                     }
                 }
@@ -611,7 +612,9 @@ impl World {
         });
         let members: Vec<_> = members.collect();
         for (id, term, _, _) in members.iter().filter(|member| member.2) {
-            self.stats.elections += u64::from(self.raft.check_leader(*id, *term)?);
+            let is_new = self.raft.check_leader(*id, *term)?;
+            self.stats.elections += u64::from(is_new);
+            self.stats.slow_link_elections += u64::from(is_new && self.network.link_delay(self.now) > 0);
         }
         RaftChecker::check_leases(&members)
     }

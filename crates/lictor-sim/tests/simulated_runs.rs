@@ -24,6 +24,7 @@ fn invariants_hold_under_faults() {
     let stats = run_seeds(1..=RUNS);
 
     let enough = stats.elections > RUNS
+        && stats.slow_link_elections > 0
         && stats.snapshots > RUNS / 8
         && stats.lease_reads > 10 * RUNS
         && stats.read_index_reads > 10 * RUNS

@@ -98,14 +98,10 @@ impl LeaderLease {
     }
 
     /// Extends the leader lease after a quorum acknowledged the heartbeats with this context. Ignores the
-    /// contexts of ordinary ReadIndex requests.
-    fn renew(&mut self, context: &[u8]) {
-        let Some(number) = context.strip_prefix(self.prefix.as_slice()) else {
-            return;
-        };
-        let Ok(number) = number.try_into().map(u64::from_be_bytes) else {
-            return;
-        };
+    /// contexts of ordinary ReadIndex requests. Returns the time at which the heartbeats were sent.
+    fn renew(&mut self, context: &[u8]) -> Option<MonoTime> {
+        let number = context.strip_prefix(self.prefix.as_slice())?;
+        let number = u64::from_be_bytes(number.try_into().ok()?);
         while let Some(&(round, sent)) = self.rounds.front() {
             if round > number {
                 break;
@@ -113,8 +109,10 @@ impl LeaderLease {
             self.rounds.pop_front();
             if round == number {
                 self.until = Some(sent.plus_ms(self.duration_ms));
+                return Some(sent);
             }
         }
+        None
     }
 }
 
@@ -147,7 +145,9 @@ impl<R: LogReader> Core<R> {
     }
 
     pub(super) fn renew_lease(&mut self, context: &[u8]) {
-        self.lease.renew(context);
+        if let Some(sent) = self.lease.renew(context) {
+            self.record_round_trip(self.now.ms_since(sent));
+        }
     }
 
     /// Gives up the lease for the rest of the term. Must be called before `MsgTimeoutNow` is sent.

@@ -85,6 +85,10 @@ pub(super) struct TestCluster {
     pub(super) isolated: BTreeSet<u64>,
     /// Directed `(from, to)` links on which all messages are dropped.
     pub(super) blocked_links: BTreeSet<(u64, u64)>,
+    /// The one-way delay of directed `(from, to)` links, in milliseconds. Other links have none.
+    pub(super) delays_ms: BTreeMap<(u64, u64), u64>,
+    /// The messages on delayed links, by the time at which they enter `network`.
+    delayed: BTreeMap<MonoTime, Vec<PeerMessage>>,
     pub(super) now: MonoTime,
     /// Each member's durable state. A member without an entry starts from the bootstrap state.
     pub(super) flushed: BTreeMap<u64, StateView>,
@@ -124,6 +128,8 @@ impl TestCluster {
             network,
             isolated,
             blocked_links: BTreeSet::new(),
+            delays_ms: BTreeMap::new(),
+            delayed: BTreeMap::new(),
             now: MonoTime(0),
             flushed: BTreeMap::new(),
             views: Vec::new(),
@@ -270,7 +276,14 @@ impl TestCluster {
             // raft-rs may address a message to its own sender. The recipient drops it.
             Err(reason) => assert_eq!(message.from, message.to, "{reason}"),
         }
-        self.network.push_back(message);
+        match self.delays_ms.get(&(message.from.0, message.to.0)) {
+            None | Some(0) => self.network.push_back(message),
+            Some(&ms) => self
+                .delayed
+                .entry(self.now.plus_ms(ms))
+                .or_default()
+                .push(message),
+        }
     }
 
     /// Runs the network, disks and apply threads until all are idle. Returns the number of steps.
@@ -458,6 +471,9 @@ impl TestCluster {
     /// Advances time by `ms`, and ticks each member whose tick is due.
     pub(super) fn advance(&mut self, ms: u64) {
         self.now.0 += ms;
+        while let Some(due) = self.delayed.first_entry().filter(|due| *due.key() <= self.now) {
+            self.network.extend(due.remove());
+        }
         let ids: Vec<u64> = self.nodes.keys().copied().collect();
         for id in ids {
             let node = self.node(id);

@@ -6,6 +6,8 @@
 pub struct RunStats {
     /// Number of terms in which a leader was elected.
     pub elections: u64,
+    /// Number of those leaders that were elected over slow links, on which election timeouts back off.
+    pub slow_link_elections: u64,
     /// Number of Raft snapshots sent.
     pub snapshots: u64,
     /// Number of reads served immediately under a leader lease.
@@ -87,6 +89,7 @@ impl RunStats {
     /// Adds the counters of another run.
     pub fn add(&mut self, other: &Self) {
         self.elections += other.elections;
+        self.slow_link_elections += other.slow_link_elections;
         self.snapshots += other.snapshots;
         self.lease_reads += other.lease_reads;
         self.read_index_reads += other.read_index_reads;

@@ -192,3 +192,20 @@ fn read_ids_do_not_collide_across_followers_and_restarts() {
         .collect();
     assert_eq!(contexts.len(), 3);
 }
+
+#[test]
+fn follower_sends_nothing_under_another_id() {
+    let mut cluster = TestCluster::with_leader(3);
+    let (id, allow_lease) = (ReadId(1), false);
+    cluster.input(2, Input::ReadIndex { id, allow_lease });
+    let request = cluster.network.pop_front().unwrap();
+    cluster.input(1, Input::TransferLeadership(lictor_proto::RaftId(3)));
+    cluster.settle();
+    assert_eq!(cluster.leader(), Some(3));
+
+    cluster.input(1, Input::Peer(request));
+    cluster.input(1, Input::TransferLeadership(lictor_proto::RaftId(2)));
+
+    assert_eq!(cluster.network, []);
+    cluster.tick_until(|cluster| cluster.node(2).reads.len() == 1);
+}
