@@ -47,6 +47,8 @@ pub struct ApiResponse {
     pub is_filtered: bool,
     /// Whether `X-Consul-Default-ACL-Policy` is `allow`.
     pub is_default_allow: bool,
+    /// Value of `X-Lictor-No-Leader`, in which the member list explains why the agent knows no leader.
+    pub no_leader_advice: Option<String>,
     /// The complete response body.
     pub body: Bytes,
 }
@@ -283,6 +285,8 @@ impl Client {
         let is_filtered = is_filtered(&response);
         let default_policy = response.headers().get("X-Consul-Default-ACL-Policy");
         let is_default_allow = default_policy.is_some_and(|policy| policy == "allow");
+        let advice = response.headers().get("X-Lictor-No-Leader");
+        let no_leader_advice = advice.and_then(|advice| advice.to_str().ok()).map(str::to_owned);
         let body = response.into_body().collect().await;
         let body = body
             .map_err(|error| self.transport_error(&api_request, &target, &error))?
@@ -303,6 +307,7 @@ impl Client {
             history_floor,
             is_filtered,
             is_default_allow,
+            no_leader_advice,
             body,
         })
     }

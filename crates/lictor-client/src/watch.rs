@@ -168,6 +168,7 @@ mod tests {
             next_page: None,
             history_floor: None,
             is_filtered: false,
+            no_leader_advice: None,
             is_default_allow: true,
             body: bytes::Bytes::from_static(body.as_bytes()),
         }

@@ -4,15 +4,21 @@
 //!
 //! All changes go through the Raft log, so a deposed leader cannot make any.
 
+mod promotion;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lictor_proto::v1::{AutopilotRow, CheckRow, Deregister, MembersContext, NodeRow, Register, ServerRow};
+use lictor_proto::v1::{
+    AutopilotRow, CheckRow, Deregister, MembersContext, NodeRow, PromotionBlocker, Register, ServerRow,
+};
 use lictor_proto::{Command, RaftId};
 use lictor_raft::{DiskStatus, MemberChange, PeerProgress, ReplicationState};
 
 use crate::member_health::NodeKind;
 use crate::{ALIVE_WITHIN, AutopilotInput, ClusterHealth, ClusterMembership, DEAD_AFTER, LastContacts};
+use promotion::Promotions;
+pub use promotion::describe_promotion_blocker;
 
 /// A gap this long between autopilot runs means that the leader stalled. Heartbeats missed during a stall are
 /// not evidence that a peer has failed.
@@ -125,6 +131,7 @@ enum Liveness {
 pub(crate) struct Autopilot {
     /// For each healthy server, the time since which it has been continuously healthy.
     healthy_since: BTreeMap<RaftId, Duration>,
+    promotions: Promotions,
     /// For each server that is in the catalog but is not a Raft member, the time since which it has shown no
     /// activity.
     former_since: BTreeMap<String, Duration>,
@@ -141,6 +148,11 @@ impl Autopilot {
         healthy
             .map(|(id, since)| (*id, now.saturating_sub(*since)))
             .collect()
+    }
+
+    /// Returns why each learner has not been promoted yet.
+    pub(crate) fn promotion_blockers(&self) -> BTreeMap<RaftId, PromotionBlocker> {
+        self.promotions.blockers()
     }
 
     /// Records that autopilot is running, and resets its state after a stall. Called at the start and end of
@@ -161,6 +173,7 @@ impl Autopilot {
         now: Duration,
     ) -> AutopilotPlan {
         self.record_run(now);
+        self.promotions.observe(health, input, now);
         let healthy = health
             .peers
             .iter()
@@ -195,9 +208,7 @@ impl Autopilot {
             };
             health_change(node, check.as_deref()?, liveness)
         });
-        let mut plan = self
-            .next_membership_change(health, input, now)
-            .unwrap_or_default();
+        let mut plan = self.next_membership_change(health, input).unwrap_or_default();
         // A health update must not follow the deregistration of its node.
         plan.commands.splice(..0, updates.take(HEALTH_UPDATES_MAX));
         plan
@@ -243,13 +254,8 @@ impl Autopilot {
         &self,
         health: &ClusterHealth,
         input: &AutopilotInput,
-        now: Duration,
     ) -> Option<AutopilotPlan> {
-        let AutopilotInput {
-            membership,
-            autopilot: config,
-            ..
-        } = input;
+        let membership = &input.membership;
         let plan = |changes: Vec<MemberChange>, reason: &str| {
             for change in &changes {
                 let (action, id) = describe(change);
@@ -306,9 +312,10 @@ impl Autopilot {
                 .extend(membership.name(dead).map(deregister_command));
             return Some(plan);
         }
-        let is_stable = |since: &Duration| now.saturating_sub(*since) >= config.server_stabilization_time;
-        let mut learners = health.peers.iter().filter(|peer| peer.is_learner);
-        let new = learners.find(|peer| self.healthy_since.get(&peer.id).is_some_and(is_stable))?;
+        let new = health
+            .peers
+            .iter()
+            .find(|peer| self.promotions.is_ready(peer.id))?;
         Some(plan(
             vec![MemberChange::AddVoter(new.id)],
             "learner has caught up",

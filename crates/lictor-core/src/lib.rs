@@ -38,7 +38,8 @@ mod storage;
 
 pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use autopilot::{
-    AddMemberRequest, AutopilotConfig, RemovedByOperator, deregister_command, updated_member,
+    AddMemberRequest, AutopilotConfig, RemovedByOperator, deregister_command, describe_promotion_blocker,
+    updated_member,
 };
 pub use disk_space::DiskUsage;
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
+use lictor_proto::v1::{CheckRow, NodeRow, PromotionBlocker, ServerRow};
 use lictor_proto::{MonoTime, RaftId};
 use lictor_raft::{DiskStatus, PeerProgress, Status};
 use lictor_state::State;
@@ -37,6 +37,8 @@ pub struct ClusterHealth {
     pub disk: DiskStatus,
     /// How long each healthy server, including this one, has been continuously healthy.
     pub healthy_for: BTreeMap<RaftId, Duration>,
+    /// Why each learner has not been promoted yet.
+    pub promotion_blockers: BTreeMap<RaftId, PromotionBlocker>,
 }
 
 impl ClusterHealth {

@@ -550,6 +550,7 @@ impl<R: LogReader> Server<R> {
             peers: self.raft.peers(),
             disk: self.raft.disk_status(),
             healthy_for: self.leader_state.autopilot.healthy_for(self.now),
+            promotion_blockers: self.leader_state.autopilot.promotion_blockers(),
         }
     }
 

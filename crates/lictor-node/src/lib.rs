@@ -57,6 +57,7 @@ pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus}
 pub use lictor_core::{
     AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
     ClusterHealth, ClusterMembership, DiskUsage, ProposeError, ReadWatermark, Volume, WriteSet,
+    describe_promotion_blocker,
 };
 pub use lictor_raft::DiskStatus;
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
@@ -67,6 +68,7 @@ pub use membership::bootstrap::{
     BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry,
 };
 pub use membership::join_command::JoinError;
+pub use membership::quorum::LeaderlessDiagnosis;
 pub use membership::wan::{WanJoinError, WanMember};
 pub use metrics::entry_timings::EntryTimings;
 pub use metrics_export::QueueStats;

@@ -30,6 +30,7 @@ use crate::lock_queue::lock_attempt::{LockAttempt, LockRequest};
 use crate::lock_queue::waiter_report::run_waiter_reporter;
 use crate::member_settings::run_acl_mismatch_checks;
 use crate::membership::bootstrap::Bootstrapper;
+use crate::membership::quorum::run_quorum_checks;
 use crate::membership::wan::run_wan_probes;
 use crate::node_identity::Identity;
 use crate::peer_handler::PeerHandler;
@@ -133,12 +134,16 @@ impl Node {
         peers: impl FnOnce(Arc<PeerHandler>) -> Peers,
     ) -> Peers {
         self.0.bootstrapper.get_or_init(|| Arc::clone(&bootstrapper));
-        let peers = peers(Arc::new(self.peer_handler(bootstrapper)));
+        let peers = peers(Arc::new(self.peer_handler(Arc::clone(&bootstrapper))));
         let subsystems = self.subsystems();
         subsystems.transport.connect(peers.clone());
         tokio::spawn(run_consistency_checks(Arc::downgrade(&subsystems.consistency)));
         tokio::spawn(run_waiter_reporter(Arc::downgrade(&subsystems.lock_queues)));
         tokio::spawn(run_acl_mismatch_checks(Arc::downgrade(&subsystems.settings)));
+        tokio::spawn(run_quorum_checks(
+            Arc::downgrade(&subsystems.members),
+            bootstrapper,
+        ));
         tokio::spawn(run_wan_probes(Arc::downgrade(&subsystems.wan)));
         peers
     }

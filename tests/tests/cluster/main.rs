@@ -14,6 +14,7 @@ mod client_agent_isolation;
 mod client_agents;
 mod corruption;
 mod crash_and_disk_faults;
+mod degraded_clusters;
 mod disk_space;
 mod dns;
 mod expiry_timing;

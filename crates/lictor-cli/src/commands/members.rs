@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lictor_client::ApiRequest;
+use lictor_client::{ApiRequest, ApiResponse};
 use lictor_filter::compile_regex;
 use serde::Deserialize;
 
@@ -113,8 +113,13 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .with("segment", args.segment.as_deref().unwrap_or("_all"))
         .with_flag("wan", args.wan)
         .with_optional("filter", args.filter.as_deref());
-    let found: Result<Vec<Member>, _> = ui.client(&args.client)?.fetch(request).await;
-    let found = found.map_err(|error| CommandError(format!("Error retrieving members: {error}")))?;
+    let failed = |error| CommandError(format!("Error retrieving members: {error}"));
+    let response = ui.client(&args.client)?.send(request).await;
+    let response = response.and_then(ApiResponse::require_found).map_err(failed)?;
+    let found: Vec<Member> = response.json().map_err(failed)?;
+    if let Some(advice) = &response.no_leader_advice {
+        ui.warn(format_args!("Warning: {advice}"))?;
+    }
     let mut members: Vec<_> = found
         .into_iter()
         .filter(|member| status_filter.is_match(member.status()))

@@ -42,6 +42,7 @@ fn cluster_health(silences: [u64; 3]) -> ClusterHealth {
         peers: (2..).zip(silences).map(peer).collect(),
         disk: lictor_raft::DiskStatus::Ok,
         healthy_for: BTreeMap::new(),
+        promotion_blockers: BTreeMap::new(),
     }
 }
 

@@ -295,6 +295,12 @@ impl Upstream {
                 .is_err()
             {
                 self.is_leader_lost.send_replace(true);
+                if !self.servers.lock().is_empty() {
+                    tracing::warn!(
+                        "this agent's heartbeats have not reached a leader, so writes fail; run `lictor doctor` for \
+                         the cause"
+                    );
+                }
                 // The wait cannot fail, because `self` owns the sender.
                 let _ = contacts.changed().await;
             }

@@ -282,6 +282,19 @@ impl Bootstrapper {
         }
     }
 
+    /// Returns the servers that have sent or responded to a discovery request within `period`.
+    pub(crate) fn peers_seen_within(&self, period: Duration) -> Vec<ServerRow> {
+        let is_recent =
+            |peer: &&DiscoveredPeer| peer.last_seen.is_some_and(|at| now().duration_since(at) < period);
+        let state = self.state.lock();
+        state
+            .known
+            .values()
+            .filter(is_recent)
+            .map(|peer| peer.server.clone())
+            .collect()
+    }
+
     /// Records a peer's own report of its address.
     fn record_peer(&self, state: &mut BootstrapState, server: ServerRow) {
         let last_seen = Some(now());
@@ -716,10 +729,16 @@ impl Bootstrapper {
                         Ok(())
                     };
                 }
-                Err(refusal) if refusal.kind() == RefusalKind::NotLeader => match refusal.leader {
-                    Some(leader) => peer = leader,
-                    None => return Ok(()),
-                },
+                Err(refusal) if refusal.kind() == RefusalKind::NotLeader => {
+                    let Some(leader) = refusal.leader else {
+                        problems.log(&format!(
+                            "the cluster of server {name} at {to} has no leader, which is needed to add this \
+                             server; if this persists, run `lictor doctor` at {name}"
+                        ));
+                        return Ok(());
+                    };
+                    peer = leader;
+                }
                 Err(refusal) => {
                     problems.log(&format!(
                         "server {name} at {to} rejected the join request: {}",

@@ -155,9 +155,11 @@ impl Members {
             last_contact_ms: Some(0),
             last_index: cluster.status.last.0,
             disk_status: cluster.disk.code().into(),
+            ..ServerHealthReport::default()
         };
         let others = cluster.peers.iter().map(|peer| {
             let since_contact = cluster.since_raft_contact(peer);
+            let blocker = cluster.promotion_blockers.get(&peer.id).copied();
             ServerHealthReport {
                 raft_id: peer.id.0,
                 alive: cluster
@@ -168,6 +170,7 @@ impl Members {
                 last_contact_ms: since_contact.map(ms),
                 last_index: peer.matched.0,
                 disk_status: peer.disk.code().into(),
+                promotion_blocker: blocker.unwrap_or_default().into(),
             }
         });
         Some(ClusterHealthReport {

@@ -16,6 +16,7 @@ use crate::member_settings::MemberReport;
 use crate::membership::add_member::{AddMemberError, NewMember};
 use crate::membership::bootstrap::Bootstrapper;
 use crate::membership::join_command::JoinError;
+use crate::membership::quorum::LeaderlessDiagnosis;
 use crate::membership::wan::{WanJoinError, WanMember};
 use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export::{self, QueueStats};
@@ -155,6 +156,23 @@ impl Node {
     /// another leader.
     pub async fn has_other_leader(&self, contacts: &[String]) -> bool {
         self.subsystems().members.has_other_leader(contacts).await
+    }
+
+    /// Explains why this server has no leader, or why this client agent has no upstream server. Returns `None` if
+    /// it has one.
+    pub fn diagnose_leaderless(&self) -> Option<LeaderlessDiagnosis> {
+        if !self.is_client() {
+            return self
+                .subsystems()
+                .members
+                .diagnose_leaderless(self.0.bootstrapper.get()?);
+        }
+        let advice = "this client agent cannot reach any server that has the cluster's data; start the servers, or \
+                      check the network and retry_join";
+        self.upstream_server().is_none().then(|| LeaderlessDiagnosis {
+            advice: advice.to_owned(),
+            unreachable: self.known_servers(),
+        })
     }
 
     /// Returns the health of all members as seen by the leader.

@@ -1467,6 +1467,9 @@ pub struct ServerHealthReport {
     /// 0 if the server's disk has enough space, 1 if it is nearly full, and 2 if it is full.
     #[prost(uint32, tag = "7")]
     pub disk_status: u32,
+    /// Unspecified for a voter.
+    #[prost(enumeration = "PromotionBlocker", tag = "8")]
+    pub promotion_blocker: i32,
 }
 /// The response to a command that was forwarded to the leader.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2132,6 +2135,49 @@ pub struct NodeRows {
     pub services: ::prost::alloc::vec::Vec<ServiceRow>,
     #[prost(message, repeated, tag = "3")]
     pub checks: ::prost::alloc::vec::Vec<CheckRow>,
+}
+/// The reason why autopilot has not promoted a learner yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PromotionBlocker {
+    Unspecified = 0,
+    Stabilizing = 1,
+    /// The learner is stabilizing again after a period in which it was unhealthy.
+    Unstable = 2,
+    Unresponsive = 3,
+    DiskSpace = 4,
+    ReceivingSnapshot = 5,
+    Lagging = 6,
+}
+impl PromotionBlocker {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PROMOTION_BLOCKER_UNSPECIFIED",
+            Self::Stabilizing => "PROMOTION_BLOCKER_STABILIZING",
+            Self::Unstable => "PROMOTION_BLOCKER_UNSTABLE",
+            Self::Unresponsive => "PROMOTION_BLOCKER_UNRESPONSIVE",
+            Self::DiskSpace => "PROMOTION_BLOCKER_DISK_SPACE",
+            Self::ReceivingSnapshot => "PROMOTION_BLOCKER_RECEIVING_SNAPSHOT",
+            Self::Lagging => "PROMOTION_BLOCKER_LAGGING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PROMOTION_BLOCKER_UNSPECIFIED" => Some(Self::Unspecified),
+            "PROMOTION_BLOCKER_STABILIZING" => Some(Self::Stabilizing),
+            "PROMOTION_BLOCKER_UNSTABLE" => Some(Self::Unstable),
+            "PROMOTION_BLOCKER_UNRESPONSIVE" => Some(Self::Unresponsive),
+            "PROMOTION_BLOCKER_DISK_SPACE" => Some(Self::DiskSpace),
+            "PROMOTION_BLOCKER_RECEIVING_SNAPSHOT" => Some(Self::ReceivingSnapshot),
+            "PROMOTION_BLOCKER_LAGGING" => Some(Self::Lagging),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -55,16 +55,27 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
         findings: Findings::default(),
         skipped: Vec::new(),
     };
-    // This endpoint requires no token, so an error means that the server is unreachable.
-    let leader: String = checker
-        .client
-        .fetch(ApiRequest::get("status/leader"))
-        .await
-        .map_err(query_failed)?;
+    // This endpoint requires no token. It fails at a client agent that has no upstream server.
+    let leader: Result<String, _> = checker.client.fetch(ApiRequest::get("status/leader")).await;
+    let leader = match leader {
+        Ok(leader) => leader,
+        Err(error @ ClientError::Status { .. }) => {
+            let text = checker
+                .diagnose_leaderless()
+                .await
+                .ok_or_else(|| query_failed(error))?;
+            checker.findings.add(Critical, text);
+            return Ok(checker.findings);
+        }
+        Err(error) => return Err(query_failed(error)),
+    };
     checker.check_connection(now).await;
     if leader.is_empty() {
-        let text = "The cluster has no leader, so writes fail and the remaining checks were skipped. Start \
-             the offline servers to restore quorum.";
+        let text = checker.diagnose_leaderless().await.unwrap_or_else(|| {
+            "The cluster has no leader, so writes fail and the remaining checks were skipped. Start the offline \
+             servers to restore quorum."
+                .to_owned()
+        });
         checker.findings.add(Critical, text);
         return Ok(checker.findings);
     }
@@ -136,6 +147,7 @@ struct AutopilotServer {
     healthy: bool,
     #[serde(default)]
     disk_status: String,
+    not_promoted_reason: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -180,6 +192,28 @@ impl ClusterChecker {
             }
             Err(error) => Err(query_failed(error)),
         }
+    }
+
+    /// Returns the agent's explanation of why it has no leader, with the servers that it cannot reach.
+    async fn diagnose_leaderless(&mut self) -> Option<String> {
+        let request =
+            ApiRequest::get("agent/members").with("filter", r#"Status == 4 and Tags.role == "consul""#);
+        let response = self.client.send(request).await.ok()?;
+        let failed: Vec<Value> = response.json().ok()?;
+        let mut names: Vec<_> = failed
+            .iter()
+            .filter_map(|member| member["Name"].as_str())
+            .collect();
+        names.sort_unstable();
+        let failed = if names.is_empty() {
+            String::new()
+        } else {
+            format!(" Failed servers: {}.", names.join(", "))
+        };
+        Some(format!(
+            "The agent knows no leader, so writes fail and the remaining checks were skipped. It reports: {}.{failed}",
+            response.no_leader_advice?
+        ))
     }
 
     /// Checks this command's own connection for plaintext HTTP and for an expiring certificate.
@@ -277,6 +311,13 @@ impl ClusterChecker {
         else {
             return Ok(());
         };
+        for server in health.servers.values() {
+            if let Some(reason) = &server.not_promoted_reason {
+                let severity = if server.healthy { Note } else { Warning };
+                let text = format!("Server {} is not a voter yet: {reason}.", server.name);
+                self.findings.add(severity, text);
+            }
+        }
         for server in health.servers.values().filter(|server| !server.healthy) {
             let AutopilotServer {
                 name, node_status, ..

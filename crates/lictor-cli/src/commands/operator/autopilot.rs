@@ -43,6 +43,7 @@ struct AutopilotServer {
     last_contact: Option<String>,
     last_term: u64,
     last_index: u64,
+    not_promoted_reason: Option<String>,
     #[serde(default)]
     meta: Option<BTreeMap<String, String>>,
 }
@@ -187,6 +188,9 @@ fn print_server(id: &str, server: &AutopilotServer, ui: &mut Ui<'_>) -> CommandR
         ("Last Index", server.last_index.to_string()),
     ] {
         ui.line(format_args!("      {:16} {value}", format!("{name}:")))?;
+    }
+    if let Some(reason) = &server.not_promoted_reason {
+        ui.line(format_args!("      Not Promoted:    {reason}"))?;
     }
     if let Some(meta) = server.meta.as_ref().filter(|meta| !meta.is_empty()) {
         ui.line("      Meta")?;

@@ -1,5 +1,6 @@
 //! Handlers for `/v1/agent/members`, and for joining, leaving and reloading.
 
+use hyper::header::{HeaderName, HeaderValue};
 use lictor_filter::{Field, FieldType, Filter, Row, Validate, Value};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
@@ -12,6 +13,8 @@ use crate::wire::agent_json::Member;
 
 /// ID of the check that reports whether a node is alive.
 const SERF_HEALTH: &str = "serfHealth";
+/// Explains why the agent knows no leader, and gives the next step.
+const X_NO_LEADER: HeaderName = HeaderName::from_static("x-lictor-no-leader");
 
 const FIELDS: &[Field] = &[
     Field::new("Name", FieldType::Text),
@@ -47,7 +50,8 @@ impl Row for Member {
 }
 
 /// Handles `GET /v1/agent/members`: lists servers and client agents. Their status comes from the `serfHealth`
-/// checks that the leader last wrote, so the endpoint works without a leader.
+/// checks that the leader last wrote, so the endpoint works without a leader. In that case, the status of a server
+/// comes from this agent's own contact with it.
 pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.reject_enterprise_params()?;
     let query = ctx.query();
@@ -72,17 +76,28 @@ pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
     };
     members.retain(is_readable);
     members.retain(|member| filter.matches(member).unwrap_or(false));
-    Ok(Reply::json(&members))
+    let reply = Reply::json(&members);
+    let diagnosis = ctx.api.node.diagnose_leaderless();
+    Ok(
+        match diagnosis.map(|diagnosis| HeaderValue::try_from(diagnosis.advice)) {
+            Some(Ok(advice)) => reply.with_header(X_NO_LEADER, advice),
+            _ => reply,
+        },
+    )
 }
 
 /// Returns this agent, the other servers and the client agents, including those that left gracefully.
 fn all_members(ctx: &RequestContext) -> Vec<Member> {
     let node = &ctx.api.node;
     let membership = node.membership();
+    let unreachable = node.diagnose_leaderless().map(|diagnosis| diagnosis.unreachable);
+    // A client agent has no membership, but remembers the servers that it has lost.
+    let lost = unreachable.iter().flatten().filter(|_| node.is_client());
     let others = membership
         .servers()
+        .chain(lost)
         .filter(|server| server.raft_id != node.raft_id().0);
-    let others = others.map(|server| other_member(ctx, server));
+    let others = others.map(|server| other_member(ctx, server, unreachable.as_deref()));
     let agents = node.client_agents();
     let agents = agents.iter().map(|agent| {
         let status = if is_failed(ctx, &agent.node) {
@@ -191,10 +206,15 @@ const ALIVE: u8 = 1;
 const LEFT: u8 = 3;
 const FAILED: u8 = 4;
 
-/// Builds the member entry for another server in this datacenter.
-fn other_member(ctx: &RequestContext, server: &ServerRow) -> Member {
+/// Builds the member entry for another server in this datacenter. `unreachable` is set while there is no leader
+/// to keep `serfHealth` up to date.
+fn other_member(ctx: &RequestContext, server: &ServerRow, unreachable: Option<&[ServerRow]>) -> Member {
     let mut member = server_member(ctx, server);
-    if is_failed(ctx, &server.name) {
+    let has_failed = match unreachable {
+        Some(unreachable) => unreachable.iter().any(|other| other.raft_id == server.raft_id),
+        None => is_failed(ctx, &server.name),
+    };
+    if has_failed {
         member.status = FAILED;
     }
     member
@@ -212,6 +232,8 @@ fn server_member(ctx: &RequestContext, server: &ServerRow) -> Member {
     member.port = u16::try_from(server.port).unwrap_or_default();
     member.set_tag("id", &server.node_id);
     member.set_tag("port", server.port.to_string());
+    member.set_tag("raft_vsn", "3");
+    member.set_tag("role", "consul");
     member
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use hyper::StatusCode;
 use lictor_agent::json_decode::{DecodeError, Object};
-use lictor_node::{AutopilotConfig, DiskStatus};
+use lictor_node::{AutopilotConfig, DiskStatus, describe_promotion_blocker};
 use lictor_proto::go_compat;
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 use serde_json::{Map, Value, json};
@@ -217,7 +217,7 @@ pub(crate) async fn health(ctx: RequestContext) -> Result<Reply, ApiError> {
             "Voter": server.is_voter,
             "StableSince": stable_since(&server, now),
         });
-        with_disk_status(entry, &server)
+        with_extensions(entry, &server)
     };
     let entries: Vec<Value> = servers.iter().map(to_json).collect();
     let reply = Reply::json(&json!({
@@ -262,7 +262,7 @@ pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
             "Meta": {"consul-network-segment": "", "consul-version": version},
             "NodeType": kind,
         });
-        (server.row.node_id.clone(), with_disk_status(entry, &server))
+        (server.row.node_id.clone(), with_extensions(entry, &server))
     };
     let leader = servers.iter().find(|server| server.is_leader);
     let leader = leader
@@ -280,8 +280,14 @@ pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
     })))
 }
 
-/// Adds the `DiskStatus` field if the server is short of disk space. Consul's responses have no such field.
-fn with_disk_status(mut entry: Value, server: &ServerView<'_>) -> Value {
+/// Adds `NotPromotedReason` for a learner, and `DiskStatus` if the server is short of disk space. Consul's responses
+/// have neither field.
+fn with_extensions(mut entry: Value, server: &ServerView<'_>) -> Value {
+    if let Some(reason) =
+        describe_promotion_blocker(server.health.promotion_blocker()).filter(|_| !server.is_voter)
+    {
+        entry["NotPromotedReason"] = json!(reason);
+    }
     entry["DiskStatus"] = match DiskStatus::from_code(server.health.disk_status.into()) {
         DiskStatus::Ok => return entry,
         DiskStatus::NearlyFull => json!("nearly-full"),
