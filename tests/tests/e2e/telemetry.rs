@@ -1,4 +1,4 @@
-//! Consul's `telemetry` settings, its metric formats, statsd servers and SIGUSR1.
+//! Consul's `telemetry` settings, its metric formats, certificate expiry, statsd servers and SIGUSR1.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::{TcpListener, UdpSocket};
@@ -192,6 +192,52 @@ fn prefix_host_name_and_filter_apply_and_are_reloaded() -> Result<()> {
         .filter(|line| !line.starts_with('#') && !line.starts_with("process_"));
     assert_eq!(lines.collect::<Vec<_>>(), ["kv_server_isLeader 1"]);
     Ok(())
+}
+
+#[test]
+fn certificate_expiry_is_exported_and_follows_a_reload() -> Result<()> {
+    const YEAR_2040: f64 = 2_208_988_800.0;
+    const YEAR_2050: f64 = 2_524_608_000.0;
+    if lictor_tests::is_consul()? {
+        return skip("Consul updates the expiry only once an hour");
+    }
+    let dir = tempfile::tempdir()?;
+    let (cert_file, key_file) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
+    let key = rcgen::KeyPair::generate()?;
+    std::fs::write(&key_file, key.serialize_pem())?;
+    let issue_until = |year| -> Result<()> {
+        let mut params = rcgen::CertificateParams::new(["localhost".to_owned()])?;
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        Ok(std::fs::write(&cert_file, params.self_signed(&key)?.pem())?)
+    };
+    issue_until(2040)?;
+    let server = Server::start_with(ServerOptions {
+        hcl: format!(
+            "ports {{ https = {} }} tls {{ https {{ cert_file = \"{}\" key_file = \"{}\" }} }}",
+            free_port()?,
+            cert_file.display(),
+            key_file.display()
+        ),
+        ..ServerOptions::default()
+    })?;
+    let assert_expiry = |expected: f64| -> Result<()> {
+        let page = server.get(PROMETHEUS)?.text();
+        let now = std::time::UNIX_EPOCH.elapsed()?.as_secs_f64();
+        for series in [
+            "consul_agent_tls_cert_expiry",
+            "lictor_tls_certificate_expiry_seconds{certificate=\"https\"}",
+        ] {
+            let expiry = now + value(&page, series)?;
+            assert!((expiry - expected).abs() < 3600.0, "{series}: {expiry}");
+        }
+        Ok(())
+    };
+    assert_expiry(YEAR_2040)?;
+
+    issue_until(2050)?;
+    assert_eq!(server.put("/v1/agent/reload", "")?.status, 200);
+
+    assert_expiry(YEAR_2050)
 }
 
 #[test]

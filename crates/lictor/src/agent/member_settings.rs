@@ -1,5 +1,6 @@
 //! Describes this agent's security settings to the servers, so that `lictor doctor` can check every member.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use lictor_agent::{Agent, TokenKind};
@@ -22,7 +23,7 @@ pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loade
         default_token: String::new(),
         script_checks: running.enable_script_checks,
         plaintext_address: plaintext_address.unwrap_or_default(),
-        certificates_expire_at: earliest_expiry(loaded),
+        certificates_expire_at: certificate_expiries(loaded).into_values().min(),
     };
     let tokens = Arc::clone(agent.tokens());
     node.set_member_settings(move || MemberSettings {
@@ -31,21 +32,22 @@ pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loade
     });
 }
 
-/// Returns the earliest expiry of the certificates and CAs in use, in seconds since the Unix epoch.
-fn earliest_expiry(config: &RuntimeConfig) -> Option<i64> {
-    let https = config.tls.iter().filter(|_| !config.https.is_empty());
-    let https = https.flat_map(|tls| tls.ca_file.iter().chain([&tls.cert_file]));
-    let peer = config
-        .peer_tls
-        .iter()
-        .flat_map(|tls| [&tls.ca_file, &tls.cert_file]);
+/// Returns the earliest expiry in each certificate file and CA file in use, in seconds since the Unix epoch.
+pub(super) fn certificate_expiries(config: &RuntimeConfig) -> BTreeMap<&'static str, i64> {
+    let https = config.tls.as_ref().filter(|_| !config.https.is_empty());
+    let peer = config.peer_tls.as_ref();
+    let files = [
+        ("https", https.map(|tls| &tls.cert_file)),
+        ("https_ca", https.and_then(|tls| tls.ca_file.as_ref())),
+        ("internal_rpc", peer.map(|tls| &tls.cert_file)),
+        ("internal_rpc_ca", peer.map(|tls| &tls.ca_file)),
+    ];
     // The caller has just loaded these files, and has reported any error.
-    let expiries = https.chain(peer).filter_map(|file| {
-        let pem = read_pem(file).ok()?;
+    let expiries = files.into_iter().filter_map(|(name, file)| {
+        let pem = read_pem(file?).ok()?;
         let certificates = CertificateDer::pem_slice_iter(&pem).flatten();
-        certificates
-            .filter_map(|certificate| lictor_peer::certs::expires_at(&certificate))
-            .min()
+        let expiries = certificates.filter_map(|certificate| lictor_peer::certs::expires_at(&certificate));
+        Some((name, expiries.min()?))
     });
-    expiries.min()
+    expiries.collect()
 }

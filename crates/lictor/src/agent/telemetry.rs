@@ -1,6 +1,5 @@
 //! Passes the `telemetry` settings to the HTTP server, and prints its metrics on SIGUSR1.
 
-use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 
 use anyhow::Context as _;
@@ -22,7 +21,7 @@ pub(super) fn settings(config: &RuntimeConfig) -> Telemetry {
         statsite_address: settings.statsite_address,
         dogstatsd_address: settings.dogstatsd_address,
         dogstatsd_tags: settings.dogstatsd_tags,
-        certificate_expiries: BTreeMap::new(),
+        certificate_expiries: super::member_settings::certificate_expiries(config),
     }
 }
 
