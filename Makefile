@@ -22,6 +22,7 @@
 # make deployments   run common Consul deployments, or only those in PATTERNS, with Lictor and Consul 1.14, or only with
 #                    WITH=lictor or WITH=consul; needs root, and Go for Consul
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
+# make sockaddr      compare address templates with the Go library on generated input; needs Go and root
 # make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
 #
 # make dist          build tarballs, Debian packages and container images; scripts/dist-test tests them
@@ -56,7 +57,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
     consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks:: --skip documented_examples
 
 .PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
-    differential-fixed deployments large-state dist ui proto deps
+    differential-fixed deployments large-state sockaddr dist ui proto deps
 .DEFAULT_GOAL := build
 
 deps:
@@ -159,6 +160,13 @@ hcl:
 	mkdir -p $(CACHE)
 	@go run -C crates/lictor-hcl/tests/go-reference . $(abspath $(FILES)) >$(CACHE)/hcl.json
 	HCL_RECORDS=$(CACHE)/hcl.json cargo test -p lictor-hcl --test recorded
+
+SOCKADDR := crates/lictor-discovery/tests/go-reference
+sockaddr:
+	go build -C $(SOCKADDR) -o $(CACHE)/sockaddr .
+	$(SOCKADDR)/with-interfaces.sh $(CACHE)/sockaddr 20000 <$(SOCKADDR)/templates.txt >$(CACHE)/sockaddr.jsonl
+	SOCKADDR_RECORDS=$(CACHE)/sockaddr.jsonl cargo test -p lictor-discovery --test matches_go_sockaddr \
+	    --config 'target."cfg(unix)".runner="$(abspath $(SOCKADDR))/with-interfaces.sh"'
 
 bench: build
 	$(CARGO) build --release -p lictor-bench

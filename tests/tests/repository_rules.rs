@@ -38,7 +38,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("lictor-peer", &["lictor-proto"]),
     ("lictor-outbound", &["lictor-peer"]),
-    ("lictor-discovery", &[]),
+    ("lictor-discovery", &["lictor-outbound"]),
     ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
     ("lictor-watch", &["lictor-state"]),
     ("lictor-telemetry", &[]),
@@ -131,7 +131,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "lictor-client",
         &["lictor-proto", "lictor-peer", "lictor-outbound"],
     ),
-    ("lictor-config", &["lictor-proto", "lictor-hcl", "lictor-client"]),
+    (
+        "lictor-config",
+        &["lictor-proto", "lictor-hcl", "lictor-client", "lictor-discovery"],
+    ),
     ("lictor-mirror", &["lictor-acl", "lictor-proto", "lictor-client"]),
     (
         "lictor-cli",
@@ -162,6 +165,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-cli",
             "lictor-client",
             "lictor-config",
+            "lictor-discovery",
         ],
     ),
 ];

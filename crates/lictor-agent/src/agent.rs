@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use lictor_node::{Identity, Node, ProposeError};
 use lictor_proto::Command;
-use lictor_proto::v1::{CheckRow, ClientAgent, NodeRow, ServiceRow};
+use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
 use parking_lot::Mutex;
 use serde_json::Value;
 use time::OffsetDateTime;
@@ -33,6 +33,7 @@ use crate::local_state::{
     LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, SERVICE_MAINTENANCE_PREFIX,
     ScriptPolicy, Source,
 };
+use crate::node_row::node_row;
 use crate::service_definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
     check_copy_limit,
@@ -127,6 +128,8 @@ pub struct Config {
     pub node_meta: BTreeMap<String, String>,
     /// Serf LAN port reported in member lists.
     pub serf_lan_port: u16,
+    /// The node's `wan` tagged address. Defaults to its address.
+    pub wan_address: Option<String>,
     /// Maximum check output to store, in bytes. 0 selects [`OUTPUT_MAX_BYTES`].
     pub output_max_bytes: usize,
     /// How long syncing a check's new output to the catalog is deferred if its status is unchanged. Defaults
@@ -776,7 +779,10 @@ fn random_fraction() -> f64 {
 }
 
 /// Adds the node metadata keys that Consul sets automatically.
-fn with_builtin_meta(mut meta: BTreeMap<String, String>, version: &str) -> BTreeMap<String, String> {
+pub(crate) fn with_builtin_meta(
+    mut meta: BTreeMap<String, String>,
+    version: &str,
+) -> BTreeMap<String, String> {
     meta.insert("consul-network-segment".to_owned(), String::new());
     meta.insert("consul-version".to_owned(), version.to_owned());
     meta
@@ -826,30 +832,6 @@ fn remove_stale_definitions(local: &mut LocalState, definitions: &Definitions) -
         checks.extend(local.remove_service(service).unwrap_or_default());
     }
     checks
-}
-
-/// Builds the catalog row for an agent's node.
-pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
-    let text = |text: &str| text.to_owned();
-    let (lan, wan) = if identity.address.contains(':') {
-        ("lan_ipv6", "wan_ipv6")
-    } else {
-        ("lan_ipv4", "wan_ipv4")
-    };
-    let addresses = ["lan", lan, "wan", wan].map(|tag| (text(tag), identity.address.clone()));
-    NodeRow {
-        id: identity.node_id.clone(),
-        node: identity.node.clone(),
-        address: identity.address.clone(),
-        datacenter: identity.datacenter.clone(),
-        tagged_addresses: addresses.into(),
-        meta: with_builtin_meta(config.node_meta.clone(), &config.version),
-        client: config.is_client.then(|| ClientAgent {
-            port: config.serf_lan_port.into(),
-            version: config.version.clone(),
-        }),
-        ..NodeRow::default()
-    }
 }
 
 /// Builds the catalog entries that an agent registers for itself. Only servers register the `consul` service.

@@ -27,6 +27,7 @@ mod content_hash;
 pub mod json_decode;
 mod local_state;
 mod mesh_validation;
+mod node_row;
 mod probe;
 pub mod service_definition;
 mod state_files;
@@ -37,13 +38,14 @@ mod user_events;
 
 pub use agent::{
     Agent, Config, DefinitionListError, Definitions, Error, LeaveCallback, ReloadCallback, ReloadError,
-    node_row, rfc3339, timestamp,
+    rfc3339, timestamp,
 };
 pub use alias_check::{AliasAuthorizer, AliasPermissions, AliasTarget};
 pub use connect_ca::CertificateAuthority;
 pub use content_hash::content_hash;
 pub use lictor_outbound::{InvalidCaPem, redact_password};
 pub use local_state::{LocalError, ScriptPolicy, is_reserved_for_others};
+pub use node_row::node_row;
 pub use probe::http::{FetchError, HttpResponse, fetch, validate_ca_pem};
 pub use service_definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, InvalidDefinition, ServiceDefinition,

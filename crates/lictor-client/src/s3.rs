@@ -16,6 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{StatusCode, header};
 use indicatif::ProgressBar;
+pub use lictor_outbound::AwsVariables;
 use lictor_outbound::{OutboundError, TlsOptions, client_builder, read_body};
 use md5::{Digest as _, Md5};
 use reqwest::{Body, Method, Response};

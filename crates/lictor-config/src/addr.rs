@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 use std::path::PathBuf;
 
+use lictor_discovery::HostNetwork;
 use lictor_proto::{HostPort, ParseHostPortError};
 
 use crate::error::ConfigError;
@@ -83,11 +84,10 @@ pub(crate) fn parse_listen(key: &str, text: &str, port: u16) -> Result<Vec<Liste
 ///
 /// Returns [`ConfigError::Invalid`] with `key` and the invalid value.
 pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
-    if text.contains("{{") {
-        return Err(format!(
-            "{key}: address templates ({{{{ ... }}}}) are not supported; specify an IP address"
-        ));
+    if text.split_whitespace().count() > 1 {
+        return Err(format!("{key}: multiple addresses found: {text}; select one"));
     }
+    let text = text.trim();
     let bare = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'))
@@ -96,9 +96,17 @@ pub(crate) fn parse_ip(key: &str, text: &str) -> Result<IpAddr, String> {
         .map_err(|_| format!("{key}: {text:?} is not an IP address"))
 }
 
+/// Returns the address to advertise if the agent is bound to the address `wildcard`. Where Consul would refuse to
+/// start because it finds no suitable address or several, this is the address of the default route.
+pub(crate) fn default_advertise_ip(wildcard: IpAddr) -> IpAddr {
+    let host = HostNetwork::current().unwrap_or_default();
+    let found = host.sole_advertise_address(wildcard).or_else(default_route_ip);
+    found.unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
 /// Returns the source address of this host's default route, or `None` if there is no such route. Sends no
 /// packets.
-pub(crate) fn default_route_ip() -> Option<IpAddr> {
+fn default_route_ip() -> Option<IpAddr> {
     // Connecting a UDP socket only looks up the route. The target is in the range reserved for documentation
     // (RFC 5737).
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
@@ -165,7 +173,6 @@ mod tests {
                 "unix://",
                 "client_addr: unix:// must be followed by a socket path",
             ),
-            ("{{ GetPrivateIP }}", "client_addr: address templates"),
         ] {
             let error = parse_listen("client_addr", text, 1).expect_err(text);
             assert!(error.starts_with(expected), "{error}");

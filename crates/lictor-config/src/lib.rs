@@ -10,6 +10,7 @@
 
 mod acl;
 mod addr;
+mod address_templates;
 mod audit;
 mod auto_reload;
 mod clamped_limits;

@@ -107,8 +107,9 @@ impl ConfigSources {
         }
         adjust(&mut merged);
         clamped_limits::clamp(&mut merged, &mut diagnostics.warnings);
-        let (unsupported, warnings) = (diagnostics.unsupported.clone(), diagnostics.warnings.clone());
-        let config = resolve_settings::resolve(merged, unsupported, warnings, self.dev)
+        let (unsupported, mut warnings) = (diagnostics.unsupported.clone(), diagnostics.warnings.clone());
+        let config = crate::address_templates::expand_all(&mut merged, &mut warnings)
+            .and_then(|()| resolve_settings::resolve(merged, unsupported, warnings, self.dev))
             .map_err(|error| diagnostics.with_location(error))?;
         let is_on_ipv6 =
             config.bind_addr.is_ipv6() || config.join_addrs.iter().any(std::net::IpAddr::is_ipv6);

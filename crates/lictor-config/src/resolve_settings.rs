@@ -14,7 +14,9 @@ use tracing::level_filters::LevelFilter;
 
 use lictor_proto::limits;
 
-use crate::addr::{ListenAddr, default_route_ip, parse_host_port, parse_ip, parse_listen, resolve_host_port};
+use crate::addr::{
+    ListenAddr, default_advertise_ip, parse_host_port, parse_ip, parse_listen, resolve_host_port,
+};
 use crate::error::ConfigError;
 use crate::merged_config::MergedConfig;
 use crate::runtime_config::{
@@ -80,6 +82,7 @@ pub(crate) fn resolve(
         bind_addr,
         join_addrs: join_addresses(&merged, bind_addr)?,
         advertise_addr,
+        advertise_addr_wan: address(&merged, "advertise_addr_wan")?,
         http: http_listeners(&merged, ports.http)?,
         https,
         dns: dns::resolve_dns(&merged)?,
@@ -209,7 +212,7 @@ fn own_addresses(merged: &MergedConfig, dev: bool) -> Result<(IpAddr, IpAddr)> {
     };
     let advertise = match address(merged, "advertise_addr")? {
         Some(advertise) => advertise,
-        None if bind.is_unspecified() => default_route_ip().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        None if bind.is_unspecified() => default_advertise_ip(bind),
         None => bind,
     };
     if advertise.is_unspecified() {
@@ -287,19 +290,14 @@ fn http_listeners(merged: &MergedConfig, port: Option<u16>) -> Result<Vec<Listen
 }
 
 fn retry_join(merged: &MergedConfig) -> Result<RetryJoin> {
-    let mut addresses = merged.texts("retry_join");
-    addresses.extend(merged.texts("start_join"));
-    addresses.retain(|address| !address.is_empty());
-    // Reject Consul's cloud auto-join syntax. It would otherwise be treated as a host name and retried
-    // forever.
-    if let Some(cloud_join) = addresses.iter().find(|address| address.contains("provider=")) {
-        return invalid(format!(
-            "retry_join: {cloud_join:?}: cloud auto-join is not supported; list the server \
-             addresses, or a DNS name that resolves to all of them"
-        ));
-    }
+    let entries = |keys: [&str; 2]| {
+        let entries = keys.into_iter().flat_map(|key| merged.texts(key));
+        entries.filter(|entry| !entry.is_empty()).collect()
+    };
     Ok(RetryJoin {
-        addresses,
+        addresses: entries(["retry_join", "start_join"]),
+        wan_addresses: entries(["retry_join_wan", "start_join_wan"]),
+        wan_interval: merged.duration("retry_interval_wan")?,
         interval: Some(merged.duration("retry_interval")?).filter(|interval| !interval.is_zero()),
         max: merged.number("retry_max", (0, u32::MAX))?,
     })
@@ -683,10 +681,6 @@ mod tests {
             (
                 json!({"cors": ["http://a.example", "a b"]}),
                 "cors: \"a b\" is not an origin",
-            ),
-            (
-                json!({"retry_join": ["10.0.0.1", "provider=aws tag_key=a tag_value=b"]}),
-                "retry_join: \"provider=aws tag_key=a tag_value=b\": cloud auto-join is not supported",
             ),
             (json!({"addr": ["4001"]}), "addr: \"4001\" is not of the form"),
             (

@@ -53,6 +53,8 @@ pub struct RuntimeConfig {
     pub join_addrs: [IpAddr; 2],
     /// The IP address advertised to other agents and to clients.
     pub advertise_addr: IpAddr,
+    /// The IP address in the node's `wan` tagged addresses, if it differs from [`Self::advertise_addr`].
+    pub advertise_addr_wan: Option<IpAddr>,
     /// Listen addresses for plain HTTP.
     pub http: Vec<ListenAddr>,
     /// Listen addresses for HTTPS.
@@ -377,8 +379,12 @@ pub struct RaftKvDemoConfig {
 /// The addresses to join and the retry policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryJoin {
-    /// Addresses of servers to join, in the form `ADDRESS` or `ADDRESS:PORT`.
+    /// Addresses of servers to join, as `HOST`, `HOST:PORT` or the settings of a provider, which may be secret.
     pub addresses: Vec<String>,
+    /// Like [`Self::addresses`], for the servers of other datacenters.
+    pub wan_addresses: Vec<String>,
+    /// Interval between attempts to join [`Self::wan_addresses`].
+    pub wan_interval: Duration,
     /// Interval between join attempts, if configured.
     pub interval: Option<Duration>,
     /// Maximum number of join attempts in which no server responds, or 0 for no limit.

@@ -180,7 +180,8 @@ pub(crate) const ROOT: &[Key] = &[
     key("addresses", Object(ADDRESSES), ""),
     key("advertise_addr", Text,
         "IP address advertised to other agents and to clients")
-        .flag("advertise", "IP").default_description("`bind_addr`, or the address of the default route"),
+        .flag("advertise", "IP").default_description("`bind_addr`, the only private address, or that of the default route"),
+    key("advertise_addr_wan", Text, "IP address in the `wan` tagged addresses of this node").flag("advertise-wan", "IP").default_description("`advertise_addr`"),
     key("alt_domain", Text, "second domain in which [DNS queries](../operations/dns.md) are answered").flag("alt-domain", "DOMAIN"),
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
@@ -274,7 +275,9 @@ pub(crate) const ROOT: &[Key] = &[
     key("retry_interval", Duration,
         "interval between join attempts while no address responds")
         .flag("retry-interval", "DURATION").default_description("less than a second"),
-    key("retry_join", Texts, "addresses of servers to join at startup; retried until one responds").flag("retry-join", "ADDRESS"),
+    key("retry_interval_wan", Text, "interval between attempts to join `retry_join_wan`").flag("retry-interval-wan", "DURATION").default("30s"),
+    key("retry_join", Texts, "addresses, DNS names or `provider=` settings of servers to join at startup; retried until one responds").flag("retry-join", "ADDRESS"),
+    key("retry_join_wan", Texts, "servers of other datacenters to list as WAN members; requests are not forwarded to them").flag("retry-join-wan", "ADDRESS"),
     key("retry_max", Int,
         "maximum number of join attempts before the agent exits with code 1; 0 retries forever")
         .flag("retry-max", "COUNT").default("0"),
@@ -296,6 +299,7 @@ pub(crate) const ROOT: &[Key] = &[
          longer than this; `0s` disables these messages (Lictor extension)")
         .default("1s").reloadable(),
     key("start_join", Texts, "alias of `retry_join`: addresses of servers to join at startup").flag("join", "ADDRESS"),
+    key("start_join_wan", Texts, "alias of `retry_join_wan`").flag("join-wan", "ADDRESS"),
     key("storage", Object(STORAGE), ""),
     key("syslog_facility", Text, "facility of the messages that are sent to syslog, such as `DAEMON`").default("LOCAL0"),
     key("telemetry", Object(crate::telemetry::KEYS), ""),
@@ -322,7 +326,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("acl_replication_token"),
     ignored("advertise_addr_ipv4"),
     ignored("advertise_addr_ipv6"),
-    ignored_flag("advertise_addr_wan", "advertise-wan", Text),
     ignored("advertise_addr_wan_ipv4"),
     ignored("advertise_addr_wan_ipv6"),
     ignored("advertise_reconnect_timeout"),
@@ -370,8 +373,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("reap"),
     ignored("reconnect_timeout"),
     ignored("reconnect_timeout_wan"),
-    ignored_flag("retry_interval_wan", "retry-interval-wan", Text),
-    ignored_flag("retry_join_wan", "retry-join-wan", Texts),
     ignored_flag("retry_max_wan", "retry-max-wan", Int),
     ignored("rpc"),
     ignored_flag("segment", "segment", Text),
@@ -383,7 +384,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("server_name"),
     ignored("server_rejoin_age_max"),
     ignored("snapshot_agent"),
-    ignored_flag("start_join_wan", "join-wan", Texts),
     ignored("sync_coordinate_interval_min"),
     ignored("sync_coordinate_rate_target"),
     ignored("tagged_addresses"),

@@ -67,6 +67,7 @@ pub use membership::add_member::{AddMemberError, NewMember};
 pub use membership::bootstrap::{
     BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry,
 };
+pub use membership::join_addresses::JoinAddresses;
 pub use membership::join_command::JoinError;
 pub use membership::quorum::LeaderlessDiagnosis;
 pub use membership::wan::{WanJoinError, WanMember};

@@ -3,6 +3,7 @@
 
 pub(crate) mod add_member;
 pub(crate) mod bootstrap;
+pub(crate) mod join_addresses;
 pub(crate) mod join_command;
 pub(crate) mod operator_rpc;
 pub(crate) mod quorum;

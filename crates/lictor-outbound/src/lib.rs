@@ -1,4 +1,4 @@
-//! Outbound HTTP and TLS for health checks, auth methods, watch handlers and S3.
+//! Outbound HTTP and TLS for health checks, auth methods, watch handlers, S3 and cloud auto-join.
 //!
 //! reqwest sends the requests. This crate configures it to behave like Go's HTTP client, which Consul uses,
 //! where the two differ: the choice of a proxy, the trusted CA certificates, the headers that follow a
@@ -6,11 +6,13 @@
 //!
 //! Start reading at [`Request::send`].
 
+mod aws_variables;
 mod error;
 mod proxy;
 mod request;
 mod tls;
 
+pub use aws_variables::AwsVariables;
 pub use error::{OutboundError, dial_error, go_error_message};
 pub use request::{Request, client_builder, read_body, redact_password};
 pub use tls::{InvalidCaPem, TlsOptions, parse_ca_pem};

@@ -8,6 +8,7 @@ mod member_settings;
 mod memory_limit;
 mod raft_kv_demo;
 mod reload;
+mod retry_join;
 mod run;
 #[cfg(feature = "durable")]
 mod self_repair;

@@ -15,6 +15,7 @@ mod client_agents;
 mod corruption;
 mod crash_and_disk_faults;
 mod degraded_clusters;
+mod discovery;
 mod disk_space;
 mod dns;
 mod expiry_timing;

@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(config.limits.max_query_time.as_secs(), 8);
         assert_eq!(config.limits.check_output_max_size, 100);
         assert_eq!(config.allow_write_http_from.len(), 1);
-        for key in ["non_voting_server", "protocol", "start_join_wan"] {
+        for key in ["non_voting_server", "protocol"] {
             assert!(
                 config.unsupported_keys.iter().any(|absent| absent == key),
                 "{key}"

@@ -29,6 +29,8 @@ use uuid::Uuid;
 use crate::client_agent::large_reply;
 use crate::client_agent::local_node::{LocalNode, state_from_rows};
 use crate::event_broadcast::Broadcasts;
+use crate::membership::join_addresses::JoinAddresses;
+use crate::membership::join_command::join_each_address;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
 use crate::write::forward::decode_write_reply;
@@ -60,7 +62,7 @@ const JOIN_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 const EVENTS_OVERLAP: Duration = Duration::from_secs(3);
 /// Number of user events remembered for deduplication. It exceeds the number that one response can contain.
 const SEEN_EVENTS_MAX: usize = 512;
-/// Maximum number of join addresses, including the configured ones.
+/// Maximum number of addresses from join requests.
 const CONTACTS_MAX: usize = 256;
 
 /// The reason why a client agent failed to join or leave the cluster.
@@ -70,6 +72,9 @@ pub enum UpstreamError {
     /// This node is a server.
     #[error("this agent is a server, not a client agent")]
     NotClientAgent,
+    /// The address is malformed, or its host name does not resolve.
+    #[error("failed to resolve the address: {0}")]
+    Resolve(#[from] std::io::Error),
     /// The server is unreachable or did not respond.
     #[error(transparent)]
     Rpc(#[from] RpcError),
@@ -95,7 +100,9 @@ pub(crate) struct Upstream {
     pub(super) peers: Peers,
     /// The catalog record of this agent's node.
     me: Mutex<NodeRow>,
-    /// Server addresses from the configuration and from join requests.
+    /// Server addresses from the configuration.
+    configured: Box<dyn JoinAddresses>,
+    /// Server addresses from join requests.
     contacts: Mutex<Vec<String>>,
     /// Addresses of the servers that responded without a cluster. The agent introduces them to each other.
     unjoined: Mutex<BTreeSet<String>>,
@@ -197,20 +204,21 @@ impl Handler for RejectAllHandler {
 
 impl Upstream {
     /// Creates a client agent's connection to the cluster. `me` is the agent's own catalog registration, and
-    /// `contacts` are the addresses of the servers to try.
+    /// `configured` has the addresses of the servers to try.
     pub(crate) fn new(
         replica: &Arc<Replica>,
         broadcasts: &Arc<Broadcasts>,
         peers: Peers,
         me: NodeRow,
-        contacts: Vec<String>,
+        configured: Box<dyn JoinAddresses>,
     ) -> Arc<Self> {
         Arc::new(Self {
             replica: Arc::clone(replica),
             broadcasts: Arc::clone(broadcasts),
             peers,
             me: Mutex::new(me),
-            contacts: Mutex::new(contacts),
+            configured,
+            contacts: Mutex::default(),
             unjoined: Mutex::default(),
             servers: Mutex::default(),
             current: watch::Sender::new(None),
@@ -353,6 +361,14 @@ impl Upstream {
     /// Verifies that a server responds at `contact` (`host:port`), adds it to the join addresses, and waits
     /// until this client agent has an upstream server. Does not wait if that server has no cluster yet.
     pub(crate) async fn join_at(&self, contact: &str) -> Result<(), UpstreamError> {
+        join_each_address(
+            contact,
+            |address| async move { self.join_address(&address).await },
+        )
+        .await
+    }
+
+    async fn join_address(&self, contact: &str) -> Result<(), UpstreamError> {
         let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let request = self.peers.call_address(
             contact,
@@ -484,8 +500,9 @@ impl Upstream {
     /// Tries the known addresses, and returns the first server that responds as a member of this agent's
     /// cluster. A replacement for the server `instead_of` must also have a leader.
     async fn find_server(&self, offset: usize, instead_of: Option<RaftId>) -> Result<Candidate, String> {
+        let configured = self.configured.resolve().await;
         let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
-        for contact in self.contacts.lock().iter() {
+        for contact in configured.iter().chain(self.contacts.lock().iter()) {
             if !addresses.contains(contact) {
                 addresses.push(contact.clone());
             }
@@ -517,6 +534,9 @@ impl Upstream {
             if self.follow_recovery(&address).await {
                 return self.probe(address, &rejected_by).await;
             }
+        }
+        if failures.is_empty() && !self.configured.is_empty() {
+            return Err("retry_join found no suitable server".to_owned());
         }
         if failures.is_empty() {
             return Err("no server address is known; specify one with -retry-join".to_owned());

@@ -42,6 +42,7 @@ use prost::Message;
 use tokio::sync::Notify;
 
 use crate::clock::now;
+use crate::membership::join_addresses::JoinAddresses;
 use crate::transport::{leader_reply, rpc_kind};
 
 /// Timeout for one discovery RPC.
@@ -356,8 +357,7 @@ impl Bootstrapper {
         }
     }
 
-    /// Runs discovery until this server is a member of a cluster. `contacts` are the seed addresses, as
-    /// `host:port`.
+    /// Runs discovery until this server is a member of a cluster. `contacts` are resolved in each round.
     ///
     /// # Errors
     ///
@@ -366,7 +366,7 @@ impl Bootstrapper {
     pub async fn run(
         &self,
         peers: &dyn DiscoveryTransport,
-        contacts: &[String],
+        contacts: &dyn JoinAddresses,
         retry: JoinRetry,
     ) -> Result<BootstrapOutcome, BootstrapError> {
         let mut problems = RateLimitedLog::default();
@@ -375,11 +375,12 @@ impl Bootstrapper {
             if let Some(outcome) = self.outcome() {
                 return Ok(outcome);
             }
+            let addresses = contacts.resolve().await;
             let (record, known) = {
                 let state = self.state.lock();
                 (state.record.clone(), state.known.len())
             };
-            let replies = self.discover(peers, contacts, &mut problems).await;
+            let replies = self.discover(peers, &addresses, &mut problems).await;
             let round = Round {
                 record,
                 known,

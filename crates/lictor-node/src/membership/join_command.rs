@@ -46,6 +46,19 @@ pub enum JoinError {
     NoLeader(String),
 }
 
+/// Calls `join` for all addresses of `contact` (`host:port`) at once. Succeeds if one call does.
+pub(crate) async fn join_each_address<E, F>(contact: &str, join: impl Fn(String) -> F) -> Result<(), E>
+where
+    E: From<std::io::Error>,
+    F: Future<Output = Result<(), E>>,
+{
+    let addresses = tokio::net::lookup_host(contact).await?.take(ADDRESSES_MAX);
+    let joins: Vec<F> = addresses.map(|address| join(address.to_string())).collect();
+    let results = futures_util::future::join_all(joins).await;
+    let not_found = || Err(std::io::Error::from(std::io::ErrorKind::NotFound).into());
+    results.into_iter().reduce(Result::or).unwrap_or_else(not_found)
+}
+
 impl Members {
     /// Joins the servers at all addresses of `contact` (`host:port`). Succeeds if that works for one of them.
     pub(crate) async fn join_server(
@@ -54,11 +67,7 @@ impl Members {
         contact: &str,
     ) -> Result<(), JoinError> {
         let peers = self.transport.peers().ok_or(JoinError::NoTransport)?;
-        let addresses = tokio::net::lookup_host(contact).await?.take(ADDRESSES_MAX);
-        let joins = addresses.map(|address| self.join_address(peers, bootstrapper, address.to_string()));
-        let results = futures_util::future::join_all(joins).await;
-        let not_found = || Err(std::io::Error::from(std::io::ErrorKind::NotFound).into());
-        results.into_iter().reduce(Result::or).unwrap_or_else(not_found)
+        join_each_address(contact, |address| self.join_address(peers, bootstrapper, address)).await
     }
 
     async fn join_address(

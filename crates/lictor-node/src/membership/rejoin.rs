@@ -21,6 +21,7 @@ use prost::Message as _;
 
 use crate::membership::Members;
 use crate::membership::bootstrap::{Bootstrapper, call_join};
+use crate::membership::join_addresses::JoinAddresses;
 
 /// Interval between discovery requests to the known servers while no leader is known.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,7 +48,7 @@ enum RejoinWarning {
 impl Members {
     /// Restores contact with the leader whenever it is lost, and invites the configured servers. Runs until the
     /// node stops.
-    pub(crate) async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &[String]) {
+    pub(crate) async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &dyn JoinAddresses) {
         let Some(peers) = self.transport.peers() else {
             return;
         };
@@ -59,14 +60,16 @@ impl Members {
 
     /// Sends discovery requests to `contacts` until each has responded once. A new server there may have no
     /// join addresses of its own, and finds the cluster only in this way.
-    async fn invite(&self, peers: &Peers, bootstrapper: &Bootstrapper, contacts: &[String]) {
+    async fn invite(&self, peers: &Peers, bootstrapper: &Bootstrapper, contacts: &dyn JoinAddresses) {
         let (mut responded, mut interval) = (Vec::new(), ANNOUNCE_INTERVAL);
         while !self.replica.raft_status.is_stopping() {
-            let mut silent = contacts.to_vec();
+            let mut silent = contacts.resolve().await;
+            let is_resolved = !silent.is_empty() || contacts.is_empty();
+            responded.retain(|contact| silent.contains(contact));
             silent.retain(|contact| !responded.contains(contact));
             let responses = silent.iter().map(|contact| bootstrapper.greet(peers, contact));
             let responses = futures_util::future::join_all(responses).await;
-            if responses.iter().all(Result::is_ok) {
+            if is_resolved && responses.iter().all(Result::is_ok) {
                 return;
             }
             let responses = silent.into_iter().zip(responses);
@@ -76,7 +79,12 @@ impl Members {
         }
     }
 
-    async fn keep_leader_contact(&self, peers: &Peers, bootstrapper: &Bootstrapper, contacts: &[String]) {
+    async fn keep_leader_contact(
+        &self,
+        peers: &Peers,
+        bootstrapper: &Bootstrapper,
+        contacts: &dyn JoinAddresses,
+    ) {
         let (mut request_at, mut last_warning) = (Instant::now() + REJOIN_AFTER, None);
         while !self.replica.raft_status.is_stopping() {
             let leader = self.replica.leader();
@@ -86,6 +94,7 @@ impl Members {
                 request_at = Instant::now() + REJOIN_AFTER;
                 continue;
             }
+            let contacts = &contacts.resolve().await;
             // The request does not wait for the announcement, which an outdated address can delay by seconds.
             let request = async {
                 if request_at > Instant::now() + ANNOUNCE_INTERVAL {
@@ -94,7 +103,7 @@ impl Members {
                 let found = tokio::time::timeout_at(request_at.into(), self.replica.leader_changed(leader));
                 if found.await.is_err() && !self.is_leaving.load(Ordering::Relaxed) {
                     request_at = Instant::now() + REJOIN_INTERVAL;
-                    let addresses = [contacts.to_vec(), bootstrapper.known_addresses()].concat();
+                    let addresses = [contacts.clone(), bootstrapper.known_addresses()].concat();
                     self.request_rejoin(peers, addresses, &mut last_warning).await;
                 }
             };

@@ -16,6 +16,7 @@ use lictor_proto::v1::{ServerRow, WanHello, WanServer};
 use parking_lot::Mutex;
 use prost::Message as _;
 
+use crate::membership::join_command::join_each_address;
 use crate::published_state::Replica;
 use crate::transport::{Transport, rpc_kind};
 
@@ -60,6 +61,9 @@ pub enum WanJoinError {
     /// This node has no server RPC port.
     #[error("this agent has no server RPC transport")]
     NoTransport,
+    /// The address is malformed, or its host name does not resolve.
+    #[error("failed to resolve the address: {0}")]
+    Resolve(#[from] std::io::Error),
     /// The server is unreachable or did not respond.
     #[error(transparent)]
     Rpc(#[from] RpcError),
@@ -137,18 +141,23 @@ impl Wan {
         self.known.list()
     }
 
-    /// Exchanges WAN member lists with the server at `contact` (`host:port`). The servers then list and probe
+    /// Exchanges WAN member lists with the servers at all addresses of `contact` (`host:port`). The servers then list and probe
     /// each other, but share no other data.
     pub(crate) async fn join_wan(&self, contact: &str) -> Result<(), WanJoinError> {
         let Some(peers) = self.transport.peers() else {
             return Err(WanJoinError::NoTransport);
         };
-        let remote = self.probe_wan_member(peers, contact).await?;
+        join_each_address(contact, |address| self.join_wan_address(peers, address)).await?;
+        self.probe_wan_members(peers).await;
+        Ok(())
+    }
+
+    async fn join_wan_address(&self, peers: &Peers, address: String) -> Result<(), WanJoinError> {
+        let remote = self.probe_wan_member(peers, &address).await?;
         if remote.identity.datacenter == self.replica.identity.datacenter && remote.cluster != peers.cluster()
         {
             return Err(WanJoinError::DatacenterConflict(remote.identity.name));
         }
-        self.probe_wan_members(peers).await;
         Ok(())
     }
 

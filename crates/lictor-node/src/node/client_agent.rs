@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use crate::client_agent::dns_lookup;
 use crate::client_agent::server_connection::{RejectAllHandler, Upstream, UpstreamError};
 use crate::client_agent::server_side::{AgentAuthorizer, DnsLookupHandler, Tunnel};
+use crate::membership::join_addresses::JoinAddresses;
 use crate::node::Node;
 use crate::subsystem_wiring::Subsystems;
 use crate::write::Precondition;
@@ -19,18 +20,18 @@ use crate::write::Precondition;
 impl Node {
     /// Runs this node as a client agent; [`Node::start`] must not be called on it. `me` is the agent's own
     /// catalog registration. The agent registers through the first server that responds at an address in
-    /// `contacts` (`host:port`). The function `peers` builds the transport.
+    /// `contacts`. The function `peers` builds the transport.
     pub fn start_client_agent(
         &self,
         me: NodeRow,
-        contacts: Vec<String>,
+        contacts: impl JoinAddresses + 'static,
         peers: impl FnOnce(Arc<dyn Handler>) -> Peers,
     ) -> Peers {
         let peers = peers(Arc::new(RejectAllHandler));
         let Subsystems {
             replica, broadcasts, ..
         } = &**self.subsystems();
-        let upstream = Upstream::new(replica, broadcasts, peers.clone(), me, contacts);
+        let upstream = Upstream::new(replica, broadcasts, peers.clone(), me, Box::new(contacts));
         // The local state holds only the agent's own registrations, so stale reads are allowed immediately.
         replica.raft_status.allow_stale_reads_from(LogIndex(0));
         // If this method is called twice, the node keeps the first upstream connection.

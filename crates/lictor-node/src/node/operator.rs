@@ -15,6 +15,7 @@ use crate::keyring::{KeyringChange, KeyringResponse};
 use crate::member_settings::MemberReport;
 use crate::membership::add_member::{AddMemberError, NewMember};
 use crate::membership::bootstrap::Bootstrapper;
+use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::join_command::JoinError;
 use crate::membership::quorum::LeaderlessDiagnosis;
 use crate::membership::wan::{WanJoinError, WanMember};
@@ -145,7 +146,7 @@ impl Node {
     ///
     /// `contacts` are the configured servers, as `host:port`. They are needed because members' addresses may
     /// have changed while this server was offline.
-    pub async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &[String]) {
+    pub async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &dyn JoinAddresses) {
         self.subsystems()
             .members
             .run_rejoin_loop(bootstrapper, contacts)

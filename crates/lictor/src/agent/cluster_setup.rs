@@ -17,13 +17,12 @@ use tokio::net::TcpListener;
 use uuid::Uuid;
 
 use super::raft_kv_demo;
+use super::retry_join::RetryJoinAddresses;
 use super::storage_backend::Backend;
 
 /// Maximum number of concurrent blocking queries.
 const BLOCKING_QUERIES_MAX: usize = 250_000;
 
-/// Default port of `retry_join` addresses: Consul's LAN gossip port.
-const JOIN_PORT: u16 = 8301;
 /// Consul's default for `retry_interval`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -35,7 +34,7 @@ pub(super) struct PendingServer {
     /// use; the server then runs standalone.
     peers: Option<Peers>,
     /// The configured addresses of other servers.
-    join_addresses: Vec<String>,
+    pub(super) join_addresses: RetryJoinAddresses,
     join_policy: JoinRetry,
     raft: lictor_raft::Config,
     backend: Backend,
@@ -77,7 +76,7 @@ impl PendingServer {
         // With `-bootstrap`, create a single-server cluster immediately only in development mode or if no
         // join addresses are configured. Otherwise contact them first: the cluster may already exist, and
         // this server's data directory may have been wiped.
-        let is_alone = config.bootstrap && (config.dev || configured_join_addresses(config).is_empty());
+        let is_alone = config.bootstrap && (config.dev || config.retry_join.addresses.is_empty());
         if is_alone && backend.members().is_none() && bootstrap.outcome().is_none() {
             bootstrap
                 .record_sole_member(&dir.identity().cluster_id)
@@ -99,7 +98,7 @@ impl PendingServer {
             node,
             bootstrap,
             peers,
-            join_addresses: configured_join_addresses(config),
+            join_addresses: RetryJoinAddresses::new(config),
             join_policy: join_policy(&config.retry_join),
             raft,
             backend,
@@ -154,7 +153,7 @@ pub(super) fn start_client(
         staging_dir: dir.path().join("restore"),
     })?;
     let peers_config = peers_config(config, dir, &node)?;
-    let peers = node.start_client_agent(me, configured_join_addresses(config), |handler| {
+    let peers = node.start_client_agent(me, RetryJoinAddresses::new(config), |handler| {
         Peers::new(peers_config, handler)
     });
     Ok((node, peers))
@@ -359,12 +358,6 @@ fn autopilot(config: &RuntimeConfig) -> AutopilotConfig {
     }
 }
 
-pub(super) fn configured_join_addresses(config: &RuntimeConfig) -> Vec<String> {
-    let port = config.ports.serf_lan.unwrap_or(JOIN_PORT);
-    let addresses = config.retry_join.addresses.iter();
-    addresses.map(|address| with_port(address, port)).collect()
-}
-
 /// Returns the retry policy for joining. By default, a server retries several times per second. If only
 /// `retry_max` is set, Consul's default interval is used, so that the attempts cover the same time as in
 /// Consul.
@@ -376,38 +369,8 @@ fn join_policy(settings: &RetryJoin) -> JoinRetry {
     }
 }
 
-/// Appends `port` to `address` unless the address already has a port.
-fn with_port(address: &str, port: u16) -> String {
-    let has_port = match address.strip_prefix('[') {
-        Some(rest) => rest.contains("]:"),
-        None => address.matches(':').count() == 1,
-    };
-    if has_port {
-        address.to_owned()
-    } else if address.contains(':') && !address.starts_with('[') {
-        format!("[{address}]:{port}")
-    } else {
-        format!("{address}:{port}")
-    }
-}
-
 /// Returns a number that differs for each start of the process.
 fn incarnation() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn default_port_is_added_only_if_missing() {
-        assert_eq!(with_port("10.0.0.1", 8301), "10.0.0.1:8301");
-        assert_eq!(with_port("10.0.0.1:99", 8301), "10.0.0.1:99");
-        assert_eq!(with_port("::1", 8301), "[::1]:8301");
-        assert_eq!(with_port("[::1]", 8301), "[::1]:8301");
-        assert_eq!(with_port("[::1]:99", 8301), "[::1]:99");
-        assert_eq!(with_port("server.example", 8301), "server.example:8301");
-    }
 }

@@ -17,6 +17,7 @@ use tokio::task::JoinHandle;
 use super::cluster_setup::{self, PendingServer};
 use super::listeners::TlsConfigSender;
 use super::reload::Reloader;
+use super::retry_join::{self, RetryJoinAddresses};
 use super::startup::StartContext;
 use super::storage_backend::Backend;
 use super::{consul_import, dns, listeners, raft_kv_demo, storage_backend};
@@ -48,11 +49,12 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     let dns_listeners = dns::bind(&config.dns).await?;
     let value_repair = backend.value_repair();
     let server = PendingServer::open(config, &dir, backend).await?;
-    let node = server.node.clone();
+    let (node, join_addresses) = (server.node.clone(), server.join_addresses.clone());
     node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config(&context, &dir)?)?;
     // Client agents send their DNS lookups here until the peer transport stops, so this is dropped last.
     let dns = dns::start(&context, dns_listeners, &node, &agent)?;
+    retry_join::spawn_wan_join(config, node.clone());
     let joining = raft_kv_demo::join(config.raft_kv_demo.clone(), node.clone());
     let bootstrap_task = if server.can_start() {
         server.start().await?;
@@ -65,7 +67,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
         let node = node.clone();
         tokio::spawn(async move { node.advertise_http_address().await });
     }
-    if is_sole_leader(&node, config).await? {
+    if is_sole_leader(&node, &join_addresses).await? {
         agent.register_self().await?;
     }
     tokio::spawn(stay_registered(node.clone(), agent.clone()));
@@ -157,7 +159,7 @@ async fn open_storage(
 }
 
 /// Returns whether this server is the only voter, is the leader and has applied its whole log.
-async fn is_sole_leader(node: &Node, config: &RuntimeConfig) -> anyhow::Result<bool> {
+async fn is_sole_leader(node: &Node, join_addresses: &RetryJoinAddresses) -> anyhow::Result<bool> {
     let is_alone = || node.membership().members().is_sole_voter(node.raft_id());
     if !is_alone() {
         return Ok(false);
@@ -170,7 +172,7 @@ async fn is_sole_leader(node: &Node, config: &RuntimeConfig) -> anyhow::Result<b
     }
     anyhow::ensure!(
         !node
-            .has_other_leader(&cluster_setup::configured_join_addresses(config))
+            .has_other_leader(&join_addresses.resolve_for_startup().await)
             .await,
         "stale data directory: it dates from when this server was the only member, but another \
          server now leads the cluster; move the directory away and restart this server"
@@ -322,6 +324,7 @@ fn agent_config(context: &StartContext, dir: &DataDir) -> anyhow::Result<lictor_
         definitions: definitions(config)?,
         version: CONSUL_VERSION.to_owned(),
         node_meta: config.node_meta.clone(),
+        wan_address: config.advertise_addr_wan.map(|ip| ip.to_string()),
         serf_lan_port: config.ports.serf_lan.unwrap_or_default(),
         output_max_bytes: config.limits.check_output_max_size,
         output_delay: Some(config.limits.check_update_interval),

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use lictor_config::RuntimeConfig;
-use lictor_node::{BootstrapStore, Bootstrapper, JoinRetry, Node, NodeOptions};
+use lictor_node::{BootstrapStore, Bootstrapper, JoinAddresses as _, JoinRetry, Node, NodeOptions};
 use lictor_peer::{ClusterId, Peers};
 use lictor_proto::RaftId;
 use lictor_proto::v1::BootstrapRecord;
@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::cluster_setup;
+use super::retry_join::RetryJoinAddresses;
 use super::storage_backend::Backend;
 
 /// How long a corrupt server waits for a leader. It covers an election and the time after which the leader
@@ -194,7 +195,7 @@ async fn join_as_new_member(
         .bootstrap_file()
         .load()
         .context("failed to read the file CLUSTER")?;
-    let contacts = contacts(config, dir);
+    let contacts = contacts(config, dir).await;
     let Some(own_record) = own_record.filter(|record| record.is_complete && !contacts.is_empty()) else {
         bail!("no other server is known");
     };
@@ -232,12 +233,12 @@ async fn join_as_new_member(
 }
 
 /// Returns the addresses of the other servers, from the configuration and from the data directory.
-fn contacts(config: &RuntimeConfig, dir: &DataDir) -> Vec<String> {
+async fn contacts(config: &RuntimeConfig, dir: &DataDir) -> Vec<String> {
     let own_ports = [Some(config.ports.server), config.ports.serf_lan];
     let is_own = |address: SocketAddr| {
         address.ip() == config.advertise_addr && own_ports.contains(&Some(address.port()))
     };
-    let mut contacts = cluster_setup::configured_join_addresses(config);
+    let mut contacts = RetryJoinAddresses::new(config).resolve().await;
     contacts.extend(dir.known_peer_addresses());
     contacts.retain(|address| !address.parse().is_ok_and(is_own));
     contacts

@@ -191,12 +191,13 @@ pub(super) fn s3_settings(
         let mut values = names.iter().filter_map(|name| env(name)?.into_string().ok());
         values.find(|value| !value.trim().is_empty())
     };
-    let secret = |flag: Option<Secret>, name| {
+    let aws = s3::AwsVariables::read(|name| var(&[name]));
+    let secret = |flag: Option<Secret>, variable: Option<String>| {
         let flag = flag.filter(|secret| !secret.0.is_empty());
-        flag.or_else(|| var(&[name]).map(Secret))
+        flag.or(variable.map(Secret))
     };
-    let access_key_id = non_empty(args.access_key_id).or_else(|| var(&["AWS_ACCESS_KEY_ID"]));
-    let secret_access_key = secret(args.secret_access_key, "AWS_SECRET_ACCESS_KEY");
+    let access_key_id = non_empty(args.access_key_id).or(aws.access_key_id);
+    let secret_access_key = secret(args.secret_access_key, aws.secret_access_key);
     let (Some(access_key_id), Some(secret_access_key)) = (access_key_id, secret_access_key) else {
         let text = "Missing S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass \
          -aws-access-key-id and -aws-secret-access-key";
@@ -204,12 +205,12 @@ pub(super) fn s3_settings(
     };
     Ok(s3::S3Settings {
         bucket: String::new(),
-        region: non_empty(args.region).or_else(|| var(&["AWS_REGION", "AWS_DEFAULT_REGION"])),
+        region: non_empty(args.region).or(aws.region),
         endpoint: non_empty(args.endpoint)
             .or_else(|| var(&["AWS_S3_ENDPOINT", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])),
         access_key_id,
         secret_access_key,
-        session_token: secret(args.session_token, "AWS_SESSION_TOKEN"),
+        session_token: secret(args.session_token, aws.session_token),
         path_style: args.path_style == Some(true),
         encryption: Vec::new(),
     })
