@@ -337,7 +337,7 @@ impl World {
                 }
             }
             Event::Start(id) => self.start(id),
-            Event::Restart(id) => self.crash(id, false),
+            Event::Restart(id) => self.restart(id),
             Event::Resume { id, incarnation } => self.resume(id, incarnation),
             Event::Client(client) => self.send_client_request(client),
             Event::ClientTimeout { client, request_id } => {

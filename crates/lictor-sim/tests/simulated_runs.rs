@@ -37,7 +37,7 @@ fn invariants_hold_under_faults() {
         && stats.disks_filled > RUNS / 4
         && stats.disk_recoveries > 0
         && stats.replaced > RUNS / 8
-        && stats.rejoins > RUNS / 8
+        && stats.rejoins > RUNS / 10
         && stats.restored > 0
         && stats.corruptions > 0
         && stats.blocking_queries > 5 * RUNS

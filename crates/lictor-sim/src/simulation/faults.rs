@@ -37,11 +37,12 @@ impl World {
         let next = 100_000 + self.random.below(1_400_000);
         self.schedule(next, Event::Fault);
         let id = self.pick();
-        if self.operator.has_leaves {
-            self.leave_and_restart(id)?;
-        } else {
+        if !self.operator.has_leaves {
             self.restore(id)?;
             self.corrupt_storage(id)?;
+        } else if self.random.below(3) > 0 {
+            // A leave needs a working cluster, so it takes the place of most other faults.
+            return self.leave_and_restart(id);
         }
         self.toggle_long_delays();
         match self.random.below(100) {
@@ -81,20 +82,27 @@ impl World {
         Ok(())
     }
 
-    /// Occasionally makes server `id`, or all servers at once, leave the cluster. Each restarts soon after,
+    /// Makes server `id`, or occasionally all servers at once, leave the cluster. Each restarts soon after,
     /// whether or not it has finished leaving.
     fn leave_and_restart(&mut self, id: u64) -> CheckResult {
-        let leaving = match self.random.below(6) {
-            0 => self.servers.keys().copied().collect(),
-            1..4 => vec![id],
-            _ => Vec::new(),
-        };
+        let mut leaving: Vec<u64> = self.servers.keys().copied().collect();
+        if self.random.below(3) > 0 {
+            leaving = vec![id];
+        }
         for id in leaving {
             self.trace(|| format!("server {id} is leaving"));
             self.with_process(id, Process::leave)?;
             let after = self.random.below(SECOND);
             self.schedule(after, Event::Restart(id));
         }
+        Ok(())
+    }
+
+    pub(super) fn restart(&mut self, id: u64) -> CheckResult {
+        self.trace(|| format!("restarting server {id}"));
+        self.kill(id, false)?;
+        let after = 20_000 + self.random.below(SECOND / 2);
+        self.schedule(after, Event::Start(id));
         Ok(())
     }
 
