@@ -39,6 +39,11 @@ use crate::write::{Precondition, Proposer};
 /// How long a leader that is being removed waits for a leadership transfer before it starts another.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a leaving leader keeps leading. If all servers leave at once, it removes the others meanwhile; without
+/// the delay, they would only pass leadership around. A newly promoted voter also needs time to apply its
+/// promotion, before which it ignores a transfer.
+const LEADER_LEAVE_DELAY: Duration = Duration::from_millis(500);
+
 /// Changes and monitors the set of servers in the cluster.
 #[derive(Debug)]
 pub(crate) struct Members {
@@ -49,6 +54,8 @@ pub(crate) struct Members {
     autopilot: ArcSwap<AutopilotConfig>,
     /// Whether this server is leaving the cluster, and so must not rejoin it.
     is_leaving: AtomicBool,
+    /// Whether this server has finished leaving. It may never apply its own removal.
+    has_left: AtomicBool,
 }
 
 impl Members {
@@ -63,6 +70,7 @@ impl Members {
             proposer: Arc::clone(proposer),
             autopilot: ArcSwap::default(),
             is_leaving: AtomicBool::new(false),
+            has_left: AtomicBool::new(false),
         })
     }
 
@@ -121,14 +129,17 @@ impl Members {
     pub(crate) async fn leave(&self) -> Result<(), ProposeError> {
         self.is_leaving.store(true, Ordering::Relaxed);
         let (me, membership) = (self.replica.me, self.replica.membership());
-        if membership.get(me).is_none() || !self.replica.has_peers() {
+        if self.has_left.load(Ordering::Relaxed) || membership.get(me).is_none() || !self.replica.has_peers()
+        {
             return Ok(());
         }
         let request = Leave {
             raft_id: me.0,
             is_voluntary: true,
         };
-        self.request_removal(None, request).await
+        self.request_removal(None, request).await?;
+        self.has_left.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     async fn request_removal(
@@ -204,7 +215,7 @@ impl Members {
             return Err(ProposeError::NoLeader);
         }
         if is_voluntary {
-            self.promote_successor(id).await?;
+            self.prepare_leave(id).await?;
         }
         let (me, membership) = (self.replica.me, self.replica.membership());
         let context = MembersContext {
@@ -243,18 +254,14 @@ impl Members {
             .map(drop)
     }
 
-    /// Promotes an up-to-date learner in place of the voter `leaving`. After a promotion, returns
-    /// [`ProposeError::ChangePending`]: the pause before the retry lets the new voter apply the change, without
-    /// which it would ignore a leadership transfer.
-    async fn promote_successor(&self, leaving: RaftId) -> Result<(), ProposeError> {
-        let voters = || self.replica.membership().members().voters().count();
-        let (before, config) = (voters(), self.autopilot_config());
-        let event = |id| Event::PromoteSuccessor(id, leaving, config);
+    /// Promotes an up-to-date learner in place of the voter `leaving`, and pauses if that is this leader.
+    async fn prepare_leave(&self, leaving: RaftId) -> Result<(), ProposeError> {
+        let event = |id| Event::PromoteSuccessor(id, leaving, self.autopilot_config());
         self.proposer
             .submit(ProposalClass::Internal, 0, ResultDetail::Plain, event)
             .await?;
-        if voters() > before {
-            return Err(ProposeError::ChangePending);
+        if leaving == self.replica.me {
+            tokio::time::sleep(LEADER_LEAVE_DELAY).await;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use crate::bootstrap::{await_log_line, await_peers};
 use crate::join_command::join;
 use crate::server_maintenance::{await_log_text, await_voters, voters};
-use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, term, verify_histories, with_cluster};
 
 /// Time without contact after which autopilot removes a server.
 const CLEANUP_AFTER: Duration = Duration::from_secs(45);
@@ -92,6 +92,26 @@ fn server_that_left_rejoins_at_a_new_address() -> Result<()> {
     })
 }
 
+/// Kubernetes and systemd send a signal as soon as their stop command has returned.
+#[test]
+fn server_has_left_when_leave_returns_and_tolerates_a_signal() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let others = cluster.others(leader);
+        ensure!(cluster.server(leader).put("/v1/agent/leave", "")?.status == 200);
+        cluster.server_mut(leader).kill()?;
+        await_voters(cluster, &others)?;
+
+        ensure!(cluster.server(others[0]).put("/v1/agent/leave", "")?.status == 200);
+        cluster.server(others[0]).signal(Signal::TERM)?;
+
+        cluster.server_mut(others[0]).await_exit()?;
+        let log = cluster.server(others[0]).log();
+        ensure!(!log.contains("second shutdown signal"), "{log}");
+        await_voters(cluster, &others[1..])
+    })
+}
+
 /// No learner reaches its stabilization time here, so only the promotion of a successor keeps two voters.
 #[test]
 fn rolling_restart_that_does_not_wait_for_promotion_keeps_the_cluster_available() -> Result<()> {
@@ -126,6 +146,7 @@ fn cluster_returns_with_its_data_after_all_servers_left() -> Result<()> {
 
         // All at once.
         write(cluster.server(0), "between")?;
+        let first_term = term(cluster, 0)?;
         for number in 0..3 {
             cluster.server(number).signal(Signal::TERM)?;
         }
@@ -140,6 +161,11 @@ fn cluster_returns_with_its_data_after_all_servers_left() -> Result<()> {
         await_voters(cluster, &[0, 1, 2])?;
         cluster.await_leader(&[0, 1, 2])?;
         ensure!(cluster.await_convergence(&[0, 1, 2])?.len() == 5);
+        let elections = term(cluster, 0)? - first_term;
+        ensure!(
+            elections < 50,
+            "the leaving servers passed leadership around {elections} times"
+        );
         Ok(())
     })
 }

@@ -90,6 +90,7 @@ impl GuardedNode {
         async fn join_server(contact: &str) -> Result<(), JoinError>;
         async fn join_wan(contact: &str) -> Result<(), WanJoinError>;
         async fn leave_as_client_agent() -> Result<(), UpstreamError>;
+        async fn leave_as_server() -> Result<(), ProposeError>;
     }
 
     require_permit_on_retry! {

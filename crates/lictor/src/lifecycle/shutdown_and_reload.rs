@@ -7,6 +7,7 @@
 //! ```
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lictor_config::{ConfigError, ConfigSources, RuntimeConfig};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -209,8 +210,10 @@ pub(crate) fn watch_signals(
 }
 
 async fn stop_on(mut signal: Signal, name: &'static str, leave: Leave, handle: ControlHandle) {
+    // Supervisors send a signal right after `lictor leave`, so a request through the API does not count.
+    static IS_SIGNALLED: AtomicBool = AtomicBool::new(false);
     while signal.recv().await.is_some() {
-        if handle.stop.borrow().is_some() {
+        if IS_SIGNALLED.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 signal = name,
                 "received a second shutdown signal; exiting immediately"

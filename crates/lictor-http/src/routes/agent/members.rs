@@ -388,26 +388,39 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     Ok(Reply::empty_json())
 }
 
-/// Handles `PUT /v1/agent/leave`: leaves the cluster and shuts the agent down gracefully. A client agent has
-/// left by the time the response is sent. A server whose removal the cluster rejects keeps running.
+/// Handles `PUT /v1/agent/leave`: leaves the cluster and shuts the agent down gracefully. The agent has left by
+/// the time the response is sent, because the caller may then kill it. A server whose removal the cluster rejects
+/// keeps running.
 pub(crate) async fn leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = authorize_agent_write(&ctx)?;
     let node = &ctx.api.node;
     let removal = node.check_removal(node.raft_id()).await;
     permit.confirm().await?;
+    if let Err(refusal @ lictor_node::ProposeError::Refused(_)) = removal {
+        return Err(refusal.into());
+    }
+    let _shutdown = ShutdownOnDrop(&ctx, &permit);
+    let may_be_member =
+        |error| format!("{error}: this server is shutting down, but may still be a cluster member");
     let departed = match removal {
-        Ok(()) => node
+        Ok(()) if node.is_client() => node
             .leave_as_client_agent(&permit)
             .await?
             .map_err(|error| error.to_string()),
-        Err(refusal @ lictor_node::ProposeError::Refused(_)) => return Err(refusal.into()),
-        Err(error) => Err(format!(
-            "{error}: this server is shutting down, but may still be a cluster member"
-        )),
+        Ok(()) => node.leave_as_server(&permit).await?.map_err(may_be_member),
+        Err(error) => Err(may_be_member(error)),
     };
-    ctx.api.agent.leave(&permit);
     departed.map_err(ApiError::internal)?;
     Ok(Reply::empty_json())
+}
+
+/// Shuts the agent down, also if the client disconnects while the agent is leaving.
+struct ShutdownOnDrop<'a>(&'a RequestContext, &'a Permit);
+
+impl Drop for ShutdownOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.api.agent.leave(self.1);
+    }
 }
 
 /// Handles `PUT /v1/agent/reload`: reloads the configuration files.
