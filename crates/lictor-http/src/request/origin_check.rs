@@ -3,7 +3,7 @@
 //! Loopback clients are often trusted, and any web page open in a local browser is such a client. A request
 //! from a foreign page is recognizable by its `Origin` header or, with DNS rebinding, by the attacker's
 //! domain in `Host`. Requests that arrive over the network are not checked, because they can legitimately use
-//! any host name. Neither are requests that provably come from a reverse proxy, which relays the network.
+//! any host name. A reverse proxy relays such requests, so it may pass on any `Host`, but no cross-site write.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -49,7 +49,7 @@ pub(crate) fn check<B>(
     hosts: &AllowedHosts,
     cors: &Cors,
 ) -> Result<(), String> {
-    if !client.is_loopback() || is_from_proxy(request) {
+    if !client.is_loopback() {
         return Ok(());
     }
     let in_header = request.headers().get(header::HOST);
@@ -58,32 +58,39 @@ pub(crate) fn check<B>(
         None => in_header.map_or("", |host| host.to_str().unwrap_or("?.")),
     };
     let host = without_port(authority);
-    if !hosts.allows(host) {
+    if !hosts.allows(host) && !is_from_proxy(request) {
         return Err(format!(
             "Host {host:?} is not allowed; if it is a name of this server, add it to \
              http_config.allowed_hosts, or make the reverse proxy send a Via header\n"
         ));
     }
     match request.headers().get(header::ORIGIN) {
-        // CORS preflight (`OPTIONS`) requests are not rejected here: the CORS headers of the response show
-        // the browser whether its origin is allowed.
-        Some(origin) if request.method() != Method::OPTIONS && !cors.allows(origin) => {
+        Some(origin) if !cors.allows(origin) => {
             let origin = origin.to_str().unwrap_or_default();
-            let origin_authority = origin
-                .split_once("://")
-                .map(|(_, origin_authority)| origin_authority);
-            if origin_authority
-                .is_some_and(|origin_authority| origin_authority.eq_ignore_ascii_case(authority))
-            {
+            if is_origin_acceptable(request, origin, authority) {
                 return Ok(());
             }
             Err(format!(
                 "Cross-origin requests from {origin:?} are not allowed; to allow them, add the \
-                 origin to the cors setting, or make the reverse proxy send a Via header\n"
+                 origin to the cors setting\n"
             ))
         }
         _ => Ok(()),
     }
+}
+
+/// Returns whether a request to `authority` may come from `origin` without an entry in the `cors` setting.
+fn is_origin_acceptable<B>(request: &Request<B>, origin: &str, authority: &str) -> bool {
+    let origin = origin.split_once("://").map(|(_, origin)| origin);
+    if is_from_proxy(request) {
+        // A proxy may replace `Host` or drop its port. A foreign page cannot send any write except a POST without
+        // a successful preflight request, so only that method needs the comparison.
+        return request.method() != Method::POST
+            || origin
+                .is_some_and(|origin| without_port(origin).eq_ignore_ascii_case(without_port(authority)));
+    }
+    // The CORS headers of the response to a preflight request show the browser whether its origin is allowed.
+    request.method() == Method::OPTIONS || origin.is_some_and(|origin| origin.eq_ignore_ascii_case(authority))
 }
 
 /// Returns whether the request has a property that a web page cannot give it. Browsers do not let scripts set `Via`,
@@ -176,6 +183,21 @@ mod tests {
             let message = rejection(LOOPBACK, "127.0.0.1:8500", Some(origin)).expect(origin);
             assert!(message.contains("cors"), "{message}");
         }
+    }
+
+    #[test]
+    fn proxy_may_relay_any_host_but_no_cross_site_post() {
+        let is_allowed = |method: Method, origin: &str| {
+            let request = Request::builder().method(method).uri("/v1/query");
+            let request = request.header("Host", "consul.example").header("Origin", origin);
+            let request = request.header("Via", "1.1 proxy").body(()).unwrap();
+            check(LOOPBACK, &request, &AllowedHosts::default(), &Cors::new([])).is_ok()
+        };
+
+        assert!(is_allowed(Method::POST, "https://consul.example:8443"));
+        assert!(is_allowed(Method::PUT, "https://public.example"));
+        assert!(!is_allowed(Method::POST, "https://other.example"));
+        assert!(!is_allowed(Method::POST, "null"));
     }
 
     #[test]
