@@ -357,7 +357,13 @@ fn ensure_unused(path: &Path) -> Result<(), StoreError> {
         path: path.to_owned(),
         cause,
     })?;
-    match names.iter().filter(|name| is_data_entry(name)).max() {
+    // Configuration management may create `raft/` in advance.
+    let is_empty_dir = |name: &str| entry_names(&path.join(name)).is_ok_and(|names| names.is_empty());
+    match names
+        .iter()
+        .filter(|name| is_data_entry(name) && !is_empty_dir(name))
+        .max()
+    {
         Some(name) => Err(corrupt(
             path,
             &format!(
@@ -559,7 +565,8 @@ mod tests {
         ] {
             let root = tempfile::tempdir().unwrap();
             fs::create_dir(root.path().join(name)).unwrap();
-            fs::write(root.path().join(".gitkeep"), "").unwrap();
+            ensure_unused(root.path()).expect("an empty directory holds no data");
+            fs::write(root.path().join(name).join("data"), "").unwrap();
 
             let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();
 

@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::process::Command as Process;
 
+/// Passes the mount point to the child process.
+const DISK_PATH_ENV: &str = "LICTOR_TEST_FULL_DISK";
+
 /// Reruns the calling test in a child process, which calls `test` with a 24 MB file system in a private mount namespace.
 pub(crate) fn on_small_disk(test: fn(&Path)) {
     // The test harness names each thread after its test.
     let name = std::thread::current().name().unwrap().to_owned();
-    const DISK_PATH_ENV: &str = "LICTOR_TEST_FULL_DISK";
     if let Some(disk) = std::env::var_os(DISK_PATH_ENV) {
         return test(Path::new(&disk));
     }
