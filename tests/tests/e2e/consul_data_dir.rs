@@ -157,3 +157,21 @@ fn client_agent_keeps_its_id_key_token_and_registrations() -> Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn encrypt_key_that_consul_had_retired_causes_a_warning() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul prefers its keyring");
+    }
+    let dir = tempfile::tempdir()?;
+    write(dir.path(), "serf/local.keyring", &json!([KEY]).to_string())?;
+
+    let server = Server::start_with(ServerOptions {
+        hcl: format!("encrypt = \"{}=\"", "A".repeat(43)),
+        data_dir: Some(dir.path().to_owned()),
+        ..ServerOptions::default()
+    })?;
+
+    assert!(server.log().contains("the encrypt key is not in Consul's"));
+    Ok(())
+}

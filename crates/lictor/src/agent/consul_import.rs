@@ -23,6 +23,14 @@ pub(super) fn run(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<()> {
             )
         })?;
     }
+    if let Some(key) = &config.encrypt
+        && consul_state::keyring(path).is_ok_and(|keys| !keys.is_empty() && !keys.contains(key))
+    {
+        tracing::warn!(
+            "the encrypt key is not in Consul's serf/local.keyring, but Lictor uses it; if that key was retired, \
+             rotate it with `lictor keyring`"
+        );
+    }
     consul_state::import_registrations(path).with_context(|| {
         format!(
             "failed to import Consul's services and checks in {}",
