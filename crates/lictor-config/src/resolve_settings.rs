@@ -63,7 +63,6 @@ pub(crate) fn resolve(
     if server && peer_tls.is_none() && !bind_addr.is_loopback() {
         tls::check_rpc_port_protected(&merged)?;
     }
-    let https = https(&merged, ports, tls.is_some(), &mut warnings)?;
     let datacenter = datacenter(&merged, "datacenter")?.unwrap_or_default();
     let scripts = merged.is_enabled("enable_script_checks");
     Ok(RuntimeConfig {
@@ -84,11 +83,11 @@ pub(crate) fn resolve(
         advertise_addr,
         advertise_addr_wan: address(&merged, "advertise_addr_wan")?,
         http: http_listeners(&merged, ports.http)?,
-        https,
         dns: dns::resolve_dns(&merged)?,
         ports,
         unix_socket_mode: mode(&merged, "unix_sockets.mode")?,
         unix_socket_owner: log_file_and_socket_owner::socket_owner(&merged)?,
+        https: https(&merged, ports, tls.is_some(), &mut warnings)?,
         tls,
         response_headers: response_headers(&merged.map("http_config.response_headers"))?,
         block_endpoints: block_endpoints(merged.texts("http_config.block_endpoints"))?,

@@ -58,7 +58,7 @@ pub(super) fn spawn_wan_join(config: &RuntimeConfig, node: Node) {
                 match node.join_wan(&address).await {
                     Ok(()) => is_done = true,
                     Err(error) => {
-                        tracing::warn!(address, %error, "failed to join a server in retry_join_wan")
+                        tracing::warn!(address, %error, "failed to join a server in retry_join_wan");
                     }
                 }
             }
