@@ -22,7 +22,7 @@ const NAME_MAX_BYTES: usize = 253;
 #[rustfmt::skip]
 pub(crate) const DNS_CONFIG: &[Key] = &[
     key("a_record_limit", Int, "maximum number of addresses in a DNS response; 0 means no limit").default("0").reloadable(),
-    key("allow_stale", Bool, "let any server answer DNS queries from its own state, even without a leader")
+    key("allow_stale", Bool, "let any server respond to DNS queries from its own state, even without a leader")
         .default("true").reloadable(),
     key("cache_max_age", ValueKind::Duration, "maximum age of an answer that `use_cache` repeats; `0s` means no limit")
         .default("0s").reloadable(),
@@ -44,7 +44,7 @@ pub(crate) const DNS_CONFIG: &[Key] = &[
     key("soa", Object(SOA), ""),
     key("udp_answer_limit", Int, "maximum number of answers in a UDP response without EDNS; at most 8 are sent")
         .default("3").reloadable(),
-    key("use_cache", Bool, "let a client agent repeat its last DNS answer while no server is reachable; implies `allow_stale`")
+    key("use_cache", Bool, "let a client agent repeat its last DNS answer while no server is available; implies `allow_stale`")
         .default("false").reloadable(),
     ignored("prefer_namespace"),
 ];
@@ -78,11 +78,11 @@ pub struct DnsConfig {
     pub shuffle_recursors: bool,
     /// Timeout of a query to one recursor.
     pub recursor_timeout: Duration,
-    /// Whether any server may answer from its own state.
+    /// Whether any server may respond from its own state.
     pub allow_stale: bool,
     /// Time without contact with the leader after which stale reads end, or zero for no limit.
     pub max_stale: Duration,
-    /// Whether a client agent repeats its last answer while no server is reachable.
+    /// Whether a client agent repeats its last answer while no server is available.
     pub use_cache: bool,
     /// Maximum age of such an answer, or zero for no limit.
     pub cache_max_age: Duration,

@@ -182,7 +182,7 @@ pub(crate) const ROOT: &[Key] = &[
         "IP address advertised to other agents and to clients")
         .flag("advertise", "IP").default_description("`bind_addr`, the only private address, or that of the default route"),
     key("advertise_addr_wan", Text, "IP address in the `wan` tagged addresses of this node").flag("advertise-wan", "IP").default_description("`advertise_addr`"),
-    key("alt_domain", Text, "second domain in which [DNS queries](../operations/dns.md) are answered").flag("alt-domain", "DOMAIN"),
+    key("alt_domain", Text, "second domain of the [DNS interface](../operations/dns.md)").flag("alt-domain", "DOMAIN"),
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
     key("auto_encrypt", Object(AUTO_ENCRYPT), ""),

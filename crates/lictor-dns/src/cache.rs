@@ -75,7 +75,7 @@ impl LookupCache {
         miss.await.1.clone()
     }
 
-    /// Accounts for a result, and replaces it with the last answer if no server was reachable.
+    /// Accounts for a result, and replaces it with the last answer if no server could execute the lookup.
     fn record(&self, lookup: &DnsLookup, result: LookupResult, settings: &Settings) -> LookupResult {
         let len_bytes = result.as_ref().map_or(0, |found| estimated_bytes(found));
         let mut entries = self.0.lock();
@@ -88,12 +88,11 @@ impl LookupCache {
                 && (settings.cache_max_age.is_zero() || last.received.elapsed() <= settings.cache_max_age)
         };
         match &result {
-            Err(LookupError::NoServer) => {
+            Err(error) if error.is_unavailable() => {
                 if let Some(last) = entry.last_answer.as_ref().filter(is_usable) {
                     return Ok(Arc::clone(&last.found));
                 }
             }
-            Err(LookupError::Busy | LookupError::Unsupported) => {}
             Ok(found) if settings.use_cache && !found.instances.is_empty() => {
                 entry.last_answer = Some(LastAnswer {
                     found: Arc::clone(found),
@@ -206,20 +205,22 @@ mod tests {
     }
 
     #[test]
-    fn last_answer_is_used_only_with_use_cache_and_without_a_server() {
+    fn last_answer_is_used_only_with_use_cache_and_without_an_available_server() {
         let with = |use_cache, cache_max_age| Settings {
             use_cache,
             cache_max_age,
             ..Settings::default()
         };
-        let (enabled, refused) = (
-            with(true, Duration::ZERO),
-            LookupError::Upstream("ACL not found".to_owned()),
-        );
+        let enabled = with(true, Duration::ZERO);
+        let upstream = |is_unavailable| LookupError::Upstream {
+            message: String::new(),
+            is_unavailable,
+        };
         for (settings, in_between, expected) in [
             (&enabled, Ok(one_instance()), Some(1)),
             (&enabled, Ok(Found::default()), None),
-            (&enabled, Err(refused), None),
+            (&enabled, Err(upstream(true)), Some(1)),
+            (&enabled, Err(upstream(false)), None),
             (&with(false, Duration::ZERO), Ok(one_instance()), None),
             (&with(true, Duration::from_nanos(1)), Ok(one_instance()), None),
         ] {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lictor_acl::{Access, Resource};
 use lictor_agent::{TokenKind, Tokens};
 use lictor_auth::{AclSettings, TokenError, TokenResolver};
-use lictor_node::{Consistency, Node, ReadError};
+use lictor_node::{Consistency, Node, ReadError, ReadMeta};
 use lictor_proto::v1::dns_lookup::Subject;
 use lictor_proto::v1::{DnsInstance, DnsLookup, DnsLookupReply, NodeRow, ServiceRow};
 use lictor_proto::{LogIndex, go_compat};
@@ -23,8 +23,13 @@ use crate::settings::ttl_secs;
 /// Maximum number of lookups that a client agent has in flight. Its heartbeats share the connection's limit of
 /// 4,096 RPCs. Further lookups fail.
 const FORWARDED_MAX: usize = 1024;
-/// Maximum size of the instances in a response to a client agent. A larger result is cut to a random subset.
+/// Maximum size of the instances in a response to a client agent. A larger result is truncated to a random subset.
 const REPLY_MAX_BYTES: usize = 1024 * 1024;
+/// Maximum number of reverse lookups that run at once, and separately of template queries. The former scan the
+/// catalog and the latter compile a regular expression, so they run on blocking threads.
+const EXPENSIVE_MAX: usize = 1;
+/// How long such a lookup waits for its turn before it fails.
+const EXPENSIVE_WAIT: Duration = Duration::from_secs(2);
 
 /// The ACL configuration of an agent that has ACLs enabled.
 #[derive(Debug)]
@@ -67,12 +72,23 @@ pub(crate) enum LookupError {
     PreparedQuery(ResolveError),
     #[error("no server is reachable")]
     NoServer,
-    #[error("too many lookups are being forwarded to the upstream server")]
+    #[error("too many DNS lookups are in flight")]
     Busy,
     #[error("the upstream server is starting, or runs a version without DNS")]
     Unsupported,
-    #[error("the upstream server reported: {0}")]
-    Upstream(String),
+    #[error("the upstream server reported: {message}")]
+    Upstream { message: String, is_unavailable: bool },
+}
+
+impl LookupError {
+    /// Returns whether the lookup could not be executed, as opposed to being rejected for its token or query.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        match self {
+            Self::Token(_) | Self::PreparedQuery(_) => false,
+            Self::Upstream { is_unavailable, .. } => *is_unavailable,
+            Self::Read(_) | Self::NoServer | Self::Busy | Self::Unsupported => true,
+        }
+    }
 }
 
 /// Changes whenever the result of a lookup in the local state can change.
@@ -83,6 +99,8 @@ pub(crate) struct Catalog {
     pub(crate) node: Node,
     acl: Option<(Arc<Tokens>, TokenResolver)>,
     forwarded: Semaphore,
+    reverse_lookups: Arc<Semaphore>,
+    template_queries: Arc<Semaphore>,
 }
 
 impl Catalog {
@@ -98,6 +116,8 @@ impl Catalog {
             node,
             acl,
             forwarded: Semaphore::new(FORWARDED_MAX),
+            reverse_lookups: Arc::new(Semaphore::new(EXPENSIVE_MAX)),
+            template_queries: Arc::new(Semaphore::new(EXPENSIVE_MAX)),
         });
         // A strong reference would form a cycle, because the catalog holds the node.
         let weak = Arc::downgrade(&catalog);
@@ -140,7 +160,7 @@ impl Catalog {
     }
 
     /// Executes a lookup for this agent.
-    pub(crate) async fn lookup(&self, lookup: &DnsLookup) -> Result<Found, LookupError> {
+    pub(crate) async fn lookup(self: &Arc<Self>, lookup: &DnsLookup) -> Result<Found, LookupError> {
         if !self.node.is_client() {
             return self.read(lookup, &self.node.identity().node).await;
         }
@@ -154,14 +174,53 @@ impl Catalog {
     }
 
     /// Executes a lookup in the local state. `agent` is the node that received the query.
-    async fn read(&self, lookup: &DnsLookup, agent: &str) -> Result<Found, LookupError> {
+    async fn read(self: &Arc<Self>, lookup: &DnsLookup, agent: &str) -> Result<Found, LookupError> {
+        let staleness_ms = match self.node.leader_contact() {
+            // A server that has had no leader since it started cannot tell how old its state is.
+            ReadMeta {
+                known_leader: false,
+                last_contact_ms: 0,
+            } => u64::MAX,
+            contact => contact.last_contact_ms,
+        };
         let consistency = match lookup.max_stale_ms {
-            Some(max_stale_ms) if self.node.leader_contact().last_contact_ms <= max_stale_ms => {
-                Consistency::Stale
-            }
+            Some(max_stale_ms) if staleness_ms <= max_stale_ms => Consistency::Stale,
             _ => Consistency::Default,
         };
         let last_contact_ms = self.node.read(consistency).await?.last_contact_ms;
+        let found = match self.limit_for(lookup) {
+            None => self.select(lookup, agent)?,
+            Some(limit) => {
+                let permit = tokio::time::timeout(EXPENSIVE_WAIT, Arc::clone(limit).acquire_owned()).await;
+                let permit = permit.ok().and_then(Result::ok).ok_or(LookupError::Busy)?;
+                let (this, lookup, agent) = (Arc::clone(self), lookup.clone(), agent.to_owned());
+                let task = tokio::task::spawn_blocking(move || {
+                    let _permit = permit;
+                    this.select(&lookup, &agent)
+                });
+                task.await.map_err(|_| ReadError::Stopping)??
+            }
+        };
+        Ok(Found {
+            last_contact_ms,
+            ..found
+        })
+    }
+
+    /// Returns the limit that applies if the lookup is expensive, whatever its result.
+    fn limit_for(&self, lookup: &DnsLookup) -> Option<&Arc<Semaphore>> {
+        match lookup.subject.as_ref()? {
+            Subject::Address(_) => Some(&self.reverse_lookups),
+            Subject::PreparedQuery(name) => {
+                let is_template = self.node.view().resolve_prepared_query(name)?.is_template;
+                is_template.then_some(&self.template_queries)
+            }
+            Subject::Service(_) | Subject::Node(_) => None,
+        }
+    }
+
+    /// Selects the rows from the current state.
+    fn select(&self, lookup: &DnsLookup, agent: &str) -> Result<Found, LookupError> {
         let state = self.node.view();
         let can_read = self.permissions(&lookup.token)?;
         let instances = match &lookup.subject {
@@ -176,18 +235,11 @@ impl Catalog {
                 Vec::from_iter(lictor_query::find_node(&state, name, &can_read).map(Instance::of_node))
             }
             Some(Subject::Address(address)) => Vec::from_iter(owner_of(&state, address, &can_read)),
-            Some(Subject::PreparedQuery(name)) => {
-                let found = self.execute(&state, name, lookup, agent)?;
-                return Ok(Found {
-                    last_contact_ms,
-                    ..found
-                });
-            }
+            Some(Subject::PreparedQuery(name)) => return self.execute(&state, name, lookup, agent),
             None => return Err(LookupError::Unsupported),
         };
         Ok(Found {
             instances,
-            last_contact_ms,
             ..Found::default()
         })
     }
@@ -313,6 +365,7 @@ fn to_reply(result: Result<Found, LookupError>) -> DnsLookupReply {
         Err(error) => {
             return DnsLookupReply {
                 error: error.to_string(),
+                unavailable: error.is_unavailable(),
                 ..DnsLookupReply::default()
             };
         }
@@ -327,6 +380,7 @@ fn to_reply(result: Result<Found, LookupError>) -> DnsLookupReply {
     DnsLookupReply {
         succeeded: true,
         error: String::new(),
+        unavailable: false,
         instances: instances.collect(),
         ttl_secs: found.ttl_secs,
         first_is_nearest: found.first_is_nearest,
@@ -338,7 +392,13 @@ fn from_reply(reply: DnsLookupReply) -> Result<Found, LookupError> {
     match (reply.succeeded, reply.error) {
         (true, _) => {}
         (false, error) if error.is_empty() => return Err(LookupError::Unsupported),
-        (false, error) => return Err(LookupError::Upstream(error)),
+        (false, message) => {
+            let is_unavailable = reply.unavailable;
+            return Err(LookupError::Upstream {
+                message,
+                is_unavailable,
+            });
+        }
     }
     let instances = reply.instances.into_iter().map(|instance| Instance {
         node: Arc::new(instance.node.unwrap_or_default()),
@@ -351,4 +411,73 @@ fn from_reply(reply: DnsLookupReply) -> Result<Found, LookupError> {
         first_is_nearest: reply.first_is_nearest,
         last_contact_ms: reply.last_contact_ms,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_node::Identity;
+    use lictor_proto::Command;
+    use lictor_proto::v1::{PreparedQueryRow, PreparedQuerySet};
+
+    use super::*;
+
+    #[test]
+    fn client_agent_can_tell_an_unavailable_server_from_a_rejection() {
+        for (error, expected) in [
+            (LookupError::Read(ReadError::NoLeader), true),
+            (LookupError::Read(ReadError::Stopping), true),
+            (LookupError::Busy, true),
+            (LookupError::Token(TokenError::NotFound), false),
+        ] {
+            assert_eq!(
+                from_reply(to_reply(Err(error))).unwrap_err().is_unavailable(),
+                expected
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn expensive_lookups_wait_for_their_turn_and_delay_no_others() {
+        let node = Node::in_memory(Identity {
+            node: "n".to_owned(),
+            node_id: "11111111-2222-3333-4444-555555555555".to_owned(),
+            datacenter: "dc1".to_owned(),
+            address: "127.0.0.1".to_owned(),
+            server_port: 8300,
+            http_address: String::new(),
+        });
+        let catalog = Catalog::new(node.unwrap(), None);
+        let query = Some(PreparedQueryRow {
+            id: vec![1; 16].into(),
+            name: "all-".to_owned(),
+            is_template: true,
+            ..PreparedQueryRow::default()
+        });
+        catalog
+            .node
+            .propose(Command::PreparedQuerySet(PreparedQuerySet { query }))
+            .await
+            .unwrap();
+        let succeeds = async |subject| {
+            let lookup = DnsLookup {
+                subject: Some(subject),
+                ..DnsLookup::default()
+            };
+            catalog.lookup(&lookup).await.is_ok()
+        };
+        let results = async || {
+            tokio::join!(
+                succeeds(Subject::Address("10.0.0.1".to_owned())),
+                succeeds(Subject::PreparedQuery("all-web".to_owned())),
+                succeeds(Subject::Service("web".to_owned())),
+            )
+        };
+
+        let running =
+            [&catalog.reverse_lookups, &catalog.template_queries].map(|limit| limit.try_acquire().unwrap());
+        assert_eq!(results().await, (false, false, true));
+        drop(running);
+        assert_eq!(results().await, (true, true, true));
+        catalog.node.stop();
+    }
 }

@@ -93,7 +93,8 @@ impl Handler {
     }
 
     /// Returns the response to `packet`, or `None` if it must get none. The future is ready at once unless the
-    /// query needs a leader, an upstream server or a recursor. It must be polled within a tokio runtime.
+    /// query needs a leader, an upstream server, a recursor or a blocking thread. It must be polled within a tokio
+    /// runtime.
     pub async fn respond(&self, packet: &[u8], client: Client) -> Option<Vec<u8>> {
         let started = Instant::now();
         let request = match Request::parse(packet, client) {
@@ -159,7 +160,7 @@ impl Handler {
 
     fn log_failure(&self, request: &Request, error: &dyn std::fmt::Display) {
         if let Some(suppressed) = self.failure_log.try_acquire(Instant::now()) {
-            tracing::warn!(name = request.question.name.to_ascii(), %error, suppressed, "failed to answer DNS query");
+            tracing::warn!(name = request.question.name.to_ascii(), %error, suppressed, "failed to resolve DNS query");
         }
     }
 }

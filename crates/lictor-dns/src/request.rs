@@ -57,7 +57,7 @@ impl Request {
     /// # Errors
     ///
     /// Returns the response to send instead: FORMERR or NOTIMP. There is none for a packet without a complete
-    /// header, or for a response, because two servers could otherwise answer each other forever.
+    /// header, or for a response, because two servers could otherwise respond to each other forever.
     pub(crate) fn parse(packet: &[u8], client: Client) -> Result<Self, Option<Vec<u8>>> {
         let Header { metadata, counts } = Header::read(&mut BinDecoder::new(packet)).map_err(|_| None)?;
         if metadata.message_type == MessageType::Response {

@@ -15,7 +15,7 @@ pub struct Settings {
     pub allow_stale: bool,
     /// Time without contact with the leader after which stale reads end. Zero means no limit.
     pub max_stale: Duration,
-    /// Whether a client agent repeats its last answer while no server is reachable. Implies `allow_stale`.
+    /// Whether a client agent repeats its last answer while no server is available. Implies `allow_stale`.
     pub use_cache: bool,
     /// Maximum age of such an answer. Zero means no limit.
     pub cache_max_age: Duration,

@@ -391,6 +391,20 @@ fn stale_reads_outlast_the_quorum_and_use_cache_outlasts_the_servers() -> Result
         })?;
         cached.expect("n1.node.consul", "SERVFAIL")?;
         ensure!(dig(cached.port, WEB)? == "0 10.0.0.1");
+        check_restart_without_quorum(cluster.server_mut(0), port, &cached)
+    })
+}
+
+/// Checks that a restarted server without a leader serves no stale reads, and that `cached` keeps its last answer.
+fn check_restart_without_quorum(server: &mut Server, port: u16, cached: &Agent) -> Result<()> {
+    server.relaunch()?;
+    wait_until("the client agent to reach the server", TIMEOUT, || {
+        Ok((cached.process.get("/v1/status/peers")?.status == 200).then_some(()))
+    })?;
+    std::thread::scope(|scope| {
+        let at_server = scope.spawn(|| dig(port, WEB));
+        ensure!(dig(cached.port, WEB)? == "0 10.0.0.1");
+        ensure!(at_server.join().ok().context("the query panicked")?? == "SERVFAIL");
         Ok(())
     })
 }

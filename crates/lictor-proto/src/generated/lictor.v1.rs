@@ -2020,6 +2020,9 @@ pub struct DnsLookupReply {
     /// Milliseconds since the server last heard from the leader.
     #[prost(uint64, tag = "6")]
     pub last_contact_ms: u64,
+    /// Whether the lookup failed only because the server cannot serve it now, for example for lack of a leader.
+    #[prost(bool, tag = "7")]
+    pub unavailable: bool,
 }
 /// A node, or a service instance with its node.
 #[derive(Clone, PartialEq, ::prost::Message)]
