@@ -303,33 +303,51 @@ impl Autopilot {
                 return Some(plan(vec![MemberChange::AddLearner(old.id)], reason));
             }
         }
-        if let Some(dead) = self.removable_server(health, input) {
-            let mut plan = plan(
-                vec![MemberChange::Remove(dead)],
-                "server is dead (cleanup_dead_servers)",
-            );
+        let removal = |changes: Vec<MemberChange>, dead: RaftId, reason: &str| {
+            let mut plan = plan([changes, vec![MemberChange::Remove(dead)]].concat(), reason);
             plan.commands
                 .extend(membership.name(dead).map(deregister_command));
-            return Some(plan);
+            plan
+        };
+        if let Some(dead) = self.removable_server(health, input, CLEANUP_AFTER, None) {
+            return Some(removal(Vec::new(), dead, "server is dead (cleanup_dead_servers)"));
         }
         let new = health
             .peers
             .iter()
-            .find(|peer| self.promotions.is_ready(peer.id))?;
-        Some(plan(
-            vec![MemberChange::AddVoter(new.id)],
-            "learner has caught up",
-        ))
+            .find(|peer| self.promotions.is_ready(peer.id))?
+            .id;
+        let promotion = vec![MemberChange::AddVoter(new)];
+        // Beside a dead voter, the promotion would raise the quorum. An autoscaling group that then replaces the
+        // next server would lose the quorum permanently.
+        Some(
+            match self.removable_server(health, input, DEAD_AFTER, Some(new)) {
+                Some(dead) => removal(promotion, dead, "learner has caught up and replaces a dead voter"),
+                None => plan(promotion, "learner has caught up"),
+            },
+        )
     }
 
-    /// Returns a server that has been silent for [`CLEANUP_AFTER`], if the settings permit its removal.
-    fn removable_server(&self, health: &ClusterHealth, input: &AutopilotInput) -> Option<RaftId> {
+    /// Returns a server that has been silent for longer than `silence_min`, if the settings permit its removal.
+    /// If the same change makes `promoted` a voter, only voters are considered.
+    fn removable_server(
+        &self,
+        health: &ClusterHealth,
+        input: &AutopilotInput,
+        silence_min: Duration,
+        promoted: Option<RaftId>,
+    ) -> Option<RaftId> {
         let config = &input.autopilot;
-        let voters_min = CLEANUP_VOTERS_MIN.max(config.min_quorum as usize);
-        let has_spare_voter = input.membership.members().voters().count() > voters_min;
+        let voters = input.membership.members().voters().chain(promoted).count();
+        let has_spare_voter = voters > CLEANUP_VOTERS_MIN.max(config.min_quorum as usize);
         let is_removable = |peer: &&PeerProgress| {
             let silence = self.observed_silence(health.since_any_contact(peer, &input.last_contacts));
-            config.cleanup_dead_servers && silence > CLEANUP_AFTER && (peer.is_learner || has_spare_voter)
+            let is_spare = if peer.is_learner {
+                promoted.is_none()
+            } else {
+                has_spare_voter
+            };
+            config.cleanup_dead_servers && silence > silence_min && is_spare
         };
         health.peers.iter().find(is_removable).map(|peer| peer.id)
     }

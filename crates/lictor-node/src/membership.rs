@@ -309,11 +309,15 @@ impl Members {
                 cluster_id: outcome.cluster_id().to_owned(),
                 servers: membership.servers().cloned().collect(),
             }),
-            // A follower reports this too, so that a removed server learns of its removal without a leader.
-            Err(_) if !join.is_operator_request && membership.was_removed_by_operator(id) => Err(refusal(
-                RefusalKind::RemovedByOperator,
-                &RemovedByOperator.to_string(),
-            )),
+            // Only the leader reports this. Another server may have missed that the removal was undone.
+            Err(ProposeError::Refused(_))
+                if !join.is_operator_request && membership.was_removed_by_operator(id) =>
+            {
+                Err(refusal(
+                    RefusalKind::RemovedByOperator,
+                    &RemovedByOperator.to_string(),
+                ))
+            }
             Err(ProposeError::Refused(text)) => Err(refusal(RefusalKind::Refused, &text)),
             Err(ProposeError::NoLeader) => Err(Refusal {
                 leader: self

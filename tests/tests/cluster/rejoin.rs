@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use lictor_tests::{Cluster, Load, Server, free_port, join_address, run_binary, skip, wait_until};
 use rustix::process::Signal;
 
-use crate::bootstrap::{await_log_line, await_peers};
+use crate::bootstrap::{await_http, await_log_line, await_peers};
 use crate::join_command::join;
 use crate::server_maintenance::{await_log_text, await_voters, voters};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, term, verify_histories, with_cluster};
@@ -138,7 +138,7 @@ fn cluster_returns_with_its_data_after_all_servers_left() -> Result<()> {
         }
         for number in 0..2 {
             relaunch_at_new_address(cluster, number)?;
-            await_log_text(cluster, number, "serving HTTP")?;
+            await_http(cluster.server(number))?;
         }
         relaunch_at_new_address(cluster, 2)?;
         await_voters(cluster, &[0, 1, 2])?;
@@ -221,6 +221,30 @@ fn server_removed_by_an_operator_rejoins_only_after_join() -> Result<()> {
         join(cluster.server(2), cluster.server(0))?;
         await_voters(cluster, &[0, 1, 2])?;
         cluster.await_ready()
+    })
+}
+
+/// Server 1 leaves while server 0 is barred, and so misses that server 0 is readmitted and becomes the last voter.
+#[test]
+fn last_voter_starts_although_a_former_member_remembers_its_removal() -> Result<()> {
+    with_leaving_cluster(FAST_PROMOTION_HCL, |cluster| {
+        cluster.server_mut(0).kill()?;
+        force_leave(cluster, 1, 0)?;
+        stop(cluster, 1, Signal::TERM)?;
+        await_voters(cluster, &[2])?;
+        cluster.server_mut(0).relaunch()?;
+        await_log_text(cluster, 0, "does not rejoin by itself")?;
+        join(cluster.server(0), cluster.server(2))?;
+        await_voters(cluster, &[0, 2])?;
+        stop(cluster, 2, Signal::TERM)?;
+        await_voters(cluster, &[0])?;
+        stop(cluster, 0, Signal::TERM)?;
+        cluster.server_mut(1).relaunch()?;
+        await_http(cluster.server(1))?;
+
+        cluster.server_mut(0).relaunch()?;
+
+        await_voters(cluster, &[0, 1])
     })
 }
 

@@ -115,13 +115,17 @@ fn plan_with_four_voters(seconds: u64, silences: [u64; 3], config: AutopilotConf
 }
 
 #[test]
-fn stable_learner_is_promoted_and_replaces_no_voter() {
+fn stable_learner_is_promoted_and_replaces_only_a_dead_voter() {
     let changes = |seconds, silences| last_plan(0..=seconds, silences, MonitoredNodes::default()).changes;
 
     assert_eq!(changes(9, [0, 0, 0]), []);
-    for silence in [0, 3, 6, 60] {
-        assert_eq!(changes(10, [silence, 0, 0]), [MemberChange::AddVoter(RaftId(4))]);
-    }
+    let promotion = MemberChange::AddVoter(RaftId(4));
+    assert_eq!(changes(10, [0, 0, 0]), [promotion]);
+    assert_eq!(changes(10, [3, 0, 0]), [promotion]);
+    assert_eq!(
+        changes(10, [3, 6, 0]),
+        [promotion, MemberChange::Remove(RaftId(3))]
+    );
 }
 
 #[test]

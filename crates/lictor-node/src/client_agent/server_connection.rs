@@ -369,11 +369,15 @@ impl Upstream {
     }
 
     async fn join_address(&self, contact: &str) -> Result<(), UpstreamError> {
+        // The server list alone is not enough: a server that has just bootstrapped reports an empty one.
+        let mut known = self.configured.resolve().await;
+        known.extend(self.contacts.lock().iter().cloned());
+        known.extend(self.servers.lock().values().map(address));
         let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let request = self.peers.call_address(
             contact,
             rpc_kind::AGENT_HEARTBEAT,
-            self.encode_heartbeat(self.servers.lock().values().map(address).collect()),
+            self.encode_heartbeat(known),
             deadline,
         );
         let reply = AgentHeartbeatReply::decode(request.await?.1)?;

@@ -33,6 +33,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_core::{BootstrapStore, address};
 use lictor_peer::{NotSentReason, Peers, RpcError};
+use lictor_proto::HostPort;
 use lictor_proto::v1::{
     BootstrapRecord, BootstrapReply, BootstrapRequest, DiscoveredServer, DiscoveryReply, DiscoveryRequest,
     Join, JoinReply, Refusal, RefusalKind, ServerRow,
@@ -53,8 +54,6 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of peers that discovery remembers.
 const DISCOVERED_MAX: usize = 256;
-/// Maximum length of an address that a client agent reports: a DNS name and a port.
-const ADDRESS_MAX_BYTES: usize = 260;
 
 /// Sends RPCs to servers that are known only by address, before this server is part of a cluster. The
 /// simulator provides its own implementation.
@@ -239,6 +238,9 @@ impl Bootstrapper {
 
     fn persist(&self, state: &mut BootstrapState, record: Option<BootstrapRecord>) -> io::Result<()> {
         self.store.save(record.as_ref())?;
+        if record.as_ref().is_some_and(|record| record.is_complete) {
+            state.introduced.clear();
+        }
         state.record = record;
         Ok(())
     }
@@ -447,7 +449,7 @@ impl Bootstrapper {
         let capacity = DISCOVERED_MAX.saturating_sub(state.introduced.len());
         let addresses = addresses
             .into_iter()
-            .filter(|address| address.len() <= ADDRESS_MAX_BYTES);
+            .filter_map(|address| Some(address.parse::<HostPort>().ok()?.to_string()));
         state.introduced.extend(addresses.take(capacity));
     }
 
@@ -812,81 +814,4 @@ impl RateLimitedLog {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    struct NullStore;
-
-    impl BootstrapStore for NullStore {
-        fn load(&self) -> io::Result<Option<BootstrapRecord>> {
-            Ok(None)
-        }
-
-        fn save(&self, _: Option<&BootstrapRecord>) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
-    fn server(raft_id: u64, port: u32) -> ServerRow {
-        ServerRow {
-            raft_id,
-            port,
-            ..ServerRow::default()
-        }
-    }
-
-    fn port_of(bootstrapper: &Bootstrapper, id: u64) -> Option<u32> {
-        bootstrapper
-            .state
-            .lock()
-            .known
-            .get(&id)
-            .map(|peer| peer.server.port)
-    }
-
-    fn age_by_one_second(bootstrapper: &Bootstrapper) {
-        for peer in bootstrapper.state.lock().known.values_mut() {
-            peer.last_seen = peer
-                .last_seen
-                .and_then(|last_seen| last_seen.checked_sub(Duration::from_secs(1)));
-        }
-    }
-
-    #[test]
-    fn stale_report_does_not_overwrite_newer_address() {
-        let hello = |of: ServerRow| DiscoveryRequest {
-            server: Some(of),
-            expect: 3,
-        };
-        let [informed, lagging] = [1, 2].map(|id| Bootstrapper::new(server(id, 1), 3, NullStore).unwrap());
-        let exchange_hello = |from: &Bootstrapper, to: &Bootstrapper| {
-            let sent_at = Instant::now();
-            let reply = to.handle_hello(hello(from.me.clone()));
-            from.merge_reply(&mut from.state.lock(), &reply, sent_at);
-        };
-        informed.handle_hello(hello(server(3, 30)));
-        exchange_hello(&lagging, &informed);
-        assert_eq!(port_of(&lagging, 3), Some(30));
-        for bootstrapper in [&informed, &lagging] {
-            age_by_one_second(bootstrapper);
-        }
-
-        informed.handle_hello(hello(server(3, 31)));
-        exchange_hello(&informed, &lagging);
-
-        assert_eq!(port_of(&informed, 3), Some(31));
-        exchange_hello(&lagging, &informed);
-        assert_eq!(port_of(&lagging, 3), Some(31));
-        // An address of unknown age must not overwrite a known address.
-        let ageless = |server| DiscoveredServer {
-            server: Some(server),
-            age_ms: None,
-        };
-        let old = DiscoveryReply {
-            discovered: vec![ageless(server(3, 30)), ageless(server(4, 40))],
-            ..DiscoveryReply::default()
-        };
-        lagging.merge_reply(&mut lagging.state.lock(), &old, Instant::now());
-        assert_eq!((port_of(&lagging, 3), port_of(&lagging, 4)), (Some(31), Some(40)));
-    }
-}
+mod tests;

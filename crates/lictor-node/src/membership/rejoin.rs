@@ -123,7 +123,7 @@ impl Members {
     ) {
         let join = self.own_join_request(false);
         let verdicts: Vec<_> = self.request_join(peers, contacts, &join).collect().await;
-        // Prefer the leader's response: a follower may refuse because its membership is outdated.
+        // Several requests may reach the leader, and only the first adds this server.
         let best = verdicts
             .into_iter()
             .max_by_key(|(_, reply)| reply.as_ref().ok().map(|reply| reply.is_new));
