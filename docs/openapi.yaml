@@ -1300,6 +1300,14 @@ paths:
                           items: {type: string}
                         ScriptChecks: {type: boolean, description: The value of `enable_script_checks`.}
                         PlaintextAddress: {type: string, description: "An HTTP address without TLS other than loopback, or empty."}
+                        PeerWeakness:
+                          description: |
+                            Who can act as a server besides the holders of a server certificate: `anyone`, or the holders
+                            of the cluster `key`, of any `certificate`, or of both. `anyone-as-agent` means that any host can
+                            act as a client agent. Empty for a client agent, for strong settings, and for a server that has
+                            neither TLS settings nor a cluster key.
+                          type: string
+                          enum: ["", anyone, key, certificate, certificate-and-key, anyone-as-agent]
                         CertificatesExpireAt:
                           description: The earliest expiry of the member's certificates and CAs, in seconds since the Unix epoch.
                           type: [integer, "null"]

@@ -133,7 +133,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "lictor-config",
-        &["lictor-proto", "lictor-hcl", "lictor-client", "lictor-discovery"],
+        &[
+            "lictor-proto",
+            "lictor-hcl",
+            "lictor-peer",
+            "lictor-client",
+            "lictor-discovery",
+        ],
     ),
     ("lictor-mirror", &["lictor-acl", "lictor-proto", "lictor-client"]),
     (

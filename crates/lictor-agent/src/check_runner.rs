@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lictor_peer::{Certificates, CheckTls};
 use tokio::task::JoinSet;
 
 use crate::agent::Shared;
@@ -70,7 +71,14 @@ async fn handle_action(shared: &Shared, runs: &mut JoinSet<CompletedRun>, action
                 }
                 return;
             }
-            runs.spawn(run_check(id, generation, definition, shared.output_max_bytes));
+            let agent_tls = shared.node.certificates().and_then(Certificates::for_checks);
+            runs.spawn(run_check(
+                id,
+                generation,
+                definition,
+                shared.output_max_bytes,
+                agent_tls,
+            ));
         }
         Action::Removed { service, checks } => {
             tracing::info!(
@@ -96,7 +104,8 @@ async fn run_check(
     generation: u64,
     definition: Arc<CheckDefinition>,
     output_max_bytes: usize,
+    agent_tls: Option<CheckTls>,
 ) -> CompletedRun {
-    let result = probe::run(&definition, output_max_bytes).await;
+    let result = probe::run(&definition, output_max_bytes, agent_tls.as_ref()).await;
     (id, generation, result)
 }

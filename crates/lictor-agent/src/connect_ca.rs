@@ -7,6 +7,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use lictor_node::Node;
+use lictor_peer::certs::CaSummary;
 use lictor_proto::Sha256;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
@@ -67,6 +69,26 @@ impl CertificateAuthority {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns this CA, unless `node` issues certificates through `auto_encrypt`. In that case, describes the CA that
+    /// the servers share, without its key, or returns `None` while they have none.
+    pub fn or_shared(&self, node: &Node) -> Option<Self> {
+        let Some(certificates) = node.certificates().filter(|own| own.policy().auto_encrypt) else {
+            return Some(self.clone());
+        };
+        let certificate = certificates.agent_ca()?;
+        let summary = CaSummary::parse(&certificate)?;
+        Some(Self {
+            id: colon_hex(&summary.fingerprint[..20]),
+            serial: summary.serial,
+            signing_key_id: colon_hex(&summary.key_id),
+            trust_domain: summary.trust_domain,
+            not_before: summary.not_before.format(&Rfc3339).ok()?,
+            not_after: summary.not_after.format(&Rfc3339).ok()?,
+            certificate,
+            key: String::new(),
+        })
     }
 
     fn generate() -> io::Result<Self> {

@@ -10,6 +10,7 @@ use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use lictor_peer::CheckTls;
 use tokio::net::{TcpStream, UdpSocket};
 
 use crate::service_definition::{CheckDefinition, CheckKind, CheckTarget, Health};
@@ -31,27 +32,47 @@ impl CheckResult {
 }
 
 /// Runs a check once, within its timeout. The output is limited to `output_max_bytes`, or to the check's own
-/// limit if that is lower. Dropping the future cancels the run.
-pub(crate) async fn run(definition: &CheckDefinition, output_max_bytes: usize) -> CheckResult {
+/// limit if that is lower. Dropping the future cancels the run. `agent_tls` is set with
+/// `enable_agent_tls_for_checks`.
+pub(crate) async fn run(
+    definition: &CheckDefinition,
+    output_max_bytes: usize,
+    agent_tls: Option<&CheckTls>,
+) -> CheckResult {
     let timeout = definition.run_timeout();
     let max_bytes = definition.output_max_bytes(output_max_bytes);
     match &definition.kind {
         CheckKind::Http(request) => {
             let cause = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
             let timeout_message = || http::FetchError::new(request, cause).to_string();
-            with_timeout(timeout, http::check(request, max_bytes), timeout_message).await
+            with_timeout(
+                timeout,
+                http::check(request, max_bytes, agent_tls),
+                timeout_message,
+            )
+            .await
         }
         CheckKind::Tcp(target) => {
             let timeout_message = || format!("dial tcp {}: i/o timeout", target.address);
-            with_timeout(timeout, tcp(target), timeout_message).await
+            with_timeout(timeout, tcp(target, agent_tls), timeout_message).await
         }
         CheckKind::Udp(address) => udp(address, timeout).await,
         CheckKind::Grpc(target) => {
-            with_timeout(timeout, Box::pin(grpc::check(target)), grpc::timeout_message).await
+            with_timeout(
+                timeout,
+                Box::pin(grpc::check(target, agent_tls)),
+                grpc::timeout_message,
+            )
+            .await
         }
         CheckKind::H2ping(target) => {
             let timeout_message = || "HTTP2 ping failed: context deadline exceeded".to_owned();
-            with_timeout(timeout, Box::pin(h2ping::ping(target)), timeout_message).await
+            with_timeout(
+                timeout,
+                Box::pin(h2ping::ping(target, agent_tls)),
+                timeout_message,
+            )
+            .await
         }
         CheckKind::Script(args) => script::run(args, timeout, max_bytes).await,
         CheckKind::Ttl(_) | CheckKind::Fixed | CheckKind::Alias(_) => CheckResult::new(
@@ -73,15 +94,14 @@ async fn with_timeout(
     }
 }
 
-async fn tcp(target: &CheckTarget) -> CheckResult {
+async fn tcp(target: &CheckTarget, agent_tls: Option<&CheckTls>) -> CheckResult {
     let address = &target.address;
     let connect = async {
         let stream = dial(address).await?;
         if !target.use_tls {
             return Ok("TCP");
         }
-        let name = target.server_name(address);
-        tls::connect(stream, name, target.tls_skip_verify, tls::Protocol::Unspecified).await?;
+        tls::connect(stream, address, target, agent_tls, tls::Protocol::Unspecified).await?;
         Ok::<_, String>("TCP+TLS")
     };
     match connect.await {

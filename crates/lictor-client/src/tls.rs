@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use lictor_peer::SkipServerVerification;
+use lictor_peer::tls::{ExpectedName, ServerVerifier, Trust, key_pair};
+use rustls::ClientConfig;
 use rustls::crypto::ring;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::sign::SingleCertAndKey;
 
 use crate::ClientError;
 use crate::connection_settings::TlsSettings;
@@ -18,28 +19,26 @@ use crate::connection_settings::TlsSettings;
 ///
 /// Returns [`ClientError::Setup`] if a certificate or key file is unreadable or invalid.
 pub(crate) fn config(settings: &TlsSettings) -> Result<ClientConfig, ClientError> {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| ClientError::Setup(error.to_string()))?;
-    let builder = if settings.skip_verify {
-        builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(SkipServerVerification(provider)))
+    let verifier = if settings.skip_verify {
+        ServerVerifier::insecure()
     } else {
-        builder.with_root_certificates(roots(settings)?)
+        ServerVerifier::new(Arc::new(roots(settings)?), ExpectedName::Dialed)
     };
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| ClientError::Setup(error.to_string()))?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
     match (&settings.client_cert, &settings.client_key) {
         (Some(cert), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| pem_error(key, &error))?;
-            builder
-                .with_client_auth_cert(certificates(cert)?, key)
-                .map_err(|error| {
-                    ClientError::Setup(format!(
-                        "invalid client certificate or key for {}: {error}",
-                        cert.display()
-                    ))
-                })
+            let read = |file| std::fs::read(file).map_err(|error| pem_error(file, &error));
+            let identity = key_pair(&read(cert)?, &read(key)?).map_err(|error| {
+                ClientError::Setup(format!(
+                    "invalid client certificate or key for {}: {error}",
+                    cert.display()
+                ))
+            })?;
+            Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
         }
         (None, None) => Ok(builder.with_no_client_auth()),
         _ => Err(ClientError::Setup(
@@ -48,8 +47,7 @@ pub(crate) fn config(settings: &TlsSettings) -> Result<ClientConfig, ClientError
     }
 }
 
-fn roots(settings: &TlsSettings) -> Result<RootCertStore, ClientError> {
-    let mut store = RootCertStore::empty();
+fn roots(settings: &TlsSettings) -> Result<Trust, ClientError> {
     let mut files: Vec<_> = settings.ca_file.iter().cloned().collect();
     if let Some(dir) = &settings.ca_path {
         let unreadable =
@@ -59,18 +57,10 @@ fn roots(settings: &TlsSettings) -> Result<RootCertStore, ClientError> {
         }
     }
     if files.is_empty() {
-        // Like other clients, skip system certificates that cannot be parsed.
-        store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return Ok(store);
+        return Ok(Trust::new(rustls_native_certs::load_native_certs().certs));
     }
-    for file in files {
-        for certificate in certificates(&file)? {
-            store.add(certificate).map_err(|error| {
-                ClientError::Setup(format!("invalid CA certificate in {}: {error}", file.display()))
-            })?;
-        }
-    }
-    Ok(store)
+    let found: Result<Vec<_>, _> = files.iter().map(|file| certificates(file)).collect();
+    Ok(Trust::new(found?.concat()))
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
@@ -79,7 +69,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError
         .map_err(|error| pem_error(file, &error))
 }
 
-fn pem_error(file: &Path, error: &rustls::pki_types::pem::Error) -> ClientError {
+fn pem_error(file: &Path, error: &impl std::fmt::Display) -> ClientError {
     ClientError::Setup(format!("failed to load PEM file {}: {error}", file.display()))
 }
 

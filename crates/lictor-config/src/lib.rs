@@ -39,10 +39,10 @@ pub use duration::{ParseDurationError, parse_duration};
 pub use error::{ConfigError, SourceLocation};
 pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};
 pub use runtime_config::{
-    AclConfig, AuditConfig, AutopilotSettings, DataDir, DownPolicy, Limits, LogFileSettings, LogSettings,
-    PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig,
+    AclConfig, AuditConfig, AutopilotSettings, DataDir, DownPolicy, KeyPairFiles, Limits, LogFileSettings,
+    LogSettings, PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig,
     StorageSettings, TlsFiles,
 };
 pub use telemetry::TelemetrySettings;
-pub use tls::read_pem;
+pub use tls::{CertificateLoadError, read_pem};
 pub use watches::{WatchConfig, WatchHandler};

@@ -59,18 +59,16 @@ pub(crate) fn resolve(
     let (bind_addr, advertise_addr) = own_addresses(&merged, dev)?;
     let ports = ports(&merged)?;
     let tls = tls::https(&merged)?;
-    let peer_tls = tls::internal_rpc(&merged, server)?;
-    if server && peer_tls.is_none() && !bind_addr.is_loopback() {
-        tls::check_rpc_port_protected(&merged)?;
-    }
     let datacenter = datacenter(&merged, "datacenter")?.unwrap_or_default();
     let scripts = merged.is_enabled("enable_script_checks");
+    let node_name = node_name(merged.text("node_name"))?;
+    let peer_tls = tls::internal_rpc(&merged, server, (&node_name, &datacenter), &mut warnings)?;
     Ok(RuntimeConfig {
         dev,
         server,
         bootstrap,
         bootstrap_expect,
-        node_name: node_name(merged.text("node_name"))?,
+        node_name,
         node_id: merged.text("node_id").map(node_id).transpose()?,
         node_meta: checked_meta(merged.map("node_meta"))?,
         primary_datacenter: self::datacenter(&merged, "primary_datacenter")?
@@ -655,13 +653,6 @@ mod tests {
                 "session_ttl_min: must not exceed",
             ),
             (
-                json!({
-                    "server": true, "bind_addr": "192.0.2.1", "verify_incoming": true,
-                    "ca_file": "a", "cert_file": "c", "key_file": "k",
-                }),
-                "verify_incoming does not protect the server RPC port",
-            ),
-            (
                 json!({"http_config": {"response_headers": {"b ad": "x"}}}),
                 "http_config.response_headers: \"b ad\" is not a valid HTTP header name",
             ),
@@ -778,8 +769,8 @@ mod tests {
         assert_eq!((config.https.len(), config.warnings.len()), (1, 0));
         let tls = config.tls.expect("HTTPS should be configured");
         assert_eq!(
-            (tls.cert_file, tls.verify_incoming),
-            (PathBuf::from("c.pem"), true)
+            (tls.identity.map(|files| files.cert_file), tls.verify_incoming),
+            (Some(PathBuf::from("c.pem")), true)
         );
     }
 

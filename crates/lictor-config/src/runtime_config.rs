@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::header::{HeaderMap, HeaderValue};
 use ipnet::IpNet;
+use lictor_peer::{KeyPolicy, TlsPolicy};
 use lictor_proto::HostPort;
 use rustls::CipherSuite;
 use serde_json::Value;
@@ -69,8 +70,8 @@ pub struct RuntimeConfig {
     pub unix_socket_owner: [Option<u32>; 2],
     /// TLS settings of the HTTPS listener. Always present if [`Self::https`] is not empty.
     pub tls: Option<TlsFiles>,
-    /// Mutual TLS settings for connections between agents, if enabled.
-    pub peer_tls: Option<PeerTls>,
+    /// Security settings of connections between agents.
+    pub peer_tls: PeerTls,
     /// Headers added to every HTTP response.
     pub response_headers: HeaderMap,
     /// Path prefixes of the endpoints that are blocked.
@@ -181,10 +182,8 @@ pub struct Ports {
 /// TLS settings of the HTTPS listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// PEM file of the certificate chain.
-    pub cert_file: PathBuf,
-    /// PEM file of the private key.
-    pub key_file: PathBuf,
+    /// The listener's certificate, or `None` if it comes from `auto_encrypt`.
+    pub identity: Option<KeyPairFiles>,
     /// PEM file, or directory of PEM files, with the CA certificates for verifying clients.
     pub ca_file: Option<PathBuf>,
     /// Whether clients must present a certificate.
@@ -195,18 +194,33 @@ pub struct TlsFiles {
     pub cipher_suites: Vec<CipherSuite>,
 }
 
-/// Mutual TLS settings for connections between agents. Each side presents a certificate and verifies the
-/// other's.
+/// The files of a certificate and its private key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeyPairFiles {
+    /// PEM file of the certificate chain.
+    pub cert_file: PathBuf,
+    /// PEM file of the private key.
+    pub key_file: PathBuf,
+}
+
+/// Security settings of connections between agents, except the cluster key itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerTls {
+    /// The `verify_*` and related settings.
+    pub policy: TlsPolicy,
+    /// The `encrypt_verify_*` settings.
+    pub key_policy: KeyPolicy,
     /// PEM file, or directory of PEM files, with the CA certificates for verifying other agents.
-    pub ca_file: PathBuf,
-    /// PEM file of this agent's certificate chain.
-    pub cert_file: PathBuf,
-    /// PEM file of this agent's private key.
-    pub key_file: PathBuf,
-    /// The cluster's domain. A server certificate must have the name `server.<datacenter>.<domain>`.
-    pub domain: String,
+    pub ca_file: Option<PathBuf>,
+    /// This agent's certificate.
+    pub identity: Option<KeyPairFiles>,
+    /// Whether the setting that authenticates this agent's peers is `false`, as opposed to absent. It is
+    /// `verify_incoming` on a server, and `verify_outgoing` on a client agent.
+    pub declines_verification: bool,
+    /// The DNS names and IP addresses that a client agent requests through `auto_encrypt`.
+    pub auto_encrypt_names: Vec<String>,
+    /// Validity period of the certificates that a server issues through `auto_encrypt`.
+    pub auto_encrypt_ttl: Duration,
 }
 
 /// ACL settings (the `acl` block).

@@ -232,6 +232,9 @@ pub(crate) const ROOT: &[Key] = &[
     key("domain", Text,
         "domain of the cluster's DNS names; server certificates must have the name `server.DATACENTER.DOMAIN`")
         .flag("domain", "DOMAIN").default("consul"),
+    key("enable_agent_tls_for_checks", Bool,
+        "make TLS health checks present the certificate and trust the CAs of `tls.internal_rpc`, and expect the \
+         name `server_name` unless they set `TLSServerName`").default("false"),
     key("enable_local_script_checks", Bool,
         "allow script checks that are defined in configuration files")
         .flag("enable-local-script-checks", "").default("false"),
@@ -240,6 +243,8 @@ pub(crate) const ROOT: &[Key] = &[
         .flag("enable-script-checks", "").default("false"),
     key("enable_syslog", Bool, "also send the log to the local syslog daemon").flag("syslog", "").default("false"),
     key("encrypt", Text, "cluster encryption key from `lictor keygen`; must be the same on all agents").flag("encrypt", "KEY"),
+    key("encrypt_verify_incoming", Bool, "refuse agents that do not hold the cluster key").default("true"),
+    key("encrypt_verify_outgoing", Bool, "connect only to servers that hold the cluster key").default("true"),
     key("http_config", Object(HTTP_CONFIG), ""),
     key("key_file", Text, "deprecated alias of `tls.defaults.key_file`").reloadable(),
     key("leave_on_terminate", Bool, "leave the cluster gracefully on SIGTERM").default_description("false; true for a client agent"),
@@ -286,6 +291,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("server", Bool,
         "run as a server instead of a [client agent](../operations/client-agents.md)")
         .flag("server", "").default_description("false; true with `-dev`"),
+    key("server_name", Text, "name that health checks expect with `enable_agent_tls_for_checks`").default_description("the node name"),
     key("service", Definitions("services", SERVICE), "a service definition, or a list of them").reloadable(),
     key("services", Definitions("services", SERVICE), "a list of service definitions").reloadable(),
     key("session_ttl_min", Duration,
@@ -314,7 +320,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("ui_config", Object(UI_CONFIG), ""),
     key("ui_content_path", Text, "URL path of the web UI; deprecated alias of `ui_config.content_path`").flag("ui-content-path", "PATH").reloadable(),
     key("unix_sockets", Object(UNIX_SOCKETS), ""),
-    key("verify_incoming", Bool, "deprecated alias of `tls.https.verify_incoming`").reloadable(),
+    key("verify_incoming", Bool, "deprecated alias of `tls.defaults.verify_incoming`").reloadable(),
     key("verify_incoming_https", Bool, "deprecated alias of `tls.https.verify_incoming`; overrides `verify_incoming`").reloadable(),
     key("verify_incoming_rpc", Bool, "deprecated alias of `tls.internal_rpc.verify_incoming`"),
     key("verify_outgoing", Bool, "deprecated alias of `tls.defaults.verify_outgoing`"),
@@ -342,11 +348,8 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("disable_remote_exec"),
     ignored("discovery_max_stale"),
     ignored("enable_acl_replication"),
-    ignored("enable_agent_tls_for_checks"),
     ignored("enable_central_service_config"),
     ignored("enable_debug"),
-    ignored("encrypt_verify_incoming"),
-    ignored("encrypt_verify_outgoing"),
     ignored("experiments"),
     ignored("gossip_lan"),
     ignored("gossip_wan"),
@@ -381,7 +384,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("segments"),
     rejected(ignored_flag("serf_lan_allowed_cidrs", "serf-lan-allowed-cidrs", Texts), ALLOWED_CIDRS_UNSUPPORTED),
     rejected(ignored_flag("serf_wan_allowed_cidrs", "serf-wan-allowed-cidrs", Texts), ALLOWED_CIDRS_UNSUPPORTED),
-    ignored("server_name"),
     ignored("server_rejoin_age_max"),
     ignored("snapshot_agent"),
     ignored("sync_coordinate_interval_min"),
@@ -495,12 +497,15 @@ const AUTO_CONFIG: &[Key] = &[
 
 #[rustfmt::skip]
 const AUTO_ENCRYPT: &[Key] = &[
-    key("tls", Bool, "use mutual TLS for connections to servers; certificates are not issued automatically, so \
-     `cert_file` is required")
-        .default_description("false"),
-    ignored("allow_tls"),
-    ignored("dns_san"),
-    ignored("ip_san"),
+    key("allow_tls", Bool, "on a server, [issue certificates](../operations/cluster.md#with-auto_encrypt) to client agents")
+        .default("false"),
+    key("cert_ttl", Duration, "validity period of the certificates that a server issues, from `2s` to `8760h`; not in Consul")
+        .default("72h"),
+    key("dns_san", Texts, "DNS names in a client agent's certificate, besides `localhost`").default_description("none"),
+    key("ip_san", Texts, "IP addresses in a client agent's certificate, besides `127.0.0.1` and `::1`")
+        .default_description("none"),
+    key("tls", Bool, "on a client agent, get a certificate from the servers, and use it for them and for HTTPS")
+        .default("false"),
 ];
 
 #[rustfmt::skip]
@@ -623,8 +628,7 @@ const PORTS: &[Key] = &[
 #[rustfmt::skip]
 const TLS: &[Key] = &[
     key("defaults", Object(TLS_LISTENER),
-        "defaults for `tls.https` and `tls.internal_rpc`; its `verify_incoming` applies only to \
-         `tls.https`"),
+        "defaults for `tls.https` and `tls.internal_rpc`"),
     key("https", Object(TLS_LISTENER),
         "TLS settings of the HTTPS listener; `verify_outgoing` and `verify_server_hostname` have no \
          effect here"),
@@ -638,7 +642,7 @@ const TLS_LISTENER: &[Key] = &[
     key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloadable(),
     key("cert_file", Text, "PEM file of the agent's certificate").reloadable(),
     key("key_file", Text, "PEM file of the private key for `cert_file`").reloadable(),
-    key("verify_incoming", Bool, "require HTTPS clients to present a certificate").default_description("false").reloadable(),
+    key("verify_incoming", Bool, "require clients to present a certificate from a trusted CA; a reload applies it to HTTPS only").default_description("false").reloadable(),
     key("verify_outgoing", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_outgoing`; has no effect on HTTPS").default_description("false"),
     key("verify_server_hostname", Bool, "in `tls.defaults`, the default for `tls.internal_rpc.verify_server_hostname`; has no effect on HTTPS").default_description("false"),
     key("tls_cipher_suites", Text,
@@ -658,11 +662,13 @@ const TLS_INTERNAL_RPC: &[Key] = &[
     key("ca_path", Text, "directory of PEM files with CA certificates, used if `ca_file` is not set").reloadable(),
     key("cert_file", Text, "PEM file of the certificate that this agent presents to other agents").default_description("`tls.defaults.cert_file`").reloadable(),
     key("key_file", Text, "PEM file of the private key for `cert_file`").default_description("`tls.defaults.key_file`").reloadable(),
-    key("verify_incoming", Bool,
-        "enable mutual TLS between agents, including verification of server names")
-        .default_description("false"),
-    key("verify_outgoing", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").default_description("`tls.defaults.verify_outgoing`"),
-    key("verify_server_hostname", Bool, "enable mutual TLS between agents; equivalent to `tls.internal_rpc.verify_incoming`").default_description("`tls.defaults.verify_server_hostname`"),
+    key("verify_incoming", Bool, "on a server, refuse agents without a certificate from a trusted CA")
+        .default_description("`tls.defaults.verify_incoming`"),
+    key("verify_outgoing", Bool, "connect to servers with TLS, and require a certificate from a trusted CA")
+        .default_description("`tls.defaults.verify_outgoing`"),
+    key("verify_server_hostname", Bool,
+        "accept only a certificate for `server.DATACENTER.DOMAIN` from a server; implies `verify_outgoing`")
+        .default_description("`tls.defaults.verify_server_hostname`"),
     // The following two keys are ignored, because connections between agents always use TLS 1.3.
     silent("tls_cipher_suites"),
     silent("tls_min_version"),

@@ -3,33 +3,96 @@
 //! Each setting is taken from its own section if present, then from `tls.defaults`, then from the deprecated
 //! top-level key.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
+use lictor_peer::{Certificates, KeyPolicy, SecurityError, TlsPolicy};
 use rustls::crypto::ring::ALL_CIPHER_SUITES;
 use rustls::{CipherSuite, SupportedCipherSuite};
 
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, invalid};
-use crate::runtime_config::{PeerTls, TlsFiles};
+use crate::runtime_config::{KeyPairFiles, PeerTls, RuntimeConfig, TlsFiles};
 
-/// The certificate and key paths of one `tls` section.
-struct TlsPaths {
-    /// A CA file or a directory of CA files.
-    ca: Option<PathBuf>,
-    cert: Option<PathBuf>,
-    key: Option<PathBuf>,
+/// The range of `auto_encrypt.cert_ttl`.
+const CERT_TTL_RANGE: (Duration, Duration) =
+    (Duration::from_secs(2), Duration::from_secs(365 * 24 * 60 * 60));
+
+/// The reason why the certificates for connections between agents cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateLoadError {
+    /// A file is unreadable. Contains the configuration key, the path and the cause.
+    #[error("{0}: failed to read {path}: {2}", path = .1.display())]
+    Read(&'static str, PathBuf, io::Error),
+    /// A file is invalid. Contains the paths of all files, and the cause.
+    #[error("invalid TLS configuration for peer connections ({0}): {1}")]
+    Invalid(String, SecurityError),
 }
 
-impl TlsPaths {
-    fn from_section(section: &str, merged: &MergedConfig) -> Self {
-        let first = |name| text(section, merged, name).map(PathBuf::from);
-        Self {
-            ca: first("ca_file").or_else(|| first("ca_path")),
-            cert: first("cert_file"),
-            key: first("key_file"),
-        }
+impl PeerTls {
+    /// Reads the certificates.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error that names the unreadable or invalid files.
+    pub fn load(&self) -> std::result::Result<Certificates, CertificateLoadError> {
+        let read = |key, path: &Path| {
+            read_pem(path).map_err(|error| CertificateLoadError::Read(key, path.to_owned(), error))
+        };
+        let cas = self
+            .ca_file
+            .as_deref()
+            .map(|path| read("ca_file", path))
+            .transpose()?;
+        let identity = match &self.identity {
+            Some(files) => Some((
+                read("cert_file", &files.cert_file)?,
+                read("key_file", &files.key_file)?,
+            )),
+            None => None,
+        };
+        let identity = identity.as_ref().map(|(chain, key)| (&chain[..], &key[..]));
+        Certificates::new(self.policy.clone(), cas.as_deref(), identity).map_err(|error| self.invalid(error))
     }
+
+    /// Adds the paths of the files to `error`.
+    pub fn invalid(&self, error: SecurityError) -> CertificateLoadError {
+        let identity = self
+            .identity
+            .iter()
+            .flat_map(|files| [&files.cert_file, &files.key_file]);
+        let paths = self
+            .ca_file
+            .iter()
+            .chain(identity)
+            .map(|path| path.display().to_string());
+        CertificateLoadError::Invalid(paths.collect::<Vec<_>>().join(", "), error)
+    }
+}
+
+impl RuntimeConfig {
+    /// Returns the files of the certificates and CAs that this agent uses. A path may occur twice.
+    pub fn files_with_certificates(&self) -> impl Iterator<Item = &PathBuf> {
+        let https = self.tls.iter().filter(|_| !self.https.is_empty());
+        let https = https.map(|tls| (&tls.ca_file, &tls.identity));
+        let peer = Some(&self.peer_tls).filter(|tls| tls.policy.is_enabled());
+        let sections = https.chain(peer.map(|tls| (&tls.ca_file, &tls.identity)));
+        sections.flat_map(|(ca, identity)| ca.iter().chain(identity.iter().map(|files| &files.cert_file)))
+    }
+}
+
+/// Returns the CA file or directory of one `tls` section, and its certificate.
+fn files(section: &str, merged: &MergedConfig) -> Result<(Option<PathBuf>, Option<KeyPairFiles>)> {
+    let first = |name| text(section, merged, name).map(PathBuf::from);
+    let identity = match (first("cert_file"), first("key_file")) {
+        (Some(cert_file), Some(key_file)) => Some(KeyPairFiles { cert_file, key_file }),
+        // Like Consul, ignore a private key (`key_file`) that has no certificate.
+        (None, _) => None,
+        (Some(_), None) => return invalid("cert_file is set without key_file"),
+    };
+    Ok((first("ca_file").or_else(|| first("ca_path")), identity))
 }
 
 /// Returns the TLS setting `name` from `tls.<section>`, from `tls.defaults`, or from the deprecated top-level
@@ -73,118 +136,142 @@ fn cipher_suites(merged: &MergedConfig) -> Result<Vec<CipherSuite>> {
     Ok(allowed.into_iter().map(SupportedCipherSuite::suite).collect())
 }
 
-/// Returns the value of the first boolean key in `names` that is set, or `false` if none is.
-fn first_flag(merged: &MergedConfig, names: &[&str]) -> bool {
-    names.iter().find_map(|name| merged.flag(name)).unwrap_or(false)
+/// Returns the boolean TLS setting `name` from the most specific key that is set. `alias` is the deprecated
+/// top-level key for this section alone.
+fn flag(section: &str, merged: &MergedConfig, name: &str, alias: Option<&str>) -> Option<bool> {
+    let own = merged.flag(&format!("tls.{section}.{name}"));
+    own.or_else(|| merged.flag(alias?))
+        .or_else(|| merged.flag(&format!("tls.defaults.{name}")))
+        .or_else(|| merged.flag(name))
 }
 
-/// Returns the TLS settings of the HTTPS listener, or `None` if no certificate is configured.
+/// Rejects `verify_incoming` without the files that it needs. Ignoring the setting instead would accept clients that
+/// the operator meant to reject.
+fn missing_files<T>() -> Result<T> {
+    invalid(
+        "verify_incoming requires ca_file, cert_file and key_file: a CA to verify client certificates, and the \
+         listener's own certificate and key",
+    )
+}
+
+/// Returns the TLS settings of the HTTPS listener, or `None` if it has no certificate.
 pub(crate) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
-    let files = TlsPaths::from_section("https", merged);
-    let verify_incoming = first_flag(
-        merged,
-        &[
-            "tls.https.verify_incoming",
-            "verify_incoming_https",
-            "tls.defaults.verify_incoming",
-            "verify_incoming",
-        ],
-    );
-    // Fail if a file that `verify_incoming` needs is missing. Ignoring the setting instead would accept HTTPS
-    // clients that the operator meant to reject.
-    if verify_incoming && (files.ca.is_none() || files.cert.is_none() || files.key.is_none()) {
-        return invalid(
-            "verify_incoming requires ca_file, cert_file and key_file: a CA to verify client \
-             certificates, and the listener's own certificate and key",
-        );
+    let (ca_file, identity) = files("https", merged)?;
+    let has_certificate = identity.is_some() || merged.is_enabled("auto_encrypt.tls");
+    let verify_incoming =
+        flag("https", merged, "verify_incoming", Some("verify_incoming_https")) == Some(true);
+    if verify_incoming && (ca_file.is_none() || !has_certificate) {
+        return missing_files();
     }
     // Validate the TLS version and cipher suites even without a certificate, so that a typo does not stay
     // hidden until a certificate is added.
     let (require_tls13, cipher_suites) = (require_tls13(merged)?, cipher_suites(merged)?);
-    match (files.cert, files.key) {
-        (Some(cert_file), Some(key_file)) => Ok(Some(TlsFiles {
-            cert_file,
-            key_file,
-            ca_file: files.ca,
-            verify_incoming,
-            require_tls13,
-            cipher_suites,
-        })),
-        // Like Consul, ignore a private key (`key_file`) that has no certificate.
-        (None, _) => Ok(None),
-        (Some(_), None) => invalid("cert_file is set without key_file"),
-    }
-}
-
-/// Returns the TLS settings for connections between agents, if any verification setting is enabled.
-///
-/// Verification is all or nothing: both sides present a certificate, and a server's certificate must have a
-/// server name. A client agent therefore needs its own certificate, whereas in Consul it can omit one or
-/// obtain one from a server.
-pub(crate) fn internal_rpc(merged: &MergedConfig, server: bool) -> Result<Option<PeerTls>> {
-    let verify_keys = [
-        // The top-level `verify_incoming` is not listed. It applies only to HTTPS, so it must not impose the
-        // `server.DATACENTER.DOMAIN` certificate name that mutual TLS between agents requires.
-        &["tls.internal_rpc.verify_incoming", "verify_incoming_rpc"][..],
-        &[
-            "tls.internal_rpc.verify_outgoing",
-            "tls.defaults.verify_outgoing",
-            "verify_outgoing",
-        ],
-        &[
-            "tls.internal_rpc.verify_server_hostname",
-            "tls.defaults.verify_server_hostname",
-            "verify_server_hostname",
-        ],
-        &["auto_encrypt.tls"],
-    ];
-    if !verify_keys.iter().any(|names| first_flag(merged, names)) {
-        return Ok(None);
-    }
-    let files = TlsPaths::from_section("internal_rpc", merged);
-    let (Some(ca_file), Some(cert_file), Some(key_file)) = (files.ca, files.cert, files.key) else {
-        if !server {
-            return invalid(
-                "verifying servers (verify_outgoing, verify_server_hostname) requires ca_file, \
-                 cert_file and key_file on a client agent too: servers require a client certificate \
-                 and do not issue one (auto_encrypt); create one with \"lictor tls cert create \
-                 -client\"",
-            );
-        }
-        return invalid(
-            "verifying other servers (verify_incoming_rpc, verify_outgoing, verify_server_hostname) \
-             requires ca_file, cert_file and key_file",
-        );
-    };
-    let domain = merged.text("domain").unwrap_or_default().trim_end_matches('.');
-    Ok(Some(PeerTls {
+    Ok(has_certificate.then_some(TlsFiles {
+        identity,
         ca_file,
-        cert_file,
-        key_file,
-        domain: domain.to_ascii_lowercase(),
+        verify_incoming,
+        require_tls13,
+        cipher_suites,
     }))
 }
 
-/// Rejects a configuration that relies on the general `verify_incoming` to protect the server RPC port. That
-/// works in Consul, but Lictor applies the setting only to HTTPS, so the port would be unauthenticated.
-pub(crate) fn check_rpc_port_protected(merged: &MergedConfig) -> Result<()> {
-    let names = [
-        "tls.internal_rpc.verify_incoming",
-        "verify_incoming_rpc",
-        "tls.defaults.verify_incoming",
-        "verify_incoming",
-    ];
-    if first_flag(merged, &names) && merged.text("encrypt").is_none() {
+/// Returns the security settings of connections between agents, for the node with this name and datacenter.
+pub(crate) fn internal_rpc(
+    merged: &MergedConfig,
+    is_server: bool,
+    (node_name, datacenter): (&str, &str),
+    warnings: &mut Vec<String>,
+) -> Result<PeerTls> {
+    let flag = |name, alias| flag("internal_rpc", merged, name, alias);
+    let incoming = flag("verify_incoming", Some("verify_incoming_rpc"));
+    let (outgoing, hostname) = (
+        flag("verify_outgoing", None),
+        flag("verify_server_hostname", None) == Some(true),
+    );
+    let (ca_file, identity) = files("internal_rpc", merged)?;
+    let (issues, enrolls) = (
+        merged.is_enabled("auto_encrypt.allow_tls"),
+        merged.is_enabled("auto_encrypt.tls"),
+    );
+    if enrolls && is_server {
         return invalid(
-            "verify_incoming does not protect the server RPC port: set \
-             tls.internal_rpc.verify_incoming to true or configure an encryption key (encrypt); to \
-             leave the port open, set tls.internal_rpc.verify_incoming to false",
+            "auto_encrypt.tls can only be used on a client agent; a server needs auto_encrypt.allow_tls",
         );
     }
-    Ok(())
+    if issues && !is_server {
+        return invalid(
+            "auto_encrypt.allow_tls can only be used on a server; a client agent needs auto_encrypt.tls",
+        );
+    }
+    // A client agent accepts no connections from other agents.
+    let verify_incoming = is_server && incoming == Some(true);
+    if verify_incoming && (ca_file.is_none() || identity.is_none()) {
+        return missing_files();
+    }
+    if ca_file.is_none() && (hostname || outgoing == Some(true)) {
+        return invalid("verify_outgoing and verify_server_hostname require ca_file or ca_path");
+    }
+    if ca_file.is_none() && enrolls {
+        let text = "auto_encrypt.tls without ca_file trusts the first server that responds, and sends it the agent's \
+                    ACL token; set ca_file";
+        warnings.push(text.to_owned());
+    }
+    let domain = merged.text("domain").unwrap_or_default().trim_end_matches('.');
+    let check_server_name = merged.text("server_name").unwrap_or(node_name).to_owned();
+    Ok(PeerTls {
+        policy: TlsPolicy {
+            is_server,
+            verify_incoming,
+            verify_outgoing: outgoing == Some(true) || hostname || enrolls,
+            verify_server_hostname: hostname,
+            auto_encrypt: issues || enrolls,
+            server_name: format!("server.{datacenter}.{domain}").to_ascii_lowercase(),
+            check_server_name: merged
+                .is_enabled("enable_agent_tls_for_checks")
+                .then_some(check_server_name),
+        },
+        key_policy: KeyPolicy {
+            verify_incoming: merged.flag("encrypt_verify_incoming") != Some(false),
+            verify_outgoing: merged.flag("encrypt_verify_outgoing") != Some(false),
+        },
+        ca_file,
+        identity,
+        declines_verification: (if is_server { incoming } else { outgoing }) == Some(false),
+        auto_encrypt_names: auto_encrypt_names(merged, warnings),
+        auto_encrypt_ttl: auto_encrypt_ttl(merged)?,
+    })
 }
 
-/// Reads a PEM file, or concatenates all files in a directory.
+/// Returns the names that a client agent requests. As in Consul, an invalid address causes only a warning.
+fn auto_encrypt_names(merged: &MergedConfig, warnings: &mut Vec<String>) -> Vec<String> {
+    let mut names = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
+    names.extend(
+        merged
+            .texts("auto_encrypt.dns_san")
+            .into_iter()
+            .filter(|name| !name.is_empty()),
+    );
+    for address in merged.texts("auto_encrypt.ip_san") {
+        if address.parse::<IpAddr>().is_ok() {
+            names.push(address);
+        } else {
+            warnings.push(format!(
+                "auto_encrypt.ip_san: ignoring {address:?}, which is not an IP address"
+            ));
+        }
+    }
+    names
+}
+
+fn auto_encrypt_ttl(merged: &MergedConfig) -> Result<Duration> {
+    let ttl = merged.duration("auto_encrypt.cert_ttl")?;
+    if !(CERT_TTL_RANGE.0..=CERT_TTL_RANGE.1).contains(&ttl) {
+        return invalid("auto_encrypt.cert_ttl: must be between 2s and 8760h");
+    }
+    Ok(ttl)
+}
+
+/// Reads a PEM file, or concatenates all files in a directory and its subdirectories.
 ///
 /// # Errors
 ///
@@ -195,9 +282,10 @@ pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
     }
     let mut all = Vec::new();
     for entry in fs::read_dir(path)? {
-        let path = entry?.path();
-        if path.is_file() {
-            all.extend(fs::read(path)?);
+        let entry = entry?;
+        // Links to directories are not followed, so there is no cycle.
+        if entry.path().is_file() || entry.file_type()?.is_dir() {
+            all.extend(read_pem(&entry.path())?);
             all.push(b'\n');
         }
     }
@@ -217,90 +305,142 @@ mod tests {
         }
     }
 
+    fn peer_tls(keys: &Value, is_server: bool) -> std::result::Result<PeerTls, String> {
+        internal_rpc(&merged(keys.clone()), is_server, ("n1", "dc1"), &mut Vec::new())
+            .map_err(|error| error.to_string())
+    }
+
     #[test]
-    fn any_verify_key_enables_internal_rpc_tls() {
-        let files = json!({"ca_file": "ca.pem", "cert_file": "c.pem", "key_file": "k.pem"});
-        for (key, value) in [
-            ("verify_incoming_rpc", json!(true)),
-            ("verify_outgoing", json!(true)),
-            ("verify_server_hostname", json!(true)),
-            ("tls", json!({"internal_rpc": {"verify_server_hostname": true}})),
-            ("tls", json!({"defaults": {"verify_outgoing": true}})),
+    fn verify_keys_have_consuls_meaning_and_precedence() {
+        // The expected values are `verify_incoming`, `verify_outgoing` and `verify_server_hostname`.
+        for (mut keys, expected) in [
+            (json!({}), [false, false, false]),
+            (json!({"verify_incoming": true}), [true, false, false]),
+            (json!({"verify_incoming_https": true}), [false, false, false]),
+            (
+                json!({"verify_incoming": true, "verify_incoming_rpc": false}),
+                [false, false, false],
+            ),
+            (
+                json!({"verify_incoming_rpc": true, "tls": {"defaults": {"verify_incoming": false}}}),
+                [true, false, false],
+            ),
+            (
+                json!({"verify_incoming": false, "tls": {"defaults": {"verify_incoming": true}}}),
+                [true, false, false],
+            ),
+            (
+                json!({"tls": {"defaults": {"verify_outgoing": true}}}),
+                [false, true, false],
+            ),
+            (
+                json!({"tls": {"https": {"verify_outgoing": true}}}),
+                [false, false, false],
+            ),
+            (
+                json!({"verify_outgoing": false, "verify_server_hostname": true}),
+                [false, true, true],
+            ),
         ] {
-            let mut keys = files.clone();
-            keys[key] = value;
+            for name in ["ca_file", "cert_file", "key_file"] {
+                keys[name] = json!("file.pem");
+            }
 
-            let tls = internal_rpc(&merged(keys), true).expect("configuration should be valid");
+            let policy = peer_tls(&keys, true)
+                .expect("configuration should be valid")
+                .policy;
 
-            assert_eq!(tls.map(|tls| tls.domain).as_deref(), Some("consul"), "{key}");
-        }
-        let mut https_only = files.clone();
-        https_only["verify_incoming"] = json!(true);
-        for open in [files, https_only] {
+            let found = [
+                policy.verify_incoming,
+                policy.verify_outgoing,
+                policy.verify_server_hostname,
+            ];
             assert_eq!(
-                internal_rpc(&merged(open), true).expect("configuration should be valid"),
-                None
+                (found, &*policy.server_name),
+                (expected, "server.dc1.consul"),
+                "{keys}"
             );
         }
     }
 
     #[test]
     fn internal_rpc_and_https_can_use_different_files() {
-        let raw = merged(json!({
-            "domain": "example.", "key_file": "old.key",
+        let keys = json!({
+            "domain": "Example.", "key_file": "old.key",
             "tls": {
                 "defaults": {"ca_file": "ca.pem", "cert_file": "c.pem", "verify_incoming": true},
-                "internal_rpc": {"cert_file": "server.pem", "verify_incoming": true},
+                "internal_rpc": {"cert_file": "server.pem"},
                 "https": {"verify_incoming": false},
             },
-        }));
+        });
+        let files = |cert_file: &str| KeyPairFiles {
+            cert_file: cert_file.into(),
+            key_file: "old.key".into(),
+        };
 
-        let tls = internal_rpc(&raw, true)
-            .expect("configuration should be valid")
-            .expect("mutual TLS should be enabled");
-
-        assert_eq!(tls.ca_file, PathBuf::from("ca.pem"));
-        assert_eq!(tls.cert_file, PathBuf::from("server.pem"));
-        assert_eq!(tls.key_file, PathBuf::from("old.key"));
-        assert_eq!(tls.domain, "example");
-        let https = https(&raw)
+        let tls = peer_tls(&keys, true).expect("configuration should be valid");
+        let https = https(&merged(keys))
             .expect("configuration should be valid")
             .expect("HTTPS should be configured");
+
         assert_eq!(
-            (https.cert_file, https.verify_incoming),
-            (PathBuf::from("c.pem"), false)
+            (tls.ca_file, tls.identity),
+            (Some("ca.pem".into()), Some(files("server.pem")))
+        );
+        assert_eq!(tls.policy.server_name, "server.dc1.example");
+        assert_eq!(
+            (https.identity, https.verify_incoming),
+            (Some(files("c.pem")), false)
         );
     }
 
     #[test]
-    fn internal_rpc_tls_requires_ca_cert_and_key() {
-        let raw = merged(json!({"verify_outgoing": true, "ca_file": "ca.pem"}));
+    fn each_setting_requires_its_files_and_role() {
+        for (keys, is_server, expected) in [
+            (json!({"verify_server_hostname": true, "ca_file": "a"}), false, ""),
+            (
+                json!({"verify_incoming": true, "ca_file": "a", "auto_encrypt": {"tls": true}}),
+                false,
+                "",
+            ),
+            (
+                json!({"verify_outgoing": true}),
+                false,
+                "require ca_file or ca_path",
+            ),
+            (
+                json!({"verify_server_hostname": true}),
+                true,
+                "require ca_file or ca_path",
+            ),
+            (
+                json!({"verify_incoming_rpc": true, "ca_file": "a"}),
+                true,
+                "requires ca_file, cert_file",
+            ),
+            (
+                json!({"auto_encrypt": {"tls": true}}),
+                true,
+                "only be used on a client agent",
+            ),
+            (
+                json!({"auto_encrypt": {"allow_tls": true}}),
+                false,
+                "only be used on a server",
+            ),
+            (
+                json!({"auto_encrypt": {"cert_ttl": "1s"}}),
+                true,
+                "must be between",
+            ),
+        ] {
+            let error = peer_tls(&keys, is_server).err().unwrap_or_default();
 
-        let error = internal_rpc(&raw, true).expect_err("missing TLS files should be an error");
-
-        assert!(
-            error
-                .to_string()
-                .contains("requires ca_file, cert_file and key_file"),
-            "{error}"
-        );
-    }
-
-    #[test]
-    fn client_agent_requires_own_certificate() {
-        let raw = merged(json!({
-            "tls": {
-                "defaults": {"ca_file": "ca.pem", "verify_incoming": true, "verify_outgoing": true},
-                "internal_rpc": {"verify_server_hostname": true},
-            },
-        }));
-
-        let error = internal_rpc(&raw, false)
-            .expect_err("missing TLS files should be an error")
-            .to_string();
-
-        assert!(error.contains("on a client agent too"), "{error}");
-        assert!(!error.contains('\n'), "{error}");
+            assert!(
+                error.contains(expected) && error.is_empty() == expected.is_empty(),
+                "{keys}: {error}"
+            );
+        }
     }
 
     #[test]

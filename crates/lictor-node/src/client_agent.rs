@@ -1,7 +1,10 @@
 //! Client agents, which run without Raft: `server_connection` is the agent's connection to a server, and `server_side`
 //! handles that connection on the server. `ownership` decides which node an agent may change.
+//! `enrollment` and `certificate_issuer` are the two ends of `auto_encrypt`.
 
+pub(crate) mod certificate_issuer;
 pub(crate) mod dns_lookup;
+pub(crate) mod enrollment;
 mod large_reply;
 mod local_node;
 mod ownership;

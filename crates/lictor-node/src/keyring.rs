@@ -42,6 +42,10 @@ enum KeyringError {
     NothingToList,
     #[error("No keyring to modify (encryption not enabled)")]
     NothingToModify,
+    #[error(
+        "cluster keys are sent only over connections that a key secures; set encrypt_verify_outgoing = true"
+    )]
+    Unsecured,
     #[error("key size must be 16, 24 or 32 bytes")]
     InvalidLength,
     #[error("Requested key is not in the keyring")]
@@ -184,6 +188,9 @@ impl Keyrings {
             if peers.keys().is_none() {
                 return Some(Err(no_keyring_error(operation).into()));
             }
+            if peers.dials_plaintext() {
+                return Some(Err(KeyringError::Unsecured.into()));
+            }
             let body = KeyringRequest {
                 operation: Some(operation.clone()),
             };
@@ -207,12 +214,15 @@ impl Keyrings {
         }
     }
 
-    /// Handles [`rpc_kind::KEYRING`].
-    pub(crate) async fn handle_keyring(&self, body: Bytes) -> Bytes {
+    /// Handles [`rpc_kind::KEYRING`]. `has_key` says whether the sender has proved a cluster key.
+    pub(crate) async fn handle_keyring(&self, body: Bytes, has_key: bool) -> Bytes {
         let operation = KeyringRequest::decode(body)
             .ok()
             .and_then(|operation| operation.operation);
         let done = match operation {
+            Some(_) if !has_key && self.transport.peers().and_then(Peers::keys).is_some() => {
+                Err(KeyringError::Unsecured.to_string())
+            }
             Some(operation) => self
                 .execute_keyring_op(operation)
                 .await

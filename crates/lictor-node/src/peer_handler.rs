@@ -109,7 +109,7 @@ impl PeerHandler {
                 Box::pin(async move {
                     subsystems
                         .agents
-                        .handle_agent_heartbeat(&bootstrapper, &agent.identity, body)
+                        .handle_agent_heartbeat(&bootstrapper, &agent, body)
                         .await
                 })
             }
@@ -120,6 +120,13 @@ impl PeerHandler {
                         .agents
                         .handle_agent_proposal(&agent.identity, proposal)
                         .await
+                })
+            }
+            rpc_kind::AGENT_CA => Box::pin(ready(subsystems.issuer.handle_ca_request(&body))),
+            rpc_kind::AGENT_CERTIFICATE => {
+                let agent = Arc::clone(from);
+                respond(body, |request| async move {
+                    subsystems.issuer.handle_request(&agent.identity, request).await
                 })
             }
             rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),
@@ -167,7 +174,7 @@ impl Handler for PeerHandler {
             return Err(AdmitError::NameConflict(identity.name.clone()));
         }
         let membership = subsystems.replica.membership.load();
-        if remote.role == Role::Agent {
+        if remote.role != Role::Server {
             // Only a server's handshake may update the name, address and version of a member.
             return match membership.get(identity.raft_id) {
                 Some(_) => Err(AdmitError::ImpersonatesServer(identity.name.clone())),
@@ -224,7 +231,10 @@ impl Handler for PeerHandler {
             rpc_kind::REMAINING_TTL => respond(body, |request| async move {
                 leader_reply::encode(subsystems.sessions.handle_remaining_ttl(&request).await)
             }),
-            rpc_kind::KEYRING => Box::pin(async move { subsystems.keyrings.handle_keyring(body).await }),
+            rpc_kind::KEYRING => {
+                let has_key = from.has_cluster_key;
+                Box::pin(async move { subsystems.keyrings.handle_keyring(body, has_key).await })
+            }
             rpc_kind::MEMBER_SETTINGS => {
                 respond(body, |request| ready(subsystems.settings.handle_request(request)))
             }

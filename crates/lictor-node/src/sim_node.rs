@@ -237,6 +237,7 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
             identity,
             cluster: None,
             role: PeerRole::Server,
+            has_cluster_key: false,
             max_cluster_version: CLUSTER_VERSION_MAX,
             socket: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
         };

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::client_agent::certificate_issuer::CertificateIssuer;
 use crate::client_agent::server_side::AgentService;
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
@@ -41,6 +42,7 @@ pub(crate) struct Subsystems {
     pub(crate) settings: Arc<SettingsCollector>,
     pub(crate) broadcasts: Arc<Broadcasts>,
     pub(crate) agents: Arc<AgentService>,
+    pub(crate) issuer: Arc<CertificateIssuer>,
 }
 
 impl Subsystems {
@@ -69,6 +71,7 @@ impl Subsystems {
             &settings,
             &broadcasts,
         );
+        let issuer = CertificateIssuer::new(&replica, &transport, &reads);
         Self {
             replica,
             transport,
@@ -86,6 +89,7 @@ impl Subsystems {
             settings,
             broadcasts,
             agents,
+            issuer,
         }
     }
 }

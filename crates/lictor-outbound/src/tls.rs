@@ -5,12 +5,12 @@ use std::env;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use lictor_peer::SkipServerVerification;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use lictor_peer::CheckTls;
+use lictor_peer::tls::{ExpectedName, ServerVerifier, Trust};
+use rustls::client::Resumption;
+use rustls::pki_types::ServerName;
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, RootCertStore};
 use rustls_native_certs::load_certs_from_paths;
 
 use crate::error::OutboundError;
@@ -40,6 +40,8 @@ pub struct TlsOptions<'a> {
     pub server_name: &'a str,
     /// Whether to accept any certificate.
     pub skip_verify: bool,
+    /// The agent's own TLS settings, if a health check uses them. They replace `ca_pem` and the host's name.
+    pub agent_tls: Option<&'a CheckTls>,
 }
 
 impl TlsOptions<'_> {
@@ -49,33 +51,44 @@ impl TlsOptions<'_> {
     ///
     /// Fails if the server name is invalid, or if there is no CA certificate to verify against.
     pub async fn config(&self) -> Result<ClientConfig, OutboundError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier: Arc<dyn ServerCertVerifier> = if self.skip_verify {
-            Arc::new(SkipServerVerification(provider))
+        let verifier = if self.skip_verify {
+            ServerVerifier::insecure()
         } else {
-            let roots = match self.ca_pem {
-                "" => system_roots().await?,
-                pem => Arc::new(parse_ca_pem(pem)?),
-            };
-            let inner = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
-            let inner = inner.map_err(|_| {
-                tls_error(
-                    "this system has no CA certificates; install them, or set SSL_CERT_FILE or SSL_CERT_DIR",
-                )
-            })?;
-            match self.server_name.trim_matches(['[', ']']) {
-                "" => inner,
-                name => {
-                    let name = ServerName::try_from(name.to_owned()).map_err(tls_error)?;
-                    Arc::new(FixedNameVerifier { inner, name })
-                }
-            }
+            ServerVerifier::new(self.trust().await?, self.expected_name()?)
         };
         let builder = builder()?.dangerous().with_custom_certificate_verifier(verifier);
-        let mut config = builder.with_no_client_auth();
+        let mut config = match self.agent_tls.and_then(|agent| agent.identity.clone()) {
+            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            None => builder.with_no_client_auth(),
+        };
         // A configuration serves one connection, or a few, so a session cache would go unused.
         config.resumption = Resumption::disabled();
         Ok(config)
+    }
+
+    async fn trust(&self) -> Result<Arc<Trust>, OutboundError> {
+        let trust = match (self.agent_tls.and_then(|agent| agent.trust.clone()), self.ca_pem) {
+            (Some(trust), _) => trust,
+            (None, "") => system_roots().await?,
+            (None, pem) => Arc::new(parse_ca_pem(pem)?),
+        };
+        if trust.certificates().is_empty() {
+            return Err(tls_error(
+                "this system has no CA certificates; install them, or set SSL_CERT_FILE or SSL_CERT_DIR",
+            ));
+        }
+        Ok(trust)
+    }
+
+    fn expected_name(&self) -> Result<ExpectedName, OutboundError> {
+        let name = match (self.server_name.trim_matches(['[', ']']), self.agent_tls) {
+            ("", None) => return Ok(ExpectedName::Dialed),
+            ("", Some(agent)) => &agent.server_name,
+            (name, _) => name,
+        };
+        ServerName::try_from(name.to_owned())
+            .map(ExpectedName::Fixed)
+            .map_err(tls_error)
     }
 }
 
@@ -96,23 +109,18 @@ fn tls_error(cause: impl std::fmt::Display) -> OutboundError {
     OutboundError::Tls(cause.to_string())
 }
 
-/// Parses PEM-encoded CA certificates into a root store.
+/// Parses PEM-encoded CA certificates.
 ///
 /// # Errors
 ///
 /// Returns an error if `pem` contains no valid certificate.
-pub fn parse_ca_pem(pem: &str) -> Result<RootCertStore, InvalidCaPem> {
-    let mut roots = RootCertStore::empty();
-    let found = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok);
-    match roots.add_parsable_certificates(found) {
-        (0, _) => Err(InvalidCaPem),
-        _ => Ok(roots),
-    }
+pub fn parse_ca_pem(pem: &str) -> Result<Trust, InvalidCaPem> {
+    Trust::from_pem(pem.as_bytes()).map_err(|_| InvalidCaPem)
 }
 
 /// Returns the system roots. The first call reads them on a blocking thread.
-async fn system_roots() -> Result<Arc<RootCertStore>, OutboundError> {
-    static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
+async fn system_roots() -> Result<Arc<Trust>, OutboundError> {
+    static ROOTS: OnceLock<Arc<Trust>> = OnceLock::new();
     if let Some(roots) = ROOTS.get() {
         return Ok(Arc::clone(roots));
     }
@@ -122,7 +130,7 @@ async fn system_roots() -> Result<Arc<RootCertStore>, OutboundError> {
 
 /// Reads both the bundle and the directories, as Go does, so that a private CA in `SSL_CERT_DIR` does not
 /// displace the public ones. Skips unreadable files and invalid certificates.
-fn load_system_roots() -> RootCertStore {
+fn load_system_roots() -> Trust {
     let var = |name| env::var_os(name).filter(|value| !value.is_empty());
     let default_file = || {
         ROOT_FILES
@@ -137,50 +145,5 @@ fn load_system_roots() -> RootCertStore {
     }
     found.sort_unstable_by(|a, b| a[..].cmp(&b[..]));
     found.dedup();
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found);
-    roots
-}
-
-/// Verifies certificates against one name, regardless of the host that was dialed.
-#[derive(Debug)]
-struct FixedNameVerifier {
-    inner: Arc<WebPkiServerVerifier>,
-    name: ServerName<'static>,
-}
-
-impl ServerCertVerifier for FixedNameVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        self.inner
-            .verify_server_cert(end_entity, intermediates, &self.name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
+    Trust::new(found)
 }

@@ -67,15 +67,18 @@ pub struct Identity {
 /// The identity, cluster and role of the node at the other end of a connection, as established by the
 /// handshake.
 ///
-/// With certificates or a cluster key, a peer must authenticate before it can send its identity.
+/// The peer chooses its identity itself. Only its role follows from its credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemotePeer {
     /// The identity that the peer presented.
     pub identity: Identity,
     /// The peer's cluster, or `None` if it has not joined one.
     pub cluster: Option<ClusterId>,
-    /// The peer's authenticated role. Without certificates, every peer has the server role.
+    /// The peer's authenticated role. Without `verify_server_hostname`, every peer has the server role unless its
+    /// certificate comes from `auto_encrypt`.
     pub role: Role,
+    /// Whether the peer has proved a cluster key. No other peer may learn or change the keys.
+    pub has_cluster_key: bool,
     /// The highest cluster version that the peer supports.
     pub max_cluster_version: u32,
     /// The remote socket address of the connection.
@@ -89,6 +92,8 @@ pub enum Role {
     Server,
     /// A client agent, which does not take part in Raft.
     Agent,
+    /// A client agent that requests its certificate through `auto_encrypt`, and may do nothing else.
+    Enrollee,
 }
 
 impl fmt::Display for RemotePeer {

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use crate::security::SecurityMode;
+
 /// The reason why [`Handler::admit`](crate::Handler::admit) rejected a peer. Both sides log the message.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmitError {
@@ -128,6 +130,12 @@ pub enum SecurityError {
         /// A description of the input, such as "the key file".
         input: &'static str,
     },
+    /// The private key has an algorithm or size that the TLS library lacks.
+    #[error("unsupported private key; use RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519")]
+    UnsupportedKey,
+    /// The private key does not belong to the certificate.
+    #[error("the certificate does not match the private key")]
+    KeyMismatch,
     /// The certificate is not valid for this node's role, datacenter or domain.
     #[error("the certificate is not valid for a server of this cluster: {0}")]
     Certificate(String),
@@ -147,6 +155,9 @@ pub(crate) enum HandshakeError {
     UnknownProtocol,
     #[error("{0}")]
     Tls(String),
+    /// The peer needs or prefers this stronger mode, in which this agent can dial it again.
+    #[error("the peer expects {0}")]
+    StrongerMode(SecurityMode),
     /// This server rejected the peer.
     #[error("{0}")]
     RejectedLocally(String),

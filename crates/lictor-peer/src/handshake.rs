@@ -3,7 +3,8 @@
 //! 1. The dialing side sends an 8-byte preamble: `LICT`, its minimum and maximum protocol version, the
 //!    [stream kind](StreamKind) and the [security mode](crate::Security). The accepting side replies with 8
 //!    bytes: `LICT`, a status (0 accepted, 1 version mismatch, 2 security mode mismatch, 3 unknown stream
-//!    kind), its own minimum and maximum version, and its own security mode.
+//!    kind), its own minimum and maximum version, and the security mode that it prefers. The dialing side may
+//!    then start over in a stronger mode.
 //! 2. Both sides run the TLS handshake, unless the mode is plaintext.
 //! 3. The dialing side sends a framed `PeerHello`, which repeats the preamble. The accepting side responds
 //!    with its own hello or a rejection (see `handshake.proto`). Each message is at most [`HELLO_MAX_BYTES`]
@@ -24,6 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use uuid::Uuid;
 
+use crate::authentication::{Authenticated, Authentication};
 use crate::config::{ClusterId, Identity, Limits, RemotePeer, Role};
 use crate::error::HandshakeError;
 use crate::handler::Handler;
@@ -59,17 +61,20 @@ pub(crate) enum StreamKind {
     OneShotRpc = 5,
     /// A single RPC between servers of any datacenter and cluster.
     WanRpc = 6,
+    /// A single RPC from a client agent that has no certificate yet, and requests one (`auto_encrypt`).
+    Enrollment = 7,
 }
 
 impl StreamKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        const ALL: [StreamKind; 6] = [
+        const ALL: [StreamKind; 7] = [
             StreamKind::Urgent,
             StreamKind::Append,
             StreamKind::Rpc,
             StreamKind::Bulk,
             StreamKind::OneShotRpc,
             StreamKind::WanRpc,
+            StreamKind::Enrollment,
         ];
         ALL.into_iter().find(|stream_kind| *stream_kind as u8 == byte)
     }
@@ -111,6 +116,24 @@ pub(crate) async fn dial_with_progress(
     expected: Option<RaftId>,
     responded: &Notify,
 ) -> Result<(Stream, RemotePeer), HandshakeError> {
+    let mut mode = local.security.outgoing_mode();
+    // The loop ends, because each mode is stronger than the one before.
+    loop {
+        match dial_in_mode(local, address, stream_kind, mode, expected, responded).await {
+            Err(HandshakeError::StrongerMode(stronger)) => mode = stronger,
+            result => return result,
+        }
+    }
+}
+
+async fn dial_in_mode(
+    local: &LocalPeer,
+    address: &str,
+    stream_kind: StreamKind,
+    mode: SecurityMode,
+    expected: Option<RaftId>,
+    responded: &Notify,
+) -> Result<(Stream, RemotePeer), HandshakeError> {
     let socket = timeout(local.limits.connect_timeout, connect(address))
         .await
         .map_err(|_| {
@@ -122,7 +145,7 @@ pub(crate) async fn dial_with_progress(
     configure_socket(&socket)?;
     timeout(
         local.limits.handshake_timeout,
-        client_handshake(local, socket, stream_kind, expected, responded),
+        client_handshake(local, socket, stream_kind, mode, expected, responded),
     )
     .await
     .map_err(|_| HandshakeError::Timeout)?
@@ -144,16 +167,14 @@ async fn connect(address: &str) -> std::io::Result<TcpStream> {
     }))
 }
 
-async fn client_handshake(
+/// Sends the preamble, and checks the server's response.
+async fn negotiate(
     local: &LocalPeer,
-    mut socket: TcpStream,
-    stream_kind: StreamKind,
-    expected: Option<RaftId>,
+    socket: &mut TcpStream,
+    preamble: [u8; 4],
+    mode: SecurityMode,
     responded: &Notify,
-) -> Result<(Stream, RemotePeer), HandshakeError> {
-    let peer = socket.peer_addr()?;
-    let mode = local.security.mode();
-    let preamble = [VERSIONS.0, VERSIONS.1, stream_kind as u8, mode as u8];
+) -> Result<(), HandshakeError> {
     socket.write_all(&[MAGIC, preamble].concat()).await?;
     let mut response = [0; 8];
     socket.read_exact(&mut response).await.map_err(map_read_error)?;
@@ -162,23 +183,37 @@ async fn client_handshake(
     if magic != MAGIC {
         return Err(HandshakeError::UnknownProtocol);
     }
-    let rejection = match status {
-        0 => None,
-        1 => Some(version_mismatch((low, high))),
-        2 => Some(mode_mismatch(mode, peer_mode)),
-        _ => Some("the peer does not support the requested stream kind".to_owned()),
+    let preferred = SecurityMode::from_byte(peer_mode);
+    let rejection = match (status, local.security.stronger_mode(mode, status == 0, preferred)) {
+        (0 | 2, Some(stronger)) => return Err(HandshakeError::StrongerMode(stronger)),
+        (0, None) => return Ok(()),
+        (1, _) => version_mismatch((low, high)),
+        (2, None) => mode_mismatch(mode, peer_mode),
+        _ => "the peer does not support the requested stream kind".to_owned(),
     };
-    if let Some(rejection) = rejection {
-        return Err(HandshakeError::RejectedByPeer(rejection));
-    }
+    Err(HandshakeError::RejectedByPeer(rejection))
+}
 
-    let mut stream = local.security.connect(socket).await?;
-    let hello = build_hello(local, &preamble).encode_to_vec();
+async fn client_handshake(
+    local: &LocalPeer,
+    mut socket: TcpStream,
+    stream_kind: StreamKind,
+    mode: SecurityMode,
+    expected: Option<RaftId>,
+    responded: &Notify,
+) -> Result<(Stream, RemotePeer), HandshakeError> {
+    let peer = socket.peer_addr()?;
+    let preamble = [VERSIONS.0, VERSIONS.1, stream_kind as u8, mode as u8];
+    negotiate(local, &mut socket, preamble, mode, responded).await?;
+
+    let authentication = Authentication::new(&local.security, mode, stream_kind == StreamKind::Enrollment);
+    let mut stream = authentication.connect(socket).await?;
+    let hello = build_hello(local, &preamble, authentication.key_proof(&stream)).encode_to_vec();
     write_message(&mut stream, &hello).await?;
-    // If the server rejected the client certificate, this read returns the error, because in TLS 1.3 the
-    // client finishes its handshake before the server has verified the certificate.
+    // If the server rejected the client's credential, this read returns the error, because in TLS 1.3 the
+    // client finishes its handshake before the server has verified the credential.
     let response: v1::PeerHelloReply = read_message(&mut stream).await.map_err(|error| match error {
-        HandshakeError::Io(error) => local.security.describe_tls_error(error),
+        HandshakeError::Io(error) => authentication.describe_tls_error(error),
         error => error,
     })?;
     if response.is_self_connection {
@@ -192,10 +227,10 @@ async fn client_handshake(
             .collect();
         return Err(HandshakeError::RejectedByPeer(text));
     }
-    let remote = response
-        .hello
-        .and_then(|hello| parse_hello(hello, Role::Server, peer))
-        .ok_or(HandshakeError::UnknownProtocol)?;
+    let hello = response.hello.ok_or(HandshakeError::UnknownProtocol)?;
+    let server = authentication.authenticate_server(&mut stream, &hello.key_proof);
+    let remote = parse_hello(hello, server.map_err(HandshakeError::Tls)?, peer);
+    let remote = remote.ok_or(HandshakeError::UnknownProtocol)?;
     if expected.is_some_and(|expected| expected != remote.identity.raft_id) {
         let text = format!(
             "connected to the wrong peer: the address belongs to server {}, which does not have the \
@@ -220,47 +255,58 @@ pub(crate) async fn accept(
     if magic != MAGIC || low > high {
         return Err(HandshakeError::UnknownProtocol);
     }
-    let mode = local.security.mode();
+    let preferred = local.security.preferred_mode();
+    let mode = SecurityMode::from_byte(peer_mode).filter(|mode| local.security.accepts(*mode));
     let stream_kind = StreamKind::from_byte(stream_kind);
     let (status, rejection) = if low > VERSIONS.1 || high < VERSIONS.0 {
         (1, Some(version_mismatch((low, high))))
-    } else if peer_mode != mode as u8 {
-        (2, Some(mode_mismatch(mode, peer_mode)))
+    } else if mode.is_none() {
+        (2, Some(mode_mismatch(preferred, peer_mode)))
     } else if stream_kind.is_none() {
         (3, Some("the peer requested an unknown stream kind".to_owned()))
     } else {
         (0, None)
     };
-    let response = [status, VERSIONS.0, VERSIONS.1, mode as u8];
+    let response = [status, VERSIONS.0, VERSIONS.1, preferred as u8];
     socket.write_all(&[MAGIC, response].concat()).await?;
-    let (None, Some(stream_kind)) = (rejection.as_ref(), stream_kind) else {
+    let (None, Some(stream_kind), Some(mode)) = (rejection.as_ref(), stream_kind, mode) else {
         return Err(HandshakeError::RejectedLocally(rejection.unwrap_or_default()));
     };
 
-    let (mut stream, role) = local.security.accept(socket).await?;
+    let authentication = Authentication::new(&local.security, mode, stream_kind == StreamKind::Enrollment);
+    let mut stream = authentication.accept(socket).await?;
     let hello: v1::PeerHello = read_message(&mut stream).await?;
     if hello.preamble[..] != preamble[4..] {
         return Err(HandshakeError::Tls(
             "the handshake preamble was modified in transit".to_owned(),
         ));
     }
-    let remote = parse_hello(hello, role, from).ok_or(HandshakeError::UnknownProtocol)?;
-    let is_self = remote.identity.raft_id == local.identity.raft_id;
-    let verdict = if is_self {
-        Err(HandshakeError::SelfConnection)
-    } else {
-        authorize(local, &remote, stream_kind).map_err(HandshakeError::RejectedLocally)
+    let verdict = match authentication.authenticate_client(&mut stream, &hello.key_proof) {
+        Ok(client) => {
+            let remote = parse_hello(hello, client, from).ok_or(HandshakeError::UnknownProtocol)?;
+            if remote.identity.raft_id == local.identity.raft_id {
+                Err(HandshakeError::SelfConnection)
+            } else {
+                let authorized = authorize(local, &remote, stream_kind);
+                authorized
+                    .map(|()| remote)
+                    .map_err(HandshakeError::RejectedLocally)
+            }
+        }
+        Err(reason) => Err(HandshakeError::RejectedLocally(reason)),
     };
     let response = v1::PeerHelloReply {
         refusal_reason: verdict
             .as_ref()
             .err()
             .map_or_else(String::new, |error| truncate_reason(&error.to_string())),
-        is_self_connection: is_self,
-        hello: verdict.is_ok().then(|| build_hello(local, &preamble[4..])),
+        is_self_connection: matches!(verdict, Err(HandshakeError::SelfConnection)),
+        hello: verdict
+            .is_ok()
+            .then(|| build_hello(local, &preamble[4..], authentication.key_proof(&stream))),
     };
     write_message(&mut stream, &response.encode_to_vec()).await?;
-    verdict.map(|()| (stream, stream_kind, remote))
+    verdict.map(|remote| (stream, stream_kind, remote))
 }
 
 /// Checks whether `remote` may open this kind of stream. The error names both servers explicitly, because it
@@ -271,9 +317,10 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
         stream_kind,
         StreamKind::Urgent | StreamKind::Append | StreamKind::WanRpc
     );
-    if remote.role == Role::Agent && requires_server_role {
+    if remote.role != Role::Server && requires_server_role {
         return Err(format!(
-            "node {} has a client agent certificate, but this connection requires a server certificate",
+            "node {} has a client agent certificate or no valid one, but this connection requires a server \
+             certificate",
             remote_identity.name
         ));
     }
@@ -288,6 +335,7 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
             local_identity.name, local_identity.datacenter, remote_identity.name, remote_identity.datacenter
         ));
     }
+    let is_one_shot = matches!(stream_kind, StreamKind::OneShotRpc | StreamKind::Enrollment);
     match (*local.cluster.read(), remote.cluster) {
         (Some(ours), Some(theirs)) if ours != theirs => {
             return Err(format!(
@@ -295,7 +343,7 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
                 local_identity.name, remote_identity.name
             ));
         }
-        (ours, theirs) if stream_kind != StreamKind::OneShotRpc && (ours.is_none() || theirs.is_none()) => {
+        (ours, theirs) if !is_one_shot && (ours.is_none() || theirs.is_none()) => {
             let unjoined = if ours.is_none() {
                 local_identity
             } else {
@@ -337,7 +385,7 @@ fn truncate_reason(text: &str) -> String {
     text.chars().take(REJECTION_MAX_CHARS).collect()
 }
 
-fn build_hello(local: &LocalPeer, preamble: &[u8]) -> v1::PeerHello {
+fn build_hello(local: &LocalPeer, preamble: &[u8], key_proof: Vec<u8>) -> v1::PeerHello {
     let Identity {
         node_id,
         raft_id,
@@ -359,11 +407,12 @@ fn build_hello(local: &LocalPeer, preamble: &[u8]) -> v1::PeerHello {
         version,
         preamble: preamble.to_vec().into(),
         max_cluster_version: CLUSTER_VERSION_MAX,
+        key_proof: key_proof.into(),
     }
 }
 
 /// Validates a hello message and converts it. Returns `None` if a field is malformed.
-fn parse_hello(hello: v1::PeerHello, role: Role, socket: SocketAddr) -> Option<RemotePeer> {
+fn parse_hello(hello: v1::PeerHello, peer: Authenticated, socket: SocketAddr) -> Option<RemotePeer> {
     let cluster = match &hello.cluster_id[..] {
         [] => None,
         id => Some(ClusterId(Uuid::from_slice(id).ok()?)),
@@ -387,7 +436,8 @@ fn parse_hello(hello: v1::PeerHello, role: Role, socket: SocketAddr) -> Option<R
     is_valid.then_some(RemotePeer {
         identity,
         cluster,
-        role,
+        role: peer.role,
+        has_cluster_key: peer.has_cluster_key,
         max_cluster_version: hello.max_cluster_version,
         socket,
     })

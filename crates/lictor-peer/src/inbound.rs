@@ -23,6 +23,8 @@ use crate::{bulk_stream, raft_stream, rpc};
 
 /// Maximum lifetime of a connection that carries a one-shot RPC.
 const ONE_SHOT_RPC_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum size of a request for a certificate, and of its response, which includes the server's CA file.
+const ENROLLMENT_MAX_BYTES: usize = 512 << 10;
 /// Minimum interval between identical warnings about the same IP address.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of recent warnings remembered for deduplication.
@@ -163,9 +165,21 @@ async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketA
         return;
     };
     let accepted = timeout(limits.handshake_timeout, accept(local, socket, from)).await;
-    drop(handshake_permit);
     match accepted.unwrap_or(Err(HandshakeError::Timeout)) {
+        // The peer is not authenticated, so it stays within the limits of a handshake.
+        Ok((stream, StreamKind::Enrollment, remote)) => {
+            let limits = Limits {
+                rpc_max_bytes: ENROLLMENT_MAX_BYTES,
+                inflight_rpcs_max: 1,
+                ..limits.clone()
+            };
+            let remote = Arc::new(remote);
+            let served = rpc::serve(stream, &*local.handler, &remote, &limits, || {}, &shared.closing);
+            // Ignore a timeout: the connection is then closed, which fails the RPC on the client agent.
+            let _ = timeout(limits.handshake_timeout, served).await;
+        }
         Ok((stream, stream_kind, remote)) => {
+            drop(handshake_permit);
             let removed = stream.key_watch().removed;
             let served = serve(&shared, stream, stream_kind, Arc::new(remote));
             if removed.run_until_cancelled(served).await.is_none() {

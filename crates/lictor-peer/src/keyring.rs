@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use lictor_proto::Sha256;
 use parking_lot::{Mutex, RwLock};
+use ring::hmac;
 use rustls::client::AlwaysResolvesClientRawPublicKeys;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{self, WebPkiSupportedAlgorithms};
@@ -29,8 +30,9 @@ use rustls::{
 };
 use tokio_util::sync::CancellationToken;
 
+use crate::authentication::TlsContext;
 use crate::error::SecurityError;
-use crate::security::{TlsContext, provider, server_name};
+use crate::tls::provider;
 
 /// Minimum length of a cluster key. Matches the shortest key that Consul accepts for `encrypt`.
 pub const CLUSTER_KEY_MIN_BYTES: usize = 16;
@@ -151,11 +153,9 @@ impl KeySet {
             .with_protocol_versions(&[&version::TLS13])?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(pair))));
-        // TLS requires a server name, but the verifier ignores it.
-        let name = server_name("cluster.lictor")?;
         Ok(Self {
             keys,
-            tls: TlsContext::new(client, server, name),
+            tls: TlsContext::new(client, server),
             primary_changed,
         })
     }
@@ -172,6 +172,18 @@ impl KeySet {
             digest.update(key.public.as_ref());
         }
         digest.finalize().to_vec()
+    }
+
+    /// Returns the proof that this agent holds its primary key, for a `challenge` that is unique to one connection.
+    pub(crate) fn prove(&self, challenge: &[u8]) -> Vec<u8> {
+        hmac::sign(&self.keys[0].hmac(), challenge).as_ref().to_vec()
+    }
+
+    /// Returns the token that is cancelled when the key that made `proof` is removed, or `None` if no key in this
+    /// set made it.
+    pub(crate) fn verify_proof(&self, challenge: &[u8], proof: &[u8]) -> Option<CancellationToken> {
+        let is_proven = |key: &&ClusterKey| hmac::verify(&key.hmac(), challenge, proof).is_ok();
+        Some(self.keys.iter().find(is_proven)?.removed.clone())
     }
 
     /// Returns the token that is cancelled when the `presented` public key is removed, or `None` if the key
@@ -196,6 +208,10 @@ fn derive_keys(secrets: &[Vec<u8>], known: &[ClusterKey]) -> Result<Vec<ClusterK
 }
 
 impl ClusterKey {
+    fn hmac(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, &self.secret)
+    }
+
     fn derive(secret: &[u8]) -> Result<Self, SecurityError> {
         if secret.len() < CLUSTER_KEY_MIN_BYTES {
             return Err(SecurityError::ShortKey {

@@ -18,7 +18,7 @@
 //! * [`Handler`] receives inbound traffic.
 //! * [`RpcError`] indicates whether an RPC is safe to retry.
 //! * [`Security`] selects certificates, cluster keys or plaintext. [`certs`] creates a CA and issues
-//!   certificates.
+//!   certificates, and [`tls`] verifies them.
 //!
 //! ```no_run
 //! # use std::{sync::Arc, time::{Duration, Instant}};
@@ -36,6 +36,8 @@
 //! # Ok(()) }
 //! ```
 
+mod agent_certificates;
+mod authentication;
 mod bulk_stream;
 pub mod certs;
 mod config;
@@ -47,14 +49,16 @@ mod inbound;
 mod keyring;
 mod outbound;
 mod peers;
+mod policy;
 mod raft_stream;
 mod rpc;
 mod security;
 mod send_queue;
 mod tcp_tls_stream;
-mod tls_skip_verify;
+pub mod tls;
 mod wire;
 
+pub use agent_certificates::{Certificates, CheckTls, IssuedCertificate};
 pub use bulk_stream::{
     BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, BulkReader, BulkStream, BulkWriter, RawStream,
 };
@@ -64,5 +68,5 @@ pub use handler::Handler;
 pub use health::PeerHealth;
 pub use keyring::{CLUSTER_KEY_MIN_BYTES, KEYS_MAX};
 pub use peers::{PeerTraffic, Peers};
+pub use policy::{KeyPolicy, TlsPolicy, Weakness};
 pub use security::Security;
-pub use tls_skip_verify::SkipServerVerification;

@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
+use crate::agent_certificates::Certificates;
 use crate::bulk_stream::{self, BULK_HEADER_MAX_BYTES, BulkStream};
 use crate::config::{ClusterId, Config, Identity, RemotePeer};
 use crate::error::{HandshakeError, NotSentReason, RaftSendError, RpcError, SecurityError};
@@ -21,8 +22,9 @@ use crate::handshake::{LocalPeer, StreamKind, dial};
 use crate::health::{HealthTracker, PeerHealth};
 use crate::inbound::{InboundConnections, listen};
 use crate::outbound::{PERSISTENT_STREAMS, Peer, dial_one_shot, maintain_stream};
+use crate::policy::Weakness;
 use crate::rpc;
-use crate::security::{Security, SecurityMode};
+use crate::security::SecurityMode;
 use crate::send_queue::PushError;
 
 /// Outbound traffic statistics for one peer. Each queue is reported as `(length, maximum length)`.
@@ -84,7 +86,9 @@ impl Peers {
             security,
             limits,
         } = config;
-        if security.mode() == SecurityMode::Plaintext {
+        if let Some(weakness) = security.weakness() {
+            warn!("{weakness}");
+        } else if !security.is_enabled() {
             warn!(
                 "the server RPC port is unauthenticated and unencrypted: any host that can reach it \
                  can join the cluster and modify all data; set a cluster key (encrypt) to secure it"
@@ -129,7 +133,7 @@ impl Peers {
         *self.0.local.cluster.read()
     }
 
-    /// Returns the cluster keys, primary first, or `None` if the transport uses certificates or plaintext.
+    /// Returns the cluster keys, primary first, or `None` if there is no keyring.
     pub fn keys(&self) -> Option<Vec<Vec<u8>>> {
         let keyring = self.0.local.security.keys()?;
         Some(keyring.current().secrets())
@@ -167,18 +171,29 @@ impl Peers {
         }
     }
 
-    /// Returns `true` if peers must authenticate with a certificate or a cluster key.
+    /// Returns `true` if this agent has a cluster key, or uses certificates between agents.
     pub fn is_authenticated(&self) -> bool {
-        self.0.local.security.mode() != SecurityMode::Plaintext
+        self.0.local.security.is_enabled()
     }
 
-    /// Switches to the certificate and CAs of `newer`. If the certificate changes, connections reconnect
-    /// gracefully. Connections whose peer authenticated through a removed CA are closed.
-    ///
-    /// Returns `false` and changes nothing unless both the current and the new configuration use
-    /// certificates.
-    pub fn reload_certificates(&self, newer: &Security) -> bool {
-        self.0.local.security.reload_certificates(newer)
+    /// Returns `true` if outbound connections may be unencrypted, so that cluster keys must not cross them.
+    pub fn dials_plaintext(&self) -> bool {
+        self.0.local.security.outgoing_mode() == SecurityMode::Plaintext
+    }
+
+    /// Returns the peers that this server trusts more than an operator may expect.
+    pub fn weakness(&self) -> Option<Weakness> {
+        self.0.local.security.weakness()
+    }
+
+    /// Returns this agent's certificates, through which they can also be replaced.
+    pub fn certificates(&self) -> &Certificates {
+        &self.0.local.security.certificates
+    }
+
+    /// Returns the address at which `peer` is dialed, or `None` if the peer is unknown.
+    pub fn address_of(&self, peer: RaftId) -> Option<Arc<str>> {
+        self.0.peer(peer).map(|peer| peer.address())
     }
 
     /// Sets the cluster that this server has joined. Until then, the server can send and receive only
@@ -355,6 +370,23 @@ impl Peers {
     ) -> Result<(RemotePeer, Bytes), RpcError> {
         self.call_one_shot(StreamKind::WanRpc, address, kind, body, deadline)
             .await
+    }
+
+    /// Like [`call_address`](Self::call_address), but presents no certificate. The server grants the role
+    /// [`Role::Enrollee`](crate::Role::Enrollee) if it issues certificates through `auto_encrypt`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`call_address`](Self::call_address).
+    pub async fn call_as_enrollee(
+        &self,
+        address: &str,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, RpcError> {
+        let called = self.call_one_shot(StreamKind::Enrollment, address, kind, body, deadline);
+        Ok(called.await?.1)
     }
 
     async fn call_one_shot(

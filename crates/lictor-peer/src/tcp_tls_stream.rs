@@ -2,6 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::wire::WriteBuf;
 
@@ -34,6 +35,8 @@ pub(crate) struct KeyWatch {
     pub(crate) primary_changed: CancellationToken,
     /// Cancelled when the key that the peer presented, or the CA of its certificate, is removed.
     pub(crate) removed: CancellationToken,
+    /// Ends the task of [`Self::and`] when the connection is dropped.
+    _forwarder: Option<Arc<DropGuard>>,
 }
 
 /// Returns the error with which a connection fails once [`KeyWatch::removed`] is cancelled.
@@ -55,6 +58,35 @@ pub(crate) enum CloseReason {
 }
 
 impl KeyWatch {
+    pub(crate) fn new(primary_changed: CancellationToken, removed: CancellationToken) -> Self {
+        Self {
+            primary_changed,
+            removed,
+            _forwarder: None,
+        }
+    }
+
+    /// Returns a watch that is notified by both this one and `other`.
+    pub(crate) fn and(self, other: Self) -> Self {
+        let (primary_changed, removed) = (self.primary_changed.child_token(), self.removed.child_token());
+        // A token has only one parent, so a task forwards the other notifications.
+        let forward = |from: CancellationToken, to: CancellationToken| async move {
+            from.cancelled().await;
+            to.cancel();
+        };
+        let both = futures_util::future::join(
+            forward(other.primary_changed, primary_changed.clone()),
+            forward(other.removed, removed.clone()),
+        );
+        let dropped = CancellationToken::new();
+        tokio::spawn(dropped.clone().run_until_cancelled_owned(both));
+        Self {
+            primary_changed,
+            removed,
+            _forwarder: Some(Arc::new(dropped.drop_guard())),
+        }
+    }
+
     /// Resolves when a key change requires the connection to be reestablished.
     pub(crate) async fn changed(&self) {
         tokio::select! {

@@ -8,6 +8,7 @@
 //! | `CLUSTER` | the `BootstrapRecord`, which names the server's cluster; initially absent |
 //! | `KEYRING` | the cluster keys in hex, one per line, primary key first |
 //! | `MUTUAL_TLS` | empty; present once the agent has used certificates for peer connections |
+//! | `AUTO_ENCRYPT_CA` | the CA that issues certificates to client agents, with its key; absent without `auto_encrypt` |
 //! | `SHOWN` | the read and log watermarks, and the log positions that the members have acknowledged |
 //! | `BALLAST` | no data; holds space that is released when the disk is full |
 //! | `raft/` | the Raft log |

@@ -48,6 +48,7 @@ mod sessions;
 mod state_quota;
 mod stored_values;
 mod thread_and_clock_stalls;
+mod tls_settings;
 mod upgrade;
 mod value_reads;
 mod wan_membership;

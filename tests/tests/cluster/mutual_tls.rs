@@ -174,7 +174,7 @@ fn certificate_with_wrong_name_fails_startup() -> Result<()> {
     }
     let test_ca = TestCa::new()?;
     let config = test_ca.issue(0)?;
-    Cluster::new(1, 1)?
+    Cluster::new(2, 2)?
         .with_hcl(&format!("{config}\ndatacenter = \"dc2\""))
         .run_test(|cluster| {
             cluster.launch(0)?;
@@ -231,7 +231,7 @@ fn client_certificate_is_valid_only_for_client_agents() -> Result<()> {
         cluster.launch(3)?;
         ensure!(cluster.server_mut(3).await_exit()?.code() == Some(1));
         let log = cluster.server(3).log();
-        ensure!(log.contains("it was issued for a client agent"), "{log}");
+        ensure!(log.contains("not valid for a server of this cluster"), "{log}");
         let join_addr = join_address(cluster.server(0).node_config());
         let outsider = Cluster::from_configs(vec![cluster.node_config_mut(3).clone()]);
         let outsider = outsider.with_hcl(&other.issue_for("client", 0)?);

@@ -13,10 +13,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use lictor_peer::{
-    AdmitError, BulkStream, Config, Handler, Identity, Limits, Peers, RawStream, RemotePeer, Security,
+    AdmitError, BulkStream, Certificates, Config, Handler, Identity, Limits, Peers, RawStream, RemotePeer,
+    Security, TlsPolicy,
 };
 use lictor_proto::v1::{
-    AgentProposal, CheckRow, ClientAgent, Deregister, KvDelete, NodeRow, Register, ServiceRow,
+    AgentHeartbeat, AgentHeartbeatReply, AgentProposal, CheckRow, ClientAgent, Deregister, KeyringReply,
+    KeyringRequest, KvDelete, NodeRow, Register, ServiceRow, keyring_request,
 };
 use lictor_proto::{Command, RaftId};
 use lictor_tests::{Cluster, Server, free_port, join_address, skip, wait_until};
@@ -37,8 +39,9 @@ const AGENT_HEARTBEAT: u16 = 60;
 const AGENT_PROPOSE: u16 = 61;
 const AGENT_LEAVE: u16 = 63;
 const AGENT_TUNNEL: u16 = 65;
+const KEYRING: u16 = 80;
 /// The only RPCs and streams that a client certificate permits.
-const AGENT_RPCS: [u16; 4] = [AGENT_HEARTBEAT, AGENT_PROPOSE, AGENT_LEAVE, 67];
+const AGENT_RPCS: [u16; 5] = [53, AGENT_HEARTBEAT, AGENT_PROPOSE, AGENT_LEAVE, 67];
 const AGENT_STREAMS: [u16; 3] = [AGENT_TUNNEL, 68, 69];
 /// An upper bound on the identifiers of RPCs and streams.
 const KINDS_END: u16 = 128;
@@ -191,17 +194,23 @@ impl TestPeer {
 }
 
 /// Returns the credentials of a peer that trusts `trusted` and has the first `role` certificate of `issuer`.
-fn credentials(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Security> {
+fn certificates(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Certificates> {
     let read = |ca: &TestCa, name: &str| fs::read(ca.0.path().join(name));
     let certificate = read(issuer, &format!("dc1-{role}-consul-0.pem"))?;
     let key = read(issuer, &format!("dc1-{role}-consul-0-key.pem"))?;
-    Ok(Security::agent_certificates(
-        &read(trusted, CA_FILE)?,
-        &certificate,
-        &key,
-        "dc1",
-        "consul",
+    let policy = TlsPolicy {
+        verify_outgoing: true,
+        ..TlsPolicy::default()
+    };
+    Ok(Certificates::new(
+        policy,
+        Some(&read(trusted, CA_FILE)?),
+        Some((&certificate, &key)),
     )?)
+}
+
+fn credentials(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Security> {
+    Ok(Security::plaintext().with_certificates(certificates(trusted, issuer, role)?))
 }
 
 /// Runs a test on `count` servers with certificates. The cluster is then configured with a client certificate.
@@ -438,7 +447,8 @@ fn removing_a_ca_closes_the_connections_that_relied_on_it() -> Result<()> {
         // The dialing side also closes its connections when it no longer trusts the server's CA.
         ensure!(
             new.peers
-                .reload_certificates(&credentials(&old_ca, ca, "client")?)
+                .certificates()
+                .reload(&certificates(&old_ca, ca, "client")?)
         );
         ensure!(!new.is_open(&mut new_tunnel)?);
         wait_until("the outbound RPC connection to be closed", TIMEOUT, || {
@@ -473,6 +483,37 @@ fn removing_a_cluster_key_closes_the_tunnels_that_relied_on_it() -> Result<()> {
             !agent.is_open(&mut tunnel)?,
             "the tunnel outlived its cluster key"
         );
+        Ok(())
+    })
+}
+
+#[test]
+fn peer_without_the_cluster_key_cannot_obtain_it() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let hcl = format!(
+        "encrypt = \"{}\"\nencrypt_verify_incoming = false",
+        STANDARD.encode([1; 32])
+    );
+    Cluster::new(1, 1)?.with_hcl(&hcl).run_test(|cluster| {
+        cluster.start()?;
+        for (security, expected) in [(Security::cluster_key(&[1; 32])?, 1), (Security::plaintext(), 0)] {
+            let peer = TestPeer::connect(cluster.server(0), &format!("web-{expected}"), security)?;
+            let heartbeat = AgentHeartbeat {
+                node: Some(peer.own_node()),
+                ..AgentHeartbeat::default()
+            };
+            let list = KeyringRequest {
+                operation: Some(keyring_request::Operation::List(true)),
+            };
+
+            let reply = AgentHeartbeatReply::decode(peer.call(AGENT_HEARTBEAT, heartbeat.encode_to_vec())?)?;
+            let listed = KeyringReply::decode(peer.call(KEYRING, list.encode_to_vec())?)?;
+
+            ensure!(!reply.servers.is_empty());
+            ensure!((reply.keys.len(), listed.keys.len()) == (expected, expected));
+        }
         Ok(())
     })
 }

@@ -8,6 +8,7 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use lictor_peer::CheckTls;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -41,8 +42,8 @@ enum Status {
 }
 
 /// Runs the check once. The target address is `HOST:PORT` or `HOST:PORT/SERVICE`.
-pub(super) async fn check(target: &CheckTarget) -> CheckResult {
-    match query_status(target).await {
+pub(super) async fn check(target: &CheckTarget, agent_tls: Option<&CheckTls>) -> CheckResult {
+    match query_status(target, agent_tls).await {
         Ok(Status::Serving) => {
             CheckResult::new(Health::Passing, format!("gRPC check {}: success", target.address))
         }
@@ -65,15 +66,14 @@ pub(super) fn timeout_message() -> String {
     rpc_error(4, "context deadline exceeded")
 }
 
-async fn query_status(target: &CheckTarget) -> Result<Status, String> {
+async fn query_status(target: &CheckTarget, agent_tls: Option<&CheckTls>) -> Result<Status, String> {
     let (server, service) = target.address.split_once('/').unwrap_or((&target.address, ""));
     let unavailable = |reason: String| rpc_error(14, &format!("connection error: desc = {reason:?}"));
     let dialing = |reason: String| unavailable(format!("transport: Error while dialing: {reason}"));
     let stream = super::dial(server).await.map_err(dialing)?;
     let message = build_request(target, server, service)?;
     let response = if target.use_tls {
-        let name = target.server_name(server);
-        let stream = tls::connect(stream, name, target.tls_skip_verify, tls::Protocol::Http2)
+        let stream = tls::connect(stream, server, target, agent_tls, tls::Protocol::Http2)
             .await
             .map_err(|reason| unavailable(format!("transport: authentication handshake failed: {reason}")))?;
         exchange(stream, message).await

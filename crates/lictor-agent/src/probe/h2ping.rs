@@ -1,26 +1,26 @@
 //! H2PING checks: open an HTTP/2 connection and send one ping.
 
 use h2::{Ping, client};
+use lictor_peer::CheckTls;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{CheckResult, tls};
 use crate::service_definition::{CheckTarget, Health};
 
 /// Runs the check once.
-pub(super) async fn ping(target: &CheckTarget) -> CheckResult {
-    match connect_and_ping(target).await {
+pub(super) async fn ping(target: &CheckTarget, agent_tls: Option<&CheckTls>) -> CheckResult {
+    match connect_and_ping(target, agent_tls).await {
         Ok(()) => CheckResult::new(Health::Passing, "HTTP2 ping was successful"),
         Err(reason) => CheckResult::new(Health::Critical, reason),
     }
 }
 
-async fn connect_and_ping(target: &CheckTarget) -> Result<(), String> {
+async fn connect_and_ping(target: &CheckTarget, agent_tls: Option<&CheckTls>) -> Result<(), String> {
     let address = &target.address;
     let dialing = |reason: String| format!("Failed to dial to {address}: {reason}");
     let stream = super::dial(address).await.map_err(dialing)?;
     let pinged = if target.use_tls {
-        let name = target.server_name(address);
-        let stream = tls::connect(stream, name, target.tls_skip_verify, tls::Protocol::Http2)
+        let stream = tls::connect(stream, address, target, agent_tls, tls::Protocol::Http2)
             .await
             .map_err(dialing)?;
         ping_over(stream).await

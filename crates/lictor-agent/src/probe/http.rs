@@ -4,6 +4,7 @@
 use http::header::{ACCEPT, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use lictor_outbound::{InvalidCaPem, OutboundError, Request, TlsOptions, read_body, redact_password};
+use lictor_peer::CheckTls;
 
 use super::CheckResult;
 use crate::service_definition::{Health, HttpRequest};
@@ -53,7 +54,10 @@ impl FetchError {
 /// Returns an error if the request fails or the response body exceeds 1 MiB.
 pub async fn fetch(request: &HttpRequest, ca_pem: &str) -> Result<HttpResponse, FetchError> {
     let failed = |error: OutboundError| FetchError::new(request, error);
-    let response = build_request(request, ca_pem)?.send().await.map_err(failed)?;
+    let response = build_request(request, ca_pem, None)?
+        .send()
+        .await
+        .map_err(failed)?;
     let status = response.status();
     let body = read_body(response, BODY_MAX_BYTES).await.map_err(failed)?;
     Ok(HttpResponse { status, body })
@@ -70,8 +74,12 @@ pub fn validate_ca_pem(pem: &str) -> Result<(), InvalidCaPem> {
 
 /// Runs the check once and maps the response status to a check status. Keeps at most `output_max_bytes` of
 /// the body.
-pub(super) async fn check(request: &HttpRequest, output_max_bytes: usize) -> CheckResult {
-    match fetch_tail(request, output_max_bytes).await {
+pub(super) async fn check(
+    request: &HttpRequest,
+    output_max_bytes: usize,
+    agent_tls: Option<&CheckTls>,
+) -> CheckResult {
+    match fetch_tail(request, output_max_bytes, agent_tls).await {
         Err(error) => CheckResult::new(Health::Critical, error.to_string()),
         Ok(HttpResponse { status, body }) => {
             let health = match status.as_u16() {
@@ -91,9 +99,16 @@ pub(super) async fn check(request: &HttpRequest, output_max_bytes: usize) -> Che
 }
 
 /// Sends a request, and keeps the last `max_bytes` bytes of the response body.
-async fn fetch_tail(request: &HttpRequest, max_bytes: usize) -> Result<HttpResponse, FetchError> {
+async fn fetch_tail(
+    request: &HttpRequest,
+    max_bytes: usize,
+    agent_tls: Option<&CheckTls>,
+) -> Result<HttpResponse, FetchError> {
     let failed = |error: OutboundError| FetchError::new(request, error);
-    let mut response = build_request(request, "")?.send().await.map_err(failed)?;
+    let mut response = build_request(request, "", agent_tls)?
+        .send()
+        .await
+        .map_err(failed)?;
     let (mut body, mut total) = (Vec::new(), 0);
     while total <= BODY_MAX_BYTES
         && let Some(chunk) = response.chunk().await.map_err(|error| failed(error.into()))?
@@ -114,7 +129,11 @@ fn method(request: &HttpRequest) -> &str {
     }
 }
 
-fn build_request<'a>(request: &'a HttpRequest, ca_pem: &'a str) -> Result<Request<'a>, FetchError> {
+fn build_request<'a>(
+    request: &'a HttpRequest,
+    ca_pem: &'a str,
+    agent_tls: Option<&'a CheckTls>,
+) -> Result<Request<'a>, FetchError> {
     let method = Method::from_bytes(method(request).as_bytes());
     let method = method.map_err(|_| FetchError::new(request, "net/http: invalid method"))?;
     let mut headers = HeaderMap::new();
@@ -144,6 +163,7 @@ fn build_request<'a>(request: &'a HttpRequest, ca_pem: &'a str) -> Result<Reques
             ca_pem,
             server_name: &request.tls_server_name,
             skip_verify: request.tls_skip_verify,
+            agent_tls,
         },
         follow_redirects: !request.disable_redirects,
     })

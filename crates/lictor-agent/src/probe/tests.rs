@@ -8,7 +8,7 @@ use super::*;
 use crate::service_definition::{HttpRequest, OUTPUT_MAX_BYTES};
 
 async fn run(definition: &CheckDefinition) -> CheckResult {
-    super::run(definition, OUTPUT_MAX_BYTES).await
+    super::run(definition, OUTPUT_MAX_BYTES, None).await
 }
 
 fn target(address: impl Into<String>) -> CheckTarget {
@@ -295,7 +295,7 @@ async fn script(args: &[&str], timeout: Duration, max_bytes: usize) -> CheckResu
         timeout: timeout.as_nanos().try_into().unwrap(),
         ..CheckDefinition::default()
     };
-    super::run(&definition, max_bytes).await
+    super::run(&definition, max_bytes, None).await
 }
 
 async fn shell(script_text: &str) -> CheckResult {

@@ -8,6 +8,7 @@ mod value_checks;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use lictor_peer::Weakness;
 use serde::Serialize;
 
 use super::{ExitCodeResult, Ui, print_json};
@@ -30,6 +31,17 @@ enum Severity {
     Warning,
     /// Informational. Does not affect the exit code.
     Note,
+}
+
+impl Severity {
+    fn of(weakness: Weakness) -> Self {
+        match weakness {
+            Weakness::Anyone => Self::Critical,
+            // A cluster key alone is a supported way to secure a cluster.
+            Weakness::KeyHolders => Self::Note,
+            _ => Self::Warning,
+        }
+    }
 }
 
 /// A problem that `doctor` found. The text describes the problem and its remedy.

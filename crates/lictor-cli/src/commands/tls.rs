@@ -148,7 +148,7 @@ mod tests {
     use std::io::{BufWriter, Cursor};
     use std::os::unix::fs::PermissionsExt as _;
 
-    use lictor_peer::Security;
+    use lictor_peer::{Certificates, TlsPolicy};
 
     use super::*;
     use crate::args::Command;
@@ -177,11 +177,17 @@ mod tests {
         dir: &Path,
         name: &str,
         datacenter: &str,
-    ) -> Result<Security, lictor_peer::SecurityError> {
+    ) -> Result<(), lictor_peer::SecurityError> {
         let read = |file: &str| std::fs::read(dir.join(file)).expect("failed to read generated file");
         let [certificate, key] = file_names(name);
         let (ca, certificate, key) = (read("consul-agent-ca.pem"), read(&certificate), read(&key));
-        Security::certificates(&ca, &certificate, &key, datacenter, "consul")
+        let policy = TlsPolicy {
+            is_server: true,
+            verify_server_hostname: true,
+            server_name: format!("server.{datacenter}.consul"),
+            ..TlsPolicy::default()
+        };
+        Certificates::new(policy, Some(&ca), Some((&certificate, &key)))?.check_server_name()
     }
 
     #[test]

@@ -89,6 +89,7 @@ impl ApiServer {
             ca_pem: &pem(cluster, "certificate-authority", dir).await?,
             server_name: text(&cluster["tls-server-name"]),
             skip_verify: cluster["insecure-skip-tls-verify"] == true,
+            agent_tls: None,
         };
         let mut tls = None;
         if !url.starts_with("http://") {

@@ -147,6 +147,7 @@ impl Acl {
             };
             checked.map_err(ApiError::into_text)
         }));
+        node.set_certificate_authorizer(certificate_authorizer(resolver.as_ref()));
         Self(resolver)
     }
 
@@ -618,4 +619,23 @@ impl RequestAuthorizer {
             reply
         }
     }
+}
+
+/// Returns the check of a client agent's request for a certificate, which requires `node:write` as in Consul.
+fn certificate_authorizer(resolver: Option<&Arc<TokenResolver>>) -> lictor_node::CertificateAuthorizer {
+    let weak = resolver.map(Arc::downgrade);
+    Box::new(move |secret, node| {
+        let Some(weak) = &weak else { return Ok(()) };
+        let resolver = weak
+            .upgrade()
+            .ok_or_else(|| "server is shutting down".to_owned())?;
+        let authz = RequestAuthorizer(Some(AuthzState::new(
+            &resolver,
+            secret.to_owned().into(),
+            Access::Write,
+        )));
+        authz
+            .authorize(Resource::Node(node), Access::Write)
+            .map_err(ApiError::into_text)
+    })
 }

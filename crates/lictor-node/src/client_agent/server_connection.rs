@@ -26,6 +26,7 @@ use prost::Message as _;
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
+use crate::client_agent::enrollment::Enrollment;
 use crate::client_agent::large_reply;
 use crate::client_agent::local_node::{LocalNode, state_from_rows};
 use crate::event_broadcast::Broadcasts;
@@ -97,7 +98,8 @@ pub enum UpstreamError {
 pub(crate) struct Upstream {
     replica: Arc<Replica>,
     broadcasts: Arc<Broadcasts>,
-    pub(super) peers: Peers,
+    pub(crate) peers: Peers,
+    pub(crate) enrollment: Enrollment,
     /// The catalog record of this agent's node.
     me: Mutex<NodeRow>,
     /// Server addresses from the configuration.
@@ -215,6 +217,7 @@ impl Upstream {
         Arc::new(Self {
             replica: Arc::clone(replica),
             broadcasts: Arc::clone(broadcasts),
+            enrollment: Enrollment::new(peers.clone()),
             peers,
             me: Mutex::new(me),
             configured,
@@ -241,6 +244,7 @@ impl Upstream {
             () = self.run() => {}
             () = self.track_leader_contact() => {}
             () = self.fetch_omitted_rows() => {}
+            () = self.enrollment.renew(|| self.peers.address_of(self.current_server()?)) => {}
             // The wait fails only if the sender was dropped together with the `Node`.
             _ = has_left.wait_for(|has_left| *has_left) => {}
         }
@@ -373,13 +377,9 @@ impl Upstream {
         let mut known = self.configured.resolve().await;
         known.extend(self.contacts.lock().iter().cloned());
         known.extend(self.servers.lock().values().map(address));
-        let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
-        let request = self.peers.call_address(
-            contact,
-            rpc_kind::AGENT_HEARTBEAT,
-            self.encode_heartbeat(known),
-            deadline,
-        );
+        let request = self
+            .enrollment
+            .probe(contact, self.encode_heartbeat(known), HEARTBEAT_TIMEOUT);
         let reply = AgentHeartbeatReply::decode(request.await?.1)?;
         if !reply.refusal.is_empty() {
             return Err(UpstreamError::Refused(reply.refusal));
@@ -552,11 +552,10 @@ impl Upstream {
     /// rejects the handshake.
     async fn probe(&self, address: String, rejected_by: &Mutex<Vec<String>>) -> Result<Candidate, String> {
         let sent = Instant::now();
-        let unjoined = self.unjoined.lock().iter().cloned().collect();
-        let (heartbeat, deadline) = (self.encode_heartbeat(unjoined), sent + HEARTBEAT_TIMEOUT);
+        let heartbeat = self.encode_heartbeat(self.unjoined.lock().iter().cloned().collect());
         let response = self
-            .peers
-            .call_address(&address, rpc_kind::AGENT_HEARTBEAT, heartbeat, deadline)
+            .enrollment
+            .probe(&address, heartbeat, HEARTBEAT_TIMEOUT)
             .await;
         if matches!(response, Err(RpcError::NotSent(NotSentReason::Rejected(_)))) {
             rejected_by.lock().push(address.clone());
@@ -695,7 +694,7 @@ impl Upstream {
 
     /// Replaces the local keyring with the server's keys, which this agent needs to stay connected.
     async fn update_keys(&self, keys: Vec<Bytes>) {
-        if keys.is_empty() {
+        if keys.is_empty() || self.peers.dials_plaintext() {
             return;
         }
         let peers = self.peers.clone();

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_core::{ProposeError, client_agents, deregister_command};
-use lictor_peer::{BulkStream, Identity, RawStream};
+use lictor_peer::{BulkStream, Identity, RawStream, RemotePeer};
 use lictor_proto::Command;
 use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, CheckRow, DnsLookup,
@@ -357,9 +357,10 @@ impl AgentService {
     pub(crate) async fn handle_agent_heartbeat(
         &self,
         bootstrapper: &Bootstrapper,
-        peer: &Identity,
+        remote: &RemotePeer,
         body: Bytes,
     ) -> Bytes {
+        let peer = &remote.identity;
         let Ok(AgentHeartbeat {
             node: Some(agent),
             node_index,
@@ -395,7 +396,11 @@ impl AgentService {
         };
         let is_recorded = self.relay_heartbeat(relayed_name).await;
         self.settings.record(&agent.node, settings);
-        let keys = self.keyrings.keys_for(&agent.node, keys_digest);
+        let keys = if remote.has_cluster_key {
+            self.keyrings.keys_for(&agent.node, keys_digest)
+        } else {
+            Vec::new()
+        };
         // Load the state after the RPC to the leader, so that the response is current.
         let view = self.replica.view();
         let indexes = indexes(&view, &agent.node);

@@ -270,6 +270,7 @@ mod tests {
             },
             cluster: None,
             role: Role::Server,
+            has_cluster_key: false,
             max_cluster_version: 0,
             socket: ([127, 0, 0, 1], 1).into(),
         }

@@ -1,14 +1,19 @@
 //! The part of the [`Node`] API that concerns client agents.
 
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lictor_core::ProposeError;
-use lictor_peer::{Handler, NotSentReason, Peers, RawStream};
+use lictor_peer::{Certificates, Handler, NotSentReason, Peers, RawStream};
 use lictor_proto::v1::{DnsLookup, DnsLookupReply, NodeRow, ResolveTokenReply, ServerRow};
 use lictor_proto::{LogIndex, RaftId};
 use tokio::sync::mpsc;
 
+use crate::client_agent::certificate_issuer::CertificateAuthorizer;
 use crate::client_agent::dns_lookup;
+use crate::client_agent::enrollment::EnrollmentOptions;
 use crate::client_agent::server_connection::{RejectAllHandler, Upstream, UpstreamError};
 use crate::client_agent::server_side::{AgentAuthorizer, DnsLookupHandler, Tunnel};
 use crate::membership::join_addresses::JoinAddresses;
@@ -211,5 +216,38 @@ impl Node {
         self.deregister(precondition, &node.node).await?;
         self.subsystems().agents.announce_left(node);
         Ok(())
+    }
+}
+
+/// Certificates, and `auto_encrypt`.
+impl Node {
+    /// Returns the certificates of this server or client agent, or `None` if it has no peer transport.
+    pub fn certificates(&self) -> Option<&Certificates> {
+        let upstream = self.0.upstream.get().map(|upstream| &upstream.peers);
+        upstream.or(self.peers()).map(Peers::certificates)
+    }
+
+    /// Lets a client agent whose policy has `auto_encrypt` request its certificate. It connects to no server until
+    /// then. Only the first call has an effect.
+    pub fn enroll(&self, options: EnrollmentOptions) {
+        if let Some(upstream) = self.0.upstream.get() {
+            let _ = upstream.enrollment.options.set(options);
+        }
+    }
+
+    /// Makes this server issue certificates that are valid for `ttl` to client agents. The CA, which the servers
+    /// share, is stored in `ca_file`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if `ca_file` exists, but is unreadable or corrupt.
+    pub fn issue_agent_certificates(&self, ca_file: PathBuf, ttl: Duration) -> io::Result<()> {
+        self.subsystems().issuer.start(ca_file, ttl)
+    }
+
+    /// Installs the ACL check for [`Self::issue_agent_certificates`], without which no certificate is issued. Only
+    /// the first call has an effect.
+    pub fn set_certificate_authorizer(&self, authorizer: CertificateAuthorizer) {
+        let _ = self.subsystems().issuer.authorizer.set(authorizer);
     }
 }

@@ -76,6 +76,10 @@ pub(crate) const WAN_HELLO: u16 = 81;
 /// Requests the security settings of a server and its client agents. Request: `MemberSettingsRequest`. Response:
 /// `MemberSettingsReply`.
 pub(crate) const MEMBER_SETTINGS: u16 = 82;
+/// Requests a server's CA of `auto_encrypt`. Request: the certificate of the sender's. Response: `AgentCa`.
+pub(crate) const AGENT_CA: u16 = 85;
+/// Requests a certificate for a client agent. Request: `AgentCertificateRequest`. Response: `AgentCertificateReply`.
+pub(crate) const AGENT_CERTIFICATE: u16 = 86;
 /// Reports to the leader which lock queue entries have HTTP requests waiting on the sender. Request:
 /// `WaiterReport`. Result: `WaiterReportReply`.
 pub(crate) const WAITER_REPORT: u16 = 40;
@@ -98,6 +102,8 @@ enum Callers {
     Server,
     /// The servers of any datacenter.
     AnyServer,
+    /// The client agents of this datacenter that connected without a certificate, to request one.
+    Enrollee,
 }
 
 /// The role that each RPC and stream requires. The peer handler consults this table before it dispatches.
@@ -131,6 +137,8 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (KEYRING, Channel::Rpc, Callers::Server),
     (WAN_HELLO, Channel::Rpc, Callers::AnyServer),
     (MEMBER_SETTINGS, Channel::Rpc, Callers::Server),
+    (AGENT_CA, Channel::Rpc, Callers::Server),
+    (AGENT_CERTIFICATE, Channel::Rpc, Callers::Enrollee),
     (WAITER_REPORT, Channel::Rpc, Callers::Server),
     (REMAINING_TTL, Channel::Rpc, Callers::Server),
 ];
@@ -141,7 +149,8 @@ pub(crate) fn is_allowed(kind: u16, channel: Channel, role: Role, is_same_datace
         .iter()
         .find(|row| (row.0, row.1) == (kind, channel));
     row.is_some_and(|(.., callers)| match callers {
-        Callers::Member => is_same_datacenter,
+        Callers::Member => is_same_datacenter && role != Role::Enrollee,
+        Callers::Enrollee => is_same_datacenter && role == Role::Enrollee,
         Callers::Server => is_same_datacenter && role == Role::Server,
         Callers::AnyServer => role == Role::Server,
     })
@@ -188,6 +197,8 @@ mod tests {
             allowed(Channel::Stream, Role::Agent, true),
             [AGENT_TUNNEL, AGENT_ROWS, RESOLVE_LARGE_TOKEN]
         );
+        assert_eq!(allowed(Channel::Rpc, Role::Enrollee, true), [AGENT_CERTIFICATE]);
+        assert!(allowed(Channel::Stream, Role::Enrollee, true).is_empty());
         assert_eq!(allowed(Channel::Rpc, Role::Server, false), [WAN_HELLO]);
         assert!(allowed(Channel::Stream, Role::Server, false).is_empty());
         assert!(allowed(Channel::Rpc, Role::Agent, false).is_empty());

@@ -1,16 +1,17 @@
 //! Tests which peers the handshake accepts and rejects.
 
 use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage};
-use lictor_peer::{NotSentReason, Role, RpcError, Security, SecurityError};
+use lictor_peer::{Certificates, NotSentReason, Role, RpcError, Security, SecurityError, TlsPolicy};
 use tokio::net::TcpListener;
 
+use crate::roles::policy;
 use crate::test_server::{ECHO, TestServerConfig};
 
-fn key(byte: u8) -> Security {
+pub(crate) fn key(byte: u8) -> Security {
     Security::cluster_key(&[byte; 32]).unwrap()
 }
 
-fn new_ca() -> CertKeyPair {
+pub(crate) fn new_ca() -> CertKeyPair {
     let params = CaParams {
         common_name: "Test CA",
         days: 1,
@@ -29,14 +30,24 @@ fn certificate(ca_pair: &CertKeyPair, name: &str) -> CertKeyPair {
     certs::issue(ca_pair, &request).unwrap()
 }
 
-fn server_security(ca_pair: &CertKeyPair, datacenter: &str) -> Security {
+pub(crate) fn server_security(ca_pair: &CertKeyPair, datacenter: &str) -> Security {
     let own = certificate(ca_pair, &format!("server.{datacenter}.consul"));
     let (ca, own_certificate, own_key) = (
         ca_pair.certificate.as_bytes(),
         own.certificate.as_bytes(),
         own.key.as_bytes(),
     );
-    Security::certificates(ca, own_certificate, own_key, datacenter, "consul").unwrap()
+    let policy = TlsPolicy {
+        server_name: format!("server.{datacenter}.consul"),
+        ..policy("ih")
+    };
+    load(policy, ca, own_certificate, own_key).unwrap()
+}
+
+fn load(policy: TlsPolicy, ca: &[u8], own: &[u8], key: &[u8]) -> Result<Security, SecurityError> {
+    let certificates = Certificates::new(policy, Some(ca), Some((own, key)))?;
+    certificates.check_server_name()?;
+    Ok(Security::plaintext().with_certificates(certificates))
 }
 
 #[tokio::test]
@@ -123,11 +134,13 @@ fn invalid_credentials_are_rejected_at_construction() {
         client.key.as_bytes(),
     );
 
-    let wrong_name = Security::certificates(ca, own, own_key, "dc1", "consul");
-    let no_certificate = Security::certificates(ca, own_key, own_key, "dc1", "consul");
-    let no_key = Security::certificates(ca, own, own, "dc1", "consul");
+    let wrong_name = load(policy("ih"), ca, own, own_key);
+    let no_certificate = load(policy("ih"), ca, own_key, own_key);
+    let no_key = load(policy("ih"), ca, own, own);
+    let other_key = load(policy("ih"), ca, own, ca_pair.key.as_bytes());
     let short = Security::cluster_key(&[0; 15]);
 
+    assert!(matches!(other_key, Err(SecurityError::KeyMismatch)));
     assert!(matches!(wrong_name, Err(SecurityError::Certificate(_))));
     assert!(matches!(
         no_certificate,
@@ -309,12 +322,11 @@ async fn other_datacenters_can_only_use_wan_rpcs() {
 async fn client_agent_certificate_does_not_grant_the_server_role() {
     let ca_pair = new_ca();
     let own = certificate(&ca_pair, "client.dc1.consul");
-    let agent = Security::agent_certificates(
+    let agent = load(
+        policy("cih"),
         ca_pair.certificate.as_bytes(),
         own.certificate.as_bytes(),
         own.key.as_bytes(),
-        "dc1",
-        "consul",
     );
     let a = TestServerConfig::secured(1, agent.unwrap()).start().await;
     let b = TestServerConfig::secured(2, server_security(&ca_pair, "dc1"))

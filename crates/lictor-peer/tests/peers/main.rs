@@ -9,6 +9,7 @@
 mod handshake;
 mod key_rotation;
 mod protocol_errors;
+mod roles;
 mod rpc;
 mod streams;
 mod test_server;

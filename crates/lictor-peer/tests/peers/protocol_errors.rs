@@ -45,7 +45,7 @@ async fn connect_as_peer(server: &TestServer, stream_kind: u8) -> TcpStream {
         datacenter: "dc1".to_owned(),
         version: String::new(),
         preamble: preamble.to_vec().into(),
-        max_cluster_version: 0,
+        ..v1::PeerHello::default()
     }
     .encode_to_vec();
     socket

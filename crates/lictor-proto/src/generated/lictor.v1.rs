@@ -1290,6 +1290,9 @@ pub struct PeerHello {
     /// The highest cluster version that this server supports.
     #[prost(uint32, tag = "9")]
     pub max_cluster_version: u32,
+    /// On a connection with certificates, the proof that the sender holds a cluster key; empty if it has none.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub key_proof: ::prost::bytes::Bytes,
 }
 /// The response to a PeerHello, sent by the server that accepted the connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2085,6 +2088,56 @@ pub struct KeyringReply {
     #[prost(uint32, tag = "4")]
     pub agents_behind: u32,
 }
+/// The CA of `auto_encrypt` that a server holds. It is also the content of the file AUTO_ENCRYPT_CA.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentCa {
+    /// Whether the server has `auto_encrypt.allow_tls` set.
+    #[prost(bool, tag = "1")]
+    pub is_enabled: bool,
+    /// Whether a quorum has held this CA, so that the server uses it.
+    #[prost(bool, tag = "2")]
+    pub is_agreed: bool,
+    /// The certificate as PEM; empty if the server has no CA yet.
+    #[prost(string, tag = "3")]
+    pub certificate: ::prost::alloc::string::String,
+    /// The private key as PEM.
+    #[prost(string, tag = "4")]
+    pub key: ::prost::alloc::string::String,
+}
+/// A client agent's request for a certificate.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentCertificateRequest {
+    /// The secret of an ACL token with `node:write` on the agent's node.
+    #[prost(string, tag = "1")]
+    pub token: ::prost::alloc::string::String,
+    /// The key to certify, as a DER `SubjectPublicKeyInfo`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub public_key: ::prost::bytes::Bytes,
+    /// DNS names and IP addresses.
+    #[prost(string, repeated, tag = "3")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The response to a client agent's request for a certificate.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentCertificateReply {
+    /// The reason why no certificate was issued; empty on success.
+    #[prost(string, tag = "1")]
+    pub refusal: ::prost::alloc::string::String,
+    /// The certificate as PEM.
+    #[prost(string, tag = "2")]
+    pub certificate: ::prost::alloc::string::String,
+    /// The certificate of its CA as PEM.
+    #[prost(string, tag = "3")]
+    pub issuer: ::prost::alloc::string::String,
+    /// The validity period, in milliseconds.
+    #[prost(uint64, tag = "4")]
+    pub ttl_ms: u64,
+    /// The CAs of the server's CA file, in DER.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub server_cas: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bool, tag = "6")]
+    pub verify_server_hostname: bool,
+}
 /// The security settings of one server or client agent. They come from its own configuration, so they can differ
 /// between members.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2106,6 +2159,9 @@ pub struct MemberSettings {
     /// The earliest expiry of the member's certificates and CAs, in seconds since the Unix epoch; absent if it has none.
     #[prost(int64, optional, tag = "6")]
     pub certificates_expire_at: ::core::option::Option<i64>,
+    /// The peers that a server trusts more than an operator may expect, as an identifier; empty if there are none.
+    #[prost(string, tag = "7")]
+    pub peer_weakness: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberSettingsRequest {

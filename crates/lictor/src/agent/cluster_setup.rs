@@ -1,24 +1,20 @@
 //! Sets up the peer transport, and bootstraps, joins or rejoins the cluster at startup.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use lictor_config::{RetryJoin, RuntimeConfig, read_pem};
+use lictor_config::{RetryJoin, RuntimeConfig};
 use lictor_node::{AutopilotConfig, Bootstrapper, Identity, JoinRetry, Node, NodeOptions};
-use lictor_peer::{ClusterId, Peers, Security};
-use lictor_proto::go_compat;
+use lictor_peer::{ClusterId, Peers};
 use lictor_proto::v1::NodeRow;
 use lictor_store::DataDir;
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
-use super::raft_kv_demo;
 use super::retry_join::RetryJoinAddresses;
 use super::storage_backend::Backend;
+use super::{peer_security, raft_kv_demo};
 
 /// Maximum number of concurrent blocking queries.
 const BLOCKING_QUERIES_MAX: usize = 250_000;
@@ -214,121 +210,9 @@ pub(super) fn peers_config(
             version: server.version,
         },
         cluster: None,
-        security: security(config, dir)?,
+        security: peer_security::load(config, dir)?,
         limits: lictor_peer::Limits::default(),
     })
-}
-
-/// Returns how peer connections are authenticated and encrypted.
-///
-/// The data directory records the use of certificates, so that a lost `tls` block cannot open the cluster.
-fn security(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
-    if let Some(certificates) = certificates(config)? {
-        if config.encrypt.is_some() {
-            tracing::info!("ignoring the encryption key (encrypt) because peer connections use mutual TLS");
-        }
-        dir.mark_mutual_tls()?;
-        return Ok(certificates);
-    }
-    if let Some(keys) = cluster_keys(config, dir)? {
-        return Ok(keys);
-    }
-    let marker = dir.mutual_tls_marker_path();
-    let has_used_certificates = marker.try_exists();
-    if has_used_certificates.with_context(|| format!("failed to check for {}", marker.display()))? {
-        bail!(
-            "refusing to start with unauthenticated peer connections because this agent has used mutual TLS; \
-             restore the tls block, or delete {} to turn authentication off",
-            marker.display()
-        );
-    }
-    Ok(Security::plaintext())
-}
-
-/// Loads the cluster keys for peer connections, if there are any.
-///
-/// The `encrypt` key is stored in the data directory at the first start. From then on, the stored keyring takes
-/// precedence, also if `encrypt` is removed, so that a lost setting cannot open the cluster.
-fn cluster_keys(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Option<Security>> {
-    let decode = |key: &String| go_compat::decode_base64(key, |text| BASE64_STANDARD.decode(text));
-    let configured_key = config.encrypt.as_ref().map(decode).transpose();
-    let configured_key = configured_key.context("encrypt: the encryption key is not valid base64")?;
-    let configured = configured_key.as_deref().map(Security::cluster_key).transpose();
-    let configured = configured.context("encrypt: invalid encryption key")?;
-    if !config.persist_keyring {
-        return Ok(configured);
-    }
-    let (file, path) = (dir.keyring(), dir.path().join("KEYRING"));
-    let stored = file.load().with_context(|| {
-        format!(
-            "failed to read keyring file {}; remove it to start over with the configured encryption \
-             key (encrypt)",
-            path.display()
-        )
-    })?;
-    let keys = match (stored, configured_key) {
-        (None, None) => return Ok(None),
-        (None, Some(key)) => {
-            let keys = vec![key];
-            let saved = file.save(&keys);
-            saved.with_context(|| format!("failed to write keyring file {}", path.display()))?;
-            keys
-        }
-        (Some(keys), None) => {
-            tracing::warn!(
-                file = %path.display(),
-                "using the stored keyring although no encryption key (encrypt) is configured; to disable \
-                 encryption, stop the agent and delete the file"
-            );
-            keys
-        }
-        (Some(keys), Some(key)) => {
-            if !keys.contains(&key) {
-                tracing::warn!(
-                    file = %path.display(),
-                    "ignoring the configured encryption key (encrypt) because the keyring in the data \
-                     directory does not contain it and takes precedence; to use the configured key, stop the \
-                     agent and delete the file"
-                );
-            }
-            keys
-        }
-    };
-    Security::keyring(&keys, move |keys| file.save(keys))
-        .map(Some)
-        .with_context(|| format!("invalid encryption key in keyring file {}", path.display()))
-}
-
-/// Loads the certificates for peer connections, if mutual TLS is enabled.
-///
-/// # Errors
-///
-/// Returns a one-line error that names the unreadable or invalid file.
-pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Option<Security>> {
-    let Some(tls) = &config.peer_tls else {
-        return Ok(None);
-    };
-    let read = |key: &str, file: &Path| {
-        read_pem(file).with_context(|| format!("{key}: failed to read {}", file.display()))
-    };
-    let ca_certs = read("ca_file", &tls.ca_file)?;
-    let certificate = read("cert_file", &tls.cert_file)?;
-    let key = read("key_file", &tls.key_file)?;
-    let constructor = if config.server {
-        Security::certificates
-    } else {
-        Security::agent_certificates
-    };
-    let security = constructor(&ca_certs, &certificate, &key, &config.datacenter, &tls.domain);
-    let security = security.with_context(|| {
-        format!(
-            "invalid TLS configuration for peer connections (CA {}, certificate {}, key {})",
-            tls.ca_file.display(),
-            tls.cert_file.display(),
-            tls.key_file.display()
-        )
-    })?;
-    Ok(Some(security))
 }
 
 pub(super) fn identity(config: &RuntimeConfig, dir: &DataDir) -> Identity {

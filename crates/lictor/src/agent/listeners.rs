@@ -12,10 +12,11 @@ use anyhow::{Context as _, bail};
 use lictor_agent::umask;
 use lictor_config::{ListenAddr, RuntimeConfig, TlsFiles, read_pem};
 use lictor_http::{AllowedHosts, HttpsConfig, Listener};
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use lictor_peer::Certificates;
+use lictor_peer::tls::{ClientVerifier, Trust, key_pair};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoClientAuth, ResolvesServerCert};
+use rustls::sign::SingleCertAndKey;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
@@ -35,7 +36,7 @@ pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener
             ListenAddr::Unix(path) => Listener::Unix(bind_unix(path, config)?),
         });
     }
-    let Some(tls) = tls(config)? else {
+    let Some(tls) = tls(config, None)? else {
         return Ok((listeners, None));
     };
     let tls_sender = TlsConfigSender::new(tls);
@@ -121,24 +122,39 @@ fn bind_unix(path: &Path, config: &RuntimeConfig) -> anyhow::Result<UnixListener
     Ok(bound)
 }
 
-/// Loads the TLS configuration of the HTTPS listener, if HTTPS is enabled.
+/// Loads the TLS configuration of the HTTPS listener, if HTTPS is enabled. A listener without a certificate file uses
+/// the one that `agent` gets through `auto_encrypt`, and fails its handshakes until there is one.
 ///
 /// # Errors
 ///
 /// Returns a one-line error that names the unreadable or invalid file.
-pub(super) fn tls(config: &RuntimeConfig) -> anyhow::Result<Option<HttpsConfig>> {
+pub(super) fn tls(
+    config: &RuntimeConfig,
+    agent: Option<&Certificates>,
+) -> anyhow::Result<Option<HttpsConfig>> {
     let files = config.tls.as_ref().filter(|_| !config.https.is_empty());
-    files.map(read_tls).transpose()
+    files.map(|files| read_tls(files, agent)).transpose()
 }
 
-fn read_tls(files: &TlsFiles) -> anyhow::Result<HttpsConfig> {
-    let chain = certificates(&files.cert_file)?;
-    let key = PrivateKeyDer::from_pem_file(&files.key_file).with_context(|| {
-        format!(
-            "key_file: failed to read private key from {}",
-            files.key_file.display()
-        )
-    })?;
+fn read_tls(files: &TlsFiles, agent: Option<&Certificates>) -> anyhow::Result<HttpsConfig> {
+    let read = |key: &str, file: &Path| {
+        read_pem(file).with_context(|| format!("{key}: failed to read {}", file.display()))
+    };
+    let certificate: Arc<dyn ResolvesServerCert> = match &files.identity {
+        Some(identity) => {
+            let pair = key_pair(
+                &read("cert_file", &identity.cert_file)?,
+                &read("key_file", &identity.key_file)?,
+            );
+            Arc::new(SingleCertAndKey::from(pair.with_context(|| {
+                format!(
+                    "cert_file: certificate {} is invalid or does not match key_file",
+                    identity.cert_file.display()
+                )
+            })?))
+        }
+        None => Arc::new(agent.cloned().unwrap_or_default()),
+    };
     let mut provider = rustls::crypto::ring::default_provider();
     let allowed = &files.cipher_suites;
     provider
@@ -150,53 +166,27 @@ fn read_tls(files: &TlsFiles) -> anyhow::Result<HttpsConfig> {
     } else {
         rustls::DEFAULT_VERSIONS
     };
-    let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(versions)
-        .context("failed to configure the TLS versions and cipher suites for HTTPS")?;
-    let client_verifier = match &files.ca_file {
-        None => WebPkiClientVerifier::no_client_auth(),
-        Some(ca_file) => {
-            let mut roots = RootCertStore::empty();
-            for certificate in certificates(ca_file)? {
-                roots
-                    .add(certificate)
-                    .with_context(|| format!("ca_file: invalid CA certificate in {}", ca_file.display()))?;
-            }
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-            let verifier = if files.verify_incoming {
-                verifier
-            } else {
-                verifier.allow_unauthenticated()
-            };
-            verifier.build().with_context(|| {
-                format!(
-                    "ca_file: failed to set up client certificate verification with {}",
-                    ca_file.display()
-                )
-            })?
-        }
-    };
-    let builder = builder.with_client_cert_verifier(Arc::clone(&client_verifier));
-    let mut config = builder.with_single_cert(chain, key).with_context(|| {
-        format!(
-            "cert_file: certificate {} is invalid or does not match key_file",
-            files.cert_file.display()
+    // As in Consul, a client is asked for its certificate only if it must have one.
+    let client_verifier: Arc<dyn ClientCertVerifier> = if files.verify_incoming {
+        let ca_file = files
+            .ca_file
+            .as_deref()
+            .context("verify_incoming requires ca_file")?;
+        let trust = Trust::from_pem(&read("ca_file", ca_file)?);
+        ClientVerifier::new(
+            trust.with_context(|| format!("ca_file: invalid CA certificate in {}", ca_file.display()))?,
         )
-    })?;
+    } else {
+        Arc::new(NoClientAuth)
+    };
+    let mut config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(versions)
+        .context("failed to configure the TLS versions and cipher suites for HTTPS")?
+        .with_client_cert_verifier(Arc::clone(&client_verifier))
+        .with_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(HttpsConfig {
         server: Arc::new(config),
         client_verifier,
     })
-}
-
-fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let error_context = || format!("failed to read certificates from {}", path.display());
-    let pem = read_pem(path).with_context(error_context)?;
-    let certs = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
-    let certs = certs.with_context(error_context)?;
-    if certs.is_empty() {
-        bail!("no PEM certificate found in {}", path.display());
-    }
-    Ok(certs)
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use lictor_agent::{Agent, TokenKind};
 use lictor_config::{ListenAddr, RuntimeConfig, read_pem};
 use lictor_node::Node;
+use lictor_peer::{Peers, Weakness};
 use lictor_proto::v1::MemberSettings;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -17,12 +18,14 @@ pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loade
         ListenAddr::Tcp(address) if !address.ip().is_loopback() => Some(address.to_string()),
         _ => None,
     });
+    let weakness = node.peers().and_then(Peers::weakness);
     let settings = MemberSettings {
         acl_enabled: running.acl.is_some(),
         acl_default_allow: running.acl.as_ref().is_none_or(|acl| acl.default_allow),
         default_token: String::new(),
         script_checks: running.enable_script_checks,
         plaintext_address: plaintext_address.unwrap_or_default(),
+        peer_weakness: weakness.map(Weakness::as_str).unwrap_or_default().to_owned(),
         certificates_expire_at: certificate_expiries(loaded).into_values().min(),
     };
     let tokens = Arc::clone(agent.tokens());
@@ -35,12 +38,18 @@ pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loade
 /// Returns the earliest expiry in each certificate file and CA file in use, in seconds since the Unix epoch.
 pub(super) fn certificate_expiries(config: &RuntimeConfig) -> BTreeMap<&'static str, i64> {
     let https = config.tls.as_ref().filter(|_| !config.https.is_empty());
-    let peer = config.peer_tls.as_ref();
+    let peer = Some(&config.peer_tls).filter(|tls| tls.policy.is_enabled());
     let files = [
-        ("https", https.map(|tls| &tls.cert_file)),
+        (
+            "https",
+            https.and_then(|tls| Some(&tls.identity.as_ref()?.cert_file)),
+        ),
         ("https_ca", https.and_then(|tls| tls.ca_file.as_ref())),
-        ("internal_rpc", peer.map(|tls| &tls.cert_file)),
-        ("internal_rpc_ca", peer.map(|tls| &tls.ca_file)),
+        (
+            "internal_rpc",
+            peer.and_then(|tls| Some(&tls.identity.as_ref()?.cert_file)),
+        ),
+        ("internal_rpc_ca", peer.and_then(|tls| tls.ca_file.as_ref())),
     ];
     // The caller has just loaded these files, and has reported any error.
     let expiries = files.into_iter().filter_map(|(name, file)| {

@@ -4,11 +4,10 @@ use anyhow::Context as _;
 use lictor_agent::Agent;
 use lictor_config::RuntimeConfig;
 use lictor_node::{AclConfig, Node};
-use lictor_peer::Peers;
 
 use super::listeners::{self, TlsConfigSender};
 use super::startup::StartContext;
-use super::{cluster_setup, dns, memory_limit, run};
+use super::{dns, memory_limit, peer_security, run};
 
 /// The components that a reload updates, and the configuration with which they were started.
 pub(super) struct Reloader<'a> {
@@ -18,7 +17,6 @@ pub(super) struct Reloader<'a> {
     http: &'a lictor_http::Handle,
     dns: &'a lictor_dns::Server,
     tls_sender: Option<TlsConfigSender>,
-    peers: Option<Peers>,
 }
 
 impl<'a> Reloader<'a> {
@@ -30,7 +28,6 @@ impl<'a> Reloader<'a> {
         http: &'a lictor_http::Handle,
         dns: &'a lictor_dns::Server,
         tls_sender: Option<TlsConfigSender>,
-        peers: Option<Peers>,
     ) -> Self {
         super::member_settings::publish(node, agent, &context.config, &context.config);
         Self {
@@ -40,7 +37,6 @@ impl<'a> Reloader<'a> {
             http,
             dns,
             tls_sender,
-            peers,
         }
     }
 
@@ -55,8 +51,8 @@ impl<'a> Reloader<'a> {
         // again, so keep the current ones.
         config.raft_kv_demo.clone_from(&self.context.config.raft_kv_demo);
         let definitions = run::definitions(&config)?;
-        let tls = listeners::tls(&config)?;
-        let peer_security = cluster_setup::certificates(&config)?;
+        let tls = listeners::tls(&config, self.node.certificates())?;
+        let certificates = peer_security::certificates(&config)?;
         self.agent
             .reload(definitions, config.node_meta.clone(), run::tokens(&config))
             .await
@@ -88,11 +84,11 @@ impl<'a> Reloader<'a> {
             // restart.
             _ => keys.push("tls.https.cert_file".to_owned()),
         }
-        let renewed = match (&self.peers, peer_security) {
-            (Some(peers), Some(newer)) => peers.reload_certificates(&newer),
-            _ => running.peer_tls == config.peer_tls,
-        };
-        if !renewed {
+        if self
+            .node
+            .certificates()
+            .is_some_and(|running| !running.reload(&certificates))
+        {
             keys.push("tls.internal_rpc".to_owned());
         }
         if !keys.is_empty() {

@@ -20,7 +20,7 @@ use super::reload::Reloader;
 use super::retry_join::{self, RetryJoinAddresses};
 use super::startup::StartContext;
 use super::storage_backend::Backend;
-use super::{consul_import, dns, listeners, raft_kv_demo, storage_backend};
+use super::{consul_import, dns, listeners, peer_security, raft_kv_demo, storage_backend};
 use crate::lifecycle::{Leave, LogFile, Monitors};
 
 /// Free space that is required before writes to the audit log resume after a failure.
@@ -55,6 +55,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     // Client agents send their DNS lookups here until the peer transport stops, so this is dropped last.
     let dns = dns::start(&context, dns_listeners, &node, &agent)?;
     retry_join::spawn_wan_join(config, node.clone());
+    peer_security::start_auto_encrypt(config, &dir, &node, &agent)?;
     let joining = raft_kv_demo::join(config.raft_kv_demo.clone(), node.clone());
     let bootstrap_task = if server.can_start() {
         server.start().await?;
@@ -75,7 +76,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     let http = serve_http(&context, listeners, &node, &agent, &dns, audit)?;
     context.announce_ready();
     let peers = node.peers().cloned();
-    let reloader = Reloader::new(&context, &node, &agent, &http, &dns, tls_sender, peers.clone());
+    let reloader = Reloader::new(&context, &node, &agent, &http, &dns, tls_sender);
     let serving = serve_until_stop(&context, reloader, Some(bootstrap_task));
     let result = value_repair.during(&node, Box::pin(serving)).await;
 
@@ -197,20 +198,19 @@ async fn run_client(
     node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config)?;
     let dns = dns::start(context, dns_listeners, &node, &agent)?;
+    peer_security::start_auto_encrypt(config, dir, &node, &agent)?;
+    if let Some((sender, tls)) = tls_sender
+        .as_ref()
+        .zip(listeners::tls(config, Some(peers.certificates()))?)
+    {
+        sender.send_replace(tls);
+    }
     let registering = agent.clone();
     tokio::spawn(async move { registering.register_self().await });
 
     let http = serve_http(context, listeners, &node, &agent, &dns, audit)?;
     context.announce_ready();
-    let reloader = Reloader::new(
-        context,
-        &node,
-        &agent,
-        &http,
-        &dns,
-        tls_sender,
-        Some(peers.clone()),
-    );
+    let reloader = Reloader::new(context, &node, &agent, &http, &dns, tls_sender);
     let result = serve_until_stop(context, reloader, None).await;
 
     http.shutdown().await;

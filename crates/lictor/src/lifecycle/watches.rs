@@ -50,7 +50,7 @@ fn client(config: &RuntimeConfig, watch: &WatchConfig) -> Result<Client, ClientE
         (Some(ListenAddr::Tcp(address)), _) => Some(connectable_addr(*address).to_string()),
         (Some(ListenAddr::Unix(path)), _) => Some(format!("unix://{}", path.display())),
         (None, Some(ListenAddr::Tcp(address))) => {
-            let tls = config.tls.as_ref();
+            let tls = config.tls.as_ref().and_then(|tls| tls.identity.as_ref());
             options.client_cert = tls.map(|tls| tls.cert_file.clone());
             options.client_key = tls.map(|tls| tls.key_file.clone());
             Some(format!("https://{}", connectable_addr(*address)))

@@ -8,15 +8,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use lictor_client::os_error;
-use lictor_config::{ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, read_pem};
-use lictor_peer::Security;
-use rustls::crypto::ring;
+use lictor_config::{
+    ConfigSources, DataDir, DefinitionValidators, KeyPairFiles, ListenAddr, RuntimeConfig, read_pem,
+};
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
 
 use super::Findings;
-use super::Severity::{Critical, Note, Warning};
+use super::Severity::{self, Critical, Note, Warning};
 
 /// Free disk space is reported as low if it is below this size and also below 10% of the disk.
 const LOW_DISK_SPACE_BYTES: u64 = 2 << 30;
@@ -50,14 +49,14 @@ pub(super) fn run_checks(
     check_http_access(&config, &mut findings);
     check_rpc_authentication(&config, &mut findings);
     check_certificates(&config, now, &mut findings);
-    let keys = [
-        config.tls.as_ref().map(|tls| &tls.key_file),
-        config.peer_tls.as_ref().map(|tls| &tls.key_file),
-    ];
+    let https = config.tls.iter().flat_map(|tls| &tls.identity);
+    let keys = https
+        .chain(&config.peer_tls.identity)
+        .map(|files| files.key_file.clone());
     let mut sensitive_paths: BTreeSet<PathBuf> = dirs;
     // Configuration files can contain the encryption key, ACL tokens, and credentials used by health checks.
     sensitive_paths.extend(sources.files().unwrap_or_default());
-    sensitive_paths.extend(keys.into_iter().flatten().cloned());
+    sensitive_paths.extend(keys);
     if let DataDir::Persistent(path) = &config.data_dir {
         sensitive_paths.insert(path.clone());
         check_disk_space(path, &mut findings);
@@ -120,7 +119,17 @@ fn check_http_access(config: &RuntimeConfig, findings: &mut Findings) {
 }
 
 fn check_rpc_authentication(config: &RuntimeConfig, findings: &mut Findings) {
-    if config.peer_tls.is_some() || config.encrypt.is_some() {
+    let tls = &config.peer_tls;
+    let has_stored_key = config.persist_keyring
+        && matches!(&config.data_dir, DataDir::Persistent(dir) if dir.join("KEYRING").exists());
+    let key = (config.encrypt.is_some() || has_stored_key).then_some(tls.key_policy);
+    if let Some(weakness) = tls.policy.weakness(key) {
+        findings.add(
+            Severity::of(weakness),
+            format!("With these settings, {weakness}."),
+        );
+    }
+    if tls.policy.is_enabled() || config.encrypt.is_some() {
         return;
     }
     if let DataDir::Persistent(dir) = &config.data_dir
@@ -169,34 +178,26 @@ fn describe_host(address: IpAddr) -> String {
 
 /// Checks that the configured certificates are usable and do not expire soon.
 fn check_certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings) {
-    let mut files = BTreeSet::new();
-    if let Some(tls) = config.tls.as_ref().filter(|_| !config.https.is_empty()) {
-        files.extend(tls.ca_file.iter().chain([&tls.cert_file]));
-        if let Err(reason) = verify_key_pair(&tls.cert_file, &tls.key_file) {
-            findings.add(
-                Critical,
-                format!("The HTTPS certificate or key is unusable: {reason}."),
-            );
-        }
+    let https = config.tls.iter().filter(|_| !config.https.is_empty());
+    if let Some(Err(reason)) = https.flat_map(|tls| &tls.identity).next().map(verify_key_pair) {
+        findings.add(
+            Critical,
+            format!("The HTTPS certificate or key is unusable: {reason}."),
+        );
     }
-    if let Some(tls) = &config.peer_tls {
-        files.extend([&tls.ca_file, &tls.cert_file]);
-        let read = |path: &Path| read_pem(path).unwrap_or_default();
-        let (ca, cert, key) = (read(&tls.ca_file), read(&tls.cert_file), read(&tls.key_file));
-        let load_for_role = if config.server {
-            Security::certificates
-        } else {
-            Security::agent_certificates
-        };
-        if let Err(error) = load_for_role(&ca, &cert, &key, &config.datacenter, &tls.domain) {
-            let file = tls.cert_file.display();
+    let tls = &config.peer_tls;
+    match (tls.load().map(|loaded| loaded.check_server_name()), &tls.identity) {
+        (Err(error), _) => findings.add(Critical, format!("The agent will not start: {error}.")),
+        (Ok(Err(error)), Some(files)) => {
+            let file = files.cert_file.display();
             findings.add(
                 Critical,
                 format!("Servers will reject the certificate {file}: {error}."),
             );
         }
+        (Ok(_), _) => {}
     }
-    for file in files {
+    for file in config.files_with_certificates().collect::<BTreeSet<_>>() {
         let name = file.display().to_string();
         match read_certificates(file) {
             Ok(certificates) => {
@@ -218,14 +219,12 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 }
 
 /// Verifies that the private key matches the certificate.
-fn verify_key_pair(certificate: &Path, key: &Path) -> Result<(), String> {
-    let chain = read_certificates(certificate)?;
-    let private = PrivateKeyDer::from_pem_file(key);
-    let private =
-        private.map_err(|error| format!("failed to read private key {}: {error}", key.display()))?;
-    let key_pair = CertifiedKey::from_der(chain, private, &ring::default_provider());
+fn verify_key_pair(files: &KeyPairFiles) -> Result<(), String> {
+    let read =
+        |file: &Path| read_pem(file).map_err(|error| format!("failed to read {}: {error}", file.display()));
+    let key_pair = lictor_peer::tls::key_pair(&read(&files.cert_file)?, &read(&files.key_file)?);
     key_pair.map(drop).map_err(|error| {
-        let (certificate, key) = (certificate.display(), key.display());
+        let (certificate, key) = (files.cert_file.display(), files.key_file.display());
         format!("certificate {certificate} does not match private key {key} ({error})")
     })
 }

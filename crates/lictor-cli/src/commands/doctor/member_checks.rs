@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_peer::Weakness;
 use serde::Deserialize;
 
 use super::Severity::{self, Critical, Note, Warning};
@@ -30,6 +31,9 @@ struct Settings {
     default_token_permissions: Vec<String>,
     script_checks: bool,
     plaintext_address: String,
+    /// Absent from the response of an older server.
+    #[serde(default)]
+    peer_weakness: String,
     certificates_expire_at: Option<i64>,
 }
 
@@ -57,6 +61,15 @@ pub(super) fn run_checks(members: &[Member], now: i64, findings: &mut Findings) 
     let strongest = servers
         .filter_map(|server| Some(server.settings.as_ref()?.access_control()))
         .max();
+    // Every server of a cluster that relies on its key has this weakness, so the finding names none.
+    let key_holders = Weakness::KeyHolders;
+    let mut settings = members.iter().filter_map(|member| member.settings.as_ref());
+    if settings.any(|settings| settings.peer_weakness == key_holders.as_str()) {
+        findings.add(
+            Severity::of(key_holders),
+            format!("With the servers' settings, {key_holders}."),
+        );
+    }
     let mut affected = BTreeMap::<_, Vec<_>>::new();
     for member in members {
         for problem in problems(member, strongest, now) {
@@ -121,6 +134,9 @@ fn problems(member: &Member, strongest: Option<AccessControl>, now: i64) -> Vec<
                     set ports.http = -1 or addresses.http = \"127.0.0.1\"";
         problems.push((Warning, text.to_owned()));
     }
+    let weakness =
+        Weakness::parse(&settings.peer_weakness).filter(|weakness| *weakness != Weakness::KeyHolders);
+    problems.extend(weakness.map(|weakness| (Severity::of(weakness), weakness.to_string())));
     let expiry = settings
         .certificates_expire_at
         .and_then(|at| expiry_problem(at, now));

@@ -110,7 +110,7 @@ fn expiring_and_mismatched_certificates_are_reported() {
     let path_of = |name: &str| dir.path().join(name).display().to_string();
     let configuration = format!(
         "bind_addr = \"127.0.0.1\"\nports {{\n https = 8501\n}}\nca_file = {:?}\ncert_file = {:?}\nkey_file = {:?}\n\
-         verify_server_hostname = true\n{ACL_DENY_CONFIG}",
+         verify_incoming_rpc = true\nverify_server_hostname = true\n{ACL_DENY_CONFIG}",
         path_of("ca"),
         path_of("own"),
         path_of("key")

@@ -238,9 +238,11 @@ pub(super) fn parse_kib(text: &str, name: &str) -> u64 {
     kib.unwrap_or_default()
 }
 
-/// Handles `GET /v1/agent/connect/ca/roots`: returns this agent's CA root certificate.
+/// Handles `GET /v1/agent/connect/ca/roots`: returns the root certificate of `auto_encrypt`, or else this server's own.
 pub(crate) async fn ca_roots(ctx: RequestContext) -> Result<Reply, ApiError> {
-    let ca = ctx.api.agent.certificate_authority();
+    let ca = ctx.api.agent.certificate_authority().or_shared(&ctx.api.node);
+    let ca =
+        ca.ok_or_else(|| ApiError::internal("CA is uninitialized and unable to sign certificates yet"))?;
     Ok(Reply::json(&json!({
         "ActiveRootID": ca.id,
         "TrustDomain": ca.trust_domain,

@@ -51,6 +51,7 @@ fn settings_json(ctx: &RequestContext, settings: &MemberSettings) -> Value {
         "DefaultTokenPermissions": permissions.collect::<Vec<_>>(),
         "ScriptChecks": settings.script_checks,
         "PlaintextAddress": settings.plaintext_address,
+        "PeerWeakness": settings.peer_weakness,
         "CertificatesExpireAt": settings.certificates_expire_at,
     })
 }
