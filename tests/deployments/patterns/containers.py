@@ -74,8 +74,13 @@ def swarm(network):
     [worker] = cluster.clients
     cluster.start()
     cluster.take_lock()
-    health_check = "curl -fsS 172.18.0.3:8500/v1/status/leader | grep :8300"
-    cluster.rolling_restart(start=reschedule, ready=lambda agent: agent.run(health_check))
+
+    def ready(agent):
+        agent.run("curl -fsS 172.18.0.3:8500/v1/status/leader | grep :8300")
+        # Stands in for the service's update delay. Without one, Consul loses its quorum if the last voter leaves too soon.
+        cluster.check_healthy()
+
+    cluster.rolling_restart(start=reschedule, ready=ready)
     eventually_equal("the consul service", lambda: worker.dig("consul.service.consul"), addresses(cluster.servers))
 
 
