@@ -64,6 +64,7 @@ leaf bad-issued-by-leaf host ''
 leaf bad-issued-by-v1 v1 ''
 leaf bad-path-length too-deep ''
 leaf bad-key-usage no-cert-sign ''
+leaf bad-key-usage-v3 no-cert-sign "$server"
 leaf bad-name-constraint constrained "$server\n$ca"
 leaf bad-critical-extension ca "$ca\n1.2.3.4=critical,ASN1:NULL"
 leaf bad-usage ca "$ca\nextendedKeyUsage=codeSigning"

@@ -57,7 +57,7 @@ impl Trust {
         let (mut certificates, mut anchors) = (Vec::new(), RootCertStore::empty());
         for der in candidates {
             let Ok(certificate) = parse(&der) else { continue };
-            if is_issuer(&certificate) && anchors.add(der.clone()).is_err() {
+            if is_issuer(&certificate) && may_issue_at(&certificate, 0) && anchors.add(der.clone()).is_err() {
                 continue;
             }
             certificates.push(der);
@@ -105,6 +105,9 @@ impl Trust {
         if is_issuer(&parsed) || has_any_usage {
             return self.verify_without_webpki(leaf, intermediates, usage, now);
         }
+        // webpki ignores the key usage of issuers.
+        let may_issue = |der: &&CertificateDer<'_>| parse(der).is_ok_and(|issuer| may_issue_at(&issuer, 0));
+        let intermediates: &Vec<_> = &intermediates.iter().filter(may_issue).cloned().collect();
         match usage {
             Usage::Server => verify_server_cert_signed_by_trust_anchor(
                 &ParsedCertificate::try_from(leaf)?,

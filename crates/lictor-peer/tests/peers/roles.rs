@@ -143,6 +143,7 @@ async fn invalid_chains_are_rejected_in_both_directions() {
         "issued-by-v1",
         "path-length",
         "key-usage",
+        "key-usage-v3",
         "name-constraint",
         "critical-extension",
         "usage",
