@@ -156,6 +156,10 @@ impl CertificateIssuer {
                 "a certificate can have at most {NAMES_MAX} names of {NAME_MAX_BYTES} bytes"
             ));
         }
+        // The agent occupies a handshake slot while it waits, and the servers need those slots to elect a leader.
+        if self.replica.leader().is_none() {
+            return Err("No cluster leader".to_owned());
+        }
         // Bring the ACL tokens up to date, so that a deleted one is refused.
         let read = self.reads.read(Consistency::Default).await;
         read.map_err(|error| error.to_string())?;
