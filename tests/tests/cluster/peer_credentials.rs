@@ -590,7 +590,9 @@ fn agent_that_has_used_certificates_does_not_start_without_authentication() -> R
         // A change to a cluster key needs no confirmation.
         fs::write(&file, format!("encrypt = \"{key}\"\ndisable_keyring_file = true"))?;
         server.crash_and_restart()?;
-        for config in ["ui = false", "disable_keyring_file = true"] {
+        let optional_key =
+            format!("encrypt = \"{key}\"\ndisable_keyring_file = true\nencrypt_verify_incoming = false");
+        for config in ["ui = false", "disable_keyring_file = true", &optional_key] {
             fs::write(&file, config)?;
             if !server.has_exited()? {
                 server.kill()?;

@@ -15,7 +15,13 @@ use lictor_store::DataDir;
 /// Returns how peer connections are authenticated and encrypted.
 pub(super) fn load(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
     let (certificates, keys) = (certificates(config)?, cluster_keys(config, dir)?);
-    check_mutual_tls_marker(config, dir, keys.is_some())?;
+    let policy = config.peer_tls.key_policy;
+    let is_key_enforced = if config.server {
+        policy.verify_incoming
+    } else {
+        policy.verify_outgoing
+    };
+    check_mutual_tls_marker(config, dir, keys.is_some() && is_key_enforced)?;
     let security = keys.unwrap_or_else(Security::plaintext);
     Ok(security
         .with_key_policy(config.peer_tls.key_policy)
@@ -78,7 +84,7 @@ pub(super) fn start_auto_encrypt(
 
 /// Records in the data directory that certificates authenticate this agent's peers, so that lost settings cannot open
 /// the cluster. A setting that is `false` is not lost, and removes the record.
-fn check_mutual_tls_marker(config: &RuntimeConfig, dir: &DataDir, has_key: bool) -> anyhow::Result<()> {
+fn check_mutual_tls_marker(config: &RuntimeConfig, dir: &DataDir, requires_key: bool) -> anyhow::Result<()> {
     let (tls, marker) = (&config.peer_tls, dir.mutual_tls_marker_path());
     let (setting, is_verified) = if config.server {
         ("verify_incoming", tls.policy.verify_incoming)
@@ -98,7 +104,7 @@ fn check_mutual_tls_marker(config: &RuntimeConfig, dir: &DataDir, has_key: bool)
         return std::fs::remove_file(&marker)
             .with_context(|| format!("failed to remove {}", marker.display()));
     }
-    if !has_key {
+    if !requires_key {
         bail!(
             "refusing to start with unauthenticated peer connections because this agent has used mutual TLS; \
              restore the tls block with {setting} = true, or set that to false or delete {} to turn \
