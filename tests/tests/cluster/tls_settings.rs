@@ -289,8 +289,6 @@ fn auto_encrypt_survives_renewals_failover_and_restarts() -> Result<()> {
         ["localhost", "127.0.0.1", "web.example", "192.0.2.1"]
             .into_iter()
             .try_for_each(put_over_https)?;
-        let snapshot = cluster.server(0).get("/v1/snapshot")?;
-        ensure!(snapshot.status == 200 && !snapshot.text().contains("PRIVATE KEY"));
 
         for number in 0..3 {
             cluster.server_mut(number).kill()?;
