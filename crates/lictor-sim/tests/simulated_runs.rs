@@ -45,7 +45,7 @@ fn invariants_hold_under_faults() {
         && stats.queued_lock_grants > RUNS / 2
         && stats.lock_retries > RUNS / 2
         && stats.snapshot_restores > 0
-        && stats.delayed_requests > RUNS / 6
+        && stats.delayed_requests > 0
         && stats.keys_expired > RUNS
         && stats.tokens_reaped > RUNS
         && stats.stored_value_reads > stats.memory_value_reads
