@@ -40,6 +40,13 @@ impl<R: LogReader> Core<R> {
         let raft = &self.raw.raft;
         let last = raft.raft_log.last_index();
         let others = raft.prs().iter().filter(|&(&id, _)| id != self.config.id.0);
+        // raft-rs clears its flag for all members at each quorum check, and sets it only at their next response.
+        let timeout_ms = self.config.election_ticks.start as u64 * self.config.tick_ms;
+        let has_recent_contact = |id| {
+            self.contacts
+                .last(id)
+                .is_some_and(|at| self.now.ms_since(at) < timeout_ms)
+        };
         let mut peers: Vec<_> = others
             .map(|(&id, progress)| PeerProgress {
                 id: RaftId(id),
@@ -51,7 +58,7 @@ impl<R: LogReader> Core<R> {
                     ProgressState::Replicate => ReplicationState::Replicating,
                     ProgressState::Snapshot => ReplicationState::Snapshotting,
                 },
-                recent_active: progress.recent_active,
+                recent_active: progress.recent_active || has_recent_contact(id),
                 lag_entries: last.saturating_sub(progress.matched),
                 last_contact: self.contacts.last(id),
                 is_log_reverted: self.reversion.is_reverted_peer(id),

@@ -388,3 +388,19 @@ fn log_is_not_retained_for_an_unresponsive_follower() {
         "the leader should retain only `trailing_entries` entries"
     );
 }
+
+#[test]
+fn successor_exists_between_a_quorum_check_and_the_next_heartbeat_response() {
+    for ticks in 15..30 {
+        let mut cluster = TestCluster::with_leader(3);
+        cluster.ticks(ticks);
+        cluster.isolated.extend([2, 3]);
+
+        cluster.ticks(1);
+
+        assert!(
+            cluster.node(1).core.best_successor().is_some(),
+            "after {ticks} ticks"
+        );
+    }
+}
