@@ -4,7 +4,9 @@ use std::fs;
 use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, Server, free_port, run_binary, skip, wait_until};
+use lictor_tests::{
+    Cluster, NodeConfig, Server, ServerOptions, free_port, join_address, run_binary, skip, wait_until,
+};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -415,4 +417,42 @@ fn https_works_with_version_1_certificates_on_both_sides() -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// The server rejects the write as soon as it has the headers, which is often before curl has sent the body.
+#[test]
+fn client_agent_relays_an_early_rejection_over_http_2() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let acl = r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" } }"#;
+    let server = Server::start_with(ServerOptions {
+        hcl: acl.to_owned(),
+        token: "root".to_owned(),
+        ..ServerOptions::default()
+    })?;
+    let port = free_port()?;
+    let _agent = Server::start_with(ServerOptions {
+        client: true,
+        hcl: format!(
+            "{}acl {{ enabled = true tokens {{ agent = \"root\" }} }}\nports {{ https = {port} }}",
+            files("ca", "host")
+        ),
+        token: "root".to_owned(),
+        node_config: Some(NodeConfig {
+            name: "app".to_owned(),
+            retry_join: vec![join_address(server.node_config())],
+            ..NodeConfig::standalone()?
+        }),
+        ..ServerOptions::default()
+    })?;
+
+    let url = format!("https://127.0.0.1:{port}/v1/kv/key");
+    for _ in 0..40 {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSk", "--http2", "-X", "PUT", "-d", "value", &url]);
+        let output = text(&curl.output().context("failed to run curl")?);
+        ensure!(output.contains("Permission denied"), "{output}");
+    }
+    Ok(())
 }

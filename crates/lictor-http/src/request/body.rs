@@ -89,18 +89,20 @@ impl Drop for UnreadBody {
 }
 
 /// A request body that a client agent forwards to a server. Records whether the client aborted it.
+///
+/// The server may respond before it has the whole body, so the rest is drained like that of any [`UnreadBody`].
 #[derive(Debug)]
 pub(crate) struct ForwardedRequestBody {
-    body: Incoming,
+    unread: UnreadBody,
     aborted: Arc<AtomicBool>,
 }
 
 impl ForwardedRequestBody {
     /// Wraps a body. Also returns a flag that is set if the client aborts the body.
-    pub(crate) fn new(body: Incoming) -> (Self, Arc<AtomicBool>) {
+    pub(crate) fn new(unread: UnreadBody) -> (Self, Arc<AtomicBool>) {
         let aborted = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&aborted);
-        (Self { body, aborted }, flag)
+        (Self { unread, aborted }, flag)
     }
 }
 
@@ -112,7 +114,10 @@ impl Body for ForwardedRequestBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        let Some(body) = &mut self.unread.body else {
+            return Poll::Ready(None);
+        };
+        let polled = Pin::new(body).poll_frame(cx);
         if let Poll::Ready(Some(Err(_))) = polled {
             self.aborted.store(true, Ordering::Release);
         }
@@ -120,11 +125,14 @@ impl Body for ForwardedRequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.unread.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.unread
+            .body
+            .as_ref()
+            .map_or_else(SizeHint::new, Body::size_hint)
     }
 }
 

@@ -47,7 +47,7 @@ use super::conn;
 use super::timeouts::RequestProgress;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
-use crate::request::body::{self, ForwardedRequestBody};
+use crate::request::body::{self, ForwardedRequestBody, UnreadBody};
 use crate::request::context::{self, Verb};
 use crate::request::query_string::Query;
 use crate::response::body::Body;
@@ -161,6 +161,7 @@ impl Upstream {
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
         let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
         if verb != Verb::Get {
+            let body = UnreadBody::new(body, &parts.headers);
             return Box::pin(async move {
                 let response = match this.admission.admit(&api, class, caller).await {
                     Ok(charge) => {
@@ -189,7 +190,7 @@ impl Upstream {
         class: RequestClass,
         route: &'static str,
         mut parts: Parts,
-        body: Incoming,
+        body: UnreadBody,
     ) -> Result<Response<UpstreamBody>, ApiError> {
         let progress = parts.extensions.remove::<Arc<RequestProgress>>();
         let (body, aborted) = ForwardedRequestBody::new(body);
