@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use hickory_proto::rr::{Name, RecordType};
 
-/// What a name in the cluster's domain stands for. Strings are in lower case.
+/// The meaning of a DNS name in the cluster's domain. Strings are in lower case.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
     /// The domain itself.
