@@ -49,7 +49,7 @@ BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 CARGO := scripts/rocksdb cargo
 CARGO_TEST := $(CARGO) test --no-fail-fast --workspace
 # The names of all integration test targets except `cluster`.
-TEST_DIRS := crates/*/tests examples/tests tests/tests
+TEST_DIRS := crates/*/tests examples/tests tests
 OTHER_TESTS := $(filter-out cluster,$(sort $(basename $(notdir $(wildcard $(TEST_DIRS:=/*.rs)) \
     $(patsubst %/main.rs,%,$(wildcard $(TEST_DIRS:=/*/main.rs)))))))
 # The end-to-end tests that run a second time, with ACLs enabled and a management token. The documented examples send none.
@@ -122,12 +122,12 @@ sim: deps
 
 large-state: build
 	LARGE_STATE_MIB=$(or $(LARGE_STATE_MIB),4096) LARGE_STATE_MEMORY_MIB=$(or $(LARGE_STATE_MEMORY_MIB),1024) \
-	    LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test large_state
+	    LICTOR_BIN=$(BIN) cargo test -p lictor --test large_state
 
 soak: build large-state
-	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test soak -- --nocapture
-	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test cluster an_upgrade_of -- --nocapture
-	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) LICTOR_BIN=$(BIN) cargo test -p lictor-tests --test robustness
+	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test -p lictor --test soak -- --nocapture
+	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test -p lictor --test cluster an_upgrade_of -- --nocapture
+	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) LICTOR_BIN=$(BIN) cargo test -p lictor --test robustness
 
 fuzz: deps
 	scripts/fuzz $(or $(FUZZ_SECONDS),600) $(TARGETS)

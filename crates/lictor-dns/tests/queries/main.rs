@@ -1,5 +1,5 @@
 //! Tests of the handler and the sockets, on an in-memory server. `tests/differential/dns.py` compares further cases
-//! with Consul, and `tests/tests/cluster/dns.rs` covers ACLs, client agents and outages.
+//! with Consul, and `tests/cluster/dns.rs` covers ACLs, client agents and outages.
 
 #![expect(clippy::unwrap_used, reason = "a failed step must fail the test")]
 

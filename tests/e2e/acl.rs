@@ -547,7 +547,7 @@ fn required_permissions_match_security_docs() -> Result<()> {
     )?;
     let id = |created: &Value| created["ID"].as_str().unwrap_or_default().to_owned();
     let (session, query) = (id(&session), id(&query));
-    let endpoints = include_str!("../../../docs/reference/compatibility.md");
+    let endpoints = include_str!("../../docs/reference/compatibility.md");
     let endpoints = endpoints.lines().filter_map(|line| {
         let mut cells = line.strip_prefix("| `/")?.split('|');
         Some((
@@ -570,7 +570,7 @@ fn required_permissions_match_security_docs() -> Result<()> {
             ));
         }
     }
-    let listed = include_str!("../../../docs/operations/security.md");
+    let listed = include_str!("../../docs/operations/security.md");
     let listed: Vec<_> = listed.lines().filter(|line| line.starts_with("| `")).collect();
 
     ensure!(

@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use lictor_tests::{Cluster, Server, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const MANIFEST: &str = include_str!("../../../examples/deploy/kubernetes.yaml");
-const IMAGE_BUILDER: &str = include_str!("../../../packaging/oci_image.py");
+const MANIFEST: &str = include_str!("../../examples/deploy/kubernetes.yaml");
+const IMAGE_BUILDER: &str = include_str!("../../packaging/oci_image.py");
 const TOKEN: &str = "5f0c2f5e-6a51-4c53-9a0c-3f1d6f0b7e11";
 
 /// Returns whether the manifest's HTTP probe of this kind succeeds.

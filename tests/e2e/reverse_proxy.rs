@@ -3,7 +3,6 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv4Addr;
-use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
@@ -87,9 +86,7 @@ fn check_documented_example(program: &str) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul has no event streams");
     }
-    let page = fs::read_to_string(
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/reverse-proxy.md"),
-    )?;
+    let page = fs::read_to_string(lictor_tests::repository_path("docs/operations/reverse-proxy.md"))?;
     let block = page.split("```").find_map(|block| block.strip_prefix(program));
     let server = Server::start()?;
     let Some(proxy) = Proxy::start(program, block.context("the manual has no example")?, &server)? else {

@@ -179,7 +179,7 @@ const NO_OPS: &str = r#"
 fn every_route_that_accepts_writes_has_a_sample_request() {
     let no_ops = NO_OPS.lines().filter_map(|line| line.get(4..));
     let samples: Vec<_> = WRITES.lines().chain(no_ops).map(parts).collect();
-    let page = include_str!("../../../docs/reference/compatibility.md");
+    let page = include_str!("../../docs/reference/compatibility.md");
     let routes = page
         .lines()
         .filter(|line| line.starts_with("| `/") && !line.contains("not supported"));

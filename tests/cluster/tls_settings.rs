@@ -20,7 +20,8 @@ const STRONG: &str = "verify_incoming = true\nverify_outgoing = true\nverify_ser
 
 /// Returns the path of a file that `tests/certificates/generate.sh` has made.
 fn fixture(name: &str) -> String {
-    format!("{}/certificates/{name}.pem", env!("CARGO_MANIFEST_DIR"))
+    let path = lictor_tests::repository_path(&format!("tests/certificates/{name}.pem"));
+    path.display().to_string()
 }
 
 /// Returns the settings for the CA `ca` and, unless it is empty, the certificate `own`.

@@ -9,8 +9,6 @@ use anyhow::{Context, Result, ensure};
 use lictor_tests::{Server, ServerOptions};
 use serde_json::json;
 
-const EXTENSIONS_DOC: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/extensions.md");
-
 /// Extracts the shell examples of a Markdown page, as pairs of script and expected output.
 fn examples(page: &str) -> Result<Vec<(String, String)>> {
     let mut examples = Vec::new();
@@ -60,7 +58,7 @@ fn documented_examples_print_documented_output() -> Result<()> {
         server.temp_dir().join(".curlrc"),
         format!("connect-to = \"localhost:8500:{}\"\n", server.http_addr()),
     )?;
-    let page = fs::read_to_string(EXTENSIONS_DOC)?;
+    let page = fs::read_to_string(lictor_tests::repository_path("docs/reference/extensions.md"))?;
     let examples = examples(&page)?;
     ensure!(
         examples.len() >= 8,

@@ -38,7 +38,7 @@ fn tokens(text: &str) -> Vec<String> {
 
 #[test]
 fn the_guide_undoes_a_recursive_delete() -> Result<()> {
-    let page = include_str!("../../../../docs/operations/history.md");
+    let page = include_str!("../../../docs/operations/history.md");
     let mut steps: Vec<(&str, String)> = Vec::new();
     for block in page.split("```sh\n").skip(1) {
         for line in block.lines().take_while(|line| *line != "```") {

@@ -229,10 +229,7 @@ const PURE: &[&str] = &[
 const IMPURE: &[&str] = &["tokio", "hyper", "rand", "rustls", "socket2"];
 
 fn root() -> PathBuf {
-    // Read the variable at run time, because the test binary may have been built in another clone that shares
-    // the target directory.
-    PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo should set CARGO_MANIFEST_DIR"))
-        .join("..")
+    lictor_tests::repository_path("")
 }
 
 fn files(dir: &Path, filter: &dyn Fn(&Path) -> bool, found: &mut Vec<PathBuf>) {
@@ -345,7 +342,7 @@ fn is_data(name: &str, line: &str) -> bool {
 
 #[test]
 fn no_todo_dbg_or_ignored_tests() {
-    let this = "tests/tests/repository_rules.rs";
+    let this = "tests/repository_rules.rs";
     let left = violations(|name, text| {
         let patterns = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
         let found = patterns

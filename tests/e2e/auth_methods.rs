@@ -5,7 +5,6 @@ pub(crate) mod stub_identity_provider;
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -562,8 +561,7 @@ fn oidc_login_works_with_stub_provider() -> Result<()> {
 /// `scripts/install-deps browser`.
 #[test]
 fn oidc_login_works_with_real_provider() -> Result<()> {
-    let dir = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
-    let dir = Path::new(&dir).join("oidc-provider");
+    let dir = lictor_tests::repository_path("tests/oidc-provider");
     if is_consul()? {
         return skip("OIDC login requires Consul Enterprise");
     }

@@ -101,7 +101,7 @@ fn every_read_route_has_a_probe_or_an_exemption() {
         .chain(EXISTENCE_PROBES)
         .flat_map(|pattern| expand(pattern))
         .collect();
-    let rows = include_str!("../../../docs/reference/compatibility.md").lines();
+    let rows = include_str!("../../docs/reference/compatibility.md").lines();
     let reads = rows.filter(|row| row.starts_with("| `/") && row.contains("| GET") && !row.contains("(501)"));
     let routes: Vec<_> = reads.filter_map(|row| row.split('`').nth(1)).collect();
 

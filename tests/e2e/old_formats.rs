@@ -20,12 +20,12 @@ use crate::data_dir::{populated_data_dir, startup_error};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const WITHOUT_ACLS: (&[u8], &str) = (
-    include_bytes!("../../fixtures/snapshot-format-3.snap"),
-    include_str!("../../fixtures/snapshot-format-3.json"),
+    include_bytes!("../fixtures/snapshot-format-3.snap"),
+    include_str!("../fixtures/snapshot-format-3.json"),
 );
 const WITH_ACLS: (&[u8], &str) = (
-    include_bytes!("../../fixtures/snapshot-format-4.snap"),
-    include_str!("../../fixtures/snapshot-format-4.json"),
+    include_bytes!("../fixtures/snapshot-format-4.snap"),
+    include_str!("../fixtures/snapshot-format-4.json"),
 );
 
 /// Returns whether `actual` equals `recorded`, apart from fields that have been added to objects since.

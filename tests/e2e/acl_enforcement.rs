@@ -106,7 +106,7 @@ fn reveals_secret(target: &str, response: &Response) -> bool {
 
 /// Returns every GET path in `docs/reference/compatibility.md`, with sample suffixes for paths that take a name or ID.
 fn paths(fixture: &AclFixture) -> Vec<String> {
-    let endpoints = include_str!("../../../docs/reference/compatibility.md");
+    let endpoints = include_str!("../../docs/reference/compatibility.md");
     let mut paths = Vec::new();
     for line in endpoints.lines() {
         let mut cells = line

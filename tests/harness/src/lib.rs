@@ -9,6 +9,7 @@
 //!   └─ Client ── blocking HTTP/1.1 client that preserves header case
 //! Cluster ── several servers; waits for a leader and convergence, prints logs on failure
 //! Network ── a network namespace for each node, and a router that drops selected traffic
+//! Terminal ── a process with a pseudo-terminal on all three streams
 //! Load ── write workers that check their acknowledged writes against the stored keys
 //! Bank ── clients that transfer money and check the total balance
 //! wait_until() ── polls a condition with a timeout, instead of sleeping
@@ -30,10 +31,12 @@ mod cluster;
 mod crash_history;
 mod fake_s3;
 mod network;
+mod repository;
 mod rng;
 mod server;
 mod skip;
 mod small_disk;
+mod terminal;
 mod wait;
 mod write_workload;
 
@@ -43,11 +46,13 @@ pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
 pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};
 pub use fake_s3::FakeS3;
 pub use network::Network;
+pub use repository::repository_path;
 pub use rng::Rng;
 pub use server::{
     NodeConfig, Server, ServerOptions, binary, consul_binary, free_port, is_consul, run_binary,
 };
 pub use skip::skip;
 pub use small_disk::SmallDisk;
+pub use terminal::Terminal;
 pub use wait::wait_until;
 pub use write_workload::{Load, WriteHistory};

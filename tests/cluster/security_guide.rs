@@ -1,7 +1,6 @@
 //! Runs the commands in `docs/operations/security.md` that set up a secured cluster from scratch.
 
 use std::fs;
-use std::path::Path;
 use std::process::{Child, Output, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -12,8 +11,7 @@ use crate::quick_start::Shell;
 
 /// Returns the shell commands of the guide's setup section.
 fn guide_commands() -> Result<Vec<String>> {
-    let page =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/security.md"))?;
+    let page = fs::read_to_string(lictor_tests::repository_path("docs/operations/security.md"))?;
     let section = page.split("\n## Set up a secured cluster\n").nth(1);
     let section = section
         .and_then(|rest| rest.split("\n## ").next())

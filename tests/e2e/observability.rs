@@ -2,7 +2,6 @@
 //! documentation and the Grafana dashboard refer only to metrics that exist.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -481,8 +480,7 @@ fn trace_log_shows_each_stage_of_a_write() -> Result<()> {
 
 /// Reads a file from `docs/`.
 fn document(name: &str) -> Result<String> {
-    let root = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
-    let path = PathBuf::from(root).join("../docs").join(name);
+    let path = lictor_tests::repository_path("docs").join(name);
     std::fs::read_to_string(&path).with_context(|| path.display().to_string())
 }
 
@@ -563,11 +561,10 @@ fn manual_gives_a_runbook_for_every_alert() -> Result<()> {
 
 #[test]
 fn alerts_fire_in_the_scenarios_of_promtool() -> Result<()> {
-    let root = std::env::var_os("CARGO_MANIFEST_DIR").context("CARGO_MANIFEST_DIR is not set")?;
     let mut promtool = std::process::Command::new("promtool");
     let output = match promtool
         .args(["test", "rules", "alert-scenarios.yaml"])
-        .current_dir(root)
+        .current_dir(lictor_tests::repository_path("tests"))
         .output()
     {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return skip("needs promtool on PATH"),

@@ -80,9 +80,9 @@ impl Shell {
 /// Returns the quick start's three `lictor agent` commands, with the data directories under `dir` instead of
 /// `/tmp`.
 fn documented_commands(dir: &Path) -> Result<Vec<String>> {
-    let page = fs::read_to_string(
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started/quick-start.md"),
-    )?;
+    let page = fs::read_to_string(lictor_tests::repository_path(
+        "docs/getting-started/quick-start.md",
+    ))?;
     let lines = page
         .lines()
         .filter(|line| line.starts_with("lictor agent") && line.contains("-bootstrap-expect=3"));

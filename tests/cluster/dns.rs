@@ -461,7 +461,7 @@ fn dnsmasq_forwards_with_the_configuration_in_the_manual() -> Result<()> {
     for n in 1..=4 {
         register(&server.process, "web", n, "passing")?;
     }
-    let manual = include_str!("../../../docs/operations/dns.md");
+    let manual = include_str!("../../docs/operations/dns.md");
     let example = manual
         .split("# /etc/dnsmasq.d/10-consul")
         .nth(1)
