@@ -1,9 +1,7 @@
 //! Tests for the `Adopt` command, which imports indexes, sessions and locks from the source cluster of a
 //! migration.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::Command;
 use lictor_proto::v1::{Adopt, AdoptedLock, SessionBehavior};
 use lictor_state::Outcome;

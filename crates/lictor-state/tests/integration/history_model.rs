@@ -2,15 +2,13 @@
 //! restores.
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::{Harness, SimCheckpoint};
 use bytes::Bytes;
-use common::{Harness, SimCheckpoint};
 use lictor_proto::v1::{self, KvVerb, SessionBehavior};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::snapshot::{self, SnapshotLoader};
@@ -47,20 +45,20 @@ enum Step {
 }
 
 fn session(number: u8) -> String {
-    common::session_id(number).to_string()
+    crate::common::session_id(number).to_string()
 }
 
 fn create_session(number: u8) -> Command {
     let behavior = [SessionBehavior::Release, SessionBehavior::Delete][usize::from(number)];
-    common::create(v1::SessionRow {
+    crate::common::create(v1::SessionRow {
         behavior: behavior.into(),
-        ..common::session_row(number, "n")
+        ..crate::common::session_row(number, "n")
     })
 }
 
 fn rule(prefix: &str, max_bytes: u64) -> Command {
     Command::KvRetentionSet(v1::KvRetentionSet {
-        prefix: common::bytes(prefix),
+        prefix: crate::common::bytes(prefix),
         max_age_ms: MAX_AGE_MS,
         max_bytes,
     })
@@ -82,7 +80,7 @@ fn txn() -> impl Strategy<Value = Command> {
         Set, Set, Set, Set, Delete, Delete, DeleteTree, Cas, Lock, Unlock,
     ]);
     let op = (verb, select(KEYS), value())
-        .prop_map(|(verb, key, value)| common::kv_op(verb, key, &value, 0, &session(0)));
+        .prop_map(|(verb, key, value)| crate::common::kv_op(verb, key, &value, 0, &session(0)));
     (prop::collection::vec(op, 1..7), any::<bool>()).prop_map(|(ops, no_history)| {
         Command::Txn(v1::Txn {
             ops,
@@ -94,17 +92,20 @@ fn txn() -> impl Strategy<Value = Command> {
 }
 
 fn command() -> impl Strategy<Value = Command> {
-    let (key, prefix) = (|| select(KEYS), || select(PREFIXES).prop_map(common::bytes));
+    let (key, prefix) = (
+        || select(KEYS),
+        || select(PREFIXES).prop_map(crate::common::bytes),
+    );
     prop_oneof![
-        20 => (key(), value()).prop_map(|(key, value)| common::set(key, &value)),
-        2 => (key(), value()).prop_map(|(key, value)| common::cas(key, &value, 0)),
-        6 => key().prop_map(common::delete),
+        20 => (key(), value()).prop_map(|(key, value)| crate::common::set(key, &value)),
+        2 => (key(), value()).prop_map(|(key, value)| crate::common::cas(key, &value, 0)),
+        6 => key().prop_map(crate::common::delete),
         3 => (prefix(), any::<bool>())
             .prop_map(|(prefix, no_history)| Command::KvDeleteTree(v1::KvDeleteTree { prefix, no_history })),
         10 => txn(),
         4 => (key(), 0..2_u8, any::<u8>())
-            .prop_map(|(key, id, request)| common::enqueue(key, "held", &session(id), u64::MAX, request)),
-        4 => (key(), 0..2_u8).prop_map(|(key, id)| common::unlock(key, "free", &session(id))),
+            .prop_map(|(key, id, request)| crate::common::enqueue(key, "held", &session(id), u64::MAX, request)),
+        4 => (key(), 0..2_u8).prop_map(|(key, id)| crate::common::unlock(key, "free", &session(id))),
         2 => key().prop_map(|key| Command::KvSetTtl(v1::KvSetTtl {
             set: Some(v1::KvSet { key: key.into(), ..v1::KvSet::default() }),
             ttl_ms: 1000,
@@ -118,7 +119,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => prefix().prop_map(|prefix| Command::KvRetentionDelete(v1::KvRetentionDelete { prefix })),
         1 => prefix().prop_map(|prefix| Command::KvHistoryPurge(v1::KvHistoryPurge { prefix })),
         2 => Just(Command::Cleanup(v1::Cleanup {})),
-        1 => Just(common::reap(u64::MAX)),
+        1 => Just(crate::common::reap(u64::MAX)),
     ]
 }
 
@@ -177,12 +178,12 @@ impl World {
             .harness
             .state
             .set_large_value_min_bytes(large_value_min_bytes);
-        let node = common::register("n", None, Vec::new());
+        let node = crate::common::register("n", None, Vec::new());
         for command in [
             node,
             create_session(0),
             create_session(1),
-            common::set("a/2", "old"),
+            crate::common::set("a/2", "old"),
             rule("a", 3000),
         ] {
             world.apply(&command);
@@ -250,7 +251,7 @@ impl World {
         match step {
             Step::Apply(command) => self.apply(command),
             Step::EndSession(number) => {
-                self.apply(&common::destroy(&session(*number)));
+                self.apply(&crate::common::destroy(&session(*number)));
                 self.apply(&create_session(*number));
             }
             Step::ExpireTtls => {
@@ -349,7 +350,7 @@ impl World {
                     .map(|(table, key, value)| (table, key, (table == "kv_retention").then_some(value)));
                 rows.collect::<Vec<_>>()
             };
-            assert_eq!(keys(checkpoint.rows()), keys(common::rows(state)));
+            assert_eq!(keys(checkpoint.rows()), keys(crate::common::rows(state)));
         }
         for rule in state.retention_rules(b"") {
             let history = state.kv_history(rule.prefix()).unwrap();

@@ -1,11 +1,9 @@
 //! The limits on retention rules and on the work of the history. `history_model.rs` tests its contents.
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-mod common;
-
 use std::time::Duration;
 
-use common::Harness;
+use crate::common::Harness;
 use lictor_proto::Command;
 use lictor_proto::limits::{CLEANUP_ROWS_MAX, RETENTION_RULES_MAX};
 use lictor_proto::v1::{self, KvVerb};
@@ -17,7 +15,7 @@ const CLEANUP: Command = Command::Cleanup(v1::Cleanup {});
 
 fn rule(prefix: &str, max_age_ms: u64, max_bytes: u64) -> Command {
     Command::KvRetentionSet(v1::KvRetentionSet {
-        prefix: common::bytes(prefix),
+        prefix: crate::common::bytes(prefix),
         max_age_ms,
         max_bytes,
     })
@@ -36,7 +34,7 @@ fn history_rows(harness: &Harness) -> usize {
 }
 
 fn fill(harness: &mut Harness, count: usize) {
-    let ops = (0..count).map(|n| common::kv_op(KvVerb::Set, &format!("a/{n}"), "v", 0, ""));
+    let ops = (0..count).map(|n| crate::common::kv_op(KvVerb::Set, &format!("a/{n}"), "v", 0, ""));
     assert!(harness.txn(ops.collect()).errors.is_empty());
 }
 
@@ -82,7 +80,7 @@ fn keys_without_a_rule_have_no_history() {
 #[test]
 fn discarded_history_is_removed_in_bounded_steps() {
     const ROWS: usize = 2 * CLEANUP_ROWS_MAX + 1;
-    let prefix = common::bytes("a/");
+    let prefix = crate::common::bytes("a/");
     let tick = |elapsed_ms| {
         Command::KvHistoryTick(v1::KvHistoryTick {
             elapsed_ms,
@@ -139,7 +137,7 @@ fn recursive_delete_fails_or_purges_if_it_does_not_fit() {
     // The ten keys that start with `a/1` and have two digits need 1,650 bytes, and the other ten 1,640.
     harness.apply_ok(&rule("a/", 1000, 2000));
     let floor = harness.apply_ok(&rule("b/", 1000, 2000));
-    let tree = |prefix: &str| common::kv_op(KvVerb::DeleteTree, prefix, "", 0, "");
+    let tree = |prefix: &str| crate::common::kv_op(KvVerb::DeleteTree, prefix, "", 0, "");
     let txn = |prefixes: &[&str]| {
         Command::Txn(v1::Txn {
             ops: prefixes.iter().copied().map(tree).collect(),
@@ -148,8 +146,8 @@ fn recursive_delete_fails_or_purges_if_it_does_not_fit() {
     };
 
     for command in [
-        common::delete_tree(""),
-        common::delete_tree("a"),
+        crate::common::delete_tree(""),
+        crate::common::delete_tree("a"),
         txn(&["a/1", "a/2", "a/3"]),
     ] {
         assert!(harness.apply_err(&command).contains("?nohistory"));
@@ -199,7 +197,7 @@ fn invalid_history_in_a_snapshot_is_rejected() {
         let mut loader = Loader::default();
         for (prefix, max_age_ms) in rules {
             let row = v1::KvRetentionRow {
-                prefix: common::bytes(prefix),
+                prefix: crate::common::bytes(prefix),
                 max_age_ms: *max_age_ms,
                 max_bytes: 1024,
                 ..v1::KvRetentionRow::default()
@@ -223,7 +221,9 @@ fn other_writes_of_a_transaction_count_against_the_limit_of_its_recursive_delete
     let txn = |key| {
         let ops = [(KvVerb::DeleteTree, "a/"), (KvVerb::Set, key)];
         Command::Txn(v1::Txn {
-            ops: ops.map(|(verb, key)| common::kv_op(verb, key, "", 0, "")).into(),
+            ops: ops
+                .map(|(verb, key)| crate::common::kv_op(verb, key, "", 0, ""))
+                .into(),
             ..v1::Txn::default()
         })
     };
@@ -237,7 +237,11 @@ fn other_writes_of_a_transaction_count_against_the_limit_of_its_recursive_delete
 fn recursive_delete_under_a_rule_is_paced() {
     let mut harness = Harness::default();
     fill(&mut harness, CLEANUP_ROWS_MAX + 1);
-    let cost = |harness: &Harness, prefix| harness.state.estimate_cleanup_rows(&common::delete_tree(prefix));
+    let cost = |harness: &Harness, prefix| {
+        harness
+            .state
+            .estimate_cleanup_rows(&crate::common::delete_tree(prefix))
+    };
     assert_eq!(cost(&harness, ""), 0);
 
     harness.apply_ok(&rule("a/", 1000, 1024));
@@ -278,20 +282,23 @@ fn overwrite_counts_as_growth_while_the_history_grows() {
     let value = |n: u8| format!("{n:3000}");
     harness.set("a/k", &value(0));
     let growth = |harness: &Harness, command| harness.state.growth(&command);
-    assert_eq!(growth(&harness, common::set("a/k", &value(1))).bytes, 0);
+    assert_eq!(growth(&harness, crate::common::set("a/k", &value(1))).bytes, 0);
 
     harness.apply_ok(&rule("a/", 1000, 3200));
 
     for command in [
-        common::set("a/k", &value(1)),
-        common::lock("a/k", &value(1), "s", 0),
+        crate::common::set("a/k", &value(1)),
+        crate::common::lock("a/k", &value(1), "s", 0),
     ] {
         let growth = growth(&harness, command);
         assert!(growth.bytes >= 3000 && growth.may_use_reserve(), "{growth:?}");
     }
-    for command in [common::unlock("a/k", &value(1), "s"), common::delete("a/k")] {
+    for command in [
+        crate::common::unlock("a/k", &value(1), "s"),
+        crate::common::delete("a/k"),
+    ] {
         assert_eq!(growth(&harness, command).bytes, 0);
     }
     harness.set("a/k", &value(1));
-    assert_eq!(growth(&harness, common::set("a/k", &value(2))).bytes, 0);
+    assert_eq!(growth(&harness, crate::common::set("a/k", &value(2))).bytes, 0);
 }

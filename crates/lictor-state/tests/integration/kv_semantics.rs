@@ -1,8 +1,6 @@
 //! Tests for subtle rules of KV, session and transaction semantics, with one test per rule.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::v1::SessionBehavior::{Delete, Release};
 use lictor_proto::v1::{self, KvVerb, StringList};
 use lictor_state::{Dirty, Effect, Loader, RowWrite, Table, TableRow, TxnResult, WatchScope};

@@ -5,7 +5,7 @@ use lictor_proto::Command;
 use lictor_proto::v1::{self, KvVerb, SessionBehavior, StringList};
 use proptest::prelude::*;
 
-use super::common::*;
+use crate::common::*;
 
 pub(crate) fn key() -> impl Strategy<Value = String> {
     prop_oneof![

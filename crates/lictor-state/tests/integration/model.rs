@@ -7,8 +7,6 @@
 )]
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod large_state;
 mod lock_queue;
 mod strategies;
@@ -17,7 +15,7 @@ mod watch_notifications;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use common::*;
+use crate::common::*;
 use lictor_proto::v1::{self, KvVerb, SessionBehavior};
 use lictor_proto::{Command, ConsulIndex, SessionId};
 use lictor_state::snapshot::{self, SnapshotLoader};

@@ -1,9 +1,7 @@
 //! Tests for KV lock queues. The `model` test covers random command sequences.
 
-mod common;
-
+use crate::common::*;
 use bytes::Bytes;
-use common::*;
 use lictor_proto::v1::{self, KvVerb, SessionBehavior};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Dirty, Effect, KvWriteDetails, Outcome, QueueOutcome, RefusalReason, WatchScope};

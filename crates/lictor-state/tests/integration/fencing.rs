@@ -1,8 +1,6 @@
 //! Tests for the fencing tokens of KV locks and fair locks.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::v1::{self, KvVerb, SessionBehavior};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{Loader, State};

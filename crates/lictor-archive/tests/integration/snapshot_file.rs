@@ -18,7 +18,7 @@ use lictor_proto::v1::KvSet;
 use lictor_proto::{Command, LogIndex, SessionId, Term};
 use lictor_state::{Effects, State};
 
-const CONSUL: &[u8] = include_bytes!("data/consul-snapshot.tgz");
+const CONSUL: &[u8] = include_bytes!("../data/consul-snapshot.tgz");
 
 fn state(keys: u64) -> State {
     let (mut state, mut out) = (State::default(), Effects::default());

@@ -10,7 +10,7 @@ use lictor_state::Outcome;
 
 use super::*;
 
-const WITH_ACL: &[u8] = include_bytes!("../data/consul-snapshot-with-acls.tgz");
+const WITH_ACL: &[u8] = include_bytes!("../../data/consul-snapshot-with-acls.tgz");
 
 /// Exports `contents` in Consul's format and reads the export back.
 fn export_and_import(contents: SnapshotContents) -> SnapshotContents {

@@ -8,8 +8,8 @@ use lictor_proto::{Command, ConsulIndex};
 use lictor_state::{KeySelector, State};
 use proptest::prelude::*;
 
-use super::common::*;
 use super::replayed;
+use crate::common::*;
 
 type Keys = BTreeMap<Vec<u8>, u64>;
 

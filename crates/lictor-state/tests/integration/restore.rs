@@ -1,11 +1,9 @@
 //! Tests for restoring a snapshot: rows and table indexes come from the snapshot, and new indexes never go
 //! backwards.
 
-mod common;
-
 use std::time::Duration;
 
-use common::*;
+use crate::common::*;
 use lictor_proto::v1::{self, SessionBehavior};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::{RESTORE_INDEX_MAX, State};

@@ -1,8 +1,6 @@
 //! Tests for catalog commands: which watchers they wake and which indexes they change.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::v1::CatalogVerb::{self, Cas, DeleteCas, Get, Set};
 use lictor_proto::v1::{self, txn_op::Op};
 use lictor_state::{Dirty, WatchScope};

@@ -1,8 +1,6 @@
 //! Tests for the precision, size and cost of the marks that replace reaped tombstones.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::limits::CLEANUP_ROWS_MAX;
 use lictor_proto::v1::{self, KvVerb};
 use lictor_proto::{Command, ConsulIndex};

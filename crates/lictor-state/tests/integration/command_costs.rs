@@ -1,9 +1,7 @@
 //! Tests for the limits on the work of one command: the copy limit, and the cleanup of invalidated sessions
 //! and tombstones in several entries.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::limits::{CLEANUP_ROW_BYTES, CLEANUP_ROWS_MAX, COPIED_BYTES_MAX};
 use lictor_proto::v1::{self, KvVerb, SessionBehavior, txn_op};
 use lictor_proto::{Command, LogIndex, Term};

@@ -1,8 +1,6 @@
 //! Tests for the detailed results of KV writes that the `?explain` query parameter returns.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::v1::SessionBehavior;
 use lictor_proto::{Command, ConsulIndex, v1};
 use lictor_state::{KvWriteDetails, Outcome, RefusalReason};

@@ -1,12 +1,10 @@
 //! Tests for fair locks (etcd-style FIFO locks with a TTL): individual rules, and random commands compared
 //! with a list-based reference model.
 
-mod common;
-
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::common::*;
 use bytes::Bytes;
-use common::*;
 use lictor_proto::{Command, v1};
 use lictor_state::snapshot::{self, SnapshotLoader};
 use lictor_state::{Dirty, Effect, Loader, QueueOutcome, State, WatchScope};

@@ -322,7 +322,7 @@ async fn interrupted_restore_completes_after_restart() {
 async fn consul_snapshot_is_restored_with_its_indexes() {
     let dir = tempfile::tempdir().unwrap();
     let node = node(dir.path());
-    let snapshot = include_bytes!("../../lictor-archive/tests/data/consul-snapshot.tgz");
+    let snapshot = include_bytes!("../../../lictor-archive/tests/data/consul-snapshot.tgz");
 
     restore(&node, snapshot).await.unwrap();
 

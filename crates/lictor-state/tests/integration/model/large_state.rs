@@ -7,9 +7,9 @@ use lictor_state::snapshot::{self, SnapshotLoader};
 use lictor_state::{Loader, Outcome};
 use proptest::prelude::*;
 
-use super::common::*;
 use super::strategies::{registration, session};
 use super::{Model, SimCheckpoint, assert_same_rows};
+use crate::common::*;
 
 /// The number of sessions that acquire locks.
 const SESSIONS: u8 = 2;

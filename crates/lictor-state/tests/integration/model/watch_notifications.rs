@@ -7,7 +7,7 @@ use lictor_proto::Command;
 use lictor_state::{Dirty, WatchScope};
 use proptest::prelude::*;
 
-use super::common::{Harness, rows};
+use crate::common::{Harness, rows};
 
 type Rows = Vec<(&'static str, Bytes, Vec<u8>)>;
 

@@ -1,8 +1,6 @@
 //! Tests for keys with a TTL.
 
-mod common;
-
-use common::*;
+use crate::common::*;
 use lictor_proto::Command;
 use lictor_proto::v1::{self, SessionBehavior};
 use lictor_state::Effect;
