@@ -9,7 +9,7 @@ use bytes::Bytes;
 use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind};
 use lictor_agent::TokenKind;
 use lictor_node::Node;
-use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
+use lictor_proto::builtin_acl::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID};
 use lictor_proto::go_compat;
 use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
 use lictor_state::State;
@@ -73,12 +73,14 @@ impl TokenResolver {
         sent.unwrap_or_else(|| self.default_token()).into()
     }
 
-    /// Returns `true` if the leader has yet to create the configured initial management token. Always `false`
-    /// on a client agent, whose state has no ACL objects.
-    pub fn is_initial_token_pending(&self) -> bool {
-        !self.settings.initial_management.is_empty()
-            && self.node.view().acl_bootstrap_index() == 0
+    /// Returns `true` if the leader has yet to create the management policy, or the configured initial management
+    /// token. Always `false` on a client agent, whose state has no ACL objects.
+    pub fn is_initialization_pending(&self) -> bool {
+        let state = self.node.view();
+        state.acl_bootstrap_index() == 0
             && !self.node.is_client()
+            && (!self.settings.initial_management.is_empty()
+                || state.acl_policy(&MANAGEMENT_POLICY_ID).is_none())
     }
 
     /// Returns `true` if the token is cached, is up to date with `state`, and may read `key`. `false` is not

@@ -67,10 +67,10 @@ impl Verb {
     }
 }
 
-/// Maximum number of times that a request checks whether the leader has created the initial ACL management
-/// token. The checks are [`INITIAL_TOKEN_POLL_INTERVAL`] apart.
-const INITIAL_TOKEN_POLLS: usize = 100;
-const INITIAL_TOKEN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum number of times that a request checks whether the leader has initialized ACLs. The checks
+/// are [`ACL_INITIALIZATION_POLL_INTERVAL`] apart.
+const ACL_INITIALIZATION_POLLS: usize = 100;
+const ACL_INITIALIZATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time that a query has at the end of its wait to confirm a known leader, so that a slow ReadIndex
 /// request is not reported as the lack of a leader.
 const CONFIRMATION_MIN: Duration = Duration::from_millis(500);
@@ -337,13 +337,13 @@ impl RequestContext {
         if self.read_meta.is_some() {
             self.authz.mark_synced();
         }
-        // A client that has waited for a leader expects the initial management token to work, so wait briefly
-        // for its creation.
-        for _ in 0..INITIAL_TOKEN_POLLS {
-            if !self.api.acl.is_initial_token_pending() || self.api.node.leader().is_none() {
+        // A client that has waited for a leader expects the initial management token and the ACL bootstrap to
+        // work, so wait briefly for the leader to initialize ACLs.
+        for _ in 0..ACL_INITIALIZATION_POLLS {
+            if !self.api.acl.is_initialization_pending() || self.api.node.leader().is_none() {
                 break;
             }
-            tokio::time::sleep(INITIAL_TOKEN_POLL_INTERVAL).await;
+            tokio::time::sleep(ACL_INITIALIZATION_POLL_INTERVAL).await;
         }
         Ok(())
     }
