@@ -5,11 +5,12 @@
 
 use std::cell::Cell as ThreadCell;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use hyper::{Method, StatusCode};
+use lictor_telemetry::request_trace::{self, Stage, WaitGuard};
 use lictor_telemetry::{
     Counter, DurationHistogram, HistogramSnapshot, LogLimiter, MetricKind, MetricsEncoder, shard,
 };
@@ -48,6 +49,8 @@ pub(crate) struct Metrics {
     /// Streamed responses rejected because a limit was reached.
     pub(crate) responses_refused: Counter,
     pub(crate) streams_refused: Counter,
+    /// Number of requests that are waiting for a change or a lock.
+    waiting: AtomicUsize,
     /// Number of requests that this client agent is currently forwarding to a server.
     pub(crate) forwarded: AtomicUsize,
     /// Number of requests that this client agent did not forward because its connection pool was full.
@@ -58,6 +61,19 @@ pub(crate) struct Metrics {
     pub(crate) error_log_limiter: LogLimiter,
     /// `None` during the first interval after startup.
     pub(crate) last_interval: ArcSwapOption<CompletedInterval>,
+}
+
+/// Counts a request as waiting until it is dropped; see [`Metrics::start_waiting`].
+#[must_use = "keep this guard in a variable until the wait ends"]
+pub(crate) struct WaitingRequest<'a> {
+    waiting: &'a AtomicUsize,
+    _timer: WaitGuard,
+}
+
+impl Drop for WaitingRequest<'_> {
+    fn drop(&mut self) {
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// A counter aligned to its own cache line, to avoid false sharing.
@@ -137,12 +153,23 @@ impl Metrics {
             stalled: Counter::new(),
             responses_refused: Counter::new(),
             streams_refused: Counter::new(),
+            waiting: AtomicUsize::new(0),
             forwarded: AtomicUsize::new(0),
             forwards_refused: Counter::new(),
             slow: Counter::new(),
             slow_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
             error_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
             last_interval: ArcSwapOption::empty(),
+        }
+    }
+
+    /// Counts the current request as waiting for a change or a lock. The time until the guard is dropped is excluded
+    /// from the request's latency.
+    pub(crate) fn start_waiting(&self) -> WaitingRequest<'_> {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        WaitingRequest {
+            waiting: &self.waiting,
+            _timer: request_trace::start_wait(Stage::BlockingQuery),
         }
     }
 
@@ -251,6 +278,11 @@ impl Metrics {
             "lictor.http.connections",
             "Number of open HTTP client connections.",
             self.connections(),
+        );
+        encoder.gauge(
+            "lictor.http.requests_waiting",
+            "Number of HTTP requests that are waiting for a change or a lock. Requests through a client agent wait at a server.",
+            self.waiting.load(Ordering::Relaxed) as u64,
         );
         encoder.counter(
             "lictor.http.connections_refused_total",

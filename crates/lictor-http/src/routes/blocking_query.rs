@@ -19,7 +19,6 @@ use hyper::header::HeaderValue;
 use lictor_node::{Consistency, ReadError, ReadMeta, Topic, Waiter};
 use lictor_proto::LogIndex;
 use lictor_state::{Dirty, State};
-use lictor_telemetry::request_trace;
 use tokio::sync::watch;
 use tokio::time::Sleep;
 
@@ -410,7 +409,7 @@ impl Wait {
     async fn sleep(&mut self, ctx: &RequestContext, duration: Duration) {
         let start = || Box::pin(tokio::time::sleep_until(ctx.arrived + with_jitter(duration)));
         let timer = self.timer.get_or_insert_with(start);
-        let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
+        let _waiting = ctx.api.metrics.start_waiting();
         tokio::select! {
             biased;
             () = self.waiter.changed() => {}

@@ -4,7 +4,6 @@
 use hyper::header::HeaderName;
 use lictor_node::{LockAttempt, ProposeError, TooManyWaiters, Topic, Waiter};
 use lictor_state::{Outcome, WatchScope};
-use lictor_telemetry::request_trace;
 use tokio::time::Instant;
 
 use crate::request::acl::Permit;
@@ -61,7 +60,7 @@ where
             // Check the permit again, because a change before the registration does not wake the watch.
             continue;
         }
-        let _wait_timer = request_trace::start_wait(request_trace::Stage::BlockingQuery);
+        let _waiting = ctx.api.metrics.start_waiting();
         tokio::select! {
             biased;
             result = attempt.changed() => result.map_err(ApiError::from)?,
