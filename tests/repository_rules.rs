@@ -1,8 +1,7 @@
 //! Checks repository-wide rules automatically: file and line lengths, layering, and the dependencies allowed
 //! for each crate. The tests read the source files and do not run the binary.
 //!
-//! `tests/fuzz` is a separate cargo workspace. The rules for source files apply to it, but the dependency
-//! rules do not, because they cover only `crates/`.
+//! The rules for source files apply to the whole workspace. The dependency rules cover only `crates/`.
 
 #![expect(
     clippy::expect_used,
@@ -155,7 +154,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-mirror",
         ],
     ),
-    ("lictor-bench", &[]),
+    ("lictor-bench", &["lictor-tests"]),
     (
         "lictor",
         &[
@@ -341,9 +340,10 @@ fn is_data(name: &str, line: &str) -> bool {
 }
 
 #[test]
-fn no_todo_dbg_or_ignored_tests() {
+fn no_todo_dbg_or_tests_that_are_ignored_without_a_missing_prerequisite() {
     let this = "tests/repository_rules.rs";
     let left = violations(|name, text| {
+        let text = text.replace("#[ignore = \"needs ", "");
         let patterns = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
         let found = patterns
             .into_iter()

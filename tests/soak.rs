@@ -159,11 +159,8 @@ fn run_round(server: &Server, length: Duration, state: &SoakState) -> Result<()>
 
 /// Returns the server's anonymous memory in KiB, after it has closed the round's connections.
 fn idle_memory_kib(server: &Server, bound_kib: u64) -> Result<u64> {
-    wait_until(
-        "the round's connections to close",
-        Duration::from_secs(60),
-        || Ok((server.open_connections()? <= HOLDERS).then_some(())),
-    )?;
+    // The request for the metrics has a connection too.
+    server.await_gauge("lictor_http_connections", |open| open <= HOLDERS + 1)?;
     // Wait for memory usage to drop below `bound_kib`. On timeout, return the actual usage, so that the
     // caller's assertion reports it.
     let low = wait_until(

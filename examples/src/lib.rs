@@ -30,8 +30,19 @@ const EXAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns an error if the address is invalid, or if the example fails or times out.
 pub async fn run_example<F: Future<Output = Result<()>>>(run: impl FnOnce(Client) -> F) -> Result<()> {
     let base = std::env::args().nth(1);
-    let client = Client::new(base.as_deref().unwrap_or("http://127.0.0.1:8500"))?;
-    tokio::time::timeout(EXAMPLE_TIMEOUT, run(client))
+    run_example_at(base.as_deref().unwrap_or("http://127.0.0.1:8500"), run).await
+}
+
+/// Runs an example against the server at the URL `base`.
+///
+/// # Errors
+///
+/// See [`run_example`].
+pub async fn run_example_at<F: Future<Output = Result<()>>>(
+    base: &str,
+    run: impl FnOnce(Client) -> F,
+) -> Result<()> {
+    tokio::time::timeout(EXAMPLE_TIMEOUT, run(Client::new(base)?))
         .await
         .context("the example timed out")?
 }

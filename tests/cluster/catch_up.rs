@@ -166,7 +166,7 @@ fn blocking_query_returns_when_a_raft_snapshot_includes_a_restore() -> Result<()
         })?;
         let mut client = cluster.server(behind).client().with_timeout(TIMEOUT);
         let query = std::thread::spawn(move || client.get(&format!("/v1/kv/k?stale&wait=10m&index={index}")));
-        cluster.server(behind).await_blocking_queries(1)?;
+        cluster.server(behind).await_waiting_requests(1)?;
 
         cluster.server(other).signal(Signal::CONT)?;
 

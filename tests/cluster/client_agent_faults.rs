@@ -137,7 +137,7 @@ fn blocking_query_keeps_its_deadline_when_its_server_falls_silent_at_the_last_mo
         let sent = Instant::now();
         let queries = ["&wait=8s", "&wait=8s&stale"]
             .map(|wait| Pending::send(&agent, "GET", &format!("{target}{wait}")));
-        cluster.server(0).await_blocking_queries(2)?;
+        cluster.server(0).await_waiting_requests(2)?;
 
         sleep(Duration::from_millis(7700).saturating_sub(sent.elapsed()));
         cluster.server(0).pause()?;
@@ -230,7 +230,7 @@ fn client_agent_that_is_cut_off_ends_its_watches() -> Result<()> {
             "GET /v1/kv/k HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nConnection: close\r\n\r\n"
         )?;
         let query = Pending::send(&agent, "GET", &target);
-        cluster.server(0).await_blocking_queries(2)?;
+        cluster.server(0).await_waiting_requests(2)?;
 
         cluster.server(0).pause()?;
         let paused = Instant::now();
@@ -371,7 +371,7 @@ fn blocking_query_does_not_wait_for_an_index_that_a_recovery_lost() -> Result<()
             "GET",
             &format!("{}&stale&wait=35s", watch_target(&agent)?),
         );
-        cluster.server(server).await_blocking_queries(1)?;
+        cluster.server(server).await_waiting_requests(1)?;
 
         for number in cluster.others(survivor) {
             cluster.server_mut(number).kill()?;

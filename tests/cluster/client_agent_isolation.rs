@@ -14,6 +14,8 @@ use crate::{TIMEOUT, with_cluster};
 
 /// Timeout for a small request, generous enough for a loaded machine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The gauge of the requests that a client agent is forwarding.
+const FORWARDED_REQUESTS: &str = "lictor_queue_depth{queue=\"forwarded\"}";
 
 /// Sends one small request of each kind that a client agent forwards. Returns the highest latency.
 fn send_small_requests(agent: &Server) -> Result<Duration> {
@@ -135,7 +137,7 @@ fn client_agent_forwards_thousands_of_blocking_queries() -> Result<()> {
         let queries =
             (0..QUERIES).map(|number| agent.send_get(&format!("/v1/kv/w/{number}?index={index}&wait=9m")));
         let mut queries = queries.collect::<Result<Vec<_>>>()?;
-        server.await_blocking_queries(QUERIES)?;
+        server.await_waiting_requests(QUERIES)?;
 
         for _ in 0..20 {
             send_small_requests(&agent)?;
@@ -237,11 +239,7 @@ fn write_abandoned_by_client_is_not_applied_later() -> Result<()> {
             .with_timeout(Duration::from_secs(2))
             .put("/v1/kv/given-up", "1");
         ensure!(timed_out.is_err(), "{timed_out:?}");
-        wait_until(
-            "the client agent to notice the disconnect",
-            REQUEST_TIMEOUT,
-            || Ok((agent.open_connections()? <= 1).then_some(())),
-        )?;
+        agent.await_gauge(FORWARDED_REQUESTS, |forwarded| forwarded == 0)?;
         cluster.server(0).signal(Signal::CONT)?;
 
         wait_until("a write through the client agent to succeed", TIMEOUT, || {
@@ -304,13 +302,11 @@ fn query_survives_disconnect_of_a_client_with_the_same_query() -> Result<()> {
         let server = cluster.server(0);
 
         let first = agent.send_get(&target)?;
-        server.await_blocking_queries(1)?;
+        server.await_waiting_requests(1)?;
         let second = agent.spawn_get(target);
-        agent.await_open_connections(2)?;
+        server.await_waiting_requests(2)?;
         drop(first);
-        wait_until("the first client's connection to close", REQUEST_TIMEOUT, || {
-            Ok((agent.open_connections()? <= 1).then_some(()))
-        })?;
+        agent.await_gauge(FORWARDED_REQUESTS, |forwarded| forwarded == 1)?;
 
         ensure!(agent.put("/v1/kv/k", "1")?.is_true());
         let response = second

@@ -247,7 +247,7 @@ fn one_write_wakes_all_identical_blocking_queries() -> Result<()> {
         let queries: Vec<_> = (0..30)
             .map(|_| agent.spawn_get(format!("/v1/kv/k?index={index}&wait=60s")))
             .collect();
-        cluster.server(0).await_blocking_queries(30)?;
+        cluster.server(0).await_waiting_requests(30)?;
 
         ensure!(agent.put("/v1/kv/k", "1")?.is_true());
         for watcher in queries {

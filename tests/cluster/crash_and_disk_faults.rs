@@ -226,6 +226,7 @@ pub(crate) fn set_first_server_leadership(cluster: &Cluster, should_lead: bool) 
 /// When one server's disk is full, the other servers keep accepting writes, whether it is the leader or a
 /// follower. It catches up once space is freed.
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn full_disk_on_one_server_does_not_block_the_cluster() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");

@@ -97,6 +97,7 @@ fn agent_at(number: u8, expect: usize, serf_lan_port: u16) -> Result<NodeConfig>
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn all_addresses_of_a_name_are_joined_once_it_resolves() -> Result<()> {
     let Some(hosts) = Hosts::new()? else {
         return skip("needs root to mount a file system");
@@ -122,6 +123,7 @@ fn all_addresses_of_a_name_are_joined_once_it_resolves() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn wan_joins_reach_all_addresses_of_a_name() -> Result<()> {
     let Some(hosts) = Hosts::new()? else {
         return skip("needs root to mount a file system");

@@ -128,6 +128,7 @@ fn await_writes_within(server: &Server, are_accepted: bool, timeout: Duration) -
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn rewriting_one_key_does_not_fill_the_disks() -> Result<()> {
     with_small_disks(3, DISK_BYTES, |cluster, _| {
         let leader = cluster.await_leader(&[0, 1, 2])?;
@@ -151,6 +152,7 @@ fn rewriting_one_key_does_not_fill_the_disks() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn writes_that_change_nothing_do_not_fill_the_disk() -> Result<()> {
     with_small_disks(1, DISK_BYTES, |cluster, _| {
         let (mut client, value) = (cluster.server(0).client(), random_value()?);
@@ -176,6 +178,7 @@ fn writes_that_change_nothing_do_not_fill_the_disk() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn cluster_on_filled_disks_keeps_serving_essential_requests_after_a_restart() -> Result<()> {
     // The reserve of these disks is larger than the space that the servers can free by themselves.
     with_small_disks(3, 4 * DISK_BYTES, |cluster, disks| {
@@ -235,6 +238,7 @@ fn cluster_on_filled_disks_keeps_serving_essential_requests_after_a_restart() ->
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn deleting_data_ends_the_disk_full_condition() -> Result<()> {
     with_small_disks(3, DISK_BYTES, |cluster, _| {
         let server = cluster.server(cluster.await_leader(&[0, 1, 2])?);
@@ -273,6 +277,7 @@ fn deleting_data_ends_the_disk_full_condition() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn deleting_data_frees_space_on_a_disk_that_another_program_filled() -> Result<()> {
     with_small_disks(1, DISK_BYTES, |cluster, disks| {
         let server = cluster.server(0);

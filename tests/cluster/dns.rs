@@ -428,26 +428,23 @@ fn taken_port_prevents_startup_only_if_it_is_configured() -> Result<()> {
     let [high, low] = ports.http_port.to_be_bytes();
     let address = Ipv4Addr::new(127, 86, high, low);
     let _taken = UdpSocket::bind((address, 8600));
-    let log = tempfile::NamedTempFile::new()?;
-    let _agent = Command::new(binary()?)
-        .args([
-            "agent",
-            "-dev",
-            "-hcl",
-            &format!("addresses {{ dns = \"{address}\" }}"),
-        ])
-        .arg(format!("-http-port={}", ports.http_port))
-        .arg(format!("-server-port={}", ports.server_port))
-        .arg(format!("-serf-lan-port={}", ports.serf_lan_port))
-        .stdout(Stdio::null())
-        .stderr(log.reopen()?)
-        .spawn()
-        .map(Process)?;
-    let mut client = Client::new((Ipv4Addr::LOCALHOST, ports.http_port).into());
-    wait_until("the agent to accept a write", TIMEOUT, || {
-        Ok(client.put("/v1/kv/a", "")?.is_true().then_some(()))
+    // The harness's own arguments would disable DNS.
+    let command_line = vec![
+        "agent".to_owned(),
+        "-dev".to_owned(),
+        format!("-hcl=addresses {{ dns = \"{address}\" }}"),
+        format!("-node={}", ports.name),
+        format!("-http-port={}", ports.http_port),
+        format!("-server-port={}", ports.server_port),
+        format!("-serf-lan-port={}", ports.serf_lan_port),
+    ];
+    let agent = Server::start_with(ServerOptions {
+        node_config: Some(ports),
+        command_line: Some(command_line),
+        ..ServerOptions::default()
     })?;
-    let log = fs::read_to_string(log.path())?;
+    ensure!(agent.put("/v1/kv/a", "")?.is_true());
+    let log = agent.log();
     ensure!(log.contains("failed to bind the default DNS port"), "{log}");
     Ok(())
 }

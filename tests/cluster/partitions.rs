@@ -86,22 +86,26 @@ fn partition_leader(direction: Direction) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to create network namespaces"]
 fn fully_partitioned_leader_is_replaced() -> Result<()> {
     partition_leader(Direction::Both)
 }
 
 #[test]
+#[ignore = "needs root to create network namespaces"]
 fn leader_that_cannot_send_is_replaced() -> Result<()> {
     partition_leader(Direction::Outgoing)
 }
 
 #[test]
+#[ignore = "needs root to create network namespaces"]
 fn leader_that_cannot_receive_is_replaced() -> Result<()> {
     partition_leader(Direction::Incoming)
 }
 
 /// The follower must not force an election during a one-way partition or when the partition heals.
 #[test]
+#[ignore = "needs root to create network namespaces"]
 fn partitioned_follower_does_not_disrupt_the_leader() -> Result<()> {
     with_network(|network, cluster| without_election(|load| partition_follower(network, cluster, load)))
 }

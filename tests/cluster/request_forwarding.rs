@@ -173,7 +173,7 @@ fn write_on_any_server_wakes_blocking_queries_on_all() -> Result<()> {
                         server.spawn_get(format!("/v1/kv/{query}index={index}&wait=60s")),
                     ));
                 }
-                cluster.server(reader).await_open_connections(4)?;
+                cluster.server(reader).await_waiting_requests(4)?;
             }
 
             let value = format!("by {writer}");

@@ -237,6 +237,7 @@ fn server_starts_unrepaired_if_its_repair_of_values_finds_no_leader() -> Result<
 }
 
 #[test]
+#[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
 fn values_of_the_baseline_move_to_disk_and_the_baseline_then_reports_the_format() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");

@@ -128,6 +128,7 @@ fn tls_is_enabled_and_disabled_by_rolling_restarts() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
 fn cluster_with_certificates_for_the_former_default_domain_can_be_upgraded() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");

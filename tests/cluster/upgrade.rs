@@ -37,6 +37,7 @@ fn cluster_version(server: &Server) -> Result<u64> {
 }
 
 #[test]
+#[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
 fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
@@ -84,6 +85,7 @@ fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<(
 }
 
 #[test]
+#[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
 fn snapshot_of_the_baseline_can_be_restored() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");

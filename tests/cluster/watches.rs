@@ -476,10 +476,10 @@ fn lose_leader(cluster: &Cluster, alone: usize) -> Result<()> {
     };
     let stale = server.spawn_get(format!("{watch}&stale&{LONG}"));
     let mut failing = vec![spawn_get(LONG), spawn_get(&format!("consistent&{LONG}"))];
-    server.await_blocking_queries(5)?;
+    server.await_waiting_requests(5)?;
     // This wait ends before the leader is considered lost.
     failing.push(spawn_get("wait=5s"));
-    server.await_blocking_queries(6)?;
+    server.await_waiting_requests(6)?;
 
     for other in cluster.others(alone) {
         cluster.server(other).pause()?;
@@ -547,7 +547,7 @@ fn waiting_requests_survive_an_election() -> Result<()> {
         let query = cluster
             .server(follower)
             .spawn_get(format!("/v1/kv/k?index={index}&wait=10s"));
-        cluster.server(follower).await_blocking_queries(1)?;
+        cluster.server(follower).await_waiting_requests(1)?;
 
         cluster.server_mut(leader).kill()?;
 

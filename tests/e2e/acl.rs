@@ -130,7 +130,7 @@ fn query_for_the_own_token_blocks_until_a_token_changes() -> Result<()> {
     let query = acl_server
         .server
         .spawn_get(format!("/v1/acl/token/self?index={index}&wait=60s&token={token}"));
-    acl_server.server.await_blocking_queries(1)?;
+    acl_server.server.await_waiting_requests(1)?;
 
     acl_server.admin_request(
         "PUT",
@@ -161,7 +161,7 @@ fn blocking_query_fails_after_its_token_is_deleted() -> Result<()> {
     let query = acl_server
         .server
         .spawn_get(format!("/v1/kv/a?index={index}&wait=60s&token={token}"));
-    acl_server.server.await_blocking_queries(1)?;
+    acl_server.server.await_waiting_requests(1)?;
 
     acl_server.admin_request("DELETE", &format!("/v1/acl/token/{accessor}"), &Value::Null)?;
     acl_server.request(MANAGEMENT_TOKEN, "PUT", "/v1/kv/a", "2")?;

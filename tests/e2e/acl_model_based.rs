@@ -396,7 +396,7 @@ impl ModelTest {
             .spawn_get(format!("{target}&index={index}&wait=60s&token={secret}"));
         let is_denied = !is_list && !self.model.can_read(token, key);
         if !is_denied {
-            self.acl_server.server.await_blocking_queries(1)?;
+            self.acl_server.server.await_waiting_requests(1)?;
             if rng.below(2) == 0 {
                 self.change_acls(rng)?;
             }

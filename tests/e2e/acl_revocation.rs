@@ -22,7 +22,7 @@ fn blocking_query_redacts_secrets_after_permission_is_revoked() -> Result<()> {
     let query = acl_server
         .server
         .spawn_get(format!("/v1/acl/tokens?index={index}&wait=60s&token={token}"));
-    acl_server.server.await_blocking_queries(1)?;
+    acl_server.server.await_waiting_requests(1)?;
 
     let read_only = json!({"Policies": [{"Name": "auditor"}]});
     acl_server.admin_request("PUT", &format!("/v1/acl/token/{accessor}"), &read_only)?;
@@ -46,7 +46,7 @@ fn event_query_fails_after_its_token_is_deleted() -> Result<()> {
     let query = acl_server
         .server
         .spawn_get(format!("/v1/event/list?index=1&wait=60s&token={token}"));
-    acl_server.server.await_blocking_queries(1)?;
+    acl_server.server.await_waiting_requests(1)?;
 
     acl_server.admin_request("DELETE", &format!("/v1/acl/token/{accessor}"), &Value::Null)?;
     acl_server.request(MANAGEMENT_TOKEN, "PUT", "/v1/event/fire/deploy", "secret")?;
@@ -55,6 +55,24 @@ fn event_query_fails_after_its_token_is_deleted() -> Result<()> {
         .join()
         .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
     ensure!(response.status == 403, "{} {}", response.status, response.text());
+    Ok(())
+}
+
+/// The request waits for the first leader, and then competes with that leader's creation of the built-in policies.
+#[test]
+fn bootstrap_succeeds_as_the_first_request_to_a_new_server() -> Result<()> {
+    for _ in 0..5 {
+        let server = lictor_tests::Server::launch(lictor_tests::ServerOptions {
+            hcl: "acl { enabled = true }".to_owned(),
+            ..Default::default()
+        })?;
+
+        let response = wait_until("the server to respond", TIMEOUT, || {
+            server.put("/v1/acl/bootstrap", "").map(Some)
+        })?;
+
+        ensure!(response.status == 200, "{} {}", response.status, response.text());
+    }
     Ok(())
 }
 

@@ -228,6 +228,7 @@ fn audit_log_is_rotated_by_size() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn full_disk_drops_records_or_fails_requests_per_delivery_guarantee() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("audit logging requires Consul Enterprise");

@@ -560,6 +560,7 @@ fn oidc_login_works_with_stub_provider() -> Result<()> {
 /// Tests OIDC login against a real provider instead of a stub. Install the provider with
 /// `scripts/install-deps browser`.
 #[test]
+#[ignore = "needs the OIDC provider; run `scripts/install-deps browser`"]
 fn oidc_login_works_with_real_provider() -> Result<()> {
     let dir = lictor_tests::repository_path("tests/oidc-provider");
     if is_consul()? {

@@ -462,6 +462,7 @@ fn snapshot_agent_exits_if_first_snapshot_fails() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn full_backup_directory_is_reported_and_keeps_existing_snapshots() -> Result<()> {
     let Some(disk) = SmallDisk::mount(1 << 20)? else {
         return skip("needs root to mount a file system");

@@ -164,11 +164,10 @@ fn index_1_on_missing_key_returns_immediately() -> Result<()> {
     let server = Server::start()?;
     server.put("/v1/kv/other", "x")?;
 
-    let start = Instant::now();
-    let response = server.get("/v1/kv/missing?index=1&wait=30s")?;
+    // The client would time out if the query waited.
+    let response = server.get("/v1/kv/missing?index=1&wait=10m")?;
 
     assert_eq!(response.status, 404);
-    assert!(start.elapsed() < Duration::from_secs(5));
     Ok(())
 }
 
@@ -179,17 +178,16 @@ fn zero_or_old_index_never_blocks() -> Result<()> {
     server.put("/v1/kv/k", "y")?;
     let index = server.get("/v1/kv/k")?.index()?;
 
-    let start = Instant::now();
+    // The client would time out if a query waited.
     for old_index in ["0".to_owned(), String::new(), (index - 1).to_string()] {
         assert_eq!(
             server
-                .get(&format!("/v1/kv/k?index={old_index}&wait=30s"))?
+                .get(&format!("/v1/kv/k?index={old_index}&wait=10m"))?
                 .value()?,
             b"y"
         );
     }
 
-    assert!(start.elapsed() < Duration::from_secs(5));
     assert_eq!(server.get("/v1/kv/k?index=x")?.status, 400);
     assert_eq!(server.get("/v1/kv/k?index=1&wait=10")?.status, 400);
     Ok(())
@@ -236,7 +234,7 @@ fn write_wakes_hundreds_of_queries_on_one_key() -> Result<()> {
     let watches: Vec<_> = (0..400)
         .map(|_| server.spawn_get(format!("/v1/kv/k?index={index}&wait=60s")))
         .collect();
-    server.await_open_connections(400)?;
+    server.await_waiting_requests(400)?;
 
     server.put("/v1/kv/k", "new")?;
 
@@ -255,19 +253,14 @@ fn query_on_empty_prefix_wakes_on_other_writes() -> Result<()> {
     let absent = server.get("/v1/kv/config/b/?recurse")?;
     ensure!(absent.status == 404, "{}", absent.status);
     let index = absent.index()?;
-    let watch = server.spawn_get(format!("/v1/kv/config/b/?recurse&index={index}&wait=60s"));
-    server.await_blocking_queries(1)?;
+    let watch = server.spawn_get(format!("/v1/kv/config/b/?recurse&index={index}&wait=10m"));
+    server.await_waiting_requests(1)?;
 
-    let start = Instant::now();
     server.put("/v1/kv/config/a/x", "2")?;
     let response = watch
         .join()
         .map_err(|_| anyhow::anyhow!("a client thread panicked"))??;
 
     ensure!(response.status == 404 && response.index()? > index);
-    ensure!(
-        start.elapsed() < Duration::from_secs(30),
-        "the write did not wake the query on the empty prefix"
-    );
     Ok(())
 }

@@ -16,7 +16,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, binary, skip, wait_until};
+use lictor_tests::{Server, binary, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout for a condition that takes a few round trips.
@@ -111,6 +111,12 @@ impl RunningCommand {
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
+    /// Returns whether the command has written to standard output.
+    fn has_printed(&self) -> Result<bool> {
+        let stdout = self.0.as_ref().and_then(|child| child.stdout.as_ref());
+        Ok(rustix::io::ioctl_fionread(stdout.context("the command has already been reaped")?)? > 0)
+    }
+
     /// Waits for the command to exit. Returns its exit code, stdout and stderr.
     fn wait(mut self) -> Result<(Option<i32>, String, String)> {
         let output = self
@@ -143,7 +149,7 @@ fn with_each_cli(scenario: impl Fn(&Server, &Cli) -> Result<()>) -> Result<()> {
     let server = Server::start()?;
     match Cli::consul(&server)? {
         Some(consul) => scenario(&server, &consul).context("failed with Consul's CLI"),
-        None => skip("passed with Lictor; the comparison needs Consul in CONSUL_BIN or on PATH"),
+        None => lictor_tests::skip_repetition_with_consul(),
     }
 }
 

@@ -231,6 +231,7 @@ fn login_settings(server: &Server) -> Result<Value> {
 }
 
 #[test]
+#[ignore = "needs Consul in CONSUL_BIN or on PATH"]
 fn snapshot_migrates_from_consul_and_back() -> Result<()> {
     let Some(consul) = lictor_tests::consul_binary()? else {
         return skip("needs Consul in CONSUL_BIN or on PATH");

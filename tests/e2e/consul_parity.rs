@@ -220,7 +220,7 @@ fn ensure_lists_are_notified(
         let query = server.spawn_get(format!("/v1/{path}&index={}&wait=5m", before.index()?));
         queries.push((path, before, query));
     }
-    server.await_blocking_queries(paths.len())?;
+    server.await_waiting_requests(paths.len())?;
     change()?;
     for (path, before, query) in queries {
         let now = server.get(&format!("/v1/{path}"))?;

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Client, NodeConfig, Server, ServerOptions, binary, join_address, skip, wait_until};
+use lictor_tests::{NodeConfig, Server, ServerOptions, binary, join_address, skip, wait_until};
 use serde_json::{Value, json};
 
 const ACL: &str = r#"acl { enabled = true default_policy = "deny" tokens { initial_management = "root" default = "root" } }"#;
@@ -213,27 +213,34 @@ fn container_entrypoint_applies_the_variables_of_consuls_image() -> Result<()> {
     let ports = json!({"http": node.http_port, "server": node.server_port, "serf_lan": node.serf_lan_port, "dns": -1});
     let local =
         json!({"node_name": "local", "ports": ports, "node_meta": {"second": "local", "third": "local"}});
-    let mut agent = Command::new(path(ENTRYPOINT))
-        .args(["agent", "-server", "-bootstrap", "-node=flag"])
-        .env("CONSUL_CONFIG_DIR", path("config"))
-        .env("CONSUL_DATA_DIR", path("data"))
-        .env("CONSUL_LOCAL_CONFIG", local.to_string())
-        .envs([("CONSUL_BIND_INTERFACE", "lo"), ("CONSUL_CLIENT_INTERFACE", "lo")])
-        .stderr(fs::File::create(path("log"))?)
-        .spawn()?;
+    let env = [
+        ("CONSUL_CONFIG_DIR", path("config").display().to_string()),
+        ("CONSUL_DATA_DIR", path("data").display().to_string()),
+        ("CONSUL_LOCAL_CONFIG", local.to_string()),
+        ("CONSUL_BIND_INTERFACE", "lo".to_owned()),
+        ("CONSUL_CLIENT_INTERFACE", "lo".to_owned()),
+    ];
+    let agent = Server::launch(ServerOptions {
+        node_config: Some(node),
+        program: Some(path(ENTRYPOINT)),
+        command_line: Some(
+            ["agent", "-server", "-bootstrap", "-node=flag"]
+                .map(str::to_owned)
+                .into(),
+        ),
+        env: env.map(|(name, value)| (name.to_owned(), value)).into(),
+        ..ServerOptions::default()
+    })?;
 
     let info = wait_until("the agent to respond", Duration::from_secs(30), || {
-        let mut client = Client::new((node.address, node.http_port).into());
         ensure!(
-            client.put("/v1/agent/reload", "")?.status == 200,
+            agent.put("/v1/agent/reload", "")?.status == 200,
             "the reload failed"
         );
-        client.get("/v1/agent/self")?.json().map(Some)
+        agent.get("/v1/agent/self")?.json().map(Some)
     });
-    agent.kill()?;
-    agent.wait()?;
 
-    let info = info.map_err(|error| error.context(fs::read_to_string(path("log")).unwrap_or_default()))?;
+    let info = info.map_err(|error| error.context(agent.log_tail()))?;
     let meta = ["first", "second", "third"].map(|name| info["Meta"][name].clone());
     assert_eq!(meta, ["a", "local", "z"]);
     assert_eq!(

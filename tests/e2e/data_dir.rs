@@ -174,6 +174,7 @@ fn data_dir_that_is_a_file_is_rejected() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs an unprivileged user"]
 fn unwritable_data_dir_is_rejected() -> Result<()> {
     if rustix::process::geteuid().is_root() {
         return skip("needs an unprivileged user");

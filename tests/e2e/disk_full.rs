@@ -59,6 +59,7 @@ fn ensure_all_stored(server: &Server, acknowledged: &BTreeSet<usize>) -> Result<
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn full_disk_fails_only_writes_until_space_is_freed() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul does not survive a full disk");
@@ -111,6 +112,7 @@ fn full_disk_fails_only_writes_until_space_is_freed() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs root to mount a file system"]
 fn server_starts_on_nearly_full_disk() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul does not survive a full disk");

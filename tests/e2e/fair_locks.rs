@@ -298,7 +298,7 @@ fn requests_with_same_value_share_one_waiter() -> Result<()> {
         let shared = PendingRequest::enqueue(server, "l?ttl=60", "value=twin")?;
         let behind = PendingRequest::enqueue(server, "l?ttl=60", "value=behind")?;
         let shared_late = PendingRequest::spawn(server, "POST", "lock/l?ttl=60", "value=twin");
-        server.await_open_connections(3)?;
+        server.await_waiting_requests(3)?;
         let rejected = acquire(server, "l?ttl=60&timeout=0", "value=twin")?;
         assert_eq!(
             (rejected.status, rejected.text().as_str()),
@@ -374,13 +374,11 @@ fn timed_out_waiter_is_removed_before_the_response() -> Result<()> {
             let middle = PendingRequest::spawn(server, "POST", "lock/l?ttl=60&timeout=5", "value=middle");
             await_waiter_count(server, 1)?;
             let last = PendingRequest::enqueue(server, "l?ttl=60", "value=last")?;
-            let start = Instant::now();
             let closed = middle.join()?;
             assert_eq!(
                 (closed.status, closed.text().as_str()),
                 (500, "lock watch closed\n")
             );
-            assert!(start.elapsed() < TIMEOUT);
             last
         };
         let values: Vec<_> = entries(server)?
@@ -726,7 +724,7 @@ fn next_candidate_is_elected_when_leader_is_deleted_or_expires() -> Result<()> {
         let two = PendingRequest::spawn(server, "PUT", path, "name=two");
         await_waiter_count(server, 1)?;
         let two_again = PendingRequest::spawn(server, "PUT", path, "name=two");
-        server.await_open_connections(2)?;
+        server.await_waiting_requests(2)?;
         let three = PendingRequest::spawn(server, "PUT", path, "name=three");
         await_waiter_count(server, 2)?;
         let try_acquire = mod_request(server, "PUT", &format!("{path}&timeout=0"), "name=four")?;

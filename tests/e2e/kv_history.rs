@@ -287,7 +287,7 @@ fn blocking_query_and_stream_deliver_every_version() -> Result<()> {
             floor(server)?
         );
         let query = server.spawn_get(target.clone());
-        server.await_blocking_queries(1)?;
+        server.await_waiting_requests(1)?;
         let mut written = vec![put(server, "app/a", "first")?];
         let woken = query
             .join()

@@ -120,7 +120,7 @@ fn recursive_delete_raises_index_of_longer_prefixes() -> Result<()> {
     server.delete("/v1/kv/l/b")?;
     let before = server.get("/v1/kv/l/?recurse")?.index()?;
     let watch = server.spawn_get(format!("/v1/kv/l/?recurse&index={before}&wait=60s"));
-    server.await_open_connections(1)?;
+    server.await_waiting_requests(1)?;
 
     assert!(server.delete("/v1/kv/l?recurse")?.is_true());
 

@@ -26,6 +26,7 @@ mod cors;
 mod data_dir;
 mod disk_full;
 mod durability;
+mod examples;
 mod expansion_limits;
 mod fair_locks;
 mod file_permissions;

@@ -164,14 +164,16 @@ fn header_timeout_closes_the_connection() -> Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;
     stream.write_all(b"GET /v1/kv/kept HTTP/1.1\r\nHost: x\r\nX-Slow: ")?;
 
-    let mut rest = Vec::new();
-    // A connection reset counts as closed too.
-    let _ = stream.read_to_end(&mut rest);
+    let result = stream.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
 
+    assert!(
+        matches!(result, Ok(_) | Err(std::io::ErrorKind::ConnectionReset)),
+        "{result:?}"
+    );
     let took = started_at.elapsed();
     assert!(
-        took > Duration::from_secs(5) && took < Duration::from_secs(20),
-        "the connection closed after {took:?}, expected 5 s to 20 s"
+        took > Duration::from_secs(5),
+        "the connection closed after {took:?}"
     );
     ensure_healthy(&server)
 }

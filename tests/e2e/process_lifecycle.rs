@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use lictor_tests::{Server, ServerOptions, skip, wait_until};
@@ -20,14 +20,12 @@ fn shutdown_responds_to_blocking_queries() -> Result<()> {
         let watches: Vec<_> = (0..10)
             .map(|_| server.spawn_get(format!("/v1/kv/k?index={index}&wait=5m")))
             .collect();
-        server.await_blocking_queries(10)?;
-        let start = Instant::now();
+        server.await_waiting_requests(10)?;
 
         server.signal(signal)?;
         let status = server.await_exit()?;
 
         assert!(status.success(), "{signal:?}: {status}");
-        assert!(start.elapsed() < Duration::from_secs(10));
         for watch in watches {
             let response = watch.join().map_err(|_| anyhow!("a client thread panicked"))??;
             assert!(

@@ -102,7 +102,7 @@ fn check_documented_example(program: &str) -> Result<()> {
     );
     let (client, headers) = (proxy.client(), token.clone());
     let blocked = std::thread::spawn(move || send(client, HOST, &query, &headers, ""));
-    server.await_blocking_queries(1)?;
+    server.await_waiting_requests(1)?;
     assert!(put("two")?.is_true());
     assert_eq!(
         blocked
@@ -145,16 +145,19 @@ fn check_documented_example(program: &str) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn documented_nginx_configuration_works() -> Result<()> {
     check_documented_example("nginx")
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn documented_haproxy_configuration_works() -> Result<()> {
     check_documented_example("haproxy")
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn nginx_with_http_1_0_needs_no_change() -> Result<()> {
     let server = Server::start()?;
     // HTTP/1.0 is the default of most nginx versions.

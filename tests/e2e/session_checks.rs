@@ -44,7 +44,7 @@ fn critical_check_invalidates_session_and_releases_lock() -> Result<()> {
     let session = create_bound_session(&server)?;
     let index = server.get("/v1/kv/l")?.index()?;
     let watch = server.spawn_get(format!("/v1/kv/l?index={index}&wait=60s"));
-    server.await_open_connections(1)?;
+    server.await_waiting_requests(1)?;
 
     assert_eq!(server.put("/v1/agent/check/fail/service:web-1", "")?.status, 200);
 

@@ -65,6 +65,7 @@ fn signals_that_consul_survives_do_not_end_the_agent_even_during_startup() -> Re
 }
 
 #[test]
+#[ignore = "needs permission to create a mount namespace"]
 fn log_is_sent_to_syslog_across_restarts_of_the_daemon() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul does not start without a syslog daemon");

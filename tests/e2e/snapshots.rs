@@ -111,6 +111,7 @@ fn cli_saves_inspects_and_restores_snapshot() -> Result<()> {
 /// A migration saves a snapshot on Consul and restores it on Lictor. Clients must see the same state
 /// afterwards.
 #[test]
+#[ignore = "needs Consul in CONSUL_BIN or on PATH"]
 fn consul_snapshot_can_be_restored() -> Result<()> {
     let Some(consul) = lictor_tests::consul_binary()? else {
         return skip("needs Consul in CONSUL_BIN or on PATH");

@@ -66,6 +66,7 @@ const REQUIRED: [&str; 17] = [
 ];
 
 #[test]
+#[ignore = "needs root to create network namespaces"]
 fn guarantees_hold_under_random_faults() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");

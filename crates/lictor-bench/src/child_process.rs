@@ -3,12 +3,11 @@
 //! The signal thread only kills the processes. The running measurement then fails, so the main thread removes
 //! the data directories and prints the partial report as it does after any other error.
 
-use std::process::{Child, Command, ExitStatus};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use lictor_tests::{Server, ServerOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Time that the main thread has to finish after a signal. It can be in a loop that retries failed requests.
@@ -16,7 +15,7 @@ const EXIT_DEADLINE: Duration = Duration::from_secs(30);
 
 /// One lock covers both fields, so that no process can start after the others were killed.
 struct Registry {
-    children: Vec<Weak<Mutex<Child>>>,
+    children: Vec<Weak<Mutex<Server>>>,
     is_interrupted: bool,
 }
 
@@ -25,39 +24,23 @@ static REGISTRY: Mutex<Registry> = Mutex::new(Registry {
     is_interrupted: false,
 });
 
-/// A child process that the signal thread can kill.
-pub(crate) struct ChildProcess(Arc<Mutex<Child>>);
+/// A process of the test harness that the signal thread can kill.
+pub(crate) struct ChildProcess(Arc<Mutex<Server>>);
 
 impl ChildProcess {
     /// Starts the process. Fails if the benchmark was interrupted.
-    pub(crate) fn spawn(command: &mut Command) -> Result<Self> {
+    pub(crate) fn spawn(options: ServerOptions) -> Result<Self> {
         let mut registry = lock(&REGISTRY);
         ensure!(!registry.is_interrupted, "the benchmark was interrupted");
-        let child = Arc::new(Mutex::new(command.spawn()?));
+        let child = Arc::new(Mutex::new(Server::launch(options)?));
         registry.children.retain(|child| child.strong_count() > 0);
         registry.children.push(Arc::downgrade(&child));
         Ok(Self(child))
     }
 
-    pub(crate) fn id(&self) -> u32 {
-        lock(&self.0).id()
-    }
-
-    /// Returns the exit status if the process has exited.
-    pub(crate) fn try_wait(&self) -> Result<Option<ExitStatus>> {
-        Ok(lock(&self.0).try_wait()?)
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        Ok(kill_process(Pid::from_child(&lock(&self.0)), signal)?)
-    }
-
-    /// Kills the process with SIGKILL, unless it has exited, and waits for it.
-    pub(crate) fn kill(&self) -> Result<()> {
-        let mut child = lock(&self.0);
-        child.kill()?;
-        child.wait()?;
-        Ok(())
+    /// Returns the process. The signal thread cannot kill it while the guard exists.
+    pub(crate) fn get(&self) -> MutexGuard<'_, Server> {
+        lock(&self.0)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Configures a single etcd server, and calls its KV and lock services over gRPC as etcd's own clients do.
 
 use std::net::SocketAddr;
-use std::process::Command;
+use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -20,17 +20,18 @@ const LEASE_TTL_SECONDS: i64 = 3600;
 /// A gRPC message starts with a compression flag (1 byte) and its length (4 bytes).
 const FRAME_HEADER_BYTES: usize = 5;
 
-/// Adds the arguments of a single-member cluster on loopback, except for the data directory.
-pub(crate) fn configure(command: &mut Command, client_port: u16, peer_port: u16) {
+/// Returns the arguments of a single-member cluster on loopback.
+pub(crate) fn command_line(client_port: u16, peer_port: u16, data_dir: &Path) -> Vec<String> {
     let [client, peer] = [client_port, peer_port].map(|port| format!("http://127.0.0.1:{port}"));
-    command.args([
+    vec![
+        format!("--data-dir={}", data_dir.display()),
         format!("--listen-client-urls={client}"),
         format!("--advertise-client-urls={client}"),
         format!("--listen-peer-urls={peer}"),
         format!("--initial-advertise-peer-urls={peer}"),
         format!("--initial-cluster=default={peer}"),
         format!("--quota-backend-bytes={BACKEND_QUOTA_BYTES}"),
-    ]);
+    ]
 }
 
 #[derive(Message)]

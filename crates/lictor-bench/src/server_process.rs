@@ -1,15 +1,15 @@
-//! Starts, stops and signals the servers under test, and reads their resource usage from `/proc`.
+//! Starts the servers under test with the test harness, times their startup, and reads their resource usage from `/proc`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use lictor_tests::{NodeConfig, ServerOptions, free_port};
 use rustix::process::Signal;
 
 use crate::child_process::ChildProcess;
@@ -34,8 +34,6 @@ const ACL_CONFIG: &str = r#"acl {
   default = "0b6c7c2e-58a5-4a0c-9f43-0d5a6c1b7e10"
  }
 }"#;
-const FIRST_PORT: u16 = 21_000;
-const LAST_PORT: u16 = 32_000;
 /// Unit of the CPU times in `/proc/PID/stat` (`USER_HZ`, which is 100 on Linux).
 const CLOCK_TICKS_PER_SECOND: f64 = 100.0;
 
@@ -102,10 +100,9 @@ pub(crate) enum ServerMode {
 /// A running server. Dropping it kills the process and removes its data.
 pub(crate) struct Server {
     binary: Binary,
-    mode: ServerMode,
     child: ChildProcess,
     ports: Ports,
-    config: String,
+    options: ServerOptions,
     dir: PathBuf,
     launched: Instant,
 }
@@ -126,14 +123,13 @@ impl Server {
         others: &[Ports],
     ) -> Result<Self> {
         let dir = create_server_dir(parent, binary.product)?;
-        let config = config(ports, others);
-        let (child, launched) = spawn(binary, mode, &dir, ports, &config)?;
+        let options = options(binary, mode, &dir, ports, others);
+        let launched = Instant::now();
         Ok(Self {
             binary: binary.clone(),
-            mode,
-            child,
+            child: ChildProcess::spawn(options.clone())?,
             ports,
-            config,
+            options,
             dir,
             launched,
         })
@@ -214,11 +210,12 @@ impl Server {
             {
                 return Ok(self.launched.elapsed());
             }
-            if let Some(status) = self.child.try_wait()? {
+            let status = self.child.get().exit_status()?;
+            if let Some(status) = status {
                 bail!(
                     "{} exited during startup with {status}: {}",
                     self.product().name(),
-                    self.log_tail()
+                    self.child.get().log_tail()
                 );
             }
             ensure!(
@@ -234,59 +231,42 @@ impl Server {
     pub(crate) fn kill_and_relaunch(&mut self) -> Result<()> {
         let killed = Instant::now();
         self.kill()?;
-        (self.child, _) = spawn(&self.binary, self.mode, &self.dir, self.ports, &self.config)?;
+        self.relaunch()?;
         self.launched = killed;
         Ok(())
     }
 
     /// Restarts a killed server with the same data and ports.
     pub(crate) fn relaunch(&mut self) -> Result<()> {
-        (self.child, self.launched) = spawn(&self.binary, self.mode, &self.dir, self.ports, &self.config)?;
+        self.launched = Instant::now();
+        self.child = ChildProcess::spawn(self.options.clone())?;
         Ok(())
     }
 
     /// Sends a signal to the process, such as SIGSTOP or SIGCONT.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        self.child.signal(signal)
+        self.child.get().signal(signal)
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
-        self.child.kill()
-    }
-
-    /// Returns the last lines of the log for an error message, because the log file is removed when the
-    /// server is dropped.
-    fn log_tail(&self) -> String {
-        let log = fs::read_to_string(self.dir.join("log")).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(5)..].join("\n")
+        self.child.get().kill()
     }
 
     /// Returns the resident memory of the process in bytes.
     pub(crate) fn resident_bytes(&self) -> Result<f64> {
-        self.status_bytes("VmRSS:")
+        self.child.get().resident_kib().map(kib_to_bytes)
     }
 
     /// Returns the resident memory of the process in bytes, without mapped files.
     pub(crate) fn anonymous_bytes(&self) -> Result<f64> {
-        self.status_bytes("RssAnon:")
-    }
-
-    fn status_bytes(&self, field: &str) -> Result<f64> {
-        let status = fs::read_to_string(self.proc_file("status"))?;
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix(field))
-            .with_context(|| format!("no {field} line in /proc/PID/status"))?;
-        let kib: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
-        Ok(kib * 1024.0)
+        self.child.get().anonymous_kib().map(kib_to_bytes)
     }
 
     /// Waits until the process has fewer than `count` open file descriptors.
     pub(crate) fn wait_for_descriptors_below(&self, count: usize) -> Result<()> {
         let started = Instant::now();
-        while fs::read_dir(self.proc_file("fd"))?.count() >= count {
+        while self.child.get().open_fds()? >= count {
             ensure!(
                 started.elapsed() < CLOSE_DEADLINE,
                 "timed out waiting for {} to release closed connections",
@@ -318,7 +298,7 @@ impl Server {
     }
 
     fn proc_file(&self, name: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/{name}", self.child.id()))
+        PathBuf::from(format!("/proc/{}/{name}", self.child.get().pid()))
     }
 }
 
@@ -365,6 +345,11 @@ pub(crate) struct DeviceStats {
     pub(crate) written_bytes: f64,
     /// Number of cache flushes. Each fsync of dirty data causes at least one.
     pub(crate) flushes: f64,
+}
+
+#[expect(clippy::cast_precision_loss, reason = "memory sizes are far below 2^52 KiB")]
+fn kib_to_bytes(kib: u64) -> f64 {
+    kib as f64 * 1024.0
 }
 
 /// Reads the user plus system CPU time from a `/proc/PID/stat` file.
@@ -430,111 +415,56 @@ pub(crate) struct Ports {
     pub(crate) http: u16,
     pub(crate) dns: u16,
     pub(crate) serf_lan: u16,
-    pub(crate) serf_wan: u16,
     /// The server RPC port, which identifies the server in `/v1/status/leader`.
     pub(crate) server: u16,
 }
 
 impl Ports {
     pub(crate) fn free() -> Result<Self> {
-        let [http, dns, serf_lan, serf_wan, server] = free_ports()?;
         Ok(Self {
-            http,
-            dns,
-            serf_lan,
-            serf_wan,
-            server,
+            http: free_port()?,
+            dns: free_port()?,
+            serf_lan: free_port()?,
+            server: free_port()?,
         })
     }
 }
 
-/// Returns `N` unused ports. They are below the ephemeral port range, so an outgoing connection cannot take
-/// one between a kill and the restart.
-fn free_ports<const N: usize>() -> Result<[u16; N]> {
-    static NEXT: AtomicU16 = AtomicU16::new(FIRST_PORT);
-    let mut ports = [0; N];
-    for port in &mut ports {
-        *port = loop {
-            let candidate = NEXT.fetch_add(1, Ordering::Relaxed);
-            ensure!(
-                candidate < LAST_PORT,
-                "no free port between {FIRST_PORT} and {LAST_PORT}"
-            );
-            if TcpListener::bind((Ipv4Addr::LOCALHOST, candidate)).is_ok() {
-                break candidate;
-            }
-        };
-    }
-    Ok(ports)
-}
-
-/// Returns the HCL configuration, valid for both Lictor and Consul: the given ports, gRPC disabled,
-/// and a connection limit above the benchmark's load.
-fn config(own: Ports, others: &[Ports]) -> String {
-    let Ports {
-        http,
-        dns,
-        serf_lan,
-        serf_wan,
-        server,
-    } = own;
-    let others: Vec<String> = others
-        .iter()
-        .map(|ports| format!("\"127.0.0.1:{}\"", ports.serf_lan))
-        .collect();
-    format!(
-        "node_name = \"bench-{server}\"\nretry_join = [{}]\nports {{\n http = {http}\n serf_lan = {serf_lan}\n serf_wan = {serf_wan}\n server = {server}\n \
-         dns = {dns}\n grpc = -1\n grpc_tls = -1\n}}\nlimits {{\n http_max_conns_per_client = {CONNECTIONS_MAX}\n}}\n",
-        others.join(", ")
-    )
-}
-
-fn spawn(
-    binary: &Binary,
-    mode: ServerMode,
-    dir: &Path,
-    ports: Ports,
-    config: &str,
-) -> Result<(ChildProcess, Instant)> {
-    let log = File::options().create(true).append(true).open(dir.join("log"))?;
-    let mut command = Command::new(&binary.path);
-    if binary.product == Product::Etcd {
-        etcd::configure(&mut command, ports.http, ports.server);
-        command.arg("--data-dir").arg(dir.join("data"));
+/// Returns the options of a server whose data is in `dir`. They are valid for both Lictor and Consul, and include a connection
+/// limit above the benchmark's load.
+fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[Ports]) -> ServerOptions {
+    let data_dir = dir.join("data");
+    let acl = if mode == ServerMode::WithAcls {
+        ACL_CONFIG
     } else {
-        configure_agent(&mut command, mode, dir, config);
-    }
-    command
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .current_dir(dir);
-    let launched = Instant::now();
-    let child = ChildProcess::spawn(&mut command)
-        .with_context(|| format!("failed to start {}", binary.path.display()))?;
-    Ok((child, launched))
-}
-
-/// Adds the arguments of a Lictor or Consul agent.
-fn configure_agent(command: &mut Command, mode: ServerMode, dir: &Path, config: &str) {
-    command.args([
-        "agent",
-        "-bind",
-        "127.0.0.1",
-        "-client",
-        "127.0.0.1",
-        "-hcl",
-        config,
-    ]);
-    match mode {
-        ServerMode::Dev => command.arg("-dev"),
-        ServerMode::Durable => command.args(["-server", "-bootstrap-expect=1"]),
-        ServerMode::WithAcls => command.args(["-server", "-bootstrap-expect=1", "-hcl", ACL_CONFIG]),
-        ServerMode::InitialMember => command.args(["-server", "-bootstrap-expect=3"]),
-        ServerMode::Joining => command.arg("-server"),
-        ServerMode::ClientAgent => &mut *command,
+        ""
     };
-    if mode != ServerMode::Dev {
-        command.arg("-data-dir").arg(dir.join("data"));
+    let join_address = |ports: &Ports| format!("127.0.0.1:{}", ports.serf_lan);
+    ServerOptions {
+        node_config: Some(NodeConfig {
+            name: format!("bench-{}", own.server),
+            address: Ipv4Addr::LOCALHOST,
+            http_port: own.http,
+            server_port: own.server,
+            serf_lan_port: own.serf_lan,
+            bootstrap_expect: match mode {
+                ServerMode::Durable | ServerMode::WithAcls => 1,
+                ServerMode::InitialMember => 3,
+                ServerMode::Dev | ServerMode::Joining | ServerMode::ClientAgent => 0,
+            },
+            retry_join: others.iter().map(join_address).collect(),
+            namespace: None,
+        }),
+        program: Some(binary.path.clone()),
+        hcl: format!(
+            "ports {{\n dns = {}\n}}\nlimits {{\n http_max_conns_per_client = {CONNECTIONS_MAX}\n}}\n{acl}",
+            own.dns
+        ),
+        command_line: (binary.product == Product::Etcd)
+            .then(|| etcd::command_line(own.http, own.server, &data_dir)),
+        data_dir: Some(data_dir),
+        dev: mode == ServerMode::Dev,
+        client: mode == ServerMode::ClientAgent,
+        ..ServerOptions::default()
     }
 }

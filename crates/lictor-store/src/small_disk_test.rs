@@ -25,14 +25,16 @@ pub(crate) fn on_small_disk(test: fn(&Path)) {
         .status()
         .is_ok_and(|status| status.success())
     {
-        // Report the skipped test in the format of `lictor_tests::skip`. Write directly to stderr, in one
-        // call, so that the test harness does not capture the line.
-        let line = format!("\nSKIPPED {name}: needs root to mount a file system\n");
+        // Do what `lictor_tests::skip` does, without depending on the harness and its TLS libraries.
+        let reason = "needs permission to create a mount namespace";
+        let runner_counts_skips = std::env::var_os("LICTOR_TEST_REPORT_SKIPS").is_some();
+        assert!(runner_counts_skips, "this test cannot run here: {reason}");
+        let line = format!("\nSKIPPED {name}: {reason}\n");
         std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
         return;
     }
 
-    let script = format!("{mount}; exec \"$0\" --exact {name} --nocapture");
+    let script = format!("{mount}; exec \"$0\" --exact {name} --nocapture --include-ignored");
     let outcome = namespace()
         .arg(script)
         .arg(std::env::current_exe().unwrap())

@@ -14,7 +14,7 @@ async fn main() -> Result<()> {
     run_example(run).await
 }
 
-async fn run(client: Client) -> Result<()> {
+pub(crate) async fn run(client: Client) -> Result<()> {
     let prefix = unique_prefix("lock");
     client.write(&format!("{prefix}/counter"), "", "0").await?;
     let workers = (0..WORKERS).map(|number| {

@@ -16,7 +16,7 @@ async fn main() -> Result<()> {
     run_example(run).await
 }
 
-async fn run(client: Client) -> Result<()> {
+pub(crate) async fn run(client: Client) -> Result<()> {
     let key = unique_prefix("leader");
     let candidates = (0..CANDIDATES).map(|number| {
         let (client, key) = (client.clone(), key.clone());

@@ -295,7 +295,7 @@ fn keyring_commands_install_list_use_and_remove_keys() -> Result<()> {
     let server = start()?;
     match Cli::consul(&server)? {
         Some(consul) => scenario(&consul).context("failed with Consul's CLI"),
-        None => skip("passed with Lictor; the comparison needs Consul in CONSUL_BIN or on PATH"),
+        None => lictor_tests::skip_repetition_with_consul(),
     }
 }
 
@@ -342,7 +342,10 @@ fn monitor_streams_logs_until_interrupted() -> Result<()> {
         assert_eq!(code, 1);
         assert!(output.starts_with("Error starting monitor: "), "{output}");
         let monitor = program.start(&["monitor", "-log-level=trace"])?;
-        server.await_open_connections(1)?;
+        wait_until("the monitor to print a line", TIMEOUT, || {
+            server.get("/v1/status/leader")?;
+            Ok(monitor.has_printed()?.then_some(()))
+        })?;
 
         monitor.signal(Signal::INT)?;
 

@@ -296,6 +296,7 @@ fn semaphore_enforces_its_limit() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs Consul in CONSUL_BIN or on PATH"]
 fn lictor_and_consul_lock_commands_exclude_each_other() -> Result<()> {
     let server = Server::start()?;
     let lictor = Cli::lictor(&server)?;

@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, skip, wait_until};
+use lictor_tests::{Server, ServerOptions, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -94,7 +94,7 @@ fn with_each_source(scenario: impl Fn(MirrorFixture) -> Result<()>) -> Result<()
             })?;
             scenario(MirrorFixture::new(source)?).context("failed with Consul as the source")
         }
-        None => skip("passed with Lictor; the comparison needs Consul in CONSUL_BIN or on PATH"),
+        None => lictor_tests::skip_repetition_with_consul(),
     }
 }
 

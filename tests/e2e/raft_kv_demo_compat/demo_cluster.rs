@@ -1,15 +1,14 @@
 //! Test cluster for the Raft-KV-Demo compatibility mode. Its nodes run Lictor under the program name
 //! `raft-kv-demo`, with only that program's flags, in one working directory.
 
-use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::symlink;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lictor_tests::{Client, Response, binary, free_port, wait_until};
-use rustix::process::{Pid, Signal, kill_process};
+use lictor_tests::{Client, Response, Server, ServerOptions, binary, free_port, wait_until};
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -21,15 +20,16 @@ const MAX_REDIRECTS: usize = 5;
 /// Nodes named `node1`, `node2` and so on, numbered from 1. Running nodes are killed on drop.
 #[derive(Debug)]
 pub(super) struct DemoCluster {
-    dir: TempDir,
     nodes: Vec<DemoNode>,
+    /// Declared last, so that it is deleted after the nodes are killed.
+    dir: TempDir,
 }
 
 #[derive(Debug)]
 struct DemoNode {
     raddr: u16,
     haddr: u16,
-    child: Option<Child>,
+    process: Option<Server>,
 }
 
 impl DemoNode {
@@ -37,7 +37,7 @@ impl DemoNode {
         Ok(Self {
             raddr: free_port()?,
             haddr: free_port()?,
-            child: None,
+            process: None,
         })
     }
 }
@@ -48,7 +48,7 @@ impl DemoCluster {
         let dir = tempfile::Builder::new().prefix("lictor-demo-").tempdir()?;
         symlink(binary()?, dir.path().join("raft-kv-demo"))?;
         let nodes = (0..count).map(|_| DemoNode::new()).collect::<Result<_>>()?;
-        Ok(Self { dir, nodes })
+        Ok(Self { nodes, dir })
     }
 
     /// Allocates ports for one more node.
@@ -96,7 +96,7 @@ impl DemoCluster {
     pub(super) fn start(&mut self, number: usize, flags: &[&str]) -> Result<()> {
         self.launch(number, flags)?;
         wait_until("the node to serve HTTP", TIMEOUT, || {
-            if let Some(status) = self.exit_status(number)? {
+            if let Some(status) = self.process(number)?.exit_status()? {
                 bail!("the node exited with {status}");
             }
             self.get(number, "none", "stale").map(Some)
@@ -107,43 +107,32 @@ impl DemoCluster {
 
     /// Spawns a node without waiting for it.
     pub(super) fn launch(&mut self, number: usize, flags: &[&str]) -> Result<()> {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.path().join(format!("log{number}")))?;
         let (name, raddr, haddr) = (Self::name(number), self.raddr(number), self.haddr(number));
-        let child = Command::new(self.dir.path().join("raft-kv-demo"))
-            .args(["-id", &name, "-raddr", &raddr, "-haddr", &haddr])
-            .args(flags)
-            .current_dir(self.dir.path())
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        self.nodes[number - 1].child = Some(child);
+        let addresses = ["-id", &name, "-raddr", &raddr, "-haddr", &haddr];
+        self.nodes[number - 1].process = Some(Server::launch(ServerOptions {
+            program: Some(self.dir.path().join("raft-kv-demo")),
+            command_line: Some(addresses.iter().chain(flags).map(ToString::to_string).collect()),
+            working_dir: Some(self.dir.path().to_owned()),
+            ..ServerOptions::default()
+        })?);
         Ok(())
     }
 
-    fn exit_status(&mut self, number: usize) -> Result<Option<ExitStatus>> {
-        let child = self.nodes[number - 1]
-            .child
-            .as_mut()
-            .context("the node has not been started")?;
-        Ok(child.try_wait()?)
+    fn process(&mut self, number: usize) -> Result<&mut Server> {
+        let process = self.nodes[number - 1].process.as_mut();
+        process.context("the node has not been started")
     }
 
     /// Waits for a node to exit.
     pub(super) fn await_exit(&mut self, number: usize) -> Result<ExitStatus> {
-        wait_until("the node to exit", TIMEOUT, || self.exit_status(number))
+        wait_until("the node to exit", TIMEOUT, || {
+            self.process(number)?.exit_status()
+        })
     }
 
     pub(super) fn signal(&self, number: usize, signal: Signal) -> Result<()> {
-        let child = self
-            .node(number)
-            .child
-            .as_ref()
-            .context("the node has not been started")?;
-        Ok(kill_process(Pid::from_child(child), signal)?)
+        let process = self.node(number).process.as_ref();
+        process.context("the node has not been started")?.signal(signal)
     }
 
     /// Shuts a node down gracefully.
@@ -156,8 +145,7 @@ impl DemoCluster {
 
     /// Kills a node with `SIGKILL`.
     pub(super) fn kill(&mut self, number: usize) -> Result<()> {
-        self.signal(number, Signal::KILL)?;
-        self.await_exit(number).map(drop)
+        self.process(number)?.kill()
     }
 
     /// Deletes the data directory of a stopped node.
@@ -169,12 +157,10 @@ impl DemoCluster {
         std::fs::remove_dir_all(&data).with_context(|| data.display().to_string())
     }
 
-    /// Returns the last 15 lines of a node's log.
+    /// Returns the last lines that a node has logged since it was started.
     pub(super) fn log_tail(&self, number: usize) -> String {
-        let log = std::fs::read_to_string(self.dir.path().join(format!("log{number}"))).unwrap_or_default();
-        let lines: Vec<_> = log.lines().collect();
-        let last = &lines[lines.len().saturating_sub(15)..];
-        format!("last log lines of node{number}:\n{}", last.join("\n"))
+        let tail = self.node(number).process.as_ref().map(Server::log_tail);
+        format!("node{number}: {}", tail.unwrap_or_default())
     }
 
     /// Sends a request to a node without following redirects.
@@ -295,15 +281,6 @@ impl DemoCluster {
             "",
         )
         .map(drop)
-    }
-}
-
-impl Drop for DemoCluster {
-    fn drop(&mut self) {
-        for number in 1..=self.nodes.len() {
-            // Ignore errors, because the node may have exited or never started.
-            let _ = self.kill(number);
-        }
     }
 }
 

@@ -11,7 +11,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::server::{NodeConfig, Server, ServerOptions, free_port};
+use crate::ports::free_port;
+use crate::server::{NodeConfig, Server, ServerOptions};
 use crate::wait::wait_until;
 
 /// Timeout for the servers to agree on a leader or on their state.

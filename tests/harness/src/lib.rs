@@ -20,7 +20,7 @@
 //!
 //! The binary under test is `$LICTOR_BIN`, or else `lictor` in the target directory of the running test.
 //! `$LICTOR_BIN` may also point to Consul, to verify that the tests expect Consul's behaviour.
-//! Lictor-specific tests then report a skip.
+//! Lictor-specific tests then call [`skip()`].
 //!
 //! If `$LICTOR_TEST_ACLS` is set, servers start with ACLs enabled and the default policy `deny`, and their clients
 //! send a management token.
@@ -31,6 +31,7 @@ mod cluster;
 mod crash_history;
 mod fake_s3;
 mod network;
+mod ports;
 mod repository;
 mod rng;
 mod server;
@@ -46,12 +47,11 @@ pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
 pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};
 pub use fake_s3::FakeS3;
 pub use network::Network;
+pub use ports::free_port;
 pub use repository::repository_path;
 pub use rng::Rng;
-pub use server::{
-    NodeConfig, Server, ServerOptions, binary, consul_binary, free_port, is_consul, run_binary,
-};
-pub use skip::skip;
+pub use server::{NodeConfig, Server, ServerOptions, binary, consul_binary, is_consul, run_binary};
+pub use skip::{skip, skip_repetition_with_consul};
 pub use small_disk::SmallDisk;
 pub use terminal::Terminal;
 pub use wait::wait_until;

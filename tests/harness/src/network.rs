@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use anyhow::{Result, ensure};
 
 use crate::cluster::{Cluster, node_config};
+use crate::ports::free_port;
 
 /// Number of addresses per test network. The first four belong to the link between the test and the router.
 const SUBNET_SIZE: u8 = 64;
@@ -40,10 +41,11 @@ impl Network {
     pub fn new(servers: u8) -> Result<Option<Self>> {
         static COUNT: AtomicU8 = AtomicU8::new(0);
         let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let [.., high, low] = std::process::id().to_be_bytes();
+        // A reserved port is a number that no concurrent test has. It selects one of the subnets in 10.64.0.0/10.
+        let [_, second, third, fourth] = (u32::from(free_port()?) * u32::from(SUBNET_SIZE)).to_be_bytes();
         let network = Self {
-            tag: format!("lt{:x}{count}", std::process::id()),
-            base: (64 + high % 128, low, (count % 4) * SUBNET_SIZE),
+            tag: format!("lt{:x}n{count}", std::process::id()),
+            base: (64 + second, third, fourth),
             servers,
         };
         if ip(&format!("netns add {}", network.router())).is_err() {

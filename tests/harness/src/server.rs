@@ -1,31 +1,24 @@
 //! Launches and controls the server process under test.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::Write as _;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::client::{Client, Response};
+use crate::ports::free_port;
 use crate::wait::wait_until;
 
 /// Timeout for a server to become ready. Consul needs about ten seconds to bootstrap.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Start of the test port range. It is below the ephemeral range, so that no outgoing connection takes a
-/// server's port between a kill and a restart.
-const FIRST_PORT: u16 = 11_000;
-/// Number of ports reserved for each test process.
-const PORTS_PER_PROCESS: u16 = 2_000;
-/// Maximum number of concurrent test processes.
-const MAX_PROCESSES: u16 = 9;
+const GAUGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Node name of a standalone server.
 pub(crate) const NODE_NAME: &str = "node-under-test";
 
@@ -49,7 +42,7 @@ pub fn binary() -> Result<PathBuf> {
         return fs::canonicalize(&path)
             .with_context(|| format!("failed to resolve LICTOR_BIN={}", path.display()));
     }
-    // The test executable is in `target/PROFILE/deps`.
+    // Cargo builds the binary for the tests of its package, which are in `target/PROFILE/deps`.
     let test = std::env::current_exe()?;
     let path = test
         .parent()
@@ -108,51 +101,6 @@ pub fn consul_binary() -> Result<Option<PathBuf>> {
 /// Returns an error if the process cannot be spawned.
 pub fn run_binary(args: &[&str]) -> Result<Output> {
     Ok(Command::new(binary()?).args(args).stdin(Stdio::null()).output()?)
-}
-
-/// Returns an unused port from this process's range. Ports are handed out round-robin, so concurrent callers
-/// get different ones.
-///
-/// # Errors
-///
-/// Returns an error if no port is free.
-pub fn free_port() -> Result<u16> {
-    static OFFSET: AtomicU16 = AtomicU16::new(0);
-    let first = first_port()?;
-    for _ in 0..PORTS_PER_PROCESS {
-        let port = first + OFFSET.fetch_add(1, Ordering::Relaxed) % PORTS_PER_PROCESS;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    bail!("no free port in the range of this test process")
-}
-
-/// Returns the first port of the range that this process reserves with a lock file. The reservation keeps
-/// other test processes from taking a killed server's ports before it restarts.
-fn first_port() -> Result<u16> {
-    static RESERVED: Mutex<Option<(u16, File)>> = Mutex::new(None);
-    let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((first, _)) = *reserved {
-        return Ok(first);
-    }
-    for number in 0..MAX_PROCESSES {
-        let path = std::env::temp_dir().join(format!("lictor-test-ports-{number}"));
-        // Try to open the lock file read-only before creating it, because another user may own it and deny
-        // write access.
-        let lock_file = File::open(&path).or_else(|_| File::create(&path));
-        let lock_file = lock_file.with_context(|| path.display().to_string())?;
-        match lock_file.try_lock() {
-            Ok(()) => {
-                let first = FIRST_PORT + number * PORTS_PER_PROCESS;
-                *reserved = Some((first, lock_file));
-                return Ok(first);
-            }
-            Err(TryLockError::WouldBlock) => {}
-            Err(TryLockError::Error(error)) => return Err(error).with_context(|| path.display().to_string()),
-        }
-    }
-    bail!("no free port range: {MAX_PROCESSES} test processes are already running")
 }
 
 /// A node's name, addresses and join settings.
@@ -217,6 +165,10 @@ pub struct ServerOptions {
     pub hcl: String,
     /// Extra command-line arguments.
     pub args: Vec<String>,
+    /// The whole command line, in place of an agent's. For programs with other flags, such as etcd.
+    pub command_line: Option<Vec<String>>,
+    /// The working directory. Default: the process's temporary directory.
+    pub working_dir: Option<PathBuf>,
     /// The data directory. Default: a new temporary directory.
     pub data_dir: Option<PathBuf>,
     /// Whether to run in `-dev` mode, without a data directory.
@@ -409,55 +361,35 @@ impl Server {
         std::thread::spawn(move || client.get(&target))
     }
 
-    /// Waits until at least `count` connections to the HTTP port are established.
+    /// Waits until at least `count` requests wait at this server for a change or a lock. Consul has no such gauge, so
+    /// this returns at once if it is the binary under test.
     ///
     /// # Errors
     ///
     /// Returns an error on timeout.
-    pub fn await_open_connections(&self, count: usize) -> Result<()> {
-        wait_until(
-            "the HTTP connections to be established",
-            Duration::from_secs(10),
-            || Ok((self.open_connections()? >= count).then_some(())),
-        )
+    pub fn await_waiting_requests(&self, count: usize) -> Result<()> {
+        if is_consul()? {
+            return Ok(());
+        }
+        self.await_gauge("lictor_http_requests_waiting", |waiting| waiting >= count)
     }
 
-    /// Waits until the server's metrics report at least `count` blocking queries, not counting the one that
-    /// the server's built-in agent runs itself.
+    /// Waits until `condition` holds for a gauge. `series` is its Prometheus name, with labels if it has any.
     ///
     /// # Errors
     ///
-    /// Returns an error on timeout.
-    pub fn await_blocking_queries(&self, count: usize) -> Result<()> {
-        let waiting = |page: &str| {
-            let mut lines = page.lines();
-            let depth = lines.find_map(|line| line.strip_prefix("lictor_queue_depth{queue=\"watches\"} "));
-            depth.and_then(|depth| depth.parse::<usize>().ok())
-        };
-        wait_until(
-            "the blocking queries to be registered",
-            Duration::from_secs(60),
-            || {
-                let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
-                let page = self.get(&target)?.text();
-                Ok(waiting(&page).filter(|&found| found > count).map(|_| ()))
-            },
-        )
-    }
-
-    /// Returns the number of established TCP connections to the HTTP port, according to the kernel.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `/proc` cannot be read.
-    pub fn open_connections(&self) -> Result<usize> {
-        let local = format!("0100007F:{:04X}", self.node_config.http_port);
-        let table = fs::read_to_string("/proc/net/tcp")?;
-        let established = |line: &&str| {
-            let mut fields = line.split_whitespace();
-            fields.nth(1) == Some(&local) && fields.nth(1) == Some("01")
-        };
-        Ok(table.lines().filter(established).count())
+    /// Returns an error with the last value on timeout.
+    pub fn await_gauge(&self, series: &str, condition: impl Fn(usize) -> bool) -> Result<()> {
+        let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
+        wait_until(&format!("the expected value of {series}"), GAUGE_TIMEOUT, || {
+            let page = self.get(&target)?.text();
+            let value = page
+                .lines()
+                .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+            let value = value.context("the metric is missing")?.parse()?;
+            ensure!(condition(value), "its value is {value}");
+            Ok(Some(()))
+        })
     }
 
     /// Returns the number of file descriptors that the process has open.
@@ -571,13 +503,22 @@ impl Server {
         self.await_ready()
     }
 
+    /// Returns the exit status, if the process has exited.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the process status cannot be read.
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
+        Ok(self.child.try_wait()?)
+    }
+
     /// Returns whether the process has exited.
     ///
     /// # Errors
     ///
     /// Returns an error if the process status cannot be read.
     pub fn has_exited(&mut self) -> Result<bool> {
-        Ok(self.child.try_wait()?.is_some())
+        Ok(self.exit_status()?.is_some())
     }
 
     /// Returns the resident set size of the process, in KiB.
@@ -634,6 +575,9 @@ impl Drop for Server {
 }
 
 fn arguments(node_config: &NodeConfig, options: &ServerOptions, data_dir: &Path) -> Result<Vec<String>> {
+    if let Some(command_line) = &options.command_line {
+        return Ok(command_line.clone());
+    }
     let address = node_config.address.to_string();
     let mut args: Vec<String> = [
         "agent",
@@ -691,7 +635,7 @@ fn spawn(args: &[String], node_config: &NodeConfig, options: &ServerOptions, dir
     };
     command
         .args(args)
-        .current_dir(dir)
+        .current_dir(options.working_dir.as_deref().unwrap_or(dir))
         // Keep the server's temporary files in the test directory, where they can be inspected and are
         // cleaned up.
         .env("TMPDIR", dir)

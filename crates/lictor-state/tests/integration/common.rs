@@ -1,5 +1,4 @@
 //! Test support: a harness that applies commands to a state machine, and constructors for commands.
-#![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 #![allow(clippy::expect_used, reason = "tests may panic")]
 
 use std::collections::BTreeMap;

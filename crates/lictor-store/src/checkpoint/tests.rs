@@ -477,6 +477,7 @@ fn rows_in_multiple_sst_files_are_all_loaded() {
 }
 
 #[test]
+#[ignore = "needs permission to create a mount namespace"]
 fn full_disk_is_reported_and_writes_succeed_after_space_is_freed() {
     on_small_disk(fill_and_recover);
 }

@@ -407,6 +407,7 @@ fn only_much_garbage_or_many_small_files_cause_a_rewrite() {
 }
 
 #[test]
+#[ignore = "needs permission to create a mount namespace"]
 fn flush_that_is_retried_on_a_full_disk_succeeds_after_space_is_freed() {
     on_small_disk(|disk| {
         let (store, value) = (open(disk, &[]), value(1));

@@ -10,7 +10,7 @@ use lictor_proto::{Command, LogIndex};
 use lictor_raft::MemberChange;
 use lictor_state::State;
 
-use crate::{new_spec, set, wait_until};
+use super::{new_spec, set, wait_until};
 
 /// A write that takes longer than this is assumed to be blocked by the checkpoint store.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
