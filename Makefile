@@ -1,10 +1,12 @@
 # make run           start an in-memory development server, using a fast unoptimized build
-# make test          run all tests and list those that were skipped
+# make check         check formatting, and run the unit tests and the end-to-end tests of a single server
+# make test          run all tests and list those that were skipped; LICTOR_BIN selects another binary to test
 # make build         build the optimized binary
 # make install       install lictor and raft-kv-demo into BINDIR (default: cargo's bin directory)
 # make lint          check formatting, clippy, licences, advisories and rustdoc
 # make doc           build the rustdoc of all crates
 #
+# make consul        build Consul 1.14, which `make test` then compares with; needs Go
 # make upgrade       build the commit in tests/upgrade-baseline-commit and run mixed-version clusters
 # make sim           simulate clusters under faults: SEEDS=1000 seeds from FROM=1, or one SEED=7 with a trace
 # make soak          run mixed load for SOAK_SECONDS=600, UPGRADES=3 rolling restarts, and random faults with history
@@ -29,34 +31,39 @@
 # make ui            rebuild ui/dist; needs Node
 # make proto         regenerate the Rust code for proto/
 #
-# Build output goes to a cache directory outside the repository, which all clones share. scripts/rocksdb compiles RocksDB
-# once; `make run` does not need it.
+# Build output goes to Cargo's target directory. RocksDB, Consul and other programs that do not depend on the sources are built
+# once, into a cache directory that all clones share.
 
 SHELL := /bin/bash
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/lictor
-export CARGO_TARGET_DIR ?= $(CACHE)/target
+TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
 export LICTOR_BASELINE := $(CACHE)/upgrade-baseline/$(shell cat tests/upgrade-baseline-commit)/lictor
-BIN := $(CARGO_TARGET_DIR)/release/lictor
-QUICK_BIN := $(CARGO_TARGET_DIR)/quick/lictor
-# The binary that the tests start. The default is the optimized one that ships; LICTOR_BIN selects another.
-TEST_BIN := $(or $(LICTOR_BIN),$(BIN))
+ifneq ($(wildcard $(CACHE)/peers/consul),)
+export CONSUL_BIN ?= $(CACHE)/peers/consul
+endif
+BIN := $(TARGET_DIR)/release/lictor
+QUICK_BIN := $(TARGET_DIR)/quick/lictor
+# The binary that `make check` and `make test` start. By default it is the unoptimized one that Cargo builds with the tests.
+TEST_BIN := $(abspath $(or $(LICTOR_BIN),$(TARGET_DIR)/debug/lictor))
+# The binary that the on-demand suites start.
+SUITE_BIN := $(abspath $(or $(LICTOR_BIN),$(BIN)))
 TEST_THREADS ?= 4
 # The products that `make deployments` runs.
 WITH ?= lictor consul
 BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-# Cargo with the prebuilt RocksDB library.
-CARGO := scripts/rocksdb cargo
-CARGO_TEST := $(CARGO) test --no-fail-fast --workspace
-# The names of all integration test targets except `cluster`.
-TEST_DIRS := crates/*/tests examples/tests tests
-OTHER_TESTS := $(filter-out cluster,$(sort $(basename $(notdir $(wildcard $(TEST_DIRS:=/*.rs)) \
-    $(patsubst %/main.rs,%,$(wildcard $(TEST_DIRS:=/*/main.rs)))))))
+# Every stage selects the same packages. Another selection would enable other features, and recompile the dependencies.
+CARGO_TEST := cargo test --no-fail-fast
+# Also runs the tests that need root or other programs. Each reports a skip if its prerequisite is missing.
+ALL := -- --include-ignored
+# The names of the integration test targets of the library crates.
+CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/tests/*.rs) \
+    $(patsubst %/main.rs,%,$(wildcard crates/*/tests/*/main.rs)))))
 # The end-to-end tests that run a second time, with ACLs enabled and a management token. The documented examples send none.
 TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_checks:: locks:: lock_queues:: \
     consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks:: --skip documented_examples
 
-.PHONY: run test build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
+.PHONY: run check test consul build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
     differential-fixed deployments large-state sockaddr dist ui proto deps
 .DEFAULT_GOAL := build
 
@@ -73,22 +80,31 @@ run:
 	    exec $(QUICK_BIN) agent -dev $(ARGS); \
 	fi
 
+check:
+	@scripts/install-deps test
+	cargo test --no-run --lib --bins --test e2e
+	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
+	    "&end-to-end tests" "$(CARGO_TEST) --test e2e" \
+	    "formatting" "cargo fmt --all --check" \
+	    "unit tests" "$(CARGO_TEST) --lib --bins"
+
 # Most tests wait for timeouts and elections rather than compute, so they run concurrently, with more threads than cores.
-test: $(if $(LICTOR_BIN),,build)
+test:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
-	$(CARGO) build --workspace --all-targets
+	cargo test --no-run --tests
 	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
-	    "&cluster tests" "$(CARGO_TEST) --test cluster" \
-	    "&integration tests" "$(CARGO_TEST) $(addprefix --test ,$(OTHER_TESTS))" \
-	    "unit tests" "$(CARGO_TEST) --exclude lictor-fuzz --lib --bins" \
-	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e -- $(TESTS_WITH_ACLS)" \
+	    "&cluster tests" "$(CARGO_TEST) --test cluster $(ALL)" \
+	    "&end-to-end tests" "$(CARGO_TEST) --test e2e $(ALL)" \
+	    "&load tests" "$(CARGO_TEST) --test crash --test soak --test large_state --test robustness $(ALL)" \
+	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
+	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "doc tests" "$(CARGO_TEST) --doc" \
-	    "web UI tests" "LICTOR_SHOTS=$(CARGO_TARGET_DIR)/ui-screenshots scripts/ui-test"
+	    "web UI tests" "LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test"
 
 build: deps
-	$(CARGO) build --release -p lictor
+	cargo build --release -p lictor
 	ln -sf lictor $(dir $(BIN))raft-kv-demo
 	@scripts/source-hash >$(BIN).sources
 
@@ -100,21 +116,22 @@ install: build
 lint: deps
 	@scripts/run-test-stages \
 	    "formatting" "cargo fmt --all --check" \
-	    "clippy" "$(CARGO) clippy --workspace --all-targets -- -D warnings" \
+	    "clippy" "cargo clippy --workspace --all-targets -- -D warnings" \
 	    "dependencies" "scripts/check-dependencies" \
-	    "rustdoc" "RUSTDOCFLAGS='-D warnings' $(CARGO) doc --no-deps --workspace"
+	    "rustdoc" "RUSTDOCFLAGS='-D warnings' cargo doc --no-deps --workspace"
 
 doc: deps
-	$(CARGO) doc --no-deps --workspace
-	@echo "open $(CARGO_TARGET_DIR)/doc/lictor/index.html"
+	cargo doc --no-deps --workspace
+	@echo "open $(TARGET_DIR)/doc/lictor/index.html"
 
 upgrade-baseline: deps
 	scripts/upgrade-baseline $(LICTOR_BASELINE)
 
+consul:
+	tests/peers/install.sh consul $(CACHE)/peers
+
 upgrade: upgrade-baseline
-	@scripts/run-test-stages \
-	    "build" "$(CARGO) build --workspace --all-targets" \
-	    "upgrade tests" "$(CARGO) test --workspace --test cluster upgrade::"
+	@scripts/run-test-stages "upgrade tests" "$(CARGO_TEST) --test cluster $(ALL) upgrade::"
 
 sim: deps
 	cargo run --quiet --profile sim -p lictor-sim -- \
@@ -122,29 +139,30 @@ sim: deps
 
 large-state: build
 	LARGE_STATE_MIB=$(or $(LARGE_STATE_MIB),4096) LARGE_STATE_MEMORY_MIB=$(or $(LARGE_STATE_MEMORY_MIB),1024) \
-	    LICTOR_BIN=$(BIN) cargo test -p lictor --test large_state
+	    LICTOR_BIN=$(BIN) cargo test --test large_state
 
 soak: build large-state
-	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test -p lictor --test soak -- --nocapture
-	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test -p lictor --test cluster an_upgrade_of -- --nocapture
-	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) LICTOR_BIN=$(BIN) cargo test -p lictor --test robustness
+	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test --test soak -- --nocapture
+	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test --test cluster an_upgrade_of -- --nocapture
+	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) LICTOR_BIN=$(BIN) cargo test --test robustness $(ALL)
 
 fuzz: deps
 	scripts/fuzz $(or $(FUZZ_SECONDS),600) $(TARGETS)
 
 coverage:
 	@scripts/install-deps test
-	scripts/rocksdb scripts/coverage $(ARGS)
+	scripts/coverage $(ARGS)
 
 openapi: $(if $(LICTOR_BIN),,build)
-	scripts/openapi-test $(TEST_BIN)
+	scripts/openapi-test $(SUITE_BIN)
 
 differential: $(if $(LICTOR_BIN),,build)
 	tests/peers/install.sh consul $(CACHE)/peers
-	BIN=$(TEST_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/fuzz.py $(ARGS)
+	BIN=$(SUITE_BIN) CONSUL=$(CACHE)/peers/consul python3 tests/differential/fuzz.py $(ARGS)
 
-differential-fixed: $(if $(LICTOR_BIN),,build)
+differential-fixed: consul
 	@scripts/install-deps test
+	$(if $(LICTOR_BIN),,cargo test --no-run --test e2e)
 	@scripts/differential-fixed $(TEST_BIN) $(CACHE)/peers
 
 clients: build
@@ -153,7 +171,7 @@ clients: build
 deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
 	@scripts/install-deps deployments
 	$(if $(filter consul,$(WITH)),tests/peers/install.sh consul $(CACHE)/peers)
-	tests/deployments/run $(if $(filter lictor,$(WITH)),--lictor $(TEST_BIN)) \
+	tests/deployments/run $(if $(filter lictor,$(WITH)),--lictor $(SUITE_BIN)) \
 	    $(if $(filter consul,$(WITH)),--consul $(CACHE)/peers/consul) $(ARGS) $(PATTERNS)
 
 hcl:
@@ -169,8 +187,8 @@ sockaddr:
 	    --config 'target."cfg(unix)".runner="$(abspath $(SOCKADDR))/with-interfaces.sh"'
 
 bench: build
-	$(CARGO) build --release -p lictor-bench
-	$(CARGO_TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) \
+	cargo build --release -p lictor-bench
+	$(TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) \
 	    $(if $(ETCD),--etcd $(ETCD)) $(if $(BASELINE),--baseline $(BASELINE)) $(ARGS)
 
 dist: build
