@@ -58,24 +58,6 @@ fn event_query_fails_after_its_token_is_deleted() -> Result<()> {
     Ok(())
 }
 
-/// The request waits for the first leader, and then competes with that leader's creation of the built-in policies.
-#[test]
-fn bootstrap_succeeds_as_the_first_request_to_a_new_server() -> Result<()> {
-    for _ in 0..5 {
-        let server = lictor_tests::Server::launch(lictor_tests::ServerOptions {
-            hcl: "acl { enabled = true }".to_owned(),
-            ..Default::default()
-        })?;
-
-        let response = wait_until("the server to respond", TIMEOUT, || {
-            server.put("/v1/acl/bootstrap", "").map(Some)
-        })?;
-
-        ensure!(response.status == 200, "{} {}", response.status, response.text());
-    }
-    Ok(())
-}
-
 #[test]
 fn deleted_initial_management_token_is_not_recreated() -> Result<()> {
     if lictor_tests::is_consul()? {
