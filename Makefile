@@ -43,10 +43,13 @@ export CONSUL_BIN ?= $(CACHE)/peers/consul
 endif
 BIN := $(TARGET_DIR)/release/lictor
 QUICK_BIN := $(TARGET_DIR)/quick/lictor
-# The binary that `make check` and `make test` start. By default it is the unoptimized one that Cargo builds with the tests.
+# The binary that `make check` and `make test` start. By default it is the one that Cargo builds with the tests.
 TEST_BIN := $(abspath $(or $(LICTOR_BIN),$(TARGET_DIR)/debug/lictor))
 # The binary that the on-demand suites start.
 SUITE_BIN := $(abspath $(or $(LICTOR_BIN),$(BIN)))
+ifdef LICTOR_BIN
+export override LICTOR_BIN := $(TEST_BIN)
+endif
 TEST_THREADS ?= 4
 # The products that `make deployments` runs.
 WITH ?= lictor consul
@@ -83,7 +86,7 @@ run:
 check:
 	@scripts/install-deps test
 	cargo test --no-run --lib --bins --test e2e
-	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
+	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&end-to-end tests" "$(CARGO_TEST) --test e2e" \
 	    "formatting" "cargo fmt --all --check" \
 	    "unit tests" "$(CARGO_TEST) --lib --bins"
@@ -93,7 +96,7 @@ test:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
 	cargo test --no-run --tests
-	@LICTOR_BIN=$(TEST_BIN) RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
+	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&cluster tests" "$(CARGO_TEST) --test cluster $(ALL)" \
 	    "&end-to-end tests" "$(CARGO_TEST) --test e2e $(ALL)" \
 	    "&load tests" "$(CARGO_TEST) --test crash --test soak --test large_state --test robustness $(ALL)" \
@@ -101,7 +104,7 @@ test:
 	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "doc tests" "$(CARGO_TEST) --doc" \
-	    "web UI tests" "LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test"
+	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test"
 
 build: deps
 	cargo build --release -p lictor

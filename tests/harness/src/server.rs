@@ -64,6 +64,9 @@ pub fn binary() -> Result<PathBuf> {
 ///
 /// Returns an error if the binary cannot be run.
 pub fn is_consul() -> Result<bool> {
+    if std::env::var_os("LICTOR_BIN").is_none() {
+        return Ok(false);
+    }
     let output = Command::new(binary()?).arg("version").output()?;
     Ok(is_consul_version(&output.stdout))
 }
