@@ -72,6 +72,8 @@ pub(crate) struct Ui<'a> {
     pub(crate) env: &'a dyn Fn(&str) -> Option<std::ffi::OsString>,
     /// Whether standard error is a terminal.
     pub(crate) interactive: bool,
+    /// Whether standard output is a terminal.
+    pub(crate) out_is_terminal: bool,
     /// Parser for the service and check definitions in configuration files.
     pub(crate) definitions: Option<DefinitionValidators>,
 }

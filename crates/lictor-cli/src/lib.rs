@@ -109,14 +109,16 @@ impl ClientCommand {
     /// definitions in configuration files with `validators`.
     pub fn run(self, validators: DefinitionValidators) -> ExitCode {
         let broken_pipe = Cell::new(false);
-        let mut stdout = PipeWriter::new(io::stdout().lock(), &broken_pipe);
-        let (mut stderr, mut stdin) = (io::stderr().lock(), io::stdin().lock());
+        // Each write locks its stream only briefly. Other threads draw progress bars and report panics.
+        let mut stdout = PipeWriter::new(io::stdout(), &broken_pipe);
+        let (mut stderr, mut stdin) = (io::stderr(), io::stdin());
         let mut ui = Ui {
             out: BufWriter::new(&mut stdout),
             err: &mut stderr,
             input: &mut stdin,
             env: &|name| std::env::var_os(name),
             interactive: io::stderr().is_terminal(),
+            out_is_terminal: io::stdout().is_terminal(),
             definitions: Some(validators),
         };
         let exit = run_client_command(*self.0, &mut ui);

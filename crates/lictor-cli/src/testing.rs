@@ -57,6 +57,7 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
         input: &mut input,
         env: &env,
         interactive: false,
+        out_is_terminal: false,
         definitions: None,
     };
     let exit = crate::run_client_command(command, &mut ui);

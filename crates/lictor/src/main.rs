@@ -33,7 +33,7 @@ fn main() -> ExitCode {
     match Invocation::parse(std::env::args_os()) {
         Ok(Invocation::Agent(sources)) => agent::run(*sources),
         Ok(Invocation::RaftKvDemo(args)) => agent::run_demo(*args),
-        Ok(Invocation::Recover(args)) => match recover::run(&args, &mut io::stdout().lock()) {
+        Ok(Invocation::Recover(args)) => match recover::run(&args, &mut io::stdout()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 // The error cannot be reported if stderr is closed.

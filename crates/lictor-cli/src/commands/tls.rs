@@ -166,6 +166,7 @@ mod tests {
             input: &mut Cursor::new(Vec::new()),
             env: &|_| None,
             interactive: false,
+            out_is_terminal: false,
             definitions: None,
         };
         run(command, dir, &mut ui).map_err(|failure| failure.0)?;

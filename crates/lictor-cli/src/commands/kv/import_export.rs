@@ -16,7 +16,7 @@ use serde::ser::SerializeSeq as _;
 use serde::{Deserialize, Serialize, Serializer as _};
 use serde_json::{Map, Value};
 
-use super::{CommandError, CommandResult, Ui, optional_argument, strip_leading_slash};
+use super::{CommandError, CommandResult, Ui, count, optional_argument, strip_leading_slash};
 use crate::args::kv::{ExportArgs, ImportArgs};
 use crate::commands::query_failed;
 
@@ -69,7 +69,13 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
         }) => None,
         Err(error) => return Err(query_failed(error)),
     };
-    spinner.finish_and_clear();
+    // Redraw only when a key is written, so that the spinner does not cover a pager that has stopped reading.
+    spinner.disable_steady_tick();
+    if ui.out_is_terminal {
+        // The exported keys show the progress, and the spinner would overwrite them.
+        spinner.finish_and_clear();
+    }
+    let mut exported_count = 0;
     let invalid = |error: &dyn Display| CommandError(format!("Error querying Consul agent: {error}"));
     let write_failed = |error| CommandError::error(format_args!("Failed to write the output: {error}"));
     let tabs = serde_json::ser::PrettyFormatter::with_indent(b"\t");
@@ -88,10 +94,15 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
                     flags: entry.flags,
                 };
                 array.serialize_element(&exported).map_err(write_failed)?;
+                exported_count += 1;
+            }
+            if !spinner.is_finished() {
+                spinner.set_message(format!("exported {}", count(exported_count, "key")));
             }
         }
         objects.finish().map_err(|error| invalid(&error))?;
     }
+    spinner.finish_and_clear();
     array.end().map_err(write_failed)?;
     ui.line("")?;
     Ok(())
