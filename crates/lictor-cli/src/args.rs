@@ -139,11 +139,20 @@ pub(crate) struct ManArgs {
     pub(crate) dir: std::path::PathBuf,
 }
 
+/// The arguments of Consul's `exec`. They are accepted, so that the command can explain that it is not supported.
 #[derive(Debug, clap::Args)]
+#[command(args = ["node", "service", "tag", "prefix", "wait", "wait-repl"].map(ignored_flag))]
+#[command(args = ["shell", "verbose"].map(|name| ignored_flag(name).value_parser(clap::value_parser!(bool))))]
 pub(crate) struct ExecArgs {
-    /// Arguments of `lictor exec`, which are ignored because remote execution is not supported.
-    #[arg(hide = true, allow_hyphen_values = true)]
+    /// The remote command, which is ignored.
+    #[arg(hide = true, trailing_var_arg = true)]
     pub(crate) rest: Vec<String>,
+    #[command(flatten)]
+    pub(crate) client: connection::ClientArgs,
+}
+
+fn ignored_flag(name: &'static str) -> clap::Arg {
+    clap::Arg::new(name).long(name).hide(true)
 }
 
 #[derive(Debug, clap::Args)]

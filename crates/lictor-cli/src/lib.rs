@@ -136,6 +136,23 @@ impl ClientCommand {
     }
 }
 
+/// Returns the full names of all runnable commands, such as `operator raft list-peers`, including hidden ones.
+pub fn leaf_commands() -> Vec<String> {
+    fn collect(command: &clap::Command, path: &str, found: &mut Vec<String>) {
+        for sub in command.get_subcommands() {
+            let path = format!("{path}{}", sub.get_name());
+            if sub.has_subcommands() {
+                collect(sub, &format!("{path} "), found);
+            } else {
+                found.push(path);
+            }
+        }
+    }
+    let mut found = Vec::new();
+    collect(&Cli::command(), "", &mut found);
+    found
+}
+
 fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Cli, UsageError> {
     let mut arguments = arguments.into_iter().peekable();
     let as_consul = arguments.peek().is_some_and(|program| stdout::is_consul(program));
@@ -318,21 +335,11 @@ mod tests {
         }
     }
 
-    /// Returns the full names of all runnable commands, such as `operator raft list-peers`.
+    /// Returns the commands that the manuals describe. `man` is hidden, because only packaging uses it.
     fn commands() -> Vec<String> {
-        fn collect_commands(command: &clap::Command, path: &str, found: &mut Vec<String>) {
-            for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-                let path = format!("{path}{}", sub.get_name());
-                if sub.has_subcommands() {
-                    collect_commands(sub, &format!("{path} "), found);
-                } else {
-                    found.push(path);
-                }
-            }
-        }
-        let mut found = Vec::new();
-        collect_commands(&Cli::command(), "", &mut found);
-        found
+        let mut commands = leaf_commands();
+        commands.retain(|command| command != "man");
+        commands
     }
 
     fn page(name: &str) -> String {

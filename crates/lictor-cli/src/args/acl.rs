@@ -217,10 +217,10 @@ pub(crate) struct DeleteArgs {
 #[derive(Debug, Args)]
 pub(crate) struct PolicyArgs {
     /// Description of the policy.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     /// Policy rules. Use `@FILE` to read them from a file, or `-` for stdin.
-    #[arg(long, allow_hyphen_values = true)]
+    #[arg(long)]
     pub(crate) rules: Option<String>,
     /// Datacenter in which the policy is valid; may be repeated. Default: all datacenters.
     #[arg(long, value_name = "NAME")]
@@ -285,7 +285,7 @@ pub(crate) struct RoleCreateArgs {
     #[arg(long)]
     pub(crate) name: String,
     /// Description of the role.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     #[command(flatten)]
     pub(crate) grants: GrantArgs,
@@ -298,7 +298,7 @@ pub(crate) struct RoleUpdateArgs {
     #[command(flatten)]
     pub(crate) target: IdOrNameArgs,
     /// Description of the role.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     /// Replace the role instead of merging: clear all fields that are not specified, except the name.
     #[arg(long)]
@@ -346,7 +346,7 @@ pub(crate) struct TokenCreateArgs {
     #[arg(long)]
     pub(crate) secret: Option<String>,
     /// Description of the token.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     /// Token lifetime from 1m to 24h, such as 8h. Default: never expires.
     #[arg(long, value_name = "DURATION")]
@@ -367,7 +367,7 @@ pub(crate) struct TokenCloneArgs {
     #[command(flatten)]
     pub(crate) target: TokenIdArgs,
     /// Description of the new token. Default: the description of the original token.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
@@ -400,7 +400,7 @@ pub(crate) struct TokenUpdateArgs {
     #[command(flatten)]
     pub(crate) target: TokenIdArgs,
     /// Description of the token.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     #[command(flatten)]
     pub(crate) grants: GrantArgs,

@@ -21,7 +21,7 @@ fn arg(key: &Key, flag: &'static str, value: &'static str) -> Arg {
         .value_name(value);
     match key.kind {
         ValueKind::Bool => arg.value_parser(value_parser!(bool)),
-        ValueKind::Int => arg.value_parser(value_parser!(i64)).allow_negative_numbers(true),
+        ValueKind::Int => arg.value_parser(value_parser!(i64)),
         ValueKind::Texts | ValueKind::Map(_) => arg.action(ArgAction::Append),
         _ => arg,
     }

@@ -2,60 +2,47 @@
 //! with two dashes.
 
 use std::any::TypeId;
-use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Command};
 
 use super::connection::CONNECTION_HEADING;
 
-/// Rewrites Go-style arguments into the form that clap expects, by adding a second dash to long flags.
-/// Arguments after `--`, and from the key of `kv put` onward, are data and are not changed.
+/// Rewrites Go-style arguments into the form that clap expects: `--name` or `--name=value`. As in Go, the
+/// argument after a flag that needs a value is that value, even if it starts with a dash.
+///
+/// Arguments after `--` are data and are not changed. The same holds from the first positional argument of a
+/// command with `trailing_var_arg`, as in `kv put count -1` and `lock jobs/x ls -l`. No argument may set
+/// `allow_hyphen_values`, with which clap would take an unknown flag for a positional argument.
 pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut args = args.into_iter();
     let mut out: Vec<OsString> = args.next().into_iter().collect();
     let mut current = command;
-    let mut pending_flag = None;
     // A help flag before a subcommand is moved behind it, so that `--help kv put` describes `kv put`.
     let mut pending_help = None;
-    for arg in args.by_ref() {
-        let Some(text) = arg.to_str() else {
-            out.push(arg);
-            continue;
-        };
-        if let Some(flag) = pending_flag.take() {
-            if text.is_empty() && empty_means_unset(flag) {
-                out.pop();
-            } else {
-                out.push(arg);
-            }
-        } else if text == "--" {
+    while let Some(arg) = args.next() {
+        let text = arg.to_string_lossy();
+        if text == "--" {
             out.push(arg);
             break;
-        } else if text.len() > 1 && text.starts_with('-') {
+        } else if let Some(name) = flag_name(&text) {
             // Like Go programs, the top-level command accepts `-v` and `-version`.
-            if std::ptr::eq(current, command) && ["v", "version"].contains(&text.trim_start_matches('-')) {
+            if std::ptr::eq(current, command) && ["v", "version"].contains(&name) {
                 out.push("version".into());
                 current = command.find_subcommand("version").unwrap_or(command);
-                continue;
+            } else if !["h", "help"].contains(&name) {
+                out.extend(normalize_flag(find_flag(current, name), &arg, &mut args));
+            } else if current.has_subcommands() {
+                pending_help = Some(OsString::from("--help"));
+            } else {
+                out.push("--help".into());
             }
-            let (flag, known) = flag(current, text);
-            if flag == "--help" && current.has_subcommands() {
-                pending_help = Some(OsString::from(flag));
-                continue;
-            }
-            let value = flag.split_once('=').map(|(_, value)| value);
-            if value == Some("") && known.is_some_and(empty_means_unset) {
-                continue;
-            }
-            pending_flag = known.filter(|_| value.is_none());
-            out.push(flag.into());
-        } else if let Some(sub) = current.find_subcommand(text) {
+        } else if let Some(sub) = current.find_subcommand(&arg) {
             current = sub;
             out.push(arg);
             out.extend(pending_help.take_if(|_| !sub.has_subcommands()));
-        } else if stops_at_first_positional(current) {
+        } else if current.get_positionals().any(Arg::is_trailing_var_arg_set) {
             out.extend(["--".into(), arg]);
             break;
         } else {
@@ -66,10 +53,47 @@ pub(crate) fn normalize(command: &Command, args: impl IntoIterator<Item = OsStri
     out
 }
 
-/// Returns whether flag parsing stops at the command's first positional argument, because later values may
-/// look like flags (`kv put count -1`).
-fn stops_at_first_positional(command: &Command) -> bool {
-    command.get_positionals().any(Arg::is_allow_hyphen_values_set)
+/// Returns the name in `-name`, `--name` or `-name=value`, or `None` if `text` is not a flag.
+fn flag_name(text: &str) -> Option<&str> {
+    let bare = text.strip_prefix("--").or_else(|| text.strip_prefix('-'));
+    bare.filter(|bare| !bare.is_empty())?.split('=').next()
+}
+
+fn find_flag<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
+    command.get_arguments().find(|arg| {
+        arg.get_long() == Some(name)
+            || arg
+                .get_all_aliases()
+                .is_some_and(|aliases| aliases.contains(&name))
+    })
+}
+
+/// Returns the flag `arg` in clap's form, or `None` if it is to be omitted. Takes its value from `rest` if
+/// necessary. `definition` is `None` for an unknown flag.
+fn normalize_flag(
+    definition: Option<&Arg>,
+    arg: &OsStr,
+    rest: &mut impl Iterator<Item = OsString>,
+) -> Option<OsString> {
+    let bytes = arg.as_encoded_bytes();
+    // An unknown flag needs two dashes too. With one, clap would name only its first letter in the error.
+    let has_enough_dashes = bytes.starts_with(b"--") || definition.is_none() && bytes.len() == 2;
+    let mut flag = OsString::from(if has_enough_dashes { "" } else { "-" });
+    flag.push(arg);
+    let Some(definition) = definition else {
+        return Some(flag);
+    };
+    let needs_value = definition.get_action().takes_values() && !definition.is_require_equals_set();
+    if needs_value
+        && !bytes.contains(&b'=')
+        && let Some(value) = rest.next()
+    {
+        flag.push("=");
+        flag.push(value);
+    }
+    let value = flag.as_encoded_bytes().splitn(2, |byte| *byte == b'=').nth(1);
+    let is_unset = value.is_some_and(<[u8]>::is_empty) && empty_means_unset(definition);
+    (!is_unset).then_some(flag)
 }
 
 /// Returns whether an empty value is equivalent to omitting the flag. This holds for path flags and
@@ -78,30 +102,6 @@ fn empty_means_unset(flag: &Arg) -> bool {
     let kind = flag.get_value_parser().type_id();
     let is_text = kind == TypeId::of::<String>() && flag.get_help_heading() == Some(CONNECTION_HEADING);
     (is_text || kind == TypeId::of::<PathBuf>()) && matches!(flag.get_action(), ArgAction::Set)
-}
-
-/// Returns the flag in clap's form, and its definition if it can take the next argument as its value.
-fn flag<'c>(command: &'c Command, text: &str) -> (String, Option<&'c Arg>) {
-    let bare = text
-        .strip_prefix("--")
-        .or_else(|| text.strip_prefix('-'))
-        .unwrap_or(text);
-    let name = bare.split_once('=').map_or(bare, |(name, _)| name);
-    let known: BTreeMap<&str, &Arg> = command
-        .get_arguments()
-        .filter_map(|arg| Some((arg.get_long()?, arg)))
-        .collect();
-    match known.get(name) {
-        Some(arg) => {
-            let next = arg.get_action().takes_values() && !arg.is_require_equals_set();
-            (format!("--{bare}"), next.then_some(*arg))
-        }
-        None if name == "h" || name == "help" => ("--help".to_owned(), None),
-        // Add a second dash to an unknown flag too. With one dash, clap would parse its first letter as a
-        // short flag and name only that letter in the error.
-        None if name.len() > 1 && name.starts_with(char::is_alphabetic) => (format!("--{bare}"), None),
-        None => (text.to_owned(), None),
-    }
 }
 
 /// Configures clap to behave like Go's flag package: boolean flags accept `-flag=false`, integers accept Go's
@@ -166,20 +166,20 @@ mod tests {
     fn known_flags_gain_a_second_dash() {
         assert_eq!(
             normalized("lictor agent -dev -node=a -http-port 1"),
-            "lictor agent --dev --node=a --http-port 1"
+            "lictor agent --dev --node=a --http-port=1"
         );
         assert_eq!(
             normalized("lictor agent --dev --node a"),
-            "lictor agent --dev --node a"
+            "lictor agent --dev --node=a"
         );
     }
 
     #[test]
     fn values_are_not_parsed_as_flags() {
-        assert_eq!(normalized("lictor agent -node -dev"), "lictor agent --node -dev");
+        assert_eq!(normalized("lictor agent -node -dev"), "lictor agent --node=-dev");
         assert_eq!(
             normalized("lictor kv put -flags 3 k -cas"),
-            "lictor kv put --flags 3 -- k -cas"
+            "lictor kv put --flags=3 -- k -cas"
         );
     }
 
@@ -221,6 +221,18 @@ mod tests {
         assert_eq!(normalized("lictor agent -nope"), "lictor agent --nope");
         assert_eq!(normalized("lictor agent -x"), "lictor agent -x");
         assert_eq!(normalized("lictor kv import -"), "lictor kv import -");
+    }
+
+    #[test]
+    fn no_argument_accepts_hyphen_values() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            for arg in command.get_arguments() {
+                let accepts = arg.is_allow_hyphen_values_set() || arg.is_allow_negative_numbers_set();
+                assert!(!accepts, "{} of {}", arg.get_id(), command.get_name());
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
     }
 
     #[test]

@@ -75,7 +75,7 @@ pub(crate) struct GetArgs {
 pub(crate) struct PutArgs {
     /// Key and value to write. The value is literal text, @FILE, or - for stdin. If omitted, the value is
     /// empty.
-    #[arg(value_name = "KEY [VALUE]", allow_hyphen_values = true)]
+    #[arg(value_name = "KEY [VALUE]", trailing_var_arg = true)]
     pub(crate) key_and_value: Vec<String>,
     /// Decode the value from base64 before writing it.
     #[arg(long)]

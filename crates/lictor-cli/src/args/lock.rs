@@ -11,30 +11,20 @@ use lictor_proto::go_compat;
 pub(crate) struct LockArgs {
     /// Key prefix of the lock, followed by the command to run while the lock is held. Flags must come before
     /// both.
-    #[arg(value_name = "PREFIX COMMAND", allow_hyphen_values = true)]
+    #[arg(value_name = "PREFIX COMMAND", trailing_var_arg = true)]
     pub(crate) prefix_and_child: Vec<String>,
     /// Exit with code 2 if the child command fails. By default, the failure is only printed.
     #[arg(long)]
     pub(crate) child_exit_code: Option<bool>,
     /// Maximum number of concurrent lock holders. A value above 1 uses a semaphore.
-    #[arg(
-        long,
-        default_value_t = 1,
-        value_name = "COUNT",
-        allow_negative_numbers = true
-    )]
+    #[arg(long, default_value_t = 1, value_name = "COUNT")]
     pub(crate) n: i64,
     /// Name of the lock's session. Default: a name derived from the command.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
     /// Number of retries, one second apart, after a server error while monitoring the lock. The lock is then
     /// considered lost.
-    #[arg(
-        long,
-        default_value_t = 3,
-        value_name = "COUNT",
-        allow_negative_numbers = true
-    )]
+    #[arg(long, default_value_t = 3, value_name = "COUNT")]
     pub(crate) monitor_retry: i64,
     /// Pass stdin to the child command.
     #[arg(long)]
@@ -43,10 +33,10 @@ pub(crate) struct LockArgs {
     #[arg(long)]
     pub(crate) shell: Option<bool>,
     /// Maximum time to wait for the lock. With 0, wait indefinitely.
-    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration)]
     pub(crate) timeout: Option<SignedDuration>,
     /// Deprecated alias of -timeout.
-    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration)]
     pub(crate) r#try: Option<SignedDuration>,
     /// Print progress messages while acquiring and releasing the lock.
     #[arg(long)]

@@ -9,7 +9,7 @@ use super::connection::ClientArgs;
 pub(crate) struct WatchArgs {
     /// Command to run on each change. It receives the new state as JSON on stdin. If omitted, the current
     /// state is printed once.
-    #[arg(value_name = "COMMAND", allow_hyphen_values = true)]
+    #[arg(value_name = "COMMAND", trailing_var_arg = true)]
     pub(crate) child: Vec<String>,
     /// Watch type: key, keyprefix, services, nodes, service, checks or event.
     #[arg(

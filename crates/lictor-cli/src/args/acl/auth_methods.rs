@@ -41,7 +41,7 @@ pub(crate) struct NameReadArgs {
 #[derive(Debug, Args)]
 pub(crate) struct AuthMethodArgs {
     /// Description of the auth method.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     /// Name of the auth method to display in user interfaces.
     #[arg(long, value_name = "TEXT")]
@@ -62,7 +62,7 @@ pub(crate) struct AuthMethodArgs {
     #[arg(long, value_name = "URL")]
     pub(crate) kubernetes_host: Option<String>,
     /// CA certificate of the Kubernetes API server, as PEM or `@FILE` (type kubernetes only).
-    #[arg(long, value_name = "PEM", allow_hyphen_values = true)]
+    #[arg(long, value_name = "PEM")]
     pub(crate) kubernetes_ca_cert: Option<String>,
     /// JWT of a Kubernetes service account that may create token reviews (type kubernetes only).
     #[arg(long, value_name = "JWT")]
@@ -142,7 +142,7 @@ pub(crate) struct BindingListArgs {
 #[derive(Debug, Args)]
 pub(crate) struct BindingArgs {
     /// Description of the binding rule.
-    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    #[arg(long, value_name = "TEXT")]
     pub(crate) description: Option<String>,
     /// Type of the binding to add to the token: service, node, role, policy or templated-policy.
     #[arg(long, value_name = "TYPE")]
