@@ -32,7 +32,8 @@ pub(crate) struct LockArgs {
     /// Run the command with the shell in $SHELL. With -shell=false, execute it directly.
     #[arg(long)]
     pub(crate) shell: Option<bool>,
-    /// Maximum time to wait for the lock. With 0, wait indefinitely.
+    /// Maximum time to wait for other holders of the lock. A free lock is always acquired. With 0, wait
+    /// indefinitely.
     #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration)]
     pub(crate) timeout: Option<SignedDuration>,
     /// Deprecated alias of -timeout.

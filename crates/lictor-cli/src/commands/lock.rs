@@ -22,6 +22,7 @@ use lictor_client::subprocess;
 use lictor_client::{ApiRequest, Client, ClientError};
 use rustix::process::Signal;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::signals::{GRACE_PERIOD, ShutdownSignals};
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
@@ -98,11 +99,11 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .map_err(acquisition_failed)?;
     let mut contender = Contender::new(&options, client.with_new_connection(), session.id());
 
+    let deadline = options.timeout.map(|timeout| Instant::now() + timeout);
     let acquired = tokio::select! {
-        acquired = contender.acquire() => acquired.map(|()| true),
+        acquired = contender.acquire(deadline) => acquired,
         () = session.lost() => Ok(false),
         _ = signals.next() => Ok(false),
-        () = sleep_or_pending(options.timeout) => Ok(false),
     };
     match acquired {
         Ok(true) => {}
@@ -133,13 +134,6 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
 )]
 fn acquisition_failed(error: LockError) -> CommandError {
     CommandError(format!("Lock acquisition failed: {error}"))
-}
-
-async fn sleep_or_pending(duration: Option<Duration>) {
-    match duration {
-        Some(duration) => tokio::time::sleep(duration).await,
-        None => std::future::pending().await,
-    }
 }
 
 impl LockOptions {
@@ -289,7 +283,7 @@ impl HeldLock {
             .await
             .map_err(acquisition_failed)?;
         let mut mutex = Mutex::new(client.with_new_connection(), key, session.id());
-        mutex.acquire().await.map_err(acquisition_failed)?;
+        mutex.acquire(None).await.map_err(acquisition_failed)?;
         Ok(Self {
             monitor: LossMonitor::new(mutex.with_client(client.with_new_connection()).watch(RETRIES)),
             client,

@@ -11,6 +11,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// The initial and the maximum backoff between join attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Time that the first join request gets, even if `-join-timeout` is shorter.
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks that the `-bootstrap`, `-join` and `-id` flags are consistent with each other and with the data
 /// directory. `members` is the stored cluster membership, if any.
@@ -49,10 +51,11 @@ pub(super) async fn join(demo: Option<RaftKvDemoConfig>, node: Node) -> anyhow::
     let Some(demo) = demo else { return Ok(()) };
     let Some(member) = &demo.join else { return Ok(()) };
     let deadline = Instant::now() + demo.join_timeout;
+    let mut attempt_deadline = deadline.max(Instant::now() + FIRST_ATTEMPT_TIMEOUT);
     let mut backoff = BACKOFF.0;
     loop {
         let request = request_join(member, &node.identity().node, &demo.raddr);
-        let reason = match timeout_at(deadline, request).await {
+        let reason = match timeout_at(attempt_deadline, request).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("join request to {member} timed out"),
@@ -61,6 +64,7 @@ pub(super) async fn join(demo: Option<RaftKvDemoConfig>, node: Node) -> anyhow::
             tracing::info!(error = reason, "failed to join the cluster; will retry");
             sleep(backoff).await;
             backoff = (backoff * 2).min(BACKOFF.1);
+            attempt_deadline = deadline;
             continue;
         }
         if node.membership().get(node.raft_id()).is_none() {

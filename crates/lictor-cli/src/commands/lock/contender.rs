@@ -49,11 +49,13 @@ impl Contender {
         }
     }
 
-    /// Waits until the lock is acquired. If this future is cancelled, the lock may or may not be held.
-    pub(super) async fn acquire(&mut self) -> Result<(), LockError> {
+    /// Waits until the lock is acquired, or returns `false` if it is still unavailable at `deadline`. The
+    /// deadline ends only the wait for other holders, so a free lock is always acquired. If this future is
+    /// cancelled, the lock may or may not be held.
+    pub(super) async fn acquire(&mut self, deadline: Option<Instant>) -> Result<bool, LockError> {
         match self {
-            Self::Mutex(mutex) => mutex.acquire().await,
-            Self::Semaphore(semaphore) => semaphore.acquire().await,
+            Self::Mutex(mutex) => mutex.acquire(deadline).await,
+            Self::Semaphore(semaphore) => semaphore.acquire(deadline).await,
         }
     }
 
@@ -87,6 +89,14 @@ impl Contender {
             Self::Mutex(mutex) => mutex.clean_up().await,
             Self::Semaphore(semaphore) => semaphore.clean_up().await,
         }
+    }
+}
+
+/// Returns the result of `wait`, or `None` if `deadline` passes first.
+pub(super) async fn until<T>(deadline: Option<Instant>, wait: impl Future<Output = T>) -> Option<T> {
+    match deadline {
+        Some(deadline) => timeout_at(deadline, wait).await.ok(),
+        None => Some(wait.await),
     }
 }
 

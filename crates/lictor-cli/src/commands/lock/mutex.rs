@@ -2,10 +2,10 @@
 
 use lictor_client::KvEntry;
 use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::LockError;
-use super::contender::{BLOCKING_WAIT, Cleanup, LOCK_DELAY_RETRY_INTERVAL, query_with_retries};
+use super::contender::{BLOCKING_WAIT, Cleanup, LOCK_DELAY_RETRY_INTERVAL, query_with_retries, until};
 
 /// KV flags value that identifies a key as a lock. Consul's client library sets and checks the same value.
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
@@ -38,13 +38,16 @@ impl Mutex {
         }
     }
 
-    pub(super) async fn acquire(&mut self) -> Result<(), LockError> {
+    pub(super) async fn acquire(&mut self, deadline: Option<Instant>) -> Result<bool, LockError> {
         let mut index = None;
         loop {
             let request = ApiRequest::get(&self.path)
                 .with("wait", BLOCKING_WAIT)
                 .with_optional("index", index.map(|index: u64| index.to_string()));
-            let response = self.client.send(request).await;
+            // Only a query with an index waits for other holders.
+            let Some(response) = until(index.and(deadline), self.client.send(request)).await else {
+                return Ok(false);
+            };
             let response = response.map_err(LockError::context("read lock"))?;
             let held = match parse_entry(&response)? {
                 Some(entry) if entry.flags != LOCK_FLAGS => return Err(LockError::KeyConflict),
@@ -64,14 +67,15 @@ impl Mutex {
             let response = response.map_err(LockError::context("acquire lock"))?;
             if response.is_true() {
                 self.fencing_token = response.fencing_token;
-                return Ok(());
+                return Ok(true);
             }
             // Either another client acquired the lock first, or a lock-delay is in effect.
             index = None;
             let response = self.client.send(ApiRequest::get(&self.path)).await;
             let entry = parse_entry(&response.map_err(LockError::context("read lock"))?)?;
-            if entry.is_none_or(|entry| entry.session.is_empty()) {
-                sleep(LOCK_DELAY_RETRY_INTERVAL).await;
+            let is_delayed = entry.is_none_or(|entry| entry.session.is_empty());
+            if is_delayed && until(deadline, sleep(LOCK_DELAY_RETRY_INTERVAL)).await.is_none() {
+                return Ok(false);
             }
         }
     }

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_client::KvEntry;
 use lictor_client::{ApiRequest, ApiResponse, Client};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::LockError;
-use super::contender::{BLOCKING_WAIT, Cleanup, query_with_retries};
+use super::contender::{BLOCKING_WAIT, Cleanup, query_with_retries, until};
 
 /// KV flags value that identifies the keys of a semaphore. Consul's client library sets and checks the same
 /// value.
@@ -69,7 +70,7 @@ impl Semaphore {
         format!("{}.lock", self.prefix)
     }
 
-    pub(super) async fn acquire(&mut self) -> Result<(), LockError> {
+    pub(super) async fn acquire(&mut self, deadline: Option<Instant>) -> Result<bool, LockError> {
         let path = self.contender_path();
         let request = ApiRequest::put(&path, "")
             .with("acquire", &self.session)
@@ -87,7 +88,10 @@ impl Semaphore {
                 .with("recurse", "")
                 .with("wait", BLOCKING_WAIT)
                 .with_optional("index", index.map(|index: u64| index.to_string()));
-            let response = self.client.send(request).await;
+            // Only a query with an index waits for other holders.
+            let Some(response) = until(index.and(deadline), self.client.send(request)).await else {
+                return Ok(false);
+            };
             let mut state = self.parse_state(&response.map_err(LockError::context("read lock"))?)?;
             let held = u64::try_from(state.holders.holders.len()).unwrap_or(u64::MAX);
             if held >= self.limit {
@@ -96,7 +100,7 @@ impl Semaphore {
             }
             state.holders.holders.insert(self.session.clone(), true);
             if self.write(&state).await? {
-                return Ok(());
+                return Ok(true);
             }
             index = None;
         }
