@@ -10,6 +10,7 @@ pub(crate) mod demo;
 pub(crate) mod doctor;
 pub(crate) mod event;
 pub(crate) mod init;
+pub(crate) mod job;
 pub(crate) mod join_leave;
 pub(crate) mod keygen;
 pub(crate) mod keyring;

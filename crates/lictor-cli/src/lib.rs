@@ -233,6 +233,7 @@ impl UsageError {
 fn run_client_command(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
+        .on_thread_start(commands::job::block_all_signals)
         .enable_all()
         .build()?;
     let exit = runtime.block_on(Box::pin(dispatch(command, ui)));

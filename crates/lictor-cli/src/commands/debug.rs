@@ -243,7 +243,7 @@ impl DynamicCapture {
                     sample += 1;
                 }
                 () = &mut end => return Ok(()),
-                _ = signals.next() => {
+                () = signals.next() => {
                     ui.flush_line("==> Capture interrupted; saving the data collected so far")?;
                     return Ok(());
                 }

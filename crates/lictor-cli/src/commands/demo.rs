@@ -67,7 +67,7 @@ async fn run_steps(
     for number in 0_u64.. {
         tokio::select! {
             _ = steps.tick() => {}
-            _ = signals.next() => break,
+            () = signals.next() => break,
             () = &mut deadline => break,
         }
         with_timeout(shop.step(number)).await?.map_err(query_failed)?;

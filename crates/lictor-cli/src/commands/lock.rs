@@ -7,30 +7,33 @@
 //!
 //! The key layout matches Consul's client library, so Lictor and Consul clients exclude each other on the
 //! same lock.
+//!
+//! No catchable signal ends or suspends this process while it has a session, and a failure to print never keeps it
+//! from releasing the lock. The terminal may be closed.
 
 mod contender;
-mod job;
 mod mutex;
 mod semaphore;
 mod session;
+mod supervisor;
 
 use std::fmt;
-use std::process::{ExitStatus, Stdio};
+use std::fs::File;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use lictor_client::subprocess;
 use lictor_client::{ApiRequest, Client, ClientError};
-use rustix::process::Signal;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::signals::{GRACE_PERIOD, ShutdownSignals};
+use super::job::{Job, JobSignals, Orphans, Received};
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
 use contender::{Cleanup, Contender};
-use job::Job;
 use mutex::Mutex;
 use session::Session;
+use supervisor::{MESSAGES_MAX, Message, SUSPEND_REFUSED, supervise};
 
 /// Exit code when `-child-exit-code` is set and the child process failed.
 const CHILD_FAILED: u8 = 2;
@@ -83,7 +86,7 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .send(ApiRequest::get("agent/self"))
         .await
         .map_err(query_failed)?;
-    let mut signals = ShutdownSignals::new()?;
+    let signals = JobSignals::unsuspendable()?;
     let description = if options.limit == 1 {
         format!("lock at path: {}", options.key())
     } else {
@@ -92,18 +95,21 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
             options.limit, options.prefix
         )
     };
-    options.print_verbose(ui, format_args!("Setting up {description}"))?;
-    options.print_verbose(ui, "Attempting lock acquisition")?;
-    let session = Session::create(&mut client, &options.session_name(), options.limit > 1)
-        .await
-        .map_err(acquisition_failed)?;
+    options.print_verbose(ui, format_args!("Setting up {description}"));
+    options.print_verbose(ui, "Attempting lock acquisition");
+    let session_name = options.session_name();
+    let session = tokio::select! {
+        session = Session::create(&mut client, &session_name, options.limit > 1) => session,
+        () = wait_for_shutdown(&signals, ui) => return Err(not_acquired()),
+    };
+    let session = session.map_err(acquisition_failed)?;
     let mut contender = Contender::new(&options, client.with_new_connection(), session.id());
 
     let deadline = options.timeout.map(|timeout| Instant::now() + timeout);
     let acquired = tokio::select! {
         acquired = contender.acquire(deadline) => acquired,
         () = session.lost() => Ok(false),
-        _ = signals.next() => Ok(false),
+        () = wait_for_shutdown(&signals, ui) => Ok(false),
     };
     match acquired {
         Ok(true) => {}
@@ -111,21 +117,30 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
             // Release the lock even though acquisition was cancelled, because the cancelled request may
             // already have succeeded on the server.
             release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
-            return Err(CommandError(
-                "Shutdown triggered or timeout during lock acquisition".to_owned(),
-            ));
+            return Err(not_acquired());
         }
         Err(error) => {
             // Destroy the session now, so that other contenders need not wait for its TTL to expire.
-            session.destroy(&mut client).await;
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, session.destroy(&mut client)).await;
             return Err(acquisition_failed(error));
         }
     }
 
-    let child_outcome = run_child(&options, &contender, &session, &mut signals, &client, ui).await?;
+    let has_failed = run_child(&options, &contender, &session, signals, &client, ui).await?;
     release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
-    let report_failure = child_outcome == ChildOutcome::Failed && options.args.child_exit_code == Some(true);
+    let report_failure = has_failed && options.args.child_exit_code == Some(true);
     Ok(if report_failure { CHILD_FAILED } else { 0 })
+}
+
+/// Waits for a shutdown signal before the job has started.
+async fn wait_for_shutdown(signals: &JobSignals, ui: &mut Ui<'_>) {
+    while let Received::Suspend(_) = signals.next().await {
+        let _ = ui.warn(SUSPEND_REFUSED);
+    }
+}
+
+fn not_acquired() -> CommandError {
+    CommandError("Shutdown triggered or timeout during lock acquisition".to_owned())
 }
 
 #[expect(
@@ -182,37 +197,50 @@ impl LockOptions {
         }
     }
 
-    fn print_verbose(&self, ui: &mut Ui<'_>, text: impl fmt::Display) -> std::io::Result<()> {
+    fn print_verbose(&self, ui: &mut Ui<'_>, text: impl fmt::Display) {
         if self.args.verbose == Some(true) {
-            ui.flush_line(text)
-        } else {
-            Ok(())
+            let _ = ui.flush_line(text);
         }
     }
 }
 
-/// How the child process ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ChildOutcome {
-    Succeeded,
-    Failed,
-    /// The `lock` command terminated the child because the lock was lost or a shutdown signal arrived, so its
-    /// exit status does not count as a failure.
-    Terminated,
-}
-
-/// Runs the child process until it exits, the lock is lost, or a shutdown signal arrives. Returns only after
-/// the child's descendants have exited too.
+/// Runs the child process and its descendants under the lock. Returns whether the child failed by itself.
 async fn run_child(
     options: &LockOptions,
     contender: &Contender,
     session: &Session,
-    signals: &mut ShutdownSignals,
+    signals: JobSignals,
     client: &Client,
     ui: &mut Ui<'_>,
-) -> Result<ChildOutcome, CommandError> {
-    let mut monitor = contender.watch(client.with_new_connection(), options.retries);
-    options.print_verbose(ui, "Starting handler")?;
+) -> Result<bool, CommandError> {
+    let monitor = contender.watch(client.with_new_connection(), options.retries);
+    options.print_verbose(ui, "Starting handler");
+    let job = match start_job(options, contender, ui) {
+        Ok(job) => job,
+        Err(failure) => {
+            let _ = ui.warn(failure.0);
+            return Ok(true);
+        }
+    };
+    let (messages_tx, mut messages) = mpsc::channel(MESSAGES_MAX);
+    let lost = wait_for_loss(&monitor, session);
+    let supervisor = tokio::spawn(supervise(job, signals, lost, messages_tx));
+    while let Some(message) = messages.recv().await {
+        match message {
+            Message::Step(text) => options.print_verbose(ui, text),
+            Message::Warning(text) => drop(ui.warn(text)),
+        }
+    }
+    let end = supervisor.await.map_err(CommandError::error)?;
+    let end = end.map_err(|error| CommandError(format!("Error waiting for handler: {error}")))?;
+    let Some(reason) = subprocess::exit_error(end.status) else {
+        return Ok(false);
+    };
+    let _ = ui.warn(format_args!("Error running handler: {reason}"));
+    Ok(!end.was_terminated)
+}
+
+fn start_job(options: &LockOptions, contender: &Contender, ui: &Ui<'_>) -> Result<Job, CommandError> {
     let mut command = subprocess::command(&options.child, options.args.shell.unwrap_or(true), ui.env);
     command.env("CONSUL_LOCK_HELD", "true");
     match contender.fencing_token() {
@@ -220,43 +248,12 @@ async fn run_child(
         // The child must not inherit the token of an enclosing `lock` command.
         None => command.env_remove(FENCING_TOKEN_VARIABLE),
     };
-    if options.args.pass_stdin != Some(true) {
-        command.stdin(Stdio::null());
-    }
-    let mut job = match Job::spawn(&mut command) {
-        Ok(job) => job,
-        Err(error) => {
-            let program = command.as_std().get_program().to_string_lossy().into_owned();
-            let reason = subprocess::start_error(&program, &error);
-            ui.warn(format_args!("Error starting handler: {reason}"))?;
-            return Ok(ChildOutcome::Failed);
-        }
-    };
-    let (status, outcome_on_error) = tokio::select! {
-        status = job.wait() => {
-            if job.has_descendants() {
-                options.print_verbose(ui, "Child left processes running, terminating them")?;
-            }
-            stop_job(options, &mut job, Signal::TERM, ui).await?;
-            options.print_verbose(ui, "Child terminated, releasing lock")?;
-            (status?, ChildOutcome::Failed)
-        }
-        () = wait_for_loss(&mut monitor, session) => {
-            options.print_verbose(ui, "Lock lost, killing child")?;
-            (terminate_child(options, &mut job, Signal::TERM, ui).await?, ChildOutcome::Terminated)
-        }
-        signal = signals.next() => {
-            options.print_verbose(ui, "Shutdown triggered, killing child")?;
-            (terminate_child(options, &mut job, signal, ui).await?, ChildOutcome::Terminated)
-        }
-    };
-    match subprocess::exit_error(status) {
-        None => Ok(ChildOutcome::Succeeded),
-        Some(reason) => {
-            ui.warn(format_args!("Error running handler: {reason}"))?;
-            Ok(outcome_on_error)
-        }
-    }
+    let no_input =
+        (options.args.pass_stdin != Some(true)).then(|| File::open("/dev/null").map(OwnedFd::from));
+    let no_input = no_input
+        .transpose()
+        .map_err(|error| CommandError(format!("Error starting handler: open /dev/null: {error}")))?;
+    Job::spawn(command.as_std(), no_input.as_ref(), Orphans::Adopt)
 }
 
 /// A single-holder KV lock that this process holds, for other commands such as `snapshot agent`.
@@ -293,8 +290,8 @@ impl HeldLock {
     }
 
     /// Waits until the lock is lost.
-    pub(in crate::commands) async fn lost(&mut self) {
-        wait_for_loss(&mut self.monitor, &self.session).await;
+    pub(in crate::commands) async fn lost(&self) {
+        wait_for_loss(&self.monitor, &self.session).await;
     }
 
     /// Waits until the cluster responds to requests again, which requires a reachable server and a leader.
@@ -315,11 +312,13 @@ impl HeldLock {
 }
 
 /// Waits until the lock or its session is lost.
-async fn wait_for_loss(monitor: &mut LossMonitor, session: &Session) {
-    tokio::select! {
-        // `changed` returns when the task that monitors the lock ends for any reason and drops its sender.
-        _ = monitor.alive.changed() => {}
-        () = session.lost() => {}
+fn wait_for_loss(monitor: &LossMonitor, session: &Session) -> impl Future<Output = ()> + use<> {
+    let (lock_lost, session_lost) = (monitor.lost(), session.lost());
+    async {
+        tokio::select! {
+            () = lock_lost => {}
+            () = session_lost => {}
+        }
     }
 }
 
@@ -344,43 +343,15 @@ impl LossMonitor {
             _task: tokio_util::task::AbortOnDropHandle::new(task),
         }
     }
-}
 
-/// Stops a job that is still running, and returns the child's status.
-async fn terminate_child(
-    options: &LockOptions,
-    job: &mut Job,
-    signal: Signal,
-    ui: &mut Ui<'_>,
-) -> std::io::Result<ExitStatus> {
-    if let Some(pid) = job.child_id() {
-        options.print_verbose(ui, format_args!("Terminating child pid {pid}"))?;
+    /// Waits until the task has ended for any reason.
+    fn lost(&self) -> impl Future<Output = ()> + use<> {
+        let mut alive = self.alive.clone();
+        async move {
+            // `changed` returns an error when the task drops the sender.
+            let _ = alive.changed().await;
+        }
     }
-    let status = stop_job(options, job, signal, ui).await?;
-    options.print_verbose(ui, "Child terminated")?;
-    Ok(status)
-}
-
-/// Sends `signal` to all processes of the job, and kills those that do not exit within the grace period.
-async fn stop_job(
-    options: &LockOptions,
-    job: &mut Job,
-    signal: Signal,
-    ui: &mut Ui<'_>,
-) -> std::io::Result<ExitStatus> {
-    if let Ok(status) = tokio::time::timeout(GRACE_PERIOD, job.signal_and_wait(signal)).await {
-        return status;
-    }
-    let grace = GRACE_PERIOD.as_secs();
-    options.print_verbose(
-        ui,
-        format_args!("Child did not exit after grace period of {grace}s"),
-    )?;
-    match job.child_id() {
-        Some(pid) => options.print_verbose(ui, format_args!("Killing child pid {pid}"))?,
-        None => options.print_verbose(ui, "Killing the remaining processes")?,
-    }
-    job.signal_and_wait(Signal::KILL).await
 }
 
 /// Releases the lock, destroys the session, and deletes the lock key unless another client is using it.
@@ -401,8 +372,8 @@ async fn release_and_clean_up(
         .await
         .unwrap_or(Err(LockError::TimedOut));
     match cleaned {
-        Ok(Cleanup::Done) => options.print_verbose(ui, "Cleanup succeeded")?,
-        Ok(Cleanup::InUse) => options.print_verbose(ui, "Cleanup aborted, lock in use")?,
+        Ok(Cleanup::Done) => options.print_verbose(ui, "Cleanup succeeded"),
+        Ok(Cleanup::InUse) => options.print_verbose(ui, "Cleanup aborted, lock in use"),
         Err(error) => return Err(CommandError(format!("Lock release failed: {error}"))),
     }
     Ok(())

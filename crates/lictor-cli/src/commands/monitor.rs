@@ -18,12 +18,12 @@ pub(crate) async fn run(args: &MonitorArgs, ui: &mut Ui<'_>) -> CommandResult {
     let start_failed = |error| CommandError(format!("Error starting monitor: {error}"));
     let mut log = tokio::select! {
         log = client.stream(request) => log.map_err(start_failed)?,
-        _ = signals.next() => return Ok(()),
+        () = signals.next() => return Ok(()),
     };
     loop {
         let chunk = tokio::select! {
             chunk = log.next() => chunk,
-            _ = signals.next() => return Ok(()),
+            () = signals.next() => return Ok(()),
         };
         let Ok(Some(chunk)) = chunk else {
             return Err(CommandError(

@@ -1,11 +1,12 @@
 //! Implements `watch`, which detects changes with blocking queries and passes each new result to a handler
 //! command.
 
-use lictor_client::watch::{RunningWatch, build_query};
+use lictor_client::watch::{HandlerCommand, RunningWatch, build_query};
 use lictor_client::{ApiRequest, subprocess};
 use serde_json::Value;
+use tokio::net::unix::pipe;
 
-use super::signals::{ShutdownSignals, send_signal};
+use super::job::{Job, JobSignals, Orphans, Received};
 use super::{CommandError, CommandResult, ExitCodeResult, Ui, query_failed};
 use crate::args::watch::WatchArgs;
 
@@ -16,7 +17,7 @@ pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .send(ApiRequest::get("status/leader"))
         .await
         .map_err(query_failed)?;
-    let mut signals = ShutdownSignals::new()?;
+    let signals = JobSignals::suspendable()?;
     let mut watch = RunningWatch::new(client, query);
     loop {
         let next = tokio::select! {
@@ -41,40 +42,48 @@ pub(crate) async fn run(args: &WatchArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
             super::print_json(ui, &value)?;
             return Ok(0);
         }
-        let shutdown_requested = run_handler(args, &value, watch.index(), &mut signals, ui).await?;
+        let shutdown_requested = run_handler(args, &value, watch.index(), &signals, ui).await?;
         if shutdown_requested {
             return Ok(0);
         }
     }
 }
 
-/// Runs the handler to completion. A shutdown signal is forwarded to the handler, and makes this function
-/// return `true` once the handler has exited.
+/// Runs the handler to completion. A shutdown signal is forwarded to the handler and its descendants, and makes
+/// this function return `true` once the handler has exited.
 async fn run_handler(
     args: &WatchArgs,
     value: &Value,
     index: u64,
-    signals: &mut ShutdownSignals,
+    signals: &JobSignals,
     ui: &mut Ui<'_>,
 ) -> Result<bool, CommandError> {
     std::io::Write::flush(&mut ui.out)?;
-    let started = args.to_handler().spawn(value, index, ui.env);
-    let (mut child, feed) =
-        started.map_err(|reason| CommandError(format!("Error starting handler: {reason}")))?;
+    let command = args.to_handler().command(index, ui.env);
+    let pipe_failed = |error| {
+        CommandError(format!(
+            "Error starting handler: failed to create a pipe: {error}"
+        ))
+    };
+    let (writer, reader) = pipe::pipe().map_err(pipe_failed)?;
+    let stdin = reader.into_blocking_fd().map_err(pipe_failed)?;
+    // A handler may leave processes running, such as a service that it has restarted.
+    let mut job = Job::spawn(command.as_std(), Some(&stdin), Orphans::Release)?;
+    drop(stdin);
+    // Such a process can keep the pipe open without reading it, so do not wait for the write.
+    tokio::spawn(HandlerCommand::feed(writer, value));
     let mut stopped = false;
-    let exited = async {
-        loop {
-            tokio::select! {
-                status = child.wait() => return status,
-                signal = signals.next() => {
-                    send_signal(&child, signal);
-                    stopped = true;
-                }
+    let status = loop {
+        tokio::select! {
+            // Ctrl-C reaches the handler too. Its exit then counts as a shutdown.
+            biased;
+            Received::Shutdown(shutdown) = signals.next() => {
+                job.forward(shutdown);
+                stopped = true;
             }
+            status = job.wait_for_child() => break status?,
         }
     };
-    let ((), status) = tokio::join!(feed, exited);
-    let status = status?;
     // The handler may have been killed by the forwarded signal, which is not a failure.
     if stopped {
         return Ok(true);

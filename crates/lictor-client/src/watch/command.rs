@@ -5,8 +5,8 @@ use std::io;
 use std::process::Stdio;
 
 use serde_json::Value;
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Child;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::process::{Child, Command};
 
 use crate::subprocess;
 
@@ -28,6 +28,22 @@ pub struct SpawnError {
 }
 
 impl HandlerCommand {
+    /// Builds the command, with `index` in `CONSUL_INDEX`.
+    pub fn command(&self, index: u64, env: &dyn Fn(&str) -> Option<OsString>) -> Command {
+        let mut command = subprocess::command(&self.argv, self.shell, env);
+        command.env("CONSUL_INDEX", index.to_string());
+        command
+    }
+
+    /// Returns a future that writes `value` to a handler's standard input, and then closes it.
+    pub fn feed<W: AsyncWrite + Unpin>(mut input: W, value: &Value) -> impl Future<Output = ()> + use<W> {
+        let text = format!("{value}\n");
+        async move {
+            // Ignore write errors: the handler need not read its input.
+            let _ = input.write_all(text.as_bytes()).await;
+        }
+    }
+
     /// Spawns the command with `index` in `CONSUL_INDEX`. Returns the child process, which is killed when it
     /// is dropped, and a future that writes `value` to its standard input.
     ///
@@ -40,21 +56,16 @@ impl HandlerCommand {
         index: u64,
         env: &dyn Fn(&str) -> Option<OsString>,
     ) -> Result<(Child, impl Future<Output = ()> + use<>), SpawnError> {
-        let mut command = subprocess::command(&self.argv, self.shell, env);
-        command
-            .env("CONSUL_INDEX", index.to_string())
-            .stdin(Stdio::piped())
-            .kill_on_drop(true);
+        let mut command = self.command(index, env);
+        command.stdin(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(|cause| SpawnError {
             program: command.as_std().get_program().to_string_lossy().into_owned(),
             cause,
         })?;
-        let input = child.stdin.take();
-        let text = format!("{value}\n");
+        let feed = child.stdin.take().map(|input| Self::feed(input, value));
         let feed = async move {
-            if let Some(mut input) = input {
-                // Ignore write errors: the handler need not read its input.
-                let _ = input.write_all(text.as_bytes()).await;
+            if let Some(feed) = feed {
+                feed.await;
             }
         };
         Ok((child, feed))

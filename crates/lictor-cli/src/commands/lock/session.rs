@@ -62,9 +62,8 @@ impl Session {
     }
 
     /// Waits until the session is invalidated, or may have expired because renewals failed.
-    pub(super) async fn lost(&self) {
-        // `changed` returns an error when the renewal task exits and drops the sender.
-        let _ = self.renewal.alive.clone().changed().await;
+    pub(super) fn lost(&self) -> impl Future<Output = ()> + use<> {
+        self.renewal.lost()
     }
 
     /// Waits until the cluster is available again, by reading the session until a server responds with

@@ -57,12 +57,12 @@ pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResu
         let key = &agent.settings.lock_key;
         let lock = tokio::select! {
             lock = HeldLock::acquire(&agent.client, key, "Lictor snapshot agent") => lock,
-            _ = signals.next() => return Ok(()),
+            () = signals.next() => return Ok(()),
         };
         match lock {
             Ok(mut lock) => {
                 ui.flush_line(format_args!("Acquired lock {key}; saving snapshots"))?;
-                let result = agent.save_periodically(&mut lock, &mut signals, ui).await;
+                let result = agent.save_periodically(&lock, &mut signals, ui).await;
                 if let Some(log) = &mut agent.log
                     && let Ok(Err(failure)) = timeout(LOG_CLOSE_TIMEOUT, log.close()).await
                 {
@@ -77,7 +77,7 @@ pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResu
                 // responds, so that the next agent need not wait for the TTL.
                 tokio::select! {
                     () = lock.wait_for_server() => lock.release().await,
-                    _ = signals.next() => return Ok(()),
+                    () = signals.next() => return Ok(()),
                 }
             }
             Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
@@ -85,7 +85,7 @@ pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResu
                 ui.warn(failure.0)?;
                 tokio::select! {
                     () = sleep(RETRY_INTERVAL) => {}
-                    _ = signals.next() => return Ok(()),
+                    () = signals.next() => return Ok(()),
                 }
             }
         }
@@ -97,14 +97,14 @@ impl SnapshotAgent {
     /// signal.
     async fn save_periodically(
         &mut self,
-        lock: &mut HeldLock,
+        lock: &HeldLock,
         signals: &mut ShutdownSignals,
         ui: &mut Ui<'_>,
     ) -> Result<ControlFlow<()>, CommandError> {
         loop {
             let saved = tokio::select! {
                 saved = self.save(ui) => saved,
-                _ = signals.next() => return Ok(ControlFlow::Break(())),
+                () = signals.next() => return Ok(ControlFlow::Break(())),
             };
             match saved {
                 Ok(()) => self.failures = 0,
@@ -127,7 +127,7 @@ impl SnapshotAgent {
                 () = sleep(self.settings.interval) => None,
                 log_error = stream_log(&mut self.log) => Some(log_error),
                 () = lock.lost() => return Ok(ControlFlow::Continue(())),
-                _ = signals.next() => return Ok(ControlFlow::Break(())),
+                () = signals.next() => return Ok(ControlFlow::Break(())),
             };
             if let Some(failure) = log_error {
                 ui.warn(format_args!(
@@ -137,7 +137,7 @@ impl SnapshotAgent {
                 self.close_log().await;
                 tokio::select! {
                     () = sleep(RETRY_INTERVAL) => {}
-                    _ = signals.next() => return Ok(ControlFlow::Break(())),
+                    () = signals.next() => return Ok(ControlFlow::Break(())),
                 }
             }
         }

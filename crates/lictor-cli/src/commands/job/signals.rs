@@ -1,0 +1,138 @@
+//! Receives the signals of a command that runs a job, so that none of them ends the command before the job.
+//!
+//! The signals are blocked and read from a `signalfd`. Handlers would not do: tokio refuses to install them for
+//! SIGILL, SIGFPE and SIGSEGV, and they do not report whether the terminal sent a signal. A real fault still
+//! kills the process, because the kernel unblocks the signal that reports it.
+
+use std::io;
+use std::os::fd::AsFd as _;
+
+use nix::libc::SI_KERNEL;
+use nix::sys::signal::{SigSet, Signal as Name};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::process::Signal;
+use tokio::net::unix::pipe;
+
+/// The signals that ask for a shutdown, and that the job receives unchanged.
+pub(super) const FORWARDED: [Name; 4] = [Name::SIGHUP, Name::SIGINT, Name::SIGQUIT, Name::SIGTERM];
+/// The signals that report a fault of this process. The job receives SIGTERM instead. Any other signal that
+/// ends a process by default, such as SIGUSR1, stays blocked and has no effect, as in Consul.
+const FAULTS: [Name; 9] = [
+    Name::SIGABRT,
+    Name::SIGBUS,
+    Name::SIGFPE,
+    Name::SIGILL,
+    Name::SIGSEGV,
+    Name::SIGSTKFLT,
+    Name::SIGSYS,
+    Name::SIGTRAP,
+    Name::SIGXCPU,
+];
+/// The catchable signals that stop a process by default.
+const SUSPENDING: [Name; 3] = [Name::SIGTSTP, Name::SIGTTIN, Name::SIGTTOU];
+
+/// A signal that a command received.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Received {
+    Shutdown(Shutdown),
+    /// SIGTSTP, SIGTTIN or SIGTTOU. The terminal sends these to the job as well.
+    Suspend(Signal),
+}
+
+/// A request to end a job.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Shutdown {
+    /// The signal for the job's processes.
+    pub(super) signal: Signal,
+    /// Whether the terminal has already sent the signal to this process group, because the user pressed Ctrl-C
+    /// or Ctrl-\. Many programs skip their cleanup on a second signal.
+    pub(super) is_from_keyboard: bool,
+}
+
+impl Shutdown {
+    pub(crate) const TERMINATE: Self = Self::by(Signal::TERM);
+    pub(crate) const KILL: Self = Self::by(Signal::KILL);
+
+    const fn by(signal: Signal) -> Self {
+        Self {
+            signal,
+            is_from_keyboard: false,
+        }
+    }
+}
+
+/// Blocks all signals in the calling thread. Every thread of the runtime must call this, because the kernel
+/// delivers a signal to any thread that does not block it.
+pub(crate) fn block_all_signals() {
+    // `pthread_sigmask` fails only for an invalid argument.
+    let _ = SigSet::all().thread_block();
+}
+
+/// The signals of this process. Create it on the main thread. The signals stay blocked after it is dropped.
+#[derive(Debug)]
+pub(crate) struct JobSignals {
+    source: SignalFd,
+    /// A copy of `source` that reports when it is readable. Tokio's `AsyncFd` would need unsafe code.
+    readiness: pipe::Receiver,
+}
+
+impl JobSignals {
+    /// Receives the signals that would end the process. It can still be suspended.
+    pub(crate) fn suspendable() -> io::Result<Self> {
+        Self::block_except(&SUSPENDING)
+    }
+
+    /// Receives the signals that would end or suspend the process.
+    pub(crate) fn unsuspendable() -> io::Result<Self> {
+        Self::block_except(&[])
+    }
+
+    fn block_except(unblocked: &[Name]) -> io::Result<Self> {
+        let mut blocked = SigSet::all();
+        // Tokio's handler reports SIGCHLD.
+        for signal in unblocked.iter().chain(&[Name::SIGCHLD]) {
+            blocked.remove(*signal);
+        }
+        blocked.thread_block()?;
+        let handled = FORWARDED.into_iter().chain(FAULTS).chain(SUSPENDING);
+        let handled: SigSet = handled.filter(|signal| blocked.contains(*signal)).collect();
+        let source = SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        let readiness = pipe::Receiver::from_owned_fd_unchecked(source.as_fd().try_clone_to_owned()?)?;
+        Ok(Self { source, readiness })
+    }
+
+    /// Waits for the next signal. Cancel safe.
+    pub(crate) async fn next(&self) -> Received {
+        // Without its signals, the command could be ended only with SIGKILL.
+        self.read()
+            .await
+            .unwrap_or(Received::Shutdown(Shutdown::TERMINATE))
+    }
+
+    async fn read(&self) -> io::Result<Received> {
+        loop {
+            // Read before waiting, so that Ctrl-C is noticed before the exit of the job that it has ended.
+            if let Some(info) = self.source.read_signal()? {
+                return Ok(classify(info.ssi_signo.cast_signed(), info.ssi_code));
+            }
+            self.readiness.readable().await?;
+            // `WouldBlock` resets the readiness. The next read finds any signal that has arrived by then.
+            let _ = self
+                .readiness
+                .try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+        }
+    }
+}
+
+fn classify(number: i32, code: i32) -> Received {
+    let is_in = |names: &[Name]| Name::try_from(number).is_ok_and(|name| names.contains(&name));
+    match Signal::from_named_raw(number) {
+        Some(signal) if is_in(&SUSPENDING) => Received::Suspend(signal),
+        Some(signal) if is_in(&FORWARDED) => Received::Shutdown(Shutdown {
+            signal,
+            // When a terminal closes, the kernel may send SIGHUP only to the leader of its session.
+            is_from_keyboard: code == SI_KERNEL && signal != Signal::HUP,
+        }),
+        _ => Received::Shutdown(Shutdown::TERMINATE),
+    }
+}
