@@ -145,6 +145,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "lictor-cli",
         &[
             "lictor-fs",
+            "lictor-hcl",
             "lictor-proto",
             "lictor-filter",
             "lictor-archive",

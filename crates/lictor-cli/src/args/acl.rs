@@ -1,5 +1,7 @@
 //! Flags of the `acl` command.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 
 use super::OutputFormat;
@@ -175,7 +177,7 @@ pub(crate) enum PolicyCommand {
 #[derive(Debug, Subcommand)]
 pub(crate) enum RoleCommand {
     /// Create an ACL role.
-    Create(RoleCreateArgs),
+    Create(Box<RoleCreateArgs>),
     /// Delete an ACL role and remove it from all tokens.
     Delete(DeleteArgs),
     /// List all ACL roles.
@@ -183,7 +185,7 @@ pub(crate) enum RoleCommand {
     /// Show an ACL role.
     Read(ReadArgs),
     /// Update an ACL role. The specified policies and identities are added to the existing ones.
-    Update(RoleUpdateArgs),
+    Update(Box<RoleUpdateArgs>),
 }
 
 /// Selects a policy or role by ID or name.
@@ -268,6 +270,42 @@ pub(crate) struct GrantArgs {
     pub(crate) node_identity: Vec<String>,
 }
 
+/// The templated policies to attach to a new token or role.
+#[derive(Debug, Args)]
+pub(crate) struct TemplateArgs {
+    /// Name of a templated policy to attach, such as builtin/dns. Set its variables with -var.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) templated_policy: Option<String>,
+    /// HCL or JSON file of templated policies to attach, with their variables.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) templated_policy_file: Option<PathBuf>,
+    /// Variable of -templated-policy, such as name:web; may be repeated.
+    #[arg(long, value_name = "NAME:VALUE")]
+    pub(crate) var: Vec<String>,
+}
+
+/// The changes to the templated policies of a token or role.
+#[derive(Debug, Args)]
+pub(crate) struct TemplateUpdateArgs {
+    /// Name of a templated policy to add to the existing ones. Set its variables with -var.
+    #[arg(long, value_name = "NAME", conflicts_with_all = REPLACE_TEMPLATE_FLAGS)]
+    pub(crate) append_templated_policy: Option<String>,
+    /// HCL or JSON file of templated policies to add to the existing ones.
+    #[arg(long, value_name = "FILE", conflicts_with_all = REPLACE_TEMPLATE_FLAGS)]
+    pub(crate) append_templated_policy_file: Option<PathBuf>,
+    /// Name of a templated policy that replaces the existing ones. Set its variables with -var.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) replace_templated_policy: Option<String>,
+    /// HCL or JSON file of templated policies that replace the existing ones.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) replace_templated_policy_file: Option<PathBuf>,
+    /// Variable of -append-templated-policy or -replace-templated-policy, such as name:web; may be repeated.
+    #[arg(long, value_name = "NAME:VALUE")]
+    pub(crate) var: Vec<String>,
+}
+
+const REPLACE_TEMPLATE_FLAGS: [&str; 2] = ["replace_templated_policy", "replace_templated_policy_file"];
+
 /// The roles to attach to a token.
 #[derive(Debug, Default, Args)]
 pub(crate) struct RolesArgs {
@@ -290,6 +328,8 @@ pub(crate) struct RoleCreateArgs {
     #[command(flatten)]
     pub(crate) grants: GrantArgs,
     #[command(flatten)]
+    pub(crate) templates: TemplateArgs,
+    #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
 
@@ -305,6 +345,8 @@ pub(crate) struct RoleUpdateArgs {
     pub(crate) no_merge: Option<bool>,
     #[command(flatten)]
     pub(crate) grants: GrantArgs,
+    #[command(flatten)]
+    pub(crate) templates: TemplateUpdateArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -357,6 +399,8 @@ pub(crate) struct TokenCreateArgs {
     #[command(flatten)]
     pub(crate) grants: GrantArgs,
     #[command(flatten)]
+    pub(crate) templates: TemplateArgs,
+    #[command(flatten)]
     pub(crate) roles: RolesArgs,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
@@ -404,6 +448,8 @@ pub(crate) struct TokenUpdateArgs {
     pub(crate) description: Option<String>,
     #[command(flatten)]
     pub(crate) grants: GrantArgs,
+    #[command(flatten)]
+    pub(crate) templates: TemplateUpdateArgs,
     #[command(flatten)]
     pub(crate) roles: RolesArgs,
     #[command(flatten)]

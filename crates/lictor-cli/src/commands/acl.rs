@@ -10,6 +10,7 @@ mod policy;
 mod policy_and_role_flags;
 mod role;
 mod templated_policy;
+mod templated_policy_flags;
 #[cfg(test)]
 mod tests;
 mod token;
@@ -105,7 +106,7 @@ fn fields<const N: usize>(values: [(&str, Option<String>); N]) -> Map<String, Va
 }
 
 /// Parses `NAME:VALUE` or `NAME=VALUE` pairs into a JSON object.
-fn variables(values: &[String]) -> Result<Value, CommandError> {
+fn variables(values: &[String]) -> Result<Map<String, Value>, CommandError> {
     let mut variables = Map::new();
     for pair in values {
         let (name, value) = pair
@@ -113,7 +114,7 @@ fn variables(values: &[String]) -> Result<Value, CommandError> {
             .ok_or_else(|| CommandError(format!("Invalid variable {pair:?}: expected NAME:VALUE")))?;
         variables.insert(name.to_owned(), value.into());
     }
-    Ok(variables.into())
+    Ok(variables)
 }
 
 impl AclObjectKind {

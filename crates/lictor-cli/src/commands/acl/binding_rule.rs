@@ -83,7 +83,7 @@ fn fields_from_args(args: BindingArgs) -> Result<Map<String, Value>, CommandErro
         ("Selector", args.selector),
     ]);
     if !args.bind_vars.is_empty() {
-        row.insert("BindVars".to_owned(), variables(&args.bind_vars)?);
+        row.insert("BindVars".to_owned(), variables(&args.bind_vars)?.into());
     }
     Ok(row)
 }

@@ -237,10 +237,11 @@ fn node(identity: &Value) -> String {
 }
 
 fn template(policy: &Value) -> String {
-    let name = format_value(&policy["TemplateVariables"], "name");
+    let variable = policy["TemplateVariables"]["name"].as_str();
     format!(
-        "{} (Name: {name}, Datacenters: {})",
+        "{} ({}Datacenters: {})",
         format_value(policy, "TemplateName"),
+        variable.map(|name| format!("Name: {name}, ")).unwrap_or_default(),
         datacenters(policy)
     )
 }

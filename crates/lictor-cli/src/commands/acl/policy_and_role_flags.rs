@@ -3,7 +3,7 @@
 use lictor_client::Client;
 use serde_json::{Map, Value, json};
 
-use super::{AclObjectKind, CommandError, policy, role};
+use super::{AclObjectKind, CommandError, policy, role, templated_policy_flags};
 use crate::args::acl::{GrantArgs, RolesArgs};
 
 /// The policies, roles, service identities and node identities to attach to a token or role, each as a JSON
@@ -100,10 +100,23 @@ pub(super) fn add(row: &mut Map<String, Value>, field: &str, new: Vec<Value>) {
     row.insert(field.to_owned(), Value::Array(values));
 }
 
-/// Returns an error if no policy, role or identity is attached, because such a token or role would have no
-/// permissions.
-pub(super) fn require_any(kind: &AclObjectKind, grants: &Grants) -> Result<(), CommandError> {
-    if grants.iter().any(|(_, values)| !values.is_empty()) {
+/// Attaches `grants` and `templates` to a new token or role. Returns an error if both are empty, because it would
+/// have no permissions.
+pub(super) fn attach_to_new(
+    kind: &AclObjectKind,
+    row: &mut Map<String, Value>,
+    grants: Grants,
+    templates: Vec<Value>,
+) -> Result<(), CommandError> {
+    let mut has_any = false;
+    for (field, new) in grants
+        .into_iter()
+        .chain([(templated_policy_flags::FIELD, templates)])
+    {
+        has_any |= !new.is_empty();
+        add(row, field, new);
+    }
+    if has_any {
         return Ok(());
     }
     Err(CommandError(format!(

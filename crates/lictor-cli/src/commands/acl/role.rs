@@ -1,5 +1,6 @@
 //! Implements the `acl role` subcommands.
 
+use super::templated_policy_flags::{self, TemplateUpdate};
 use super::{AclObjectKind, CommandResult, Ui, clear_fields, fields, output, policy_and_role_flags};
 use crate::args::acl::{RoleCommand, RoleCreateArgs, RoleUpdateArgs, RolesArgs};
 
@@ -12,11 +13,11 @@ pub(super) const KIND: AclObjectKind = AclObjectKind {
 
 pub(super) async fn run(command: RoleCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
-        RoleCommand::Create(args) => create(args, ui).await,
+        RoleCommand::Create(args) => create(*args, ui).await,
         RoleCommand::Delete(args) => KIND.delete(&args, ui).await,
         RoleCommand::List(args) => KIND.list(&args, ui).await,
         RoleCommand::Read(args) => KIND.read(&args, ui).await,
-        RoleCommand::Update(args) => update(args, ui).await,
+        RoleCommand::Update(args) => update(*args, ui).await,
     }
 }
 
@@ -24,15 +25,14 @@ async fn create(args: RoleCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.output.client)?;
     let mut row = fields([("Name", Some(args.name)), ("Description", args.description)]);
     let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
-    policy_and_role_flags::require_any(&KIND, &grants)?;
-    for (field, new) in grants {
-        policy_and_role_flags::add(&mut row, field, new);
-    }
+    let templates = templated_policy_flags::from_args(&args.templates)?;
+    policy_and_role_flags::attach_to_new(&KIND, &mut row, grants, templates)?;
     let written = KIND.create(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
 
 async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let templates = TemplateUpdate::from_args(args.templates)?;
     let mut client = ui.client(&args.output.client)?;
     let grants = policy_and_role_flags::from_args(&args.grants, &RolesArgs::default(), &mut client).await?;
     let mut row = KIND.find(&args.target, &mut client).await?;
@@ -44,6 +44,7 @@ async fn update(args: RoleUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
     for (field, new) in grants {
         policy_and_role_flags::add(&mut row, field, new);
     }
+    templates.apply(&mut row);
     let written = KIND.update(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }

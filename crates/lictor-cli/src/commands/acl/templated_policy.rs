@@ -68,7 +68,7 @@ async fn read(args: &NameReadArgs, ui: &mut Ui<'_>) -> CommandResult {
 async fn preview(args: &PreviewArgs, ui: &mut Ui<'_>) -> CommandResult {
     require_name(&args.name)?;
     let path = format!("acl/templated-policy/preview/{}", args.name);
-    let request = ApiRequest::post(&path).with_body(variables(&args.var)?.to_string());
+    let request = ApiRequest::post(&path).with_body(Value::Object(variables(&args.var)?).to_string());
     let response = ui.client(&args.output.client)?.send(request).await;
     let row = response.and_then(|response| response.json());
     let row = row.map_err(|error| {

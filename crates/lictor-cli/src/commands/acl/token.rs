@@ -3,6 +3,7 @@
 use lictor_client::{ApiRequest, Client};
 use serde_json::{Map, Value};
 
+use super::templated_policy_flags::{self, TemplateUpdate};
 use super::{AclObjectKind, CommandError, CommandResult, Ui, fields, output, policy_and_role_flags};
 use crate::args::acl::{
     TokenCloneArgs, TokenCommand, TokenCreateArgs, TokenIdArgs, TokenReadArgs, TokenUpdateArgs,
@@ -110,15 +111,14 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
         row.insert("Local".to_owned(), true.into());
     }
     let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &mut client).await?;
-    policy_and_role_flags::require_any(&KIND, &grants)?;
-    for (field, new) in grants {
-        policy_and_role_flags::add(&mut row, field, new);
-    }
+    let templates = templated_policy_flags::from_args(&args.templates)?;
+    policy_and_role_flags::attach_to_new(&KIND, &mut row, grants, templates)?;
     let written = KIND.create(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
 
 async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let templates = TemplateUpdate::from_args(args.templates)?;
     let mut client = ui.client(&args.output.client)?;
     let id = required_id(&args.target, &mut client).await?;
     let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &mut client).await?;
@@ -139,6 +139,7 @@ async fn update(args: TokenUpdateArgs, ui: &mut Ui<'_>) -> CommandResult {
         policy_and_role_flags::add(&mut row, field, new);
         policy_and_role_flags::add(&mut row, field, appended);
     }
+    templates.apply(&mut row);
     let written = KIND.update(row, &mut client).await?;
     output::print_object(&KIND, &written, &args.output, ui)
 }
