@@ -3,12 +3,13 @@
 
 use std::fs;
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{FakeS3, Server, SmallDisk, binary, free_port, skip, wait_until};
+use lictor_tests::{FakeS3, Server, SmallDisk, binary, free_port, repository_path, skip, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::data_dir::read_files;
@@ -446,11 +447,49 @@ fn point_in_time_restore_works_from_s3() -> Result<()> {
 }
 
 #[test]
+fn snapshot_agent_creates_a_private_directory() -> Result<()> {
+    let server = Server::start()?;
+    let save = |path: &str| {
+        let mut command = snapshot_command(&server, &["agent", "-interval=0", "-local-path", path])?;
+        run(command.current_dir(server.temp_dir()))
+    };
+
+    let saved = save("new/backups")?;
+
+    assert!(saved.is_ok(), "{saved:?}");
+    let dir = server.temp_dir().join("new/backups");
+    assert_eq!(fs::read_dir(&dir)?.count(), 1);
+    assert_eq!(fs::metadata(&dir)?.permissions().mode() & 0o777, 0o700);
+    let expected = "Error creating directory log/backups: not a directory\n";
+    assert_eq!(save("log/backups")?, Err(expected.to_owned()));
+    Ok(())
+}
+
+#[test]
+fn snapshot_commands_of_the_state_quota_runbook_show_the_key_prefixes() -> Result<()> {
+    let server = Server::start()?;
+    server.put("/v1/kv/grown/prefix/key", "v")?;
+    let page = fs::read_to_string(repository_path("docs/operations/runbooks/state-quota.md"))?;
+    let mut output = String::new();
+
+    for line in page
+        .split('`')
+        .filter_map(|code| code.strip_prefix("lictor snapshot "))
+    {
+        let mut command = snapshot_command(&server, &line.split(' ').collect::<Vec<_>>())?;
+        output = run(command.current_dir(server.temp_dir()))?.map_err(anyhow::Error::msg)?;
+    }
+
+    assert!(output.contains("grown/prefix"), "{output}");
+    Ok(())
+}
+
+#[test]
 fn snapshot_agent_exits_if_first_snapshot_fails() -> Result<()> {
     let server = Server::start()?;
-    let path_flag = format!("-local-path={}", server.temp_dir().join("missing").display());
 
-    let result = snapshot_command(&server, &["agent", "-interval=2s", &path_flag])?.output()?;
+    // The directory exists, but not even root can create a file in it.
+    let result = snapshot_command(&server, &["agent", "-interval=2s", "-local-path=/proc"])?.output()?;
 
     let output = String::from_utf8(result.stderr)?;
     assert_eq!(

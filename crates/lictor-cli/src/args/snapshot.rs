@@ -28,7 +28,7 @@ pub(crate) enum SnapshotCommand {
 pub(crate) struct SnapshotAgentArgs {
     #[command(flatten)]
     pub(crate) schedule: ScheduleArgs,
-    /// Directory to store snapshots in. Default: the current directory.
+    /// Directory to store snapshots in, which is created if necessary. Default: the current directory.
     #[arg(long, value_name = "DIR")]
     pub(crate) local_path: Option<PathBuf>,
     /// JSON configuration file in the format of Consul's snapshot agent; may be repeated.

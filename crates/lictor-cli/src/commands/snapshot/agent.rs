@@ -39,6 +39,7 @@ struct SnapshotAgent {
 pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResult {
     let settings = SnapshotAgentSettings::new(args, ui.env)?;
     let client = ui.client(&settings.client)?;
+    settings.target.create_directory()?;
     let log = settings
         .backup_log_enabled
         .then(|| BackupLogWriter::new(&client, &settings.target));

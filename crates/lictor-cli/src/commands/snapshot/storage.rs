@@ -9,8 +9,8 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
 use lictor_client::s3::{Bucket, S3Error};
@@ -55,6 +55,27 @@ impl From<S3Error> for CommandError {
 }
 
 impl SnapshotDestination {
+    /// Creates the local directory that snapshots are written to, and its parents, if they are missing. Only the
+    /// owner can access them, because a snapshot contains every token secret.
+    pub(super) fn create_directory(&self) -> Result<(), CommandError> {
+        let dir = match &self.storage {
+            SnapshotStorage::Directory(dir) => dir,
+            SnapshotStorage::Bucket { .. } => &self.scratch,
+        };
+        let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
+        let missing: Vec<_> = dir.ancestors().take_while(is_missing).collect();
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        created.map_err(|error| {
+            let (dir, reason) = (dir.display(), os_error(&error));
+            CommandError(format!("Error creating directory {dir}: {reason}"))
+        })?;
+        for dir in missing {
+            // As for the snapshot itself, the parent may be write-only or unable to fsync.
+            let _ = lictor_fs::sync_parent(dir);
+        }
+        Ok(())
+    }
+
     /// Saves and verifies a snapshot, and returns its location and index. The destination is unchanged on
     /// failure.
     pub(super) async fn save(
@@ -109,7 +130,7 @@ impl SnapshotDestination {
     }
 }
 
-pub(super) fn scratch_error(scratch: &std::path::Path, error: &std::io::Error) -> CommandError {
+pub(super) fn scratch_error(scratch: &Path, error: &io::Error) -> CommandError {
     let (dir, reason) = (scratch.display(), os_error(error));
     CommandError(format!("Error writing to {dir} (-local-scratch-path): {reason}"))
 }
