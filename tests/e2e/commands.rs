@@ -7,6 +7,7 @@ mod kv_history;
 mod kv_rollback;
 mod lock;
 mod lock_descendants;
+mod lock_signals;
 mod mirror;
 mod watch;
 

@@ -37,6 +37,7 @@ mod kv_history;
 mod kv_lists;
 mod kv_modified_by;
 mod leader_election;
+mod leaf_commands;
 mod lock_queues;
 mod locks;
 mod malformed_requests;

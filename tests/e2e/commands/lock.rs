@@ -55,6 +55,35 @@ fn lock_runs_child_exclusively_and_cleans_up() -> Result<()> {
 }
 
 #[test]
+fn shortest_timeout_runs_the_child_only_if_the_lock_is_free() -> Result<()> {
+    with_each_cli(|server, program| {
+        for (number, flags) in [
+            ["-n=1", "-timeout=1ms"],
+            ["-n=1", "-try=1ns"],
+            ["-n=2", "-timeout=1ns"],
+        ]
+        .iter()
+        .enumerate()
+        {
+            let output =
+                program.output(&["lock", flags[0], flags[1], &format!("free/{number}"), "echo ran"])?;
+            assert_eq!(output, "ran\n", "{flags:?}");
+        }
+        let session = server.create_session(r#"{"LockDelay":"60s"}"#)?;
+        let flags = 0x2ddc_cbc0_58a5_0c18_u64;
+        server.put(&format!("/v1/kv/busy/.lock?acquire={session}&flags={flags}"), "")?;
+        assert_eq!(program.failure(&["lock", "-timeout=1ms", "busy", "true"])?.0, 1);
+        // Consul's CLI waits five seconds for the lock-delay, whatever the timeout.
+        if program.path == lictor_tests::binary()? {
+            server.put(&format!("/v1/session/destroy/{session}"), "")?;
+            assert_eq!(program.failure(&["lock", "-timeout=1ms", "busy", "true"])?.0, 1);
+            assert_eq!(server.get("/v1/session/list")?.json()?, json!([]));
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn session_invalidation_terminates_child() -> Result<()> {
     with_each_cli(|server, program| {
         let dir = tempfile::tempdir()?;

@@ -11,13 +11,13 @@ use tempfile::TempDir;
 use super::{Cli, TIMEOUT, await_file};
 
 /// A script that records its process ID and then sleeps, for a bounded time in case the test fails.
-struct Worker {
+pub(super) struct Worker {
     dir: TempDir,
 }
 
 impl Worker {
     /// Writes the script. It runs `setup` first.
-    fn new(setup: &str) -> Result<Self> {
+    pub(super) fn new(setup: &str) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let script = format!(
             "cd {}; exec >/dev/null 2>&1; {setup}\necho $$ >pid; for i in $(seq 600); do sleep 0.1; done",
@@ -27,7 +27,7 @@ impl Worker {
         Ok(Self { dir })
     }
 
-    fn command(&self) -> String {
+    pub(super) fn command(&self) -> String {
         format!("sh {}/worker", self.dir.path().display())
     }
 
@@ -39,19 +39,19 @@ impl Worker {
         )
     }
 
-    fn await_pid(&self) -> Result<i32> {
+    pub(super) fn await_pid(&self) -> Result<i32> {
         let file = self.dir.path().join("pid");
         await_file(&file, "\n")?;
         Ok(fs::read_to_string(file)?.trim().parse()?)
     }
 }
 
-fn is_running(pid: i32) -> bool {
+pub(super) fn is_running(pid: i32) -> bool {
     let stat = fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("stat"));
     stat.is_ok_and(|stat| !stat.contains(") Z "))
 }
 
-fn holder(server: &Server) -> Result<Option<String>> {
+pub(super) fn holder(server: &Server) -> Result<Option<String>> {
     let response = server.get("/v1/kv/job/.lock")?;
     if response.status == 404 {
         return Ok(None);

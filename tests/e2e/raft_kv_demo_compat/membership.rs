@@ -8,6 +8,19 @@ use rustix::process::Signal;
 use super::demo_cluster::{DemoCluster, TIMEOUT};
 
 #[test]
+fn shortest_join_timeout_allows_one_attempt() -> Result<()> {
+    if is_consul()? {
+        return skip("Consul has no /join endpoint");
+    }
+    let mut nodes = DemoCluster::bootstrap(1)?;
+    nodes.add()?;
+
+    nodes.start(2, &["-join", &nodes.haddr(1), "-join-timeout=1ns"])?;
+
+    nodes.await_voter(2)
+}
+
+#[test]
 fn followers_redirect_requests_to_the_leader() -> Result<()> {
     if is_consul()? {
         return skip("Consul has no /key endpoint");
