@@ -219,12 +219,19 @@ impl UsageError {
         self.error.kind() == missing && !self.known_command
     }
 
-    fn code(&self) -> u8 {
+    /// Returns the exit code, which is 0 for a request for help.
+    pub fn code(&self) -> u8 {
         match self.error.kind() {
             clap::error::ErrorKind::DisplayHelp => 0,
             _ if self.known_command => 1,
             _ => EXIT_UNKNOWN_COMMAND,
         }
+    }
+}
+
+impl std::fmt::Display for UsageError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(&self.error, f)
     }
 }
 
