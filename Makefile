@@ -62,9 +62,9 @@ ALL := -- --include-ignored
 # The names of the integration test targets of the library crates.
 CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/tests/*.rs) \
     $(patsubst %/main.rs,%,$(wildcard crates/*/tests/*/main.rs)))))
-# The end-to-end tests that run a second time, with ACLs enabled and a management token. The documented examples send none.
+# The end-to-end tests that run a second time, with ACLs enabled and a management token.
 TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_checks:: locks:: lock_queues:: \
-    consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks:: --skip documented_examples
+    consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks::
 
 .PHONY: run check test consul build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
     differential-fixed deployments large-state sockaddr dist ui proto deps
@@ -102,6 +102,7 @@ test:
 	    "&load tests" "$(CARGO_TEST) --test crash --test soak --test large_state --test robustness $(ALL)" \
 	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
 	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
+	    "manuals" "$(CARGO_TEST) --test manuals $(ALL)" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "doc tests" "$(CARGO_TEST) --doc" \
 	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test"

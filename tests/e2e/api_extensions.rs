@@ -1,93 +1,11 @@
-//! Lictor's extensions to Consul's API: the examples in `docs/reference/extensions.md`, and further edge cases.
+//! Lictor's extensions to Consul's API: edge cases that the examples in `docs/reference/extensions.md` do not cover.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use lictor_tests::{Server, ServerOptions};
 use serde_json::json;
-
-/// Extracts the shell examples of a Markdown page, as pairs of script and expected output.
-fn examples(page: &str) -> Result<Vec<(String, String)>> {
-    let mut examples = Vec::new();
-    for block in page.split("```sh\n").skip(1) {
-        let block = block.split("```").next().unwrap_or_default();
-        let (mut script, mut expected) = (String::new(), String::new());
-        for line in block.lines() {
-            match line.strip_prefix("# ") {
-                Some(line) => writeln!(expected, "{line}")?,
-                None => writeln!(script, "{line}")?,
-            }
-        }
-        examples.push((script, expected));
-    }
-    Ok(examples)
-}
-
-/// Trims trailing whitespace and replaces every index with `N`, because indexes vary between runs.
-fn normalize(text: &str) -> String {
-    let mut out = String::new();
-    let mut digits = String::new();
-    for c in text.trim_end().chars().chain(['\n']) {
-        if c.is_ascii_digit() {
-            digits.push(c);
-            continue;
-        }
-        let before = out.to_lowercase();
-        let is_index = ["index: ", "index\":", "index="]
-            .iter()
-            .any(|name| before.ends_with(name));
-        out.push_str(if is_index && !digits.is_empty() {
-            "N"
-        } else {
-            &digits
-        });
-        digits.clear();
-        out.push(c);
-    }
-    out
-}
-
-#[test]
-fn documented_examples_print_documented_output() -> Result<()> {
-    let server = Server::start()?;
-    // Redirect curl to the test server, so that the commands can run unmodified.
-    fs::write(
-        server.temp_dir().join(".curlrc"),
-        format!("connect-to = \"localhost:8500:{}\"\n", server.http_addr()),
-    )?;
-    let page = fs::read_to_string(lictor_tests::repository_path("docs/reference/extensions.md"))?;
-    let examples = examples(&page)?;
-    ensure!(
-        examples.len() >= 8,
-        "docs/reference/extensions.md has too few examples"
-    );
-
-    for (script, expected) in examples {
-        // Add a newline to responses that lack one.
-        let script_lines: String = script
-            .lines()
-            .map(|line| {
-                if line.starts_with("curl") || line.starts_with("for") {
-                    format!("out=$({line}); [ -z \"$out\" ] || printf '%s\\n' \"$out\"\n")
-                } else {
-                    format!("{line}\n")
-                }
-            })
-            .collect();
-        let output = Command::new("sh")
-            .args(["-c", &script_lines])
-            .env("CURL_HOME", server.temp_dir())
-            .output()
-            .context("failed to run sh")?;
-        let out = String::from_utf8_lossy(&output.stdout).into_owned();
-        let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(normalize(&out), normalize(&expected), "{script}{error}");
-    }
-    Ok(())
-}
 
 #[test]
 fn extension_headers_are_absent_unless_requested() -> Result<()> {

@@ -1,10 +1,7 @@
-//! The commands for the history of keys: `kv retention`, `kv history`, `kv get -at`, and the manual's guide.
-
-use std::collections::BTreeMap;
-use std::process::Command;
+//! The commands for the history of keys: `kv retention`, `kv history` and `kv get -at`.
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{Server, ServerOptions, binary};
+use lictor_tests::{Server, ServerOptions};
 
 use super::Cli;
 
@@ -26,72 +23,6 @@ pub(super) fn put(server: &Server, target: &str, value: impl AsRef<[u8]>) -> Res
     ensure!(response.is_true(), "{target}: {}", response.text());
     let index = response.header("X-Lictor-Modify-Index");
     Ok(index.context("the response has no index")?.parse()?)
-}
-
-/// Splits a text into runs of digits and runs of other characters, with each run of spaces reduced to one.
-fn tokens(text: &str) -> Vec<String> {
-    let mut chars: Vec<char> = text.chars().collect();
-    chars.dedup_by(|a, b| *a == ' ' && *b == ' ');
-    let runs = chars.chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit());
-    runs.map(String::from_iter).collect()
-}
-
-#[test]
-fn the_guide_undoes_a_recursive_delete() -> Result<()> {
-    let page = include_str!("../../../docs/operations/history.md");
-    let mut steps: Vec<(&str, String)> = Vec::new();
-    for block in page.split("```sh\n").skip(1) {
-        for line in block.lines().take_while(|line| *line != "```") {
-            match (line.strip_prefix("# "), steps.last_mut()) {
-                (Some(output), Some((_, expected))) => expected.extend([output, "\n"]),
-                _ => steps.push((line, String::new())),
-            }
-        }
-    }
-    ensure!(
-        steps
-            .iter()
-            .any(|(line, _)| line.contains("rollback -recurse -to"))
-    );
-    let server = Server::start()?;
-    // Like a reader, the test replaces each index in a command with the one that it saw in an earlier output.
-    // The indexes are the only numbers with four digits.
-    let mut indexes = BTreeMap::<String, String>::new();
-    let is_index = |token: &str| token.len() == 4 && token.parse::<u64>().is_ok();
-
-    for (line, expected) in steps {
-        let with_real_index = |token: String| indexes.get(&token).cloned().unwrap_or(token);
-        let command: String = tokens(line).into_iter().map(with_real_index).collect();
-        let output = Command::new("sh")
-            .args(["-c", &format!("lictor() {{ \"$0\" \"$@\"; }}; {command} 2>&1")])
-            .arg(binary()?)
-            .env("CONSUL_HTTP_ADDR", server.http_addr().to_string())
-            .output()?;
-        let printed = String::from_utf8(output.stdout)?;
-        ensure!(output.status.success(), "{command}: {printed}");
-
-        let (actual, mut expected) = (tokens(&printed), tokens(&expected));
-        for (documented, real) in expected
-            .iter_mut()
-            .zip(&actual)
-            .filter(|(token, _)| is_index(token))
-        {
-            *documented = indexes
-                .entry(documented.clone())
-                .or_insert_with(|| real.clone())
-                .clone();
-        }
-        assert_eq!(actual.concat(), expected.concat(), "{command}");
-    }
-
-    let restored = server.get("/v1/kv/app/db/host")?;
-    assert_eq!(restored.value()?, b"db1.example.com");
-    assert_eq!(restored.entry()?["Flags"], 7);
-    assert_eq!(
-        server.get("/v1/kv/app/?keys")?.text().trim(),
-        r#"["app/color","app/db/host"]"#
-    );
-    Ok(())
 }
 
 #[test]
