@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares Lictor's DNS responses with those of Consul 1.14, as `dig` prints them.
 
-Usage: BIN=path/to/lictor CONSUL=path/to/consul dns.py [FIRST_PORT]
+Usage: BIN=path/to/lictor CONSUL=path/to/consul dns.py
 
 Each product runs a server with the default DNS settings, and a client agent with many others. Both get the same catalog and
 the same queries. The comparison covers the code, the flags, OPT and every record, but not the order of the records or the
@@ -13,9 +13,10 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
-import time
-import urllib.request
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "harness/python"))
+from lictor_harness import Agents  # noqa: E402
 
 CLIENT_SETTINGS = """
 alt_domain = "example.test"
@@ -119,24 +120,12 @@ DIFFERENT = {
 
 
 class Product:
-    """A server and a client agent of one binary, on ten ports."""
+    """A server and a client agent of one binary, with the catalog and the prepared queries."""
 
-    def __init__(self, binary, port, directory):
-        self.http_port, self.dns_ports, self.processes = port, {"server": port + 3, "client": port + 8}, []
-        client = ["-data-dir", f"{directory}/{port}", "-retry-join", f"127.0.0.1:{port + 1}", "-retry-interval", "200ms"]
-        for name, first, args in (("server", port, ["-dev"]), ("client", port + 5, [*client, "-hcl", CLIENT_SETTINGS])):
-            ports = f"http = {first}, serf_lan = {first + 1}, server = {first + 2}, dns = {first + 3}"
-            hcl = f"ports {{ {ports}, serf_wan = -1, grpc = -1, grpc_tls = -1 }}"
-            self.processes.append(subprocess.Popen(
-                [binary, "agent", "-node", name, "-bind", "127.0.0.1", "-log-level", "error", "-hcl", hcl, *args],
-                stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={**os.environ, "TMPDIR": directory}))
-
-    def load(self):
-        deadline = time.monotonic() + 120
-        while not all(self.dig("client", f"{name}.node.consul A")["ANSWER"] for name in ("server", "client")):
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"the agents of {self.processes[0].args[0]} did not become ready")
-            time.sleep(0.2)
+    def __init__(self, agents):
+        server = agents.server("-dev", "-log-level=error", name="server", has_dns=True)
+        client = agents.client_agent(server, "-log-level=error", "-hcl", CLIENT_SETTINGS, name="client", has_dns=True)
+        self.agents = {"server": server, "client": client}
         for node, service, status in INSTANCES:
             service_id = service.get("ID", service["Service"])
             check = {"Name": service_id, "ServiceID": service_id, "Status": status}
@@ -145,12 +134,11 @@ class Product:
             self.send("POST", "query", query)
 
     def send(self, method, path, body):
-        request = urllib.request.Request(f"http://127.0.0.1:{self.http_port}/v1/{path}", json.dumps(body).encode(), method=method)
-        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60).close()
+        self.agents["server"].request(method, f"/v1/{path}", json.dumps(body).encode())
 
     def dig(self, agent, query):
         """Returns the parts of a response by name. Each section is a sorted list of records."""
-        command = ["dig", "-r", "@127.0.0.1", "-p", str(self.dns_ports[agent]), "+tries=1", "+time=20", "+nocookie", "+ignore"]
+        command = ["dig", "-r", "@127.0.0.1", "-p", str(self.agents[agent].ports["dns"]), "+tries=1", "+time=20", "+nocookie", "+ignore"]
         text = subprocess.run(command + query.split(), capture_output=True, text=True).stdout
         text = re.sub(r"(hostmaster\.\S+) \d+", r"\1 SERIAL", text)
         response = {
@@ -162,11 +150,6 @@ class Product:
             lines = "".join(re.findall(rf";; {section} SECTION:\n((?:.+\n)+)", text)).splitlines()
             response[section] = sorted(" ".join(line.split()) for line in lines)
         return response
-
-    def stop(self):
-        for process in self.processes:
-            process.kill()
-            process.wait()
 
 
 def counts(response):
@@ -191,22 +174,14 @@ def compare(lictor, consul):
 
 
 def main():
-    port, products, passed, failed = int(sys.argv[1]) if len(sys.argv) > 1 else 30040, [], 0, 0
-    with tempfile.TemporaryDirectory() as directory:
-        try:
-            for offset, variable in ((0, "BIN"), (10, "CONSUL")):
-                products.append(Product(os.environ[variable], port + offset, directory))
-            for product in products:
-                product.load()
-            for name, has_passed, ours, theirs in compare(*products):
-                if has_passed:
-                    passed += 1
-                else:
-                    failed += 1
-                    print(f"FAIL {name}\n  Lictor: {ours}\n  Consul: {theirs}")
-        finally:
-            for product in products:
-                product.stop()
+    passed = failed = 0
+    with Agents(os.environ["BIN"]) as lictor, Agents(os.environ["CONSUL"]) as consul:
+        for name, has_passed, ours, theirs in compare(Product(lictor), Product(consul)):
+            if has_passed:
+                passed += 1
+            else:
+                failed += 1
+                print(f"FAIL {name}\n  Lictor: {ours}\n  Consul: {theirs}")
     print(f"{passed} passed, {failed} failed")
     return 1 if failed else 0
 

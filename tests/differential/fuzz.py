@@ -2,7 +2,7 @@
 """Differential fuzzer: sends the same random sequences of valid operations to Consul 1.14 and Lictor, compares the responses,
 and shrinks each sequence that reveals a difference.
 
-    BIN=lictor CONSUL=consul fuzz.py [--seed 1] [--runs 20] [--steps 60] [--seconds 180] [--only PROFILE,...] [--port 30000] [--agent]
+    BIN=lictor CONSUL=consul fuzz.py [--seed 1] [--runs 20] [--steps 60] [--seconds 180] [--only PROFILE,...] [--agent]
 
 After each step, the fuzzer compares the status, the body and the X-Consul-Results-Filtered-By-ACLs header. After each write, it also
 compares a dump of the state and several random read queries, called views. IDs are replaced by their placeholders in the sequence,
@@ -16,8 +16,12 @@ CASES holds minimal sequences for differences found earlier. They run first. Whi
 trigger (see `Generator.may`) or ignore its symptom, so that they can find other differences. `--all` disables this.
 `mask_known_differences`, `is_known_difference` and NEVER_GENERATED define the exceptions from the comparison and give the reasons.
 """
-import argparse, base64, collections, copy, json, os, random, re, select, shutil, signal, socket, subprocess, sys, tempfile, time
+import argparse, base64, collections, contextlib, copy, json, os, random, re, select, signal, socket, subprocess, sys, time
+from pathlib import Path
 from urllib.parse import quote
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "harness/python"))
+from lictor_harness import Agents  # noqa: E402
 
 ROOT_TOKEN = "c0ffee00-1111-4222-8333-444444444444"
 NO_SESSION = "00000000-dead-4000-8000-000000000000"
@@ -74,42 +78,27 @@ class Connection:
 class Server:
     """Node n1, which receives all requests. It is a server, or with `through_agent` a client agent of server s1."""
 
-    def __init__(self, binary, port, config, through_agent):
-        self.binary, self.port, self.root_token = binary, port, None if config == "open" else ROOT_TOKEN
-        self.directory, self.processes = tempfile.mkdtemp(), []
+    def __init__(self, agents, config, through_agent):
+        self.binary, self.root_token = agents.binary, None if config == "open" else ROOT_TOKEN
+        self.directory, agents.token = agents.directory, self.root_token
         if through_agent:
-            self.launch("s1", 8, port + 3, CONFIGS[config], "-dev")
+            server = agents.server("-dev", *self.flags(8, CONFIGS[config]), name="s1")
             # Without caching, the agent's own endpoints see an ACL update at once, as a server's do.
             acl = CONFIGS[config].replace("tokens {", 'token_ttl = "1ns"\npolicy_ttl = "1ns"\nrole_ttl = "1ns"\ntokens {')
-            self.launch("n1", 9, port, acl, "-data-dir", os.path.join(self.directory, "n1"),
-                        "-retry-join", f"127.0.0.1:{port + 4}", "-retry-interval", "200ms")
+            agent = agents.client_agent(server, *self.flags(9, acl), name="n1")
         else:
-            self.launch("n1", 9, port, CONFIGS[config], "-dev")
+            agent = agents.server("-dev", *self.flags(9, CONFIGS[config]), name="n1")
+        self.agent, self.port = agent, agent.ports["http"].number
+        self.connect()
 
-    def launch(self, name, id_digit, port, config, *args):
-        hcl = f"ports {{\ndns = -1\ngrpc = -1\ngrpc_tls = -1\nserf_wan = -1\nserf_lan = {port + 1}\nserver = {port + 2}\n}}\n"
-        hcl += 'connect {\nenabled = false\n}\npeering {\nenabled = false\n}\ncheck_update_interval = "0s"\ndisable_coordinates = true\n'
-        self.processes.append(subprocess.Popen(
-            [self.binary, "agent", *args, "-bind", "127.0.0.1", "-client", "127.0.0.1", "-node", name, "-http-port", str(port),
-             "-log-level", "error", "-node-id", f"99999999-9999-4999-8999-99999999999{id_digit}", "-hcl", hcl + config],
-            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, env={**os.environ, "TMPDIR": self.directory}))
+    def connect(self):
+        self.agent.wait_until_ready()
+        self.conn = Connection(self.port)
 
-    def wait(self):
-        for _ in range(300):
-            try:
-                self.conn = Connection(self.port)
-                if "serfHealth" in to_json(self.request("GET", "health/node/n1").body):
-                    return
-            except OSError:
-                pass
-            time.sleep(0.2)
-        raise RuntimeError(f"{self.binary} did not become ready within 60 s")
-
-    def stop(self):
-        for process in self.processes:
-            process.kill()
-            process.wait()
-        shutil.rmtree(self.directory, ignore_errors=True)
+    @staticmethod
+    def flags(id_digit, config):
+        hcl = 'connect {\nenabled = false\n}\npeering {\nenabled = false\n}\ncheck_update_interval = "0s"\ndisable_coordinates = true\n'
+        return ["-log-level", "error", "-node-id", f"99999999-9999-4999-8999-99999999999{id_digit}", "-hcl", hcl + config]
 
     def request(self, method, path, body=b""):
         return self.conn.send(method, path, body, self.root_token).read_response()
@@ -320,7 +309,7 @@ def transfer_snapshot(source, target, flags, views):
     if error := source.command("snapshot", "save", *flags, file) or target.command("snapshot", "restore", file):
         yield "command", error
         return
-    target.wait()
+    target.connect()
     target.ids, target.steps, target.rows = dict(source.ids), dict(source.steps), source.rows
     for view in views:
         before, after = source.execute(view), target.execute(view)
@@ -781,7 +770,7 @@ def count_late_invalidations(server):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, default in dict(seed=1, runs=20, steps=60, seconds=180, shrink=10, port=30000, only="", avoid="").items():
+    for name, default in dict(seed=1, runs=20, steps=60, seconds=180, shrink=10, only="", avoid="").items():
         parser.add_argument("--" + name, type=type(default), default=default)
     parser.add_argument("--all", action="store_true")
     parser.add_argument("--agent", action="store_true")
@@ -799,12 +788,8 @@ def main():
         selected = {name: weights for name, (wanted, weights) in profiles.items() if wanted == config}
         if not cases and not selected:
             continue
-        pair = []
-        try:
-            for name, port in ("CONSUL", args.port), ("BIN", args.port + 10):
-                pair.append(Server(os.environ[name], port, config, args.agent))
-            for server in pair:
-                server.wait()
+        with contextlib.ExitStack() as stack:
+            pair = [Server(stack.enter_context(Agents(os.environ[name])), config, args.agent) for name in ("CONSUL", "BIN")]
             AVOIDED.clear()
             for name, case in cases.items():
                 found = run_sequence(pair, *case) and run_sequence(pair, *case)
@@ -839,9 +824,6 @@ def main():
                             print(f"  {name}, seed {seed}: {reproduced} ({len(minimal)} steps)", *map(format_op, minimal), sep="\n      ", flush=True)
                         kinds.add(kind)
                 report("random/" + name, "; ".join(sorted(kinds))[:300])
-        finally:
-            for server in pair:
-                server.stop()
     for name, reason in NEVER_GENERATED.items():
         print(f"documented difference, not compared: {name}: {reason}")
     print(", ".join(f"{name}: {n}" for name, n in sorted(STATS.items())))

@@ -1,49 +1,94 @@
-// Runs a dev-mode server on free ports, and gives tests direct access to its HTTP API.
+// Runs servers on loopback, and gives tests direct access to their HTTP API.
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { createServer } from "node:net";
+import { mkdtemp, rm } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { fileURLToPath } from "node:url";
 
 const BINARY = process.env.LICTOR_BIN;
+const PYTHON_HARNESS = fileURLToPath(new URL("../../tests/harness/python/lictor_harness.py", import.meta.url));
 const START_TIMEOUT_MS = 120_000;
 
-/** Returns ports chosen by the operating system. Another process could take one before the server binds it. */
-async function freePorts(count) {
-  const listeners = Array.from({ length: count }, () => createServer().listen(0, "127.0.0.1"));
-  await Promise.all(listeners.map((listener) => once(listener, "listening")));
-  const ports = listeners.map((listener) => listener.address().port);
-  await Promise.all(listeners.map((listener) => (listener.close(), once(listener, "close"))));
-  return ports;
+/**
+ * Returns ports that no other test uses until `holder` exits. The Python harness reserves them, because Node 20 pads the name of
+ * an abstract socket, and so cannot bind the names that the other harnesses use.
+ */
+async function reservePorts(count) {
+  const holder = spawn("python3", [PYTHON_HARNESS, count], { stdio: ["pipe", "pipe", "inherit"] });
+  for await (const line of createInterface(holder.stdout)) return { holder, ports: line.split(" ") };
+  throw new Error(`failed to reserve ports with ${PYTHON_HARNESS}`);
+}
+
+const hasExited = (child) => child.exitCode !== null || child.signalCode !== null;
+
+async function kill(child) {
+  if (!child || hasExited(child)) return;
+  child.kill("SIGKILL");
+  await once(child, "exit");
 }
 
 export class Server {
-  /** Starts a server and waits until its node appears in the catalog. If `token` is given, all requests of this client use it. */
+  /** Starts a dev-mode server and waits until it is ready. If `token` is given, all requests of this client use it. */
   static async start(name, flags = [], token = "") {
-    const [http, server, serf] = await freePorts(3);
-    const args = ["agent", "-dev", `-node=${name}`, `-http-port=${http}`, `-server-port=${server}`, `-serf-lan-port=${serf}`];
-    args.push("-dns-port=-1");
-    const child = spawn(BINARY, [...args, "-log-level=err", ...flags], { stdio: ["ignore", "ignore", "inherit"] });
-    const started = new Server();
-    Object.assign(started, { child, base: `http://127.0.0.1:${http}`, headers: token ? { "X-Consul-Token": token } : {} });
+    const server = new Server(name, await reservePorts(3), token);
+    await Server.#startAll([server], () => ["-dev", ...flags]);
+    return server;
+  }
+
+  /** Starts one server for each name, and waits until they have formed a cluster. */
+  static async startCluster(names, flags = []) {
+    const servers = await Promise.all(names.map(async (name) => new Server(name, await reservePorts(3))));
+    for (const server of servers) server.directory = await mkdtemp(join(tmpdir(), "lictor-ui-"));
+    const common = ["-server", `-bootstrap-expect=${names.length}`, ...servers.map(({ joinFlag }) => joinFlag), ...flags];
+    await Server.#startAll(servers, ({ directory }) => [`-data-dir=${directory}`, ...common]);
+    return servers;
+  }
+
+  static async #startAll(servers, flagsOf) {
+    try {
+      for (const server of servers) {
+        server.child = spawn(BINARY, [...server.args, ...flagsOf(server)], { stdio: ["ignore", "ignore", "inherit"] });
+      }
+      for (const server of servers) await server.#waitUntilReady();
+    } catch (error) {
+      await Promise.all(servers.map((server) => server.stop()));
+      throw error;
+    }
+  }
+
+  constructor(name, { holder, ports: [http, server, serf] }, token = "") {
+    this.name = name;
+    this.portHolder = holder;
+    this.base = `http://127.0.0.1:${http}`;
+    this.headers = token ? { "X-Consul-Token": token } : {};
+    this.joinFlag = `-retry-join=127.0.0.1:${serf}`;
+    this.args = ["agent", `-node=${name}`, "-bind=127.0.0.1", "-log-level=err", "-dns-port=-1"];
+    this.args.push(`-http-port=${http}`, `-server-port=${server}`, `-serf-lan-port=${serf}`);
+  }
+
+  /** Waits until the server's node is in the catalog, which sessions require. */
+  async #waitUntilReady() {
     const deadline = Date.now() + START_TIMEOUT_MS;
-    while (!(await started.isReady())) {
-      if (child.exitCode !== null || Date.now() > deadline) {
-        child.kill("SIGKILL");
+    while (!(await this.request("GET", `/v1/health/node/${this.name}`).catch(() => "")).includes("serfHealth")) {
+      if (hasExited(this.child) || Date.now() > deadline) {
         throw new Error(`failed to start ${BINARY}: it exited or did not become ready before the timeout`);
       }
       await new Promise((resolve) => setTimeout(resolve, 50));
     }
-    return started;
   }
 
-  async isReady() {
-    const response = await fetch(`${this.base}/v1/catalog/nodes`, { headers: this.headers }).catch(() => null);
-    return response?.ok && (await response.json()).length > 0;
-  }
-
+  /** Kills the server, deletes its data and frees its ports. */
   async stop() {
-    if (this.child.exitCode !== null || this.child.signalCode !== null) return;
-    this.child.kill("SIGKILL");
-    await once(this.child, "exit");
+    await kill(this.child);
+    await kill(this.portHolder);
+    if (this.directory) await rm(this.directory, { recursive: true, force: true });
+  }
+
+  /** Kills the server. Its ports stay reserved, so that its peers and the browser cannot reach another test's server. */
+  async crash() {
+    await kill(this.child);
   }
 
   async request(method, path, body) {

@@ -456,7 +456,7 @@ test("the UI can connect to another server only if CORS allows it", async () => 
     assert.equal(String(await other.value("remote/key")), "written cross-origin");
     assert.equal(await server.value("remote/key"), null);
 
-    await other.stop();
+    await other.crash();
     await waitForText("Failed to connect");
   } finally {
     await other?.stop();

@@ -4,17 +4,20 @@ import concurrent.futures
 import json
 import os
 import re
-import subprocess
+import signal
 import sys
 import time
 from datetime import datetime
 from pathlib import Path
 
-from server import Server
+from lictor_harness import Agents, Process, wait_until
 
 HERE, CACHE = Path(__file__).parent, Path(os.environ["CLIENT_CACHE"])
 PATRONI = [sys.executable, HERE / "patroni_leader.py"]
 TEMPLATE = ["-dedup", "-template", f"{HERE}/test-manifest.toml:out"]
+# Relative to the server's directory.
+AUDIT_LOG = "audit.json"
+AUDIT = f'audit {{ enabled = true sink "renewals" {{ type = "file" format = "json" path = "{AUDIT_LOG}" }} }}'
 HOLDERS = {
     "`Lock` in consul/api v1.35.0": [CACHE / "api"],
     "`Lock` with `MonitorRetries`, as in `consul lock` and OpenTofu": [CACHE / "api", "retry"],
@@ -28,7 +31,8 @@ HOLDERS = {
 def renewals(server):
     """Returns the Unix timestamps of all session renewals in the server's audit log."""
     times = []
-    for line in server.audit_log.read_text().splitlines() if server.audit_log.exists() else []:
+    audit_log = server.directory / AUDIT_LOG
+    for line in audit_log.read_text().splitlines() if audit_log.exists() else []:
         event = json.loads(line)["payload"]
         if "/session/renew/" in event["request"]["endpoint"]:
             # Truncate to microseconds, the finest resolution of `datetime`.
@@ -37,52 +41,39 @@ def renewals(server):
     return times
 
 
-def wait_for(description, timeout, condition):
-    deadline = time.monotonic() + timeout
-    while time.monotonic() < deadline:
-        if result := condition():
-            return result
-        time.sleep(0.02)
-    raise RuntimeError(f"timed out after {timeout} s waiting for {description}")
-
-
 def owner(server):
     """Returns the ID of the session that holds the lock, or None."""
-    held = [row for row in server.get("/v1/kv/?recurse") or [] if row.get("Session") and "/members/" not in row["Key"]]
+    held = [row for row in server.get_json("/v1/kv/?recurse") or [] if row.get("Session") and "/members/" not in row["Key"]]
     return held[0]["Session"] if held else None
 
 
 def test_holder(name, command):
     directory = Path(name.translate({ord(letter): "-" for letter in "/` (),"}))
-    server = Server(os.environ["LICTOR_BIN"], directory.absolute()).start()
-    env = {**os.environ, "CONSUL_HTTP_ADDR": server.address}
-    with open(directory / "holder.log", "w+") as log:
-        holder = subprocess.Popen(command, env=env, cwd=directory, stdout=log, stderr=log)
+    with Agents(os.environ["LICTOR_BIN"]) as agents:
+        server = agents.server("-hcl", AUDIT)
+        holder = Process(command, directory, {**os.environ, "CONSUL_HTTP_ADDR": server.address}).start()
         try:
-            session = wait_for(f"{name} to acquire the lock", 30, lambda: owner(server))
-            ttl = float(server.get(f"/v1/session/info/{session}")[0]["TTL"].rstrip("s"))
-            before = wait_for(f"{name} to renew its session", 90, lambda: len(times := renewals(server)) > 2 and times)
+            session = wait_until(f"{name} to acquire the lock", lambda: owner(server), 30)
+            ttl = float(server.get_json(f"/v1/session/info/{session}")[0]["TTL"].rstrip("s"))
+            before = wait_until(f"{name} to renew its session", lambda: len(times := renewals(server)) > 2 and times, 90)
             server.stop()
-            server.start()
+            server.start().wait_until_ready()
             started = time.time()
             # Stop waiting shortly after two TTLs, when the session has expired.
             kept, after, deadline = True, [], started + 2 * ttl + 5
-            while not after and holder.poll() is None and time.time() < deadline:
+            while not after and holder.is_running() and time.time() < deadline:
                 kept = kept and owner(server) == session
                 after = renewals(server)[len(before) :]
                 time.sleep(0.05)
             kept = kept and owner(server) == session
-            log.seek(0)
-            gave_up = "holder gave up the lock" in log.read()
+            gave_up = "holder gave up the lock" in holder.log.read_text()
         finally:
-            holder.kill()
-            holder.wait()
-            server.stop()
+            holder.stop(signal.SIGKILL)
     interval = max(b - a for a, b in zip(before, before[1:]))
     row = f"row | {name} | {ttl:g} s | {interval:.1f} s ({interval / ttl:.0%})"
     if not after:
         return f"{row} | none (the client gives up while the server is down) | lost | n/a | n/a |"
-    # A renewal can arrive before `start` returns, so clamp the delay to zero.
+    # A renewal can arrive before the server is seen to be ready, so clamp the delay to zero.
     renewal_delay = max(after[0] - started, 0)
     outcome = "lost" if not kept else "held, but the client gave up" if gave_up else "kept"
     grace = ["sufficient" if renewal_delay < factor * ttl else "**too short**" for factor in (1, 2)]

@@ -1,22 +1,19 @@
 """Replaces py-consul's conftest.py, so that its fixtures start the server under test instead of a Consul container."""
 
 import collections
-import itertools
 import os
 import uuid
 
 import pytest
-from server import Server
+from lictor_harness import Agents
 
 ConsulInstance = collections.namedtuple("ConsulInstance", ["container", "port", "version"])
-COUNT = itertools.count()
 
 
-def run_server(**settings):
-    server = Server(os.environ["LICTOR_BIN"], f"{os.environ['TMPDIR']}/{next(COUNT)}", enable_script_checks=True, **settings)
-    server.start()
-    yield ConsulInstance(server, int(server.address.split(":")[1]), "1.20.6")
-    server.stop()
+def run_server(hcl=""):
+    with Agents(os.environ["LICTOR_BIN"]) as agents:
+        server = agents.server("-hcl", f"enable_script_checks = true {hcl}")
+        yield ConsulInstance(server, server.ports["http"].number, "1.20.6")
 
 
 @pytest.fixture
@@ -27,8 +24,8 @@ def consul_instance():
 @pytest.fixture
 def acl_consul_instance():
     token = uuid.uuid4().hex
-    acl = {"enabled": True, "tokens": {"initial_management": token}}
-    for instance in run_server(primary_datacenter="dc1", acl=acl):
+    acl = f'acl {{ enabled = true tokens {{ initial_management = "{token}" }} }}'
+    for instance in run_server(f'primary_datacenter = "dc1" {acl}'):
         yield instance, token
 
 

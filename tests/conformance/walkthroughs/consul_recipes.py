@@ -10,7 +10,6 @@ The script writes keys under recipes/<run ID>/. It removes its keys, services an
 import argparse
 import http.server
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -18,9 +17,12 @@ import threading
 import time
 import urllib.parse
 import uuid
+from pathlib import Path
 
-sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from harness import TOKEN, Background, Suite, request, unb64, wait_until  # noqa: E402
+from checks import TOKEN, Background, Suite, request, unb64
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "harness/python"))
+from lictor_harness import poll  # noqa: E402
 
 ap = argparse.ArgumentParser()
 ap.add_argument("--base", required=True)
@@ -94,7 +96,7 @@ def wait_for_check_status(service, state):
     def has_status():
         j = http_("GET", "/v1/health/checks/" + service).json() or []
         return any(c.get("Status") == state for c in j)
-    return wait_until(has_status, 15)
+    return poll(has_status, 15)
 
 
 # ----------------------------------------------------------------------------- sessions and leader election
@@ -263,7 +265,7 @@ def test_session_checks():
     r = b.result(20)
     S.check("session-critical", "the blocking query on the lock returns the value without a Session",
             r.status == 200 and "Session" not in r.json()[0] and unb64(r.json()[0]["Value"]) == b"me", r)
-    S.check("session-critical", "both sessions are invalidated", wait_until(lambda: info(sb).json() == [] and info(sc).json() == [], 5))
+    S.check("session-critical", "both sessions are invalidated", poll(lambda: info(sb).json() == [] and info(sc).json() == [], 5))
     other = create_session({"Name": "other", "TTL": "30s"})
     S.eq("session-lockdelay", "another session cannot acquire the lock during the lock-delay", kv("PUT", key, "other", "acquire=" + other).text.strip(), "false")
     e = entry(key)
@@ -276,7 +278,7 @@ def test_session_checks():
     sd = create_session(SESSION_WITH_CHECK)
     S.check("session-dereg", "a session can be created after the check passes again", is_uuid(sd), sd)
     S.eq("session-dereg", "deregistering the service returns 200", http_("PUT", "/v1/agent/service/deregister/" + SVC_ID).status, 200)
-    S.check("session-dereg", "deregistering the service invalidates the session", wait_until(lambda: info(sd).json() == [], 10))
+    S.check("session-dereg", "deregistering the service invalidates the session", poll(lambda: info(sd).json() == [], 10))
     S.check("session-dereg", "deregistering the service removes its check from the agent", ("service:" + SVC_ID) not in (http_("GET", "/v1/agent/checks").json() or {}))
 
 
@@ -408,7 +410,7 @@ def test_spring_application():
     S.check("session-ttlcheck", "updating an unknown check is rejected", http_("PUT", "/v1/agent/check/pass/service:nobody-%s" % RUN).status in (404, 500))
     for x in (sid, n2):
         http_("PUT", "/v1/agent/service/deregister/" + x)
-    S.check("session-spring", "the catalog omits the service after deregistration", wait_until(lambda: name not in (http_("GET", "/v1/catalog/services").json() or {}), 10))
+    S.check("session-spring", "the catalog omits the service after deregistration", poll(lambda: name not in (http_("GET", "/v1/catalog/services").json() or {}), 10))
     srv.shutdown()
 
 
@@ -471,7 +473,7 @@ def test_leader_election():
     S.check("session-elect", "the watch returns without a Session when the leader's session is destroyed", r.status == 200 and "Session" not in r.json()[0], r)
     first = b.step()
     S.eq("session-elect", "the follower cannot acquire the lock during the lock-delay", first, "acquire failed")
-    out = wait_until(lambda: (lambda o: o if o != "acquire failed" else None)(b.step()), 8, 0.1)
+    out = poll(lambda: (lambda o: o if o != "acquire failed" else None)(b.step()), 8, 0.1)
     dt = time.monotonic() - t0
     S.eq("session-elect", "the follower becomes leader after the lock-delay", out, "new leader")
     S.check("session-elect", "the leader changes soon after the 2s lock-delay, and not before", 1.9 <= dt <= 4.0, dt)

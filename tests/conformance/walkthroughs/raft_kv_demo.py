@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Walkthrough of the Raft-KV-Demo interface. Starts three nodes, using only the flags of Raft-KV-Demo.
 
-    raft_kv_demo.py --cmd /path/to/raft-kv-demo [--extra '-more -flags'] [--port 26100] [--keep] [-v]
+    raft_kv_demo.py --cmd /path/to/raft-kv-demo [--extra '-more -flags'] [--keep] [-v]
 
---cmd can include arguments. The nodes listen on 127.0.0.1, on six ports starting at --port. Each has a new working directory.
+--cmd can include arguments. The nodes listen on 127.0.0.1. Each has a new working directory.
 docs/reference/raft-kv-demo.md describes the interface. The last line of output is `N passed, M failed`.
 """
 import argparse
@@ -17,38 +17,25 @@ import sys
 import tempfile
 import time
 import urllib.parse
+from pathlib import Path
 
-sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-from harness import Suite, request, wait_until  # noqa: E402
+from checks import Suite, request
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "harness/python"))
+from lictor_harness import START_TIMEOUT_S, Port, Process, poll  # noqa: E402
 
 
-class Node:
-    def __init__(self, cluster, name, port):
-        self.c, self.name = cluster, name
-        self.raddr, self.haddr = "127.0.0.1:%d" % port, "127.0.0.1:%d" % (port + 1)
+class Node(Process):
+    def __init__(self, cluster, name):
+        self.name, self.ports = name, [Port(), Port()]
+        self.raddr, self.haddr = ("127.0.0.1:%s" % port for port in self.ports)
         self.base = "http://" + self.haddr
-        self.dir = os.path.join(cluster.dir, name)
-        os.makedirs(self.dir)
-        self.proc = None
+        command = cluster.cmd + ["-id", name, "-raddr", self.raddr, "-haddr", self.haddr] + cluster.extra
+        super().__init__(command, os.path.join(cluster.dir, name))
 
     def start(self, *flags):
-        cmd = self.c.cmd + ["-id", self.name, "-raddr", self.raddr, "-haddr", self.haddr, *flags] + self.c.extra
-        self.log = open(os.path.join(self.dir, "log"), "ab")
-        self.proc = subprocess.Popen(cmd, cwd=self.dir, stdout=self.log, stderr=self.log)
-        return wait_until(lambda: self.get("__none", "stale").status != 0 or self.proc.poll() is not None, 15)
-
-    def send(self, sig):
-        if self.proc and self.proc.poll() is None:
-            self.proc.send_signal(sig)
-
-    def stop(self, sig=signal.SIGTERM):
-        if self.proc and self.proc.poll() is None:
-            self.proc.send_signal(sig)
-            try:
-                self.proc.wait(8)
-            except subprocess.TimeoutExpired:
-                self.proc.kill()
-                self.proc.wait()
+        super().start(*flags)
+        return poll(lambda: self.get("__none", "stale").status != 0 or not self.is_running(), START_TIMEOUT_S)
 
     def req(self, method, path, body=None, timeout=15, headers=None):
         h = {"Content-Type": "application/x-www-form-urlencoded"} if body is not None else {}
@@ -66,34 +53,33 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, cmd, extra, port):
+    def __init__(self, cmd, extra):
         self.cmd, self.extra = shlex.split(cmd), shlex.split(extra or "")
         self.dir = tempfile.mkdtemp(prefix="rkd-")
-        self.nodes = [Node(self, "node%d" % (i + 1), port + 2 * i) for i in range(3)]
+        self.nodes = [Node(self, "node%d" % (i + 1)) for i in range(3)]
 
     def leader(self, among=None, seconds=12):
         """Returns the node that serves a consistent read without a redirect, or None on timeout."""
         def find_leader():
             for n in among or self.nodes:
-                if n.proc and n.proc.poll() is None:
+                if n.is_running():
                     r = n.get("__none", "consistent", timeout=4)
                     if r.status in (200, 404, 500) and not r.header("Location"):
                         if r.status != 500 or n.get("__none", "default", timeout=4).status in (404, 500):
                             return n
             return None
-        return wait_until(find_leader, seconds)
+        return poll(find_leader, seconds)
 
     def write(self, key, value, among=None, seconds=12):
         def put():
             for n in among or self.nodes:
-                if n.proc and n.proc.poll() is None and n.post(key, value, timeout=4).status == 200:
+                if n.is_running() and n.post(key, value, timeout=4).status == 200:
                     return n
             return None
-        return wait_until(put, seconds)
+        return poll(put, seconds)
 
     def stop(self):
         for n in self.nodes:
-            n.send(signal.SIGCONT)
             n.stop(signal.SIGKILL)
 
     def clean(self):
@@ -120,12 +106,11 @@ def main():
     ap = argparse.ArgumentParser()
     ap.add_argument("--cmd", required=True)
     ap.add_argument("--extra", default="")
-    ap.add_argument("--port", type=int, default=26100)
     ap.add_argument("--keep", action="store_true", help="keep the nodes' working directories")
     ap.add_argument("-v", action="store_true")
     args = ap.parse_args()
     S = Suite("raft-kv-demo", args.v)
-    c = Cluster(args.cmd, args.extra, args.port)
+    c = Cluster(args.cmd, args.extra)
     n1, n2, n3 = c.nodes
     try:
         run(S, c, n1, n2, n3)
@@ -143,7 +128,7 @@ def main():
 
 def run(S, c, n1, n2, n3):
     # --- One node, started with -bootstrap.
-    S.check("bootstrap", "node1 starts with -bootstrap and serves HTTP", n1.start("-bootstrap") and n1.proc.poll() is None)
+    S.check("bootstrap", "node1 starts with -bootstrap and serves HTTP", n1.start("-bootstrap") and n1.is_running())
     S.check("bootstrap", "node1 is the leader of a single-node cluster", c.leader([n1]) is n1)
     r = n1.post("raft", "paxos")
     S.check("post", "POST /key with a JSON body and a form content type returns 200 and an empty body", r.status == 200 and r.body == b"", r)
@@ -180,8 +165,8 @@ def run(S, c, n1, n2, n3):
         n1.req("PUT", "/v1/kv/from-consul", "c")
         S.eq("kv", "a key written through /v1/kv can be read through /key", n1.get("from-consul").body, b"c")
     # --- A second node, started with -join.
-    S.check("join", "node2 starts with -join and the leader's HTTP address", n2.start("-join", n1.haddr) and n2.proc.poll() is None)
-    S.check("join", "node2 replicates the existing data", wait_until(lambda: n2.get("raft", "stale").body == b"multi-paxos", 10))
+    S.check("join", "node2 starts with -join and the leader's HTTP address", n2.start("-join", n1.haddr) and n2.is_running())
+    S.check("join", "node2 replicates the existing data", poll(lambda: n2.get("raft", "stale").body == b"multi-paxos", 10))
     r = n2.get("raft", "stale")
     S.check("stale", "a follower serves a stale read locally", r.status == 200, r)
     for level in ("default", "consistent"):
@@ -205,7 +190,7 @@ def run(S, c, n1, n2, n3):
         subprocess.run(["curl", "-s", "-L", "-XDELETE", n2.base + "/key/?key=curl"], capture_output=True, timeout=20)
         S.check("curl", "curl -L deletes a key through a follower", n1.get("curl", "consistent").status in MISSING)
     # --- A third node, started without either flag and added with /join.
-    S.check("unjoined", "node3 starts without -bootstrap or -join and serves HTTP", n3.start() and n3.proc.poll() is None)
+    S.check("unjoined", "node3 starts without -bootstrap or -join and serves HTTP", n3.start() and n3.is_running())
     r = n3.get("raft", "stale")
     S.check("unjoined", "a node that has not joined has no data", r.status in MISSING, r)
     S.check("unjoined", "a node that has not joined rejects writes", n3.post("x", "y", timeout=8).status != 200)
@@ -214,19 +199,19 @@ def run(S, c, n1, n2, n3):
     S.check("join", "a follower redirects GET /join to the leader", r.status == 307 and r.header("Location") == "http://%s/join?%s" % (n1.haddr, q), (r, r.header("Location")))
     r = n1.req("GET", "/join?" + q)
     S.check("join", "GET /join on the leader returns 200 and an empty body", r.status == 200 and r.body == b"", r)
-    S.check("join", "node3 catches up", wait_until(lambda: n3.get("raft", "stale").body == b"multi-paxos", 10))
+    S.check("join", "node3 catches up", poll(lambda: n3.get("raft", "stale").body == b"multi-paxos", 10))
     S.eq("join", "joining again returns 200", n1.req("GET", "/join?" + q).status, 200)
     S.check("join", "/join without id or addr is rejected", n1.req("GET", "/join?id=x").status in (400, 500) and n1.req("GET", "/join?addr=127.0.0.1:1").status in (400, 500))
     r = n3.get("raft", "default")
     S.check("redirect", "node3 redirects to the leader's HTTP address", r.status == 307 and r.header("Location", "").startswith("http://%s/" % n1.haddr), (r, r.header("Location")))
     # --- Replication.
     n1.post("all", "1")
-    S.check("replication", "a stale read on every node returns a write within 2 s", wait_until(lambda: all(n.get("all", "stale").body == b"1" for n in c.nodes), 2))
+    S.check("replication", "a stale read on every node returns a write within 2 s", poll(lambda: all(n.get("all", "stale").body == b"1" for n in c.nodes), 2))
     # --- Restart without -join.
     n2.stop()
     S.eq("quorum", "writes succeed with two of three nodes running", n1.post("while-down", "1").status, 200)
-    S.check("restart", "node2 restarts without -join", n2.start() and n2.proc.poll() is None)
-    S.check("restart", "node2 has its old data and the write that it missed", wait_until(lambda: n2.get("raft", "stale").body == b"multi-paxos" and n2.get("while-down", "stale").body == b"1", 10))
+    S.check("restart", "node2 restarts without -join", n2.start() and n2.is_running())
+    S.check("restart", "node2 has its old data and the write that it missed", poll(lambda: n2.get("raft", "stale").body == b"multi-paxos" and n2.get("while-down", "stale").body == b"1", 10))
     S.eq("restart", "node2 is a follower after the restart", n2.get("raft", "default").status, 307)
     # --- Leader failure.
     n1.stop(signal.SIGKILL)
@@ -240,8 +225,8 @@ def run(S, c, n1, n2, n3):
     r = other.get("after", "consistent")
     S.check("failover", "the remaining follower redirects to the new leader", leader and r.status == 307 and r.header("Location", "").startswith("http://%s/" % leader.haddr), (r, r.header("Location")))
     S.check("failover", "the new leader has the earlier writes", leader and all(leader.get(k, "consistent").body == v for k, v in (("raft", b"multi-paxos"), ("via", b"follower"), ("while-down", b"1"))))
-    S.check("restart", "the previous leader restarts without -bootstrap or -join", n1.start() and n1.proc.poll() is None)
-    S.check("restart", "the previous leader catches up", wait_until(lambda: n1.get("after", "stale").body == b"1", 10))
+    S.check("restart", "the previous leader restarts without -bootstrap or -join", n1.start() and n1.is_running())
+    S.check("restart", "the previous leader catches up", poll(lambda: n1.get("after", "stale").body == b"1", 10))
     leader = c.leader()
     # --- Removing a node and adding it again.
     removed = next(n for n in c.nodes if n is not leader)
@@ -257,7 +242,7 @@ def run(S, c, n1, n2, n3):
     S.check("remove", "the removed node does not serve consistent reads", removed.get("raft", "consistent", timeout=8).status != 200)
     S.eq("remove", "removing the node again returns 200", leader.req("GET", "/remove?id=" + removed.name).status, 200)
     S.eq("remove", "the removed node can rejoin", leader.req("GET", "/join?id=%s&addr=%s" % (removed.name, removed.raddr), timeout=30).status, 200)
-    S.check("remove", "the rejoined node catches up", wait_until(lambda: removed.get("removed", "stale").body == b"2", 10))
+    S.check("remove", "the rejoined node catches up", poll(lambda: removed.get("removed", "stale").body == b"2", 10))
     # --- Restart of all nodes.
     for n in c.nodes:
         n.stop()
@@ -271,7 +256,7 @@ def run(S, c, n1, n2, n3):
     n1.stop()
     n1.start("-bootstrap")
     S.check("bootstrap", "with -bootstrap, a node with existing state keeps the cluster's data or refuses to start",
-            n1.proc.poll() is not None or wait_until(lambda: n1.get("removed", "stale").body == b"2", 10))
+            not n1.is_running() or poll(lambda: n1.get("removed", "stale").body == b"2", 10))
 
 
 if __name__ == "__main__":

@@ -7,13 +7,16 @@ Usage: auto-join.py aws|k8s BINARY. The caller provides private network and moun
 import base64
 import json
 import os
+import signal
 import ssl
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.request
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "harness/python"))
+from lictor_harness import Process, poll  # noqa: E402
 
 PROVIDER, BINARY = sys.argv[1], os.path.abspath(sys.argv[2])
 PROCESSES = []
@@ -24,9 +27,8 @@ def run(*command):
 
 
 def start(name, *command, **variables):
-    with open(f"{name}.log", "w") as log:
-        environment = {"PATH": os.environ["PATH"], "HOME": os.getcwd(), **variables}
-        PROCESSES.append(subprocess.Popen(command, stdout=log, stderr=log, env=environment))
+    environment = {"PATH": os.environ["PATH"], "HOME": os.getcwd(), **variables}
+    PROCESSES.append(Process(command, ".", environment, log_name=f"{name}.log").start())
 
 
 def request(url, body=None, method=None, headers=None, context=None):
@@ -37,15 +39,18 @@ def request(url, body=None, method=None, headers=None, context=None):
 
 
 def wait_until(description, condition):
-    deadline, cause = time.monotonic() + 240, None
-    while time.monotonic() < deadline:
+    """Waits for `condition`, which may raise OSError until then."""
+    cause = None
+
+    def holds():
+        nonlocal cause
         try:
-            if condition():
-                return
+            return condition()
         except OSError as error:
             cause = error
-        time.sleep(0.5)
-    raise TimeoutError(f"timed out waiting for {description}: {cause}")
+
+    if not poll(holds, 240, 0.5):
+        raise TimeoutError(f"timed out waiting for {description}: {cause}")
 
 
 def start_agent(address, entry, is_server, **variables):
@@ -204,5 +209,4 @@ with tempfile.TemporaryDirectory() as directory:
         raise
     finally:
         for process in PROCESSES:
-            process.kill()
-            process.wait()
+            process.stop(signal.SIGKILL)

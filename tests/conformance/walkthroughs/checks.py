@@ -1,4 +1,4 @@
-"""Test harness for the walkthroughs: an HTTP client that does not follow redirects, background requests and checks."""
+"""The checks of the walkthroughs, background requests, and an HTTP client that does not follow redirects."""
 import base64
 import http.client
 import json
@@ -120,18 +120,6 @@ class Background:
             return self._q.get(timeout=timeout)
         except queue.Empty:
             return NoResponse("background request has not returned", time.monotonic() - self.started)
-
-
-def wait_until(fn, seconds, step=0.1):
-    """Polls fn() until it returns a true value, and returns that value. Returns None on timeout."""
-    end = time.monotonic() + seconds
-    while True:
-        v = fn()
-        if v:
-            return v
-        if time.monotonic() >= end:
-            return None
-        time.sleep(step)
 
 
 def b64(s):
