@@ -108,7 +108,24 @@ fn quantiles_and_json_cover_only_recent_requests() -> Result<()> {
 
     assert!((value(&page, "consul_kvs_apply_count")? - count).abs() < 0.5);
     assert!(!has_json_metric(&server, "Samples", "consul.kvs.apply")?);
-    assert!(has_json_metric(&server, "Gauges", "consul.autopilot.healthy")?);
+    let gauge = format!("consul.{}.autopilot.healthy", hostname()?);
+    assert!(has_json_metric(&server, "Gauges", &gauge)?);
+    Ok(())
+}
+
+/// `TestAPI_AgentMetrics` of Consul's Go client expects this name from an agent without `telemetry` settings.
+#[test]
+fn gauges_have_the_host_name_by_default_except_in_the_prometheus_format() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul 1.14 adds the host name only if metrics have a destination");
+    }
+    let server = start("")?;
+
+    let gauge = format!("consul.{}.runtime.alloc_bytes", hostname()?);
+    assert!(has_json_metric(&server, "Gauges", &gauge)?);
+    let page = server.get(PROMETHEUS)?.text();
+    assert!(value(&page, "consul_runtime_alloc_bytes")? > 0.0);
+    assert_eq!(page.matches("_runtime_alloc_bytes gauge").count(), 1, "{page}");
     Ok(())
 }
 
@@ -304,7 +321,7 @@ fn unreachable_servers_are_logged_and_retried() -> Result<()> {
 
 #[test]
 fn sigusr1_dumps_the_metrics_and_the_agent_keeps_running() -> Result<()> {
-    let server = start("")?;
+    let server = start("disable_hostname = true")?;
 
     wait_until("the metrics to be written to stderr", TIMEOUT, || {
         server.put("/v1/kv/a", "v")?;

@@ -17,8 +17,8 @@ pub(crate) const KEYS: &[Key] = &[
     key("metrics_prefix", Text, "replaces `consul` at the start of metric names").default_description("`consul`").reloadable(),
     key("prefix_filter", Texts, "prefixes of metric names to export (`+consul.raft`) or to omit (`-consul.api`); the longest \
      match decides").reloadable(),
-    key("prometheus_retention_time", ValueKind::Duration, "if positive, adds the host name to the names of gauges as in \
-     Consul; the Prometheus format is always available, and metrics never expire").default("0s").reloadable(),
+    key("prometheus_retention_time", ValueKind::Duration, "if positive, the Prometheus format also has the names of gauges \
+     with the host name, as in Consul; that format is always available, and metrics never expire").default("0s").reloadable(),
     key("statsd_address", Text, "`HOST:PORT` of a statsd server to send metrics to over UDP").reloadable(),
     key("statsite_address", Text, "`HOST:PORT` of a statsite server to send metrics to over TCP").reloadable(),
     ignored("circonus_api_app"),
@@ -84,9 +84,7 @@ pub(crate) fn resolve(merged: &MergedConfig, warnings: &mut Vec<String>) -> Resu
     ]
     .map(|name| merged.text(name).map(str::to_owned));
     let prometheus_retention = merged.duration("telemetry.prometheus_retention_time")?;
-    // Consul adds the host name only if a destination is configured.
-    let has_destination = !prometheus_retention.is_zero() || addresses.iter().any(Option::is_some);
-    let hostname = (has_destination && !merged.is_enabled("telemetry.disable_hostname")).then(|| {
+    let hostname = (!merged.is_enabled("telemetry.disable_hostname")).then(|| {
         std::fs::read_to_string("/proc/sys/kernel/hostname")
             .unwrap_or_default()
             .trim()

@@ -49,7 +49,13 @@ pub(crate) async fn metrics(ctx: RequestContext) -> Result<Reply, ApiError> {
     if let Some(interval) = last_interval {
         encoder = encoder.with_quantiles_since(&interval.baseline);
     }
-    let mut encoder = encoder.renamed(&api.options().telemetry.names, HostnameUse::Both);
+    let options = api.options();
+    let mut names = options.telemetry.names.clone();
+    // Consul has this format only with a retention time. Without one, no dashboard expects the host name.
+    if options.telemetry.prometheus_retention.is_zero() {
+        names.hostname = None;
+    }
+    let mut encoder = encoder.renamed(&names, HostnameUse::Both);
     // As in Consul, the `telemetry` settings do not apply to these metrics, and no other format has them.
     process.add_to(&mut encoder);
     Ok(Reply::file(
