@@ -21,6 +21,10 @@ type Options = {
   query?: Record<string, string | number | undefined>;
   body?: Uint8Array<ArrayBuffer> | string;
   signal?: AbortSignal;
+  /** Fails the request if it takes longer. Without it, a server that hangs causes no error. */
+  timeoutMs?: number;
+  /** An error status that is returned, not thrown, if it has a JSON body. A rate limit or a proxy responds with text. */
+  resultStatus?: number;
 };
 
 /** The highest `X-Consul-Index` seen in any response. */
@@ -55,6 +59,7 @@ export const FORBIDDEN_EVENT = "lictor-forbidden";
 export async function request(path: string, options: Options = {}): Promise<ApiResponse> {
   const headers: Record<string, string> = {};
   if (currentToken()) headers["X-Consul-Token"] = currentToken();
+  const timeout = options.timeoutMs ? AbortSignal.timeout(options.timeoutMs) : undefined;
   let response: Response;
   let text: string;
   try {
@@ -62,17 +67,18 @@ export async function request(path: string, options: Options = {}): Promise<ApiR
       method: options.method ?? "GET",
       body: options.body,
       headers,
-      signal: options.signal,
+      signal: AbortSignal.any([options.signal, timeout].filter((signal) => signal !== undefined)),
       cache: "no-store",
       credentials: "same-origin",
     });
     text = await response.text();
   } catch (error) {
     if (options.signal?.aborted) throw error;
-    throw new ApiError(describeNetworkError(), 0);
+    throw new ApiError(timeout?.aborted ? "The server did not respond. Check that it is running and reachable." : describeNetworkError(), 0);
   }
   if (response.status === 403 && path !== TOKEN_SELF_PATH) dispatchEvent(new CustomEvent(FORBIDDEN_EVENT, { detail: text }));
-  if (!response.ok && response.status !== 404) throw new ApiError(describeStatus(response.status, text), response.status);
+  const isResult = response.status === options.resultStatus && response.headers.get("Content-Type")?.includes("json");
+  if (!response.ok && response.status !== 404 && !isResult) throw new ApiError(describeStatus(response.status, text), response.status);
   const index = Number(response.headers.get("X-Consul-Index") ?? 0);
   if (index > latestIndex) {
     latestIndex = index;

@@ -1,8 +1,9 @@
 // The application shell: navigation, connection status, theme and global keyboard shortcuts.
 import type { JSX } from "preact";
-import { useEffect, useState } from "preact/hooks";
+import { useEffect, useRef, useState } from "preact/hooks";
 import { AclContext, useAclStatus } from "./acl";
 import { type ApiError, parseJson, request, resetLatestIndex, useLatestIndex, usePoll } from "./api";
+import { fetchHealth, fetchLeader, type Health, STATUS_TIMEOUT_MS } from "./cluster-status";
 import { Dialog, Toast } from "./components/dialog";
 import { EmptyState, Notice } from "./components/primitives";
 import { Icon, type IconName, Logo } from "./components/icons";
@@ -95,27 +96,49 @@ function NotFound(): JSX.Element {
 
 type AgentSelf = { Config: { NodeName: string; Datacenter: string } };
 
-/** Shows whether the server is reachable and has a leader, its name, and the highest index seen. */
+const STATUS_POLL_MS = 2000;
+
+/** Shows whether the server is reachable, has a leader and reports all servers as healthy, its name, and the highest index seen. */
 function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => void; onAgentReadDenied: () => void }): JSX.Element {
   const [agent, setAgent] = useState<AgentSelf>();
   const [hasLeader, setHasLeader] = useState(true);
+  const [health, setHealth] = useState<Health | null>(null);
+  /** The agent's name is needed only once, and a denied request is not repeated. */
+  const shouldFetch = useRef({ agent: true, health: true }).current;
   const index = useLatestIndex();
   const { server } = useSettings();
   const error = usePoll(async (signal) => {
-    setHasLeader(parseJson<string>(await request("/v1/status/leader", { signal })) !== "");
-    // The token may lack `agent:read`, which is not a connection error.
-    if (!agent) await request("/v1/agent/self", { signal }).then((response) => setAgent(parseJson<AgentSelf>(response)), ({ status }: ApiError) => status === 403 && onAgentReadDenied());
-  }, 5000, []);
-  const problem = error ?? (hasLeader ? undefined : "No cluster leader.");
+    const leader = await fetchLeader(signal);
+    setHasLeader(leader !== "");
+    if (shouldFetch.agent) {
+      try {
+        setAgent(parseJson<AgentSelf>(await request("/v1/agent/self", { signal, timeoutMs: STATUS_TIMEOUT_MS })));
+        shouldFetch.agent = false;
+      } catch (error) {
+        // The token may lack `agent:read`, which is not a connection error.
+        shouldFetch.agent = (error as ApiError).status !== 403;
+        if (!shouldFetch.agent) onAgentReadDenied();
+      }
+    }
+    if (leader && shouldFetch.health) {
+      const latest = await fetchHealth(signal);
+      shouldFetch.health = latest !== null;
+      setHealth(latest);
+    }
+  }, STATUS_POLL_MS, []);
+  const unhealthy = health?.Servers.filter(({ Healthy }) => !Healthy).map(({ Name }) => Name) ?? [];
+  const failure = error ?? (hasLeader ? undefined : "No cluster leader.");
+  const warning = unhealthy.length > 0 && `Unhealthy ${unhealthy.length === 1 ? "server" : "servers"}: ${unhealthy.join(", ")}.`;
+  const [tone, label] = failure ? (["bad", "error"] as const) : warning ? (["warn", "degraded"] as const) : (["good", "OK"] as const);
   return (
     <>
-      <button type="button" class={`connection ${problem ? "bad" : "good"}`} onClick={onConnect} title="Connection settings: server address and ACL token">
-        <span class="hidden">Connection {problem ? "error" : "OK"}: </span>
+      <button type="button" class={`connection ${tone}`} onClick={onConnect} title="Connection settings: server address and ACL token">
+        <span class="hidden">Connection {label}: </span>
         <span class="dot" aria-hidden="true" />
         <span class="server-name">{agent ? `${agent.Config.NodeName} · ${agent.Config.Datacenter}` : server || location.host}</span>
         {index > 1 && <span class="index" title="Highest index seen in a response">{index.toLocaleString("en")}</span>}
       </button>
-      {problem && <Notice tone="bad">{problem}</Notice>}
+      {tone !== "good" && <Notice tone={tone}>{failure ?? warning}</Notice>}
     </>
   );
 }

@@ -2,14 +2,10 @@
 import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
 import { parseJson, request, usePoll } from "../api";
+import { fetchHealth, fetchLeader, type Health, type Server, STATUS_TIMEOUT_MS } from "../cluster-status";
 import { Chip, EmptyState, Notice, type Tone } from "../components/primitives";
 import { Chart } from "../components/chart";
 
-type Server = {
-  ID: string; Name: string; Address: string; SerfStatus: string; Leader: boolean; LastContact: string; LastTerm: number;
-  LastIndex: number; Healthy: boolean; Voter: boolean; StableSince: string;
-};
-type Health = { Healthy: boolean; FailureTolerance: number; Servers: Server[] };
 type ServerVersion = { ID: string; Node: string; Version: string; Level: number };
 type Versions = { Level: number; Servers: ServerVersion[] };
 type AgentSelf = { Config: { NodeName: string; Datacenter: string }; Stats: { raft: Record<string, string>; consul: Record<string, string> } };
@@ -26,13 +22,14 @@ export function ClusterView(): JSX.Element {
   const samples = useRef<Sample[]>([]);
   const [, rerender] = useState(0);
   const error = usePoll(async (signal) => {
-    const [health, versions, agent, metrics, leader] = await Promise.all([
-      // Autopilot health is unavailable without a leader. The rest of the view is still useful then.
-      request("/v1/operator/autopilot/health", { signal }).then((response) => parseJson<Health>(response)).catch(() => null),
-      request("/v1/operator/version", { signal }).then((response) => parseJson<Versions>(response)).catch(() => null),
-      request("/v1/agent/self", { signal }).then((response) => parseJson<AgentSelf>(response)),
-      request("/v1/agent/metrics", { signal }).then((response) => parseJson<Metrics>(response)).catch(() => ({ Gauges: [] })),
-      request("/v1/status/leader", { signal }).then((response) => parseJson<string>(response)),
+    const get = <T,>(path: string) => request(path, { signal, timeoutMs: STATUS_TIMEOUT_MS }).then((response) => parseJson<T>(response));
+    const leader = await fetchLeader(signal);
+    const [health, versions, agent, metrics] = await Promise.all([
+      // These two requests would wait for a leader. The rest of the view is still useful without one.
+      leader ? fetchHealth(signal).catch(() => null) : null,
+      leader ? get<Versions>("/v1/operator/version").catch(() => null) : null,
+      get<AgentSelf>("/v1/agent/self"),
+      get<Metrics>("/v1/agent/metrics").catch(() => ({ Gauges: [] })),
     ]);
     // Match by suffix, because gauge names start with a prefix and the host name: `consul.HOST.raft.term`.
     const found = GAUGES.map((suffix) => [suffix, metrics.Gauges.find(({ Name }) => Name.endsWith(`.${suffix}`))?.Value] as const);
@@ -43,8 +40,9 @@ export function ClusterView(): JSX.Element {
   const sample = samples.current.at(-1);
   return (
     <div class="page" tabIndex={0}>
-      {error && <Notice tone="bad">{error}</Notice>}
-      {sample ? <Overview sample={sample} samples={samples.current} /> : !error && <EmptyState title="Loading cluster status…" />}
+      {/* After an error, the last sample would show servers as healthy that may be down. */}
+      {error ? <Notice tone="bad">{error}</Notice>
+        : sample ? <Overview sample={sample} samples={samples.current} /> : <EmptyState title="Loading cluster status…" />}
     </div>
   );
 }

@@ -49,8 +49,10 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
     return found.filter(({ name, tags }) => `${name} ${tags.join(" ")}`.toLowerCase().includes(filter.toLowerCase()));
   }, [services.data, nodes.data, filter, kind]);
   const health = useServiceChecks(useMemo(() => ({}), [services.data, nodes.data, checks.data]));
-  const checksOfNode = (name: string) => checks.data?.filter((check) => check.Node === name);
   const error = services.error ?? nodes.error ?? checks.error ?? health.error;
+  // After an error, checks that were passing may be failing, so their last status is not shown.
+  const checksOf = (name: string) =>
+    error ? undefined : kind === "node" ? checks.data?.filter((check) => check.Node === name) : health.checksOf(name);
   const selected = kind === "node" ? query.node : query.service;
   return (
     <div class={`panes ${selected ? "with-side-pane" : ""}`}>
@@ -69,12 +71,12 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
         {error && <Notice tone="bad">{error}</Notice>}
         {(kind === "node" ? nodes.data : services.data) && (rows.length > 0
           ? <VirtualTable label={kind === "node" ? "Nodes" : "Services"} columns={COLUMNS} items={rows} idOf={({ name }) => name} selected={selected}
-              onView={health.onView} row={(row) => <ServiceRow row={row} checks={kind === "node" ? checksOfNode(row.name) : health.checksOf(row.name)} />} />
+              onView={health.onView} row={(row) => <ServiceRow row={row} checks={checksOf(row.name)} />} />
           : <EmptyState title="No results" />)}
         <p class="footer" aria-live="polite">{formatCount(rows.length, kind)}</p>
       </section>
       {selected !== undefined && (kind === "node"
-        ? <NodePane key={selected} name={selected} checks={checksOfNode(selected)} />
+        ? <NodePane key={selected} name={selected} checks={checksOf(selected)} />
         : <ServicePane key={selected} name={selected} />)}
     </div>
   );
@@ -112,7 +114,7 @@ function HealthChip({ checks }: { checks: Check[] }): JSX.Element {
   return <Chip tone={TONES[status]}>{status === "passing" ? formatCount(checks.length, "check") + " passing" : `${failing} of ${checks.length} ${status}`}</Chip>;
 }
 
-/** `checks` is undefined until they are loaded. */
+/** `checks` is undefined until they are loaded, and after an error. */
 function ServiceRow({ row, checks }: { row: Row; checks?: Check[] }): JSX.Element {
   return (
     <>
@@ -129,7 +131,7 @@ function ServicePane({ name }: { name: string }): JSX.Element {
     <SidePane title={name} label="Service" back={viewUrl("services")}>
       {error && <Notice tone="bad">{error}</Notice>}
       {data?.length === 0 && <EmptyState title="This service has no instances" />}
-      {data?.map(({ Node, Service, Checks }) => (
+      {!error && data?.map(({ Node, Service, Checks }) => (
         <section class="instance">
           <h2>{Service.ID} <HealthChip checks={Checks} /></h2>
           <p>

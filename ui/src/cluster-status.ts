@@ -1,0 +1,30 @@
+// Client for the leader and the health of the servers.
+import { ApiError, parseJson, request } from "./api";
+
+export type Server = {
+  ID: string; Name: string; Address: string; SerfStatus: string; Leader: boolean; LastContact: string; LastTerm: number;
+  LastIndex: number; Healthy: boolean; Voter: boolean; StableSince: string;
+};
+export type Health = { Healthy: boolean; FailureTolerance: number; Servers: Server[] };
+
+/** The timeout of a request for status. It exceeds the 7 seconds for which a server waits for a leader. */
+export const STATUS_TIMEOUT_MS = 10_000;
+
+/** Returns the address of the leader, or an empty string if there is none. */
+export async function fetchLeader(signal: AbortSignal): Promise<string> {
+  return parseJson<string>(await request("/v1/status/leader", { signal, timeoutMs: STATUS_TIMEOUT_MS }));
+}
+
+/**
+ * Returns the health of the servers, or null if the token lacks `operator:read` or the endpoint is not available.
+ * @throws {ApiError} on any other failure, for example without a leader
+ */
+export async function fetchHealth(signal: AbortSignal): Promise<Health | null> {
+  try {
+    // The status is 429 if a server is unhealthy.
+    return parseJson<Health>(await request("/v1/operator/autopilot/health", { signal, timeoutMs: STATUS_TIMEOUT_MS, resultStatus: 429 }));
+  } catch (error) {
+    if (error instanceof ApiError && [401, 403, 404, 501].includes(error.status)) return null;
+    throw error;
+  }
+}
