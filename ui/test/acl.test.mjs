@@ -168,6 +168,8 @@ test("every ACL view passes the accessibility checks in light, dark and narrow m
       if (SCREENSHOT_DIR) await page.screenshot({ path: `${SCREENSHOT_DIR}/${name}-${mode}.png` });
       problems.push(...(await accessibilityViolations(page)).map((violation) => `${name}, ${mode}: ${violation}`));
       if (await page.evaluate("document.documentElement.scrollWidth > innerWidth")) problems.push(`${name}, ${mode}: page overflows horizontally`);
+      // An open page keeps polling and rendering.
+      await page.context().close();
     }
   }
   assert.deepEqual(problems, []);

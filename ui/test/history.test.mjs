@@ -188,6 +188,7 @@ test("the history views pass the accessibility checks, and explain a missing ret
       if (await page.evaluate("document.documentElement.scrollWidth > innerWidth")) problems.push(`${name}, ${mode}: page overflows`);
     }
     problems.push(...errors);
+    await page.context().close();
   }
   assert.deepEqual(problems, []);
 });

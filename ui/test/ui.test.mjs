@@ -553,6 +553,7 @@ test("every view passes the accessibility checks in light, dark and narrow modes
     assert.deepEqual(errors, []);
     const externalRequests = requests.filter((url) => !url.startsWith(server.base));
     assert.deepEqual(externalRequests, []);
+    await page.context().close();
   }
   assert.deepEqual(problems, []);
 });
