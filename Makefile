@@ -6,11 +6,16 @@
 # make lint          check formatting, clippy, licences, advisories and rustdoc
 # make doc           build the rustdoc of all crates
 #
+# make nightly       run the suites below and `make dist`, or only those in SUITES, and print one table; the suites that run
+#                    for a chosen time share NIGHTLY_MINUTES=60
 # make consul        build Consul 1.14, which `make test` then compares with; needs Go
 # make upgrade       build the commit in tests/upgrade-baseline-commit and run mixed-version clusters
 # make sim           simulate clusters under faults: SEEDS=1000 seeds from FROM=1, or one SEED=7 with a trace
-# make soak          run mixed load for SOAK_SECONDS=600, UPGRADES=3 rolling restarts, and random faults with history
-#                    checking for ROBUSTNESS_SECONDS=3600; includes make large-state
+# make soak          run the next four targets
+# make mixed-load    run mixed load for SOAK_SECONDS=600
+# make rolling-upgrades
+#                    restart the servers of a cluster under load, UPGRADES=3 times
+# make robustness    inject random faults and check the history for ROBUSTNESS_SECONDS=3600; needs root
 # make large-state   run a cluster with LARGE_STATE_MIB=4096 of values and LARGE_STATE_MEMORY_MIB=1024 per server;
 #                    needs 40 GiB in TMPDIR
 # make fuzz          run each fuzz target for FUZZ_SECONDS=600, or only those in TARGETS
@@ -19,15 +24,15 @@
 # make differential  send random requests to Consul 1.14 and Lictor and compare the responses; needs Go
 # make differential-fixed
 #                    the same with fixed requests, at a server and through a client agent, as in CI
-# make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md;
-#                    needs Go, Python, Node and Maven
+# make clients       run real Consul clients, or only those in CLIENTS, and update docs/reference/clients.md unless
+#                    UPDATE_DOCS is empty; needs Go, Python, Node and Maven
 # make deployments   run common Consul deployments, or only those in PATTERNS, with Lictor and Consul 1.14, or only with
 #                    WITH=lictor or WITH=consul; needs root, and Go for Consul
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
 # make sockaddr      compare address templates with the Go library on generated input; needs Go and root
 # make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
 #
-# make dist          build tarballs, Debian packages and container images; scripts/dist-test tests them
+# make dist          build tarballs, Debian packages and container images, test them, and run all tests with their binary
 # make ui            rebuild ui/dist; needs Node
 # make proto         regenerate the Rust code for proto/
 #
@@ -141,14 +146,28 @@ sim: deps
 	cargo run --quiet --profile sim -p lictor-sim -- \
 	    $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FROM),--from $(FROM)))
 
-large-state: build
-	LARGE_STATE_MIB=$(or $(LARGE_STATE_MIB),4096) LARGE_STATE_MEMORY_MIB=$(or $(LARGE_STATE_MEMORY_MIB),1024) \
-	    LICTOR_BIN=$(BIN) cargo test --test large_state
+.PHONY: nightly mixed-load rolling-upgrades robustness
+nightly:
+	@scripts/nightly $(SUITES)
 
-soak: build large-state
-	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) LICTOR_BIN=$(BIN) cargo test --test soak -- --nocapture
-	UPGRADES=$(or $(UPGRADES),3) LICTOR_BIN=$(BIN) cargo test --test cluster an_upgrade_of -- --nocapture
-	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) LICTOR_BIN=$(BIN) cargo test --test robustness $(ALL)
+# Runs a Rust test against SUITE_BIN, as a stage of scripts/run-test-stages.
+SUITE_TEST := LICTOR_BIN=$(SUITE_BIN) $(CARGO_TEST) --test
+
+soak: large-state mixed-load rolling-upgrades robustness
+
+large-state: $(if $(LICTOR_BIN),,build)
+	LARGE_STATE_MIB=$(or $(LARGE_STATE_MIB),4096) LARGE_STATE_MEMORY_MIB=$(or $(LARGE_STATE_MEMORY_MIB),1024) \
+	    scripts/run-test-stages $@ "$(SUITE_TEST) large_state $(ALL)"
+
+mixed-load: $(if $(LICTOR_BIN),,build)
+	SOAK_SECONDS=$(or $(SOAK_SECONDS),600) scripts/run-test-stages $@ "$(SUITE_TEST) soak $(ALL) --nocapture"
+
+rolling-upgrades: $(if $(LICTOR_BIN),,build)
+	UPGRADES=$(or $(UPGRADES),3) scripts/run-test-stages $@ "$(SUITE_TEST) cluster $(ALL) --nocapture an_upgrade_of"
+
+robustness: $(if $(LICTOR_BIN),,build)
+	@scripts/install-deps test
+	ROBUSTNESS_SECONDS=$(or $(ROBUSTNESS_SECONDS),3600) scripts/run-test-stages $@ "$(SUITE_TEST) robustness $(ALL)"
 
 fuzz: deps
 	scripts/fuzz $(or $(FUZZ_SECONDS),600) $(TARGETS)
@@ -169,8 +188,9 @@ differential-fixed: consul
 	$(if $(LICTOR_BIN),,cargo test --no-run --test e2e)
 	@scripts/differential-fixed $(TEST_BIN) $(CACHE)/peers
 
-clients: build
-	LICTOR_BIN=$(BIN) tests/clients/run --docs $(CLIENTS)
+UPDATE_DOCS ?= yes
+clients: $(if $(LICTOR_BIN),,build)
+	LICTOR_BIN=$(SUITE_BIN) tests/clients/run $(if $(UPDATE_DOCS),--docs) $(CLIENTS)
 
 deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
 	@scripts/install-deps deployments
@@ -179,15 +199,16 @@ deployments: $(if $(LICTOR_BIN),,$(if $(filter lictor,$(WITH)),build))
 	    $(if $(filter consul,$(WITH)),--consul $(CACHE)/peers/consul) $(ARGS) $(PATTERNS)
 
 hcl:
-	mkdir -p $(CACHE)
-	@go run -C crates/lictor-hcl/tests/go-reference . $(abspath $(FILES)) >$(CACHE)/hcl.json
-	HCL_RECORDS=$(CACHE)/hcl.json cargo test -p lictor-hcl --test recorded
+	mkdir -p $(TARGET_DIR)
+	go run -C crates/lictor-hcl/tests/go-reference . $(abspath $(FILES)) >$(TARGET_DIR)/hcl.json
+	HCL_RECORDS=$(TARGET_DIR)/hcl.json cargo test --test matches_go_parser
 
 SOCKADDR := crates/lictor-discovery/tests/go-reference
 sockaddr:
-	go build -C $(SOCKADDR) -o $(CACHE)/sockaddr .
-	$(SOCKADDR)/with-interfaces.sh $(CACHE)/sockaddr 20000 <$(SOCKADDR)/templates.txt >$(CACHE)/sockaddr.jsonl
-	SOCKADDR_RECORDS=$(CACHE)/sockaddr.jsonl cargo test -p lictor-discovery --test matches_go_sockaddr \
+	@scripts/install-deps test
+	go build -C $(SOCKADDR) -o $(TARGET_DIR)/sockaddr .
+	$(SOCKADDR)/with-interfaces.sh $(TARGET_DIR)/sockaddr 20000 <$(SOCKADDR)/templates.txt >$(TARGET_DIR)/sockaddr.jsonl
+	SOCKADDR_RECORDS=$(TARGET_DIR)/sockaddr.jsonl cargo test --test matches_go_sockaddr \
 	    --config 'target."cfg(unix)".runner="$(abspath $(SOCKADDR))/with-interfaces.sh"'
 
 bench: build
@@ -195,8 +216,12 @@ bench: build
 	$(TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) \
 	    $(if $(ETCD),--etcd $(ETCD)) $(if $(BASELINE),--baseline $(BASELINE)) $(ARGS)
 
+# The second stage runs even if a check of the first fails.
 dist: build
 	LICTOR_BIN=$(BIN) scripts/dist $(ARGS)
+	@scripts/run-test-stages \
+	    "packages" "scripts/dist-test $(ARGS)" \
+	    "tests of the optimized binary" "make test LICTOR_BIN=$(BIN)"
 
 ui:
 	cd ui && npm ci && npm run build

@@ -27,6 +27,16 @@ jobs:
           fetch-depth: 0
       - name: Trust the checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Go builds Consul, which the tests compare Lictor with.
+      - uses: actions/setup-go@v5
+        with:
+          go-version: "1.26"
+          cache: false
+      # No restore-keys: tests/peers/install.sh would keep a binary of another version.
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/lictor/peers
+          key: peers-${{ hashFiles('tests/peers/**') }}
       - uses: actions/cache@v4
         with:
           path: |
