@@ -5,6 +5,7 @@
 //! After the faults end, exactly one cluster must exist, and every server in its initial membership must have
 //! started as a member of it. Otherwise the cluster would have a voter that never votes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::invariants::{CheckResult, InvariantViolation, ensure};
+use crate::random::stream;
 use crate::server::member;
 
 /// Duration of the fault phase. The servers then have `RECOVERY_TIMEOUT` to bootstrap.
@@ -53,7 +55,9 @@ struct Machine {
 
 struct BootstrapSim {
     machines: Vec<Machine>,
-    random: Mutex<SplitMix>,
+    seed: u64,
+    /// The random streams by name. Each kind of fault has its own.
+    streams: Mutex<BTreeMap<&'static str, SplitMix>>,
     heals_at: tokio::time::Instant,
 }
 
@@ -93,7 +97,8 @@ pub(crate) async fn simulate_bootstrap(seed: u64) -> CheckResult {
     };
     let sim = BootstrapSim {
         machines: (1..=count).map(machine).collect(),
-        random: Mutex::new(random),
+        seed,
+        streams: Mutex::default(),
         heals_at: tokio::time::Instant::now() + FAULT_DURATION,
     };
     tokio::select! {
@@ -106,18 +111,26 @@ pub(crate) async fn simulate_bootstrap(seed: u64) -> CheckResult {
 }
 
 impl BootstrapSim {
-    fn random_delay(&self, millis: u64) -> Duration {
-        Duration::from_millis(self.random.lock().below(millis))
+    fn draw(&self, name: &'static str, bound: u64) -> u64 {
+        let mut streams = self.streams.lock();
+        streams
+            .entry(name)
+            .or_insert_with(|| stream(self.seed, name))
+            .below(bound)
     }
 
-    fn inject_fault(&self, one_in: u64) -> bool {
-        tokio::time::Instant::now() < self.heals_at && self.random.lock().below(one_in) == 0
+    fn random_delay(&self, name: &'static str, millis: u64) -> Duration {
+        Duration::from_millis(self.draw(name, millis))
+    }
+
+    fn inject_fault(&self, name: &'static str, one_in: u64) -> bool {
+        tokio::time::Instant::now() < self.heals_at && self.draw(name, one_in) == 0
     }
 
     /// Runs one server, restarting it after each crash, until it has bootstrapped or joined a cluster.
     async fn run(&self, machine: &Machine) {
         loop {
-            sleep(self.random_delay(1000)).await;
+            sleep(self.random_delay("bootstrap start", 1000)).await;
             let Ok(bootstrap) =
                 Bootstrapper::new(machine.server.clone(), machine.expect, machine.disk.clone())
             else {
@@ -125,8 +138,8 @@ impl BootstrapSim {
             };
             let bootstrap = Arc::new(bootstrap);
             *machine.process.lock() = Some(Arc::clone(&bootstrap));
-            let lifetime = if self.inject_fault(3) {
-                self.random_delay(3000)
+            let lifetime = if self.inject_fault("bootstrap crash", 3) {
+                self.random_delay("bootstrap crash", 3000)
             } else {
                 FAULT_DURATION + RECOVERY_TIMEOUT
             };
@@ -145,11 +158,16 @@ impl BootstrapSim {
 
     /// Simulates the delay or loss of one RPC request or response.
     async fn transmit(&self, deadline: Instant) -> Result<(), RpcError> {
-        if self.inject_fault(30) {
+        if self.inject_fault("bootstrap loss", 30) {
             sleep_until(deadline.into()).await;
             return Err(ResponseLost::Timeout.into());
         }
-        sleep(self.random_delay(if self.inject_fault(10) { 900 } else { 5 })).await;
+        let delay = if self.inject_fault("bootstrap delay", 10) {
+            self.random_delay("bootstrap delay", 900)
+        } else {
+            self.random_delay("bootstrap latency", 5)
+        };
+        sleep(delay).await;
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! # lictor-sim
 //!
 //! A deterministic simulation of a Lictor cluster under faults, in one thread and in virtual time. A seed
-//! determines the whole run, so every failure can be replayed.
+//! and a fault [`Profile`] determine the whole run, so every failure can be replayed.
 //!
 //! ```text
 //! seed ─> scheduler ─┬─ servers: lictor-core in lictor-node, with simulated threads and a simulated disk
@@ -35,21 +35,22 @@
 //! the same seed.
 //!
 //! ```
-//! let report = lictor_sim::run(7, false).expect("no invariant should be violated");
-//! assert_eq!(lictor_sim::run(7, false), Ok(report), "a seed should replay exactly");
+//! let profile = &lictor_sim::PROFILES[0];
+//! let report = lictor_sim::run(profile, 7, false).expect("no invariant should be violated");
+//! assert_eq!(lictor_sim::run(profile, 7, false), Ok(report), "a seed should replay exactly");
 //! ```
 //!
-//! `make sim SEEDS=1000` runs many seeds and prints those that fail. Seeds that found bugs are kept in
-//! [`regression_seeds`].
+//! `make sim` runs many seeds in each of the [`PROFILES`], and prints how to replay those that fail.
+//! `make mutations` checks that the simulator still finds known bugs.
 
 mod bootstrap;
 mod client;
 pub mod invariants;
 mod network;
-pub mod regression_seeds;
+mod random;
 mod request;
 mod server;
 mod simulation;
 
 pub use server::RunStats;
-pub use simulation::{Failure, Report, run};
+pub use simulation::{Failure, PROFILES, Profile, Report, run};

@@ -19,28 +19,35 @@ const SLOW_LINK_PERIOD: Micros = 3_000_000;
 pub(crate) struct Network {
     /// The (sender, receiver) pairs between which all packets are dropped.
     blocked: BTreeSet<(u64, u64)>,
+    pub(crate) loss: Option<Loss>,
+    pub(crate) long_delays: Option<LongDelays>,
+    /// The delay of every packet while the links are slow.
+    pub(crate) slow_link_delay: Micros,
+    /// If set, decides how late a server notices that a client has disconnected.
+    pub(crate) late_disconnects: Option<SplitMix>,
+}
+
+/// The rates at which packets are dropped, duplicated and reordered.
+#[derive(Debug)]
+pub(crate) struct Loss {
     /// Number of packets per thousand that are dropped.
     pub(crate) dropped_permille: u64,
     pub(crate) duplicated_permille: u64,
     /// Packets per thousand that are delayed by up to `max_delay`.
     pub(crate) delayed_permille: u64,
     pub(crate) max_delay: Micros,
-    /// Packets and client requests per thousand that are delayed by up to [`LONG_DELAY_MAX`].
-    pub(crate) long_delayed_permille: u64,
-    /// The delay of every packet while the links are slow.
-    slow_link_delay: Micros,
+    pub(crate) random: SplitMix,
+}
+
+/// A period in which some packets and client requests are delayed by up to [`LONG_DELAY_MAX`].
+#[derive(Debug)]
+pub(crate) struct LongDelays {
+    pub(crate) permille: u64,
+    pub(crate) until: Micros,
+    pub(crate) random: SplitMix,
 }
 
 impl Network {
-    /// Returns the network of a run. In one run of five, all links periodically have a delay of 80 to 300 ms.
-    pub(crate) fn new(seed: u64) -> Self {
-        let slow_link_delay = (seed % 5 == 2).then(|| 80_000 + SplitMix(seed).below(220_000));
-        Self {
-            slow_link_delay: slow_link_delay.unwrap_or(0),
-            ..Self::default()
-        }
-    }
-
     /// Returns the delay that every packet has at the time `now`.
     pub(crate) fn link_delay(&self, now: Micros) -> Micros {
         self.slow_link_delay * (now / SLOW_LINK_PERIOD % 2)
@@ -63,28 +70,44 @@ impl Network {
     }
 
     /// Decides whether a packet or client request suffers a long delay, and returns that delay.
-    pub(crate) fn long_delay(&self, random: &mut SplitMix) -> Option<Micros> {
-        let is_delayed = self.long_delayed_permille > 0 && random.below(1000) < self.long_delayed_permille;
-        is_delayed.then(|| random.below(LONG_DELAY_MAX))
+    pub(crate) fn long_delay(&mut self, now: Micros) -> Option<Micros> {
+        let delays = self.long_delays.as_mut().filter(|delays| now < delays.until)?;
+        let is_delayed = delays.random.below(1000) < delays.permille;
+        is_delayed.then(|| delays.random.below(LONG_DELAY_MAX))
     }
 
-    /// Returns the delay of each delivered copy of a packet. RPCs are never duplicated: real connections
-    /// deliver them at most once, and executing one twice would give a wrong response.
-    pub(crate) fn delivery_delays(&self, body: &PeerMessage, random: &mut SplitMix) -> Vec<Micros> {
-        let mut times = Vec::new();
-        let twice = random.below(1000) < self.duplicated_permille && matches!(body, PeerMessage::Raft(_));
-        let copies = 1 + u64::from(twice);
-        for _ in 0..copies {
-            if random.below(1000) < self.dropped_permille {
-                continue;
-            }
-            let extra_delay = if random.below(1000) < self.delayed_permille {
-                random.below(self.max_delay.max(1))
-            } else {
-                self.long_delay(random).unwrap_or(0)
-            };
-            times.push(80 + random.below(400) + extra_delay);
+    /// Returns the delay of each delivered copy of a packet. `random` decides only the latency of a healthy link.
+    pub(crate) fn delivery_delays(
+        &mut self,
+        body: &PeerMessage,
+        now: Micros,
+        random: &mut SplitMix,
+    ) -> Vec<Micros> {
+        let latency = 80 + random.below(400) + self.link_delay(now);
+        let mut delays = self
+            .loss
+            .as_mut()
+            .map_or_else(|| vec![0], |loss| loss.delays(body));
+        for delay in &mut delays {
+            *delay += latency + self.long_delay(now).unwrap_or(0);
         }
-        times
+        delays
+    }
+}
+
+impl Loss {
+    /// Returns the extra delay of each delivered copy of a packet. RPCs are never duplicated: real connections
+    /// deliver them at most once, and executing one twice would give a wrong response.
+    fn delays(&mut self, body: &PeerMessage) -> Vec<Micros> {
+        let random = &mut self.random;
+        let twice = random.below(1000) < self.duplicated_permille && matches!(body, PeerMessage::Raft(_));
+        let mut delays = Vec::new();
+        for _ in 0..=u64::from(twice) {
+            if random.below(1000) >= self.dropped_permille {
+                let is_delayed = random.below(1000) < self.delayed_permille;
+                delays.push(random.below(if is_delayed { self.max_delay } else { 400 }));
+            }
+        }
+        delays
     }
 }

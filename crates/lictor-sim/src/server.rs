@@ -135,7 +135,7 @@ pub(crate) struct SimServer {
     /// Number of times that the process has started.
     pub(crate) incarnation: u64,
     /// Clock rate in percent; 100 means no drift.
-    clock_percent: u32,
+    pub(crate) clock_percent: u32,
     /// The highest cluster version (feature level) that the Lictor build on this machine supports.
     pub(crate) max_version: u32,
     /// The initial members of the cluster, or the members of the cluster that this server joins.
@@ -237,17 +237,11 @@ fn configure(sim_node: &mut SimNode<RecordingLog<MemLog>, SimCheckpoint>, id: u6
 impl SimServer {
     /// Creates a machine. An initial member bootstraps a cluster with `peers`, which includes itself; any
     /// other server joins the cluster of `peers`.
-    pub(crate) fn new(
-        id: u64,
-        clock_percent: u32,
-        max_version: u32,
-        peers: Vec<ServerRow>,
-        is_initial_member: bool,
-    ) -> Self {
+    pub(crate) fn new(id: u64, max_version: u32, peers: Vec<ServerRow>, is_initial_member: bool) -> Self {
         Self {
             id,
             incarnation: 0,
-            clock_percent,
+            clock_percent: 100,
             max_version,
             peers,
             is_initial_member,
@@ -264,6 +258,15 @@ impl SimServer {
             slow_until: 0,
             slow_sync: 0,
             apply_stalled_until: 0,
+        }
+    }
+
+    /// Gives all initial members, as this machine knows them, a build that supports cluster versions up to
+    /// `max_version`. The process must not have started yet.
+    pub(crate) fn set_initial_version(&mut self, max_version: u32) {
+        self.max_version = max_version;
+        for peer in &mut self.peers {
+            peer.max_cluster_version = max_version;
         }
     }
 
@@ -585,6 +588,7 @@ impl SimServer {
     pub(crate) fn crash(
         &mut self,
         power_loss: bool,
+        random: &mut SplitMix,
         context: &mut SimContext<'_>,
     ) -> Result<Vec<(usize, u64)>, InvariantViolation> {
         self.paused = false;
@@ -599,9 +603,9 @@ impl SimServer {
         written.map_err(|error| {
             InvariantViolation(format!("failed to write the Raft log during a crash: {error}"))
         })?;
-        self.checkpoint.values.crash(context);
+        self.checkpoint.values.crash(random, context.stats);
         if power_loss {
-            self.disk.crash(context.random.next_u64());
+            self.disk.crash(random.next_u64());
         } else {
             self.watermark = watermark;
         }

@@ -1,10 +1,14 @@
-//! The event loop of one simulation run. The seed determines every event, and all time is virtual.
+//! The event loop of one simulation run. The seed and the profile determine every event, and all time is virtual.
 
-mod corruption;
+mod data_loss;
 mod disk_space;
 mod faults;
 mod lifetimes;
 mod long_delays;
+mod network_faults;
+mod operator;
+mod process_faults;
+mod profiles;
 mod recovery;
 mod snapshot_restore;
 mod stalls;
@@ -12,6 +16,7 @@ mod values;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use std::fmt;
 use std::pin::pin;
 use std::task::{Context as Task, Waker};
 use std::time::{Duration, Instant};
@@ -27,28 +32,33 @@ use crate::invariants::{
     CheckResult, InvariantViolation, LockChecker, QueueChecker, RaftChecker, ReferenceModel,
 };
 use crate::network::Network;
+use crate::random::{choose, fork, stream};
 use crate::request::{PeerMessage, Reply, Request};
-use crate::server::{Micros, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};
-use faults::Operator;
+use crate::server::{Micros, Process, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};
+pub use faults::Profile;
+use faults::ScheduledFault;
 use lifetimes::Lifetimes;
 use long_delays::ConnectionEvent;
-use snapshot_restore::{RESTORE_ONE_IN, tolerates_restore};
+use operator::Operator;
+pub use profiles::PROFILES;
 
 const SECOND: Micros = 1_000_000;
-/// Servers leave and rejoin the cluster in the runs whose seed is a multiple of this number.
-const LEAVES_ONE_IN: u64 = 5;
 /// Time after which a client gives up on a request.
 const CLIENT_TIMEOUT: Micros = 2 * SECOND;
 
 /// A run that violated an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// The seed of the run.
-    pub seed: u64,
     /// The time of the violation, in microseconds since the start of the run.
     pub at: u64,
     /// The violated invariant.
     pub violation: InvariantViolation,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "at {} us: {}", self.at, self.violation.0)
+    }
 }
 
 /// The summary of a run without violations.
@@ -58,11 +68,13 @@ pub struct Report {
     pub stats: RunStats,
     /// Number of keys whose history was too complex for the linearizability checker to decide.
     pub undecided: u64,
-    /// A checksum of the event schedule. It is identical for all runs of one seed.
+    /// A checksum of the event schedule. It is identical for all runs of one seed and profile.
     pub digest: u32,
 }
 
-#[derive(Debug)]
+/// A later step of a fault.
+type FaultStep = Box<dyn FnOnce(&mut World) -> CheckResult>;
+
 enum Event {
     Server {
         id: u64,
@@ -75,8 +87,6 @@ enum Event {
         body: PeerMessage,
     },
     Start(u64),
-    /// Kills a server that was leaving the cluster, and starts it again later.
-    Restart(u64),
     Resume {
         id: u64,
         incarnation: u64,
@@ -88,24 +98,9 @@ enum Event {
     },
     /// A delayed event on the connection of a (client, request ID).
     Connection(usize, u64, ConnectionEvent),
-    /// Saves or restores a snapshot.
-    SnapshotRestore,
-    Fault,
-    /// Runs the checkpoint threads, faults and checks of a run with finite disks.
-    DiskTick,
-    /// Runs the checkpoint threads and injects read faults, in a run that keeps values on disk.
+    FaultStep(FaultStep),
+    /// Runs the checkpoint threads, in a run that keeps values on disk.
     ValueTick,
-    /// Partitions a follower from the leader.
-    PartitionFollower {
-        leader: u64,
-        challenger: u64,
-    },
-    /// Restarts a voter that is still in contact with the leader, and partitions it from the leader.
-    RestartPartitioned {
-        leader: u64,
-        voter: u64,
-    },
-    Stall,
     Lifetimes,
     Operate,
     Heal,
@@ -121,6 +116,10 @@ pub(crate) struct World {
     /// The scheduled events as (due time, sequence number, key in `events`).
     queue: BinaryHeap<Reverse<(Micros, u64, usize)>>,
     events: Slab<Event>,
+    /// The faults that are still to come, latest first. They are not events, because each event takes a sequence
+    /// number, on which the clients' requests depend.
+    faults: Vec<ScheduledFault>,
+    /// The stream of the workloads, and of the timing of healthy threads and links. Faults have their own.
     random: SplitMix,
     servers: BTreeMap<u64, SimServer>,
     network: Network,
@@ -146,29 +145,30 @@ pub(crate) struct World {
     verbose: bool,
 }
 
-/// Runs the simulation for one seed. With `verbose`, prints a trace to stderr.
+/// Runs the simulation for one seed with the faults of `profile`. With `verbose`, prints a trace to stderr.
 ///
 /// # Errors
 ///
 /// Returns a [`Failure`] with the first invariant violation.
-pub fn run(seed: u64, verbose: bool) -> Result<Report, Failure> {
+pub fn run(profile: &Profile, seed: u64, verbose: bool) -> Result<Report, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build();
     let runtime = runtime.map_err(|error| Failure {
-        seed,
         at: 0,
         violation: InvariantViolation(format!("failed to build the tokio runtime: {error}")),
     })?;
     let _context = runtime.enter();
-    let mut world = World::new(seed, verbose);
+    let mut world = World::new(profile, seed, verbose);
+    world.trace(|| format!("running seed {seed} with the profile {}", profile.name));
     let outcome = world.run_events(&runtime);
     let failure = |violation| Failure {
-        seed,
         at: world.now,
         violation,
     };
     let undecided = outcome.map_err(failure)?;
-    runtime.block_on(simulate_bootstrap(seed)).map_err(failure)?;
+    runtime
+        .block_on(simulate_bootstrap(profile.run_seed(seed)))
+        .map_err(failure)?;
     Ok(Report {
         stats: world.stats,
         undecided,
@@ -177,46 +177,28 @@ pub fn run(seed: u64, verbose: bool) -> Result<Report, Failure> {
 }
 
 impl World {
-    fn new(seed: u64, verbose: bool) -> Self {
-        let mut random = SplitMix(seed);
-        let size = [3, 3, 3, 5][usize::try_from(random.below(4)).unwrap_or(0)];
-        // Some clusters start with servers that are limited to cluster version 0, and get a rolling
-        // upgrade during the run.
-        let max_version = if random.below(3) == 0 {
-            0
-        } else {
-            CLUSTER_VERSION_MAX
-        };
-        let members: Vec<_> = (1..=size).map(|id| member(id, max_version)).collect();
-        let initial_member = |id| {
-            SimServer::new(
-                id,
-                random_clock_rate(&mut random),
-                max_version,
-                members.clone(),
-                true,
-            )
-        };
-        let servers: BTreeMap<u64, SimServer> = (1..=size)
-            .map(initial_member)
-            .map(|server| (server.id, server))
-            .collect();
+    fn new(profile: &Profile, seed: u64, verbose: bool) -> Self {
+        let mut random = stream(profile.run_seed(seed), "world");
+        let size = if random.below(4) == 0 { 5 } else { 3 };
+        let members: Vec<_> = (1..=size).map(|id| member(id, CLUSTER_VERSION_MAX)).collect();
+        let initial_member = |id| (id, SimServer::new(id, CLUSTER_VERSION_MAX, members.clone(), true));
+        let servers = (1..=size).map(initial_member).collect();
         let numbered = 6 + usize::try_from(random.below(5)).unwrap_or(0);
         let mut clients: Vec<_> = (0..numbered).map(Client::new).chain([Client::Tokens]).collect();
-        let has_restore = random.below(RESTORE_ONE_IN) == 0;
-        if has_restore || random.below(3) == 0 {
+        if random.below(3) == 0 {
             clients.extend(Client::contenders());
         }
-        clients.retain(|client| !has_restore || tolerates_restore(client));
-        let mut world = Self {
+        let heals_at = (5 + random.below(10)) * SECOND;
+        Self {
             now: 0,
             epoch: tokio::time::Instant::now().into_std(),
             sequence: 0,
             queue: BinaryHeap::new(),
             events: Slab::new(),
+            faults: profile.schedule(seed, heals_at),
             servers,
-            network: Network::new(seed),
-            in_flight: vec![None; clients.len()],
+            network: Network::default(),
+            in_flight: Vec::new(),
             clients,
             histories: Histories::default(),
             raft: RaftChecker::default(),
@@ -228,23 +210,23 @@ impl World {
             lifetimes: Lifetimes::default(),
             disks: disk_space::Disks::default(),
             quiet_until: 0,
-            heals_at: (5 + random.below(10)) * SECOND,
+            heals_at,
             healed: false,
             done: false,
             digest: 0,
             verbose,
             random,
-        };
-        world.operator.has_leaves = seed.is_multiple_of(LEAVES_ONE_IN);
-        world.disks.has_values = values::are_on_disk(seed);
-        world.schedule_initial_events(size, has_restore);
-        world
+        }
     }
 
-    /// Chooses the disks and schedules the first event of each of the `size` servers, each client and each
-    /// periodic activity.
-    fn schedule_initial_events(&mut self, size: u64, has_restore: bool) {
-        for id in 1..=size {
+    /// Injects the faults that last for the whole run. Then schedules the first event of each server, each client
+    /// and each periodic activity.
+    fn set_up(&mut self) -> CheckResult {
+        while let Some(fault) = self.faults.pop_if(|fault| fault.at == 0) {
+            fault.inject(self)?;
+        }
+        self.in_flight = vec![None; self.clients.len()];
+        for id in self.server_ids() {
             let at = self.random.below(200_000);
             self.schedule(at, Event::Start(id));
         }
@@ -252,31 +234,28 @@ impl World {
             let at = SECOND / 2 + self.random.below(SECOND);
             self.schedule(at, Event::Client(client));
         }
-        self.choose_disks();
-        if self.disks.has_values {
-            self.schedule(0, Event::ValueTick);
-        }
-        if has_restore {
-            let at = SECOND + self.random.below(3 * SECOND);
-            self.schedule(at, Event::SnapshotRestore);
-        }
-        self.schedule(2 * SECOND, Event::Fault);
-        let first_stall = 2 * SECOND + self.random.below(6 * SECOND);
-        self.schedule(first_stall, Event::Stall);
         self.schedule(SECOND, Event::Lifetimes);
         self.schedule(SECOND, Event::Operate);
         self.schedule(self.heals_at, Event::Heal);
+        Ok(())
     }
 
     /// Processes events until the run ends, then runs the final checks. Returns the number of keys whose
     /// history was too complex for the linearizability checker to decide.
     fn run_events(&mut self, runtime: &Runtime) -> Result<u64, InvariantViolation> {
+        self.set_up()?;
         while !self.done {
-            let Some(Reverse((at, sequence, key))) = self.queue.pop() else {
+            let Some(&Reverse((at, sequence, key))) = self.queue.peek() else {
                 return Err(InvariantViolation(
                     "the event queue became empty before the run finished".to_owned(),
                 ));
             };
+            if let Some(fault) = self.faults.pop_if(|fault| fault.at <= at) {
+                self.advance_time(fault.at, runtime);
+                fault.inject(self)?;
+                continue;
+            }
+            self.queue.pop();
             self.advance_time(at, runtime);
             self.digest = crc32c::crc32c_append(self.digest, &at.to_le_bytes());
             self.digest = crc32c::crc32c_append(self.digest, &sequence.to_le_bytes());
@@ -305,6 +284,44 @@ impl World {
         let (at, sequence) = (self.now + after, self.sequence);
         self.queue
             .push(Reverse((at, sequence, self.events.insert(event))));
+    }
+
+    /// Schedules a later step of a fault, with a stream that is forked from the fault's. The step runs even if the
+    /// faults have ended by then.
+    fn later(
+        &mut self,
+        after: Micros,
+        random: &mut SplitMix,
+        step: impl FnOnce(&mut Self, &mut SplitMix) -> CheckResult + 'static,
+    ) {
+        let mut random = fork(random);
+        self.schedule(
+            after,
+            Event::FaultStep(Box::new(move |world| step(world, &mut random))),
+        );
+    }
+
+    fn server_ids(&self) -> Vec<u64> {
+        self.servers.keys().copied().collect()
+    }
+
+    /// Returns the ID of a random server.
+    fn pick(&self, random: &mut SplitMix) -> u64 {
+        choose(self.servers.keys().copied(), random).unwrap_or(0)
+    }
+
+    /// Returns the leader two times out of three, and otherwise a random server.
+    fn pick_mostly_leader(&self, random: &mut SplitMix) -> u64 {
+        let (any, prefers_leader) = (self.pick(random), random.below(3) > 0);
+        self.leader().filter(|_| prefers_leader).unwrap_or(any)
+    }
+
+    fn leader(&self) -> Option<u64> {
+        let leaders = self.servers.values().filter_map(|server| {
+            let status = server.status().filter(|status| status.is_leader)?;
+            (!server.paused).then_some((status.term, server.id))
+        });
+        leaders.max().map(|(_, id)| id)
     }
 
     fn trace(&self, message: impl FnOnce() -> String) {
@@ -337,7 +354,6 @@ impl World {
                 }
             }
             Event::Start(id) => self.start(id),
-            Event::Restart(id) => self.restart(id),
             Event::Resume { id, incarnation } => self.resume(id, incarnation),
             Event::Client(client) => self.send_client_request(client),
             Event::ClientTimeout { client, request_id } => {
@@ -349,22 +365,8 @@ impl World {
             Event::Connection(client, request_id, event) => {
                 self.handle_connection_event(client, request_id, event)
             }
-            Event::SnapshotRestore => self.save_or_restore_snapshot(),
-            Event::Fault => self.fault(),
-            Event::DiskTick => self.tick_disks(),
+            Event::FaultStep(step) => step(self),
             Event::ValueTick => self.tick_values(),
-            Event::PartitionFollower { .. } if self.healed => Ok(()),
-            Event::PartitionFollower { leader, challenger } => {
-                self.network.reconnect();
-                self.network.block(leader, challenger);
-                self.network.block(challenger, leader);
-                Ok(())
-            }
-            Event::RestartPartitioned { leader, voter } => self.restart_partitioned(leader, voter),
-            Event::Stall => {
-                self.stall();
-                Ok(())
-            }
             Event::Lifetimes => self.step_lifetimes(),
             Event::Operate => self.operate(),
             Event::Heal => {
@@ -462,15 +464,23 @@ impl World {
                     reply,
                 } => self.deliver_reply(client, request_id, &reply)?,
                 ServerAction::Send { to, body } => {
-                    for after in self.network.delivery_delays(&body, &mut self.random) {
+                    for after in self.network.delivery_delays(&body, self.now, &mut self.random) {
                         let body = body.clone();
-                        let after = after + self.network.link_delay(self.now);
                         self.schedule(after, Event::Arrival { from: id, to, body });
                     }
                 }
             }
         }
         Ok(done)
+    }
+
+    fn with_process(&mut self, id: u64, action: impl FnOnce(&mut Process)) -> CheckResult {
+        self.with_server(id, |server, context| {
+            if let Some(process) = server.process.as_mut().filter(|_| !server.paused) {
+                action(process);
+            }
+            server.after_step(context)
+        })
     }
 
     fn start(&mut self, id: u64) -> CheckResult {
@@ -517,9 +527,9 @@ impl World {
     }
 
     /// Kills a process. Its in-flight client requests end with an unknown outcome.
-    fn kill(&mut self, id: u64, power_loss: bool) -> CheckResult {
+    fn kill(&mut self, id: u64, power_loss: bool, random: &mut SplitMix) -> CheckResult {
         for (client, request_id) in
-            self.with_server(id, |server, context| server.crash(power_loss, context))?
+            self.with_server(id, |server, context| server.crash(power_loss, random, context))?
         {
             self.deliver_reply(client, request_id, &Reply::Unknown)?;
         }
@@ -557,8 +567,7 @@ impl World {
 
     /// Delivers a client's request to a random server.
     fn deliver_request(&mut self, client: usize, request_id: u64, request: Request) -> CheckResult {
-        let at = self.random.below(self.servers.len() as u64);
-        let server = self.servers.values().nth(usize::try_from(at).unwrap_or(0));
+        let server = choose(self.servers.values(), &mut self.random);
         let Some((id, running, paused)) =
             server.map(|server| (server.id, server.process.is_some(), server.paused))
         else {
@@ -618,9 +627,4 @@ impl World {
         }
         RaftChecker::check_leases(&members)
     }
-}
-
-/// Returns a random clock rate between 95 and 105 percent.
-fn random_clock_rate(random: &mut SplitMix) -> u32 {
-    95 + u32::try_from(random.below(11)).unwrap_or(0)
 }

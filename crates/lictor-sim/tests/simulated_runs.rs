@@ -1,82 +1,110 @@
-//! Runs a few simulation seeds as part of the test suite. Use `make sim SEEDS=1000` to run more.
+//! Runs a few seeds of each fault profile as part of the test suite. Use `make sim` to run more.
 
-use lictor_sim::{RunStats, regression_seeds, run};
+use std::process::Command;
 
-/// Number of seeds to run. Each takes a few seconds in an unoptimized build.
-const RUNS: u64 = 30;
+use lictor_sim::{PROFILES, Profile, Report, RunStats, run};
 
-fn run_seeds(seeds: impl Iterator<Item = u64>) -> RunStats {
-    let mut total = RunStats::default();
-    for seed in seeds {
-        let report = run(seed, false).unwrap_or_else(|failure| {
-            panic!(
-                "seed {seed} failed at {} us: {}\nreplay with: make sim SEED={seed}",
-                failure.at, failure.violation.0
-            )
-        });
-        total.add(&report.stats);
-    }
-    total
+/// Number of seeds to run in each profile. Each run takes a few seconds in an unoptimized build.
+const SEEDS: u64 = 3;
+
+fn run_seed(profile: &Profile, seed: u64) -> Report {
+    run(profile, seed, false)
+        .unwrap_or_else(|failure| panic!("{failure}\nreplay with: {}", profile.replay_command(seed)))
 }
 
+/// Returns a description of each counter that does not exceed its bound.
+macro_rules! shortfalls {
+    ($stats:ident: $($counter:ident > $bound:expr),* $(,)?) => {
+        [$((stringify!($counter), $stats.$counter, $bound)),*]
+            .into_iter()
+            .filter(|(_, count, bound)| count <= bound)
+            .map(|(name, count, bound)| format!("{name} is {count}, but must exceed {bound}"))
+            .collect::<Vec<_>>()
+    };
+}
+
+/// If a counter falls short, find out why the event became rare, or raise its rate in a profile. Never lower a bound.
 #[test]
 fn invariants_hold_under_faults() {
-    let stats = run_seeds(1..=RUNS);
+    let mut stats = RunStats::default();
+    for profile in PROFILES {
+        for seed in 1..=SEEDS {
+            stats.add(&run_seed(profile, seed).stats);
+        }
+    }
 
-    let enough = stats.elections > RUNS
-        && stats.slow_link_elections > 0
-        && stats.snapshots > RUNS / 8
-        && stats.lease_reads > 10 * RUNS
-        && stats.read_index_reads > 10 * RUNS
-        && stats.sessions_expired > RUNS / 2
-        && stats.locks_acquired > RUNS
-        && stats.crashes > RUNS
-        && stats.apply_stalls > RUNS / 4
-        && stats.slow_disk_periods > RUNS / 10
-        && stats.renewals_at_leader > 5 * RUNS
-        && stats.disks_filled > RUNS / 4
-        && stats.disk_recoveries > 0
-        && stats.replaced > RUNS / 8
-        && stats.rejoins > RUNS / 10
-        && stats.restored > 0
-        && stats.corruptions > 0
-        && stats.blocking_queries > 5 * RUNS
-        && stats.fair_lock_grants > RUNS
-        && stats.queued_lock_grants > RUNS / 2
-        && stats.lock_retries > RUNS / 2
-        && stats.snapshot_restores > 0
-        && stats.delayed_requests > 0
-        && stats.keys_expired > RUNS
-        && stats.tokens_reaped > RUNS
-        && stats.stored_value_reads > stats.memory_value_reads
-        && stats.stored_value_reads > 100 * RUNS
-        && stats.outdated_value_reads > RUNS / 3
-        && stats.failed_value_reads > RUNS
-        && stats.failed_snapshots > 0
-        && stats.values_lost > RUNS
-        && stats.history_rows > 5 * RUNS
-        && stats.requests_completed > 100 * RUNS;
-    assert!(
-        enough,
-        "the simulation runs produced too few elections, crashes, reads or other events: {stats:?}"
+    let shortfalls = shortfalls!(stats:
+        elections > 40,
+        slow_link_elections > 0,
+        snapshots > 5,
+        lease_reads > 400,
+        read_index_reads > 400,
+        sessions_expired > 20,
+        locks_acquired > 40,
+        crashes > 40,
+        apply_stalls > 7,
+        slow_disk_periods > 3,
+        renewals_at_leader > 150,
+        disks_filled > 7,
+        disk_recoveries > 0,
+        replaced > 5,
+        rejoins > 3,
+        restored > 0,
+        corruptions > 0,
+        blocking_queries > 200,
+        fair_lock_grants > 40,
+        queued_lock_grants > 20,
+        lock_retries > 15,
+        snapshot_restores > 0,
+        delayed_requests > 15,
+        keys_expired > 40,
+        tokens_reaped > 30,
+        stored_value_reads > stats.memory_value_reads,
+        stored_value_reads > 3000,
+        outdated_value_reads > 10,
+        failed_value_reads > 30,
+        failed_snapshots > 0,
+        values_lost > 30,
+        history_rows > 150,
+        requests_completed > 4000,
     );
-}
-
-#[test]
-fn regression_seeds_pass() {
-    run_seeds(regression_seeds::REGRESSIONS.iter().map(|(seed, _)| *seed));
+    assert!(
+        shortfalls.is_empty(),
+        "the runs had too few events: {shortfalls:#?}\n{stats:?}"
+    );
 }
 
 #[test]
 fn seed_replays_exactly() {
-    for seed in [3, 11] {
-        let (first, second) = (run(seed, false), run(seed, false));
+    let digests = [3, 11].map(|seed| {
+        let report = run_seed(&PROFILES[0], seed);
 
-        assert_eq!(first, second);
-        assert!(first.is_ok_and(|report| report.digest != 0));
-    }
-    assert_ne!(
-        run(3, false).map(|report| report.digest),
-        run(11, false).map(|report| report.digest)
-    );
+        assert_eq!(run_seed(&PROFILES[0], seed), report);
+        assert_ne!(report.digest, 0);
+        report.digest
+    });
+
+    assert_ne!(digests[0], digests[1]);
+}
+
+#[test]
+fn time_limit_ends_the_search_and_the_seeds_are_reported() {
+    let output = Command::new(env!("CARGO_BIN_EXE_lictor-sim"))
+        .args([
+            "--profile",
+            "stalls",
+            "--from",
+            "5",
+            "--seeds",
+            "3",
+            "--seconds",
+            "0",
+        ])
+        .output()
+        .unwrap();
+
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}");
+    assert!(text.contains("\nran 1 seeds from 5 in 1 profiles"), "{text}");
+    assert!(text.ends_with("\n1 passed, 0 failed\n"), "{text}");
 }

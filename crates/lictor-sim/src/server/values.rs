@@ -99,14 +99,13 @@ impl SimValueStore {
                 1 => 5,
                 _ => 1,
             };
-            store.state.get_mut().random = SplitMix(context.random.next_u64());
         }
         store
     }
 
     /// Ends the process. The unflushed changes are lost, unless RocksDB has just flushed them by itself.
-    pub(super) fn crash(&self, context: &mut SimContext<'_>) {
-        if self.has_values_on_disk && context.random.below(3) == 0 {
+    pub(super) fn crash(&self, random: &mut SplitMix, stats: &mut RunStats) {
+        if self.has_values_on_disk && random.below(3) == 0 {
             self.record(
                 self.flush()
                     .map_err(|error| InvariantViolation(error.to_string())),
@@ -117,7 +116,7 @@ impl SimValueStore {
             .ids()
             .into_iter()
             .filter(|id| !self.values.is_durable(*id));
-        context.stats.values_lost += lost.count() as u64;
+        stats.values_lost += lost.count() as u64;
     }
 
     /// Deletes all values except those with the IDs `referenced`.
@@ -268,9 +267,14 @@ impl ValueStore for SimValueStore {
 }
 
 impl SimServer {
-    /// Sets the fault of the value store's reads until the process ends.
-    pub(crate) fn set_read_fault(&self, fault: ReadFault) {
-        self.checkpoint.values.state.lock().fault = fault;
+    /// Sets the fault of the value store's reads until the process ends. `random` decides which reads it affects.
+    pub(crate) fn set_read_fault(&self, fault: ReadFault, random: SplitMix) {
+        let mut state = self.checkpoint.values.state.lock();
+        (state.fault, state.random) = (fault, random);
+    }
+
+    pub(crate) fn end_read_fault(&self) {
+        self.checkpoint.values.state.lock().fault = ReadFault::None;
     }
 
     /// Checks that the value store holds exactly the large values of the published state.

@@ -12,8 +12,10 @@ use futures_util::future::BoxFuture;
 use lictor_node::{Consistency, DiskStatus, Node};
 use lictor_proto::v1::{KvDeleteTree, KvSet, KvUnlock, SessionDestroy};
 use lictor_proto::{Command, SessionId};
+use lictor_raft::SplitMix;
 use parking_lot::Mutex;
 
+use super::faults::FaultKind;
 use super::{Event, SECOND, World};
 use crate::invariants::{CheckResult, DiskChecker, Probe};
 use crate::server::{Micros, SimServer};
@@ -69,15 +71,34 @@ enum Stage {
     Done,
 }
 
-impl World {
-    /// Decides whether this run has finite disks.
-    pub(super) fn choose_disks(&mut self) {
-        if self.random.below(3) == 0 {
-            self.disks.capacity = CAPACITY_MIN_BYTES + self.random.below(CAPACITY_MIN_BYTES);
-            self.schedule(TICK, Event::DiskTick);
-        }
-    }
+/// Gives every machine a small disk. Without it, the other faults of this module have no effect.
+pub(super) const SMALL_DISKS: FaultKind = FaultKind::new("small disks", |world, random| {
+    world.disks.capacity = CAPACITY_MIN_BYTES + random.below(CAPACITY_MIN_BYTES);
+    world.later(TICK, random, World::tick_disks);
+    Ok(())
+});
 
+/// Makes another program fill one disk.
+pub(super) const FILL_DISK: FaultKind = FaultKind::new("fill disk", |world, random| {
+    world.fill_disk(world.pick(random), random);
+    Ok(())
+});
+
+/// Makes another program fill most of the disks.
+pub(super) const FILL_MOST_DISKS: FaultKind = FaultKind::new("fill most disks", |world, random| {
+    world.fill_disks(random);
+    Ok(())
+});
+
+/// Deletes the other program's files from all disks.
+pub(super) const CLEAR_DISKS: FaultKind = FaultKind::new("clear disks", |world, _| {
+    if world.disks.capacity > 0 {
+        world.clear_disks();
+    }
+    Ok(())
+});
+
+impl World {
     /// Returns whether the second period of faults is in progress.
     pub(super) fn is_testing_disks(&self) -> bool {
         !matches!(self.disks.stage, Stage::Faults | Stage::Recovery | Stage::Done)
@@ -98,19 +119,20 @@ impl World {
         true
     }
 
-    pub(super) fn tick_disks(&mut self) -> CheckResult {
-        self.schedule(TICK, Event::DiskTick);
+    /// Runs the checkpoint threads, the workload and the checks.
+    fn tick_disks(&mut self, random: &mut SplitMix) -> CheckResult {
+        self.later(TICK, random, Self::tick_disks);
         self.run_checkpoint_threads()?;
         for (probe, sent_at) in std::mem::take(&mut *self.disks.succeeded.lock()) {
             self.disks.checker.on_success(probe, sent_at);
         }
         if let Some(probe) = self.disks.checker.next(self.now)? {
-            return self.send_probe(probe);
+            return self.send_probe(probe, random);
         }
-        self.advance_disk_stage()
+        self.advance_disk_stage(random)
     }
 
-    fn advance_disk_stage(&mut self) -> CheckResult {
+    fn advance_disk_stage(&mut self, random: &mut SplitMix) -> CheckResult {
         let is_short = |server: &SimServer| {
             server
                 .disk_status()
@@ -121,21 +143,23 @@ impl World {
                 self.clear_disks();
                 self.disks.stage = Stage::Recovery;
             }
-            Stage::Faults => return self.inject_disk_fault(),
-            Stage::Empty if self.random.below(3) == 0 => {
+            Stage::Faults if self.now >= self.quiet_until => {
+                return self.write_bulk(random.below(KEYS), random);
+            }
+            Stage::Empty if random.below(3) == 0 => {
                 self.trace(|| "filling the disks with new keys".to_owned());
                 self.disks.stage = Stage::Growing(self.now + GROWTH_TIMEOUT);
             }
             Stage::Growing(until) if self.now < until && !self.servers.values().any(is_short) => {
-                return self.write_bulk(self.now);
+                return self.write_bulk(self.now, random);
             }
             Stage::Empty | Stage::Growing(_) => {
                 if self.disks.stage == Stage::Empty {
-                    self.fill_disks();
+                    self.fill_disks(random);
                 }
-                self.disks.stage = Stage::Disturbed(self.now + self.random.below(2 * SECOND));
+                self.disks.stage = Stage::Disturbed(self.now + random.below(2 * SECOND));
             }
-            Stage::Disturbed(until) if self.now < until => return self.disturb(),
+            Stage::Disturbed(until) if self.now < until => return self.disturb(random),
             Stage::Disturbed(_) => self.expect(Stage::NearlyFull, &ESSENTIAL, "on nearly full disks"),
             Stage::NearlyFull => {
                 self.clear_disks();
@@ -151,7 +175,7 @@ impl World {
                 // The cluster must recover from this period too.
                 self.heals_at = self.now;
             }
-            Stage::Recovery | Stage::Done => {}
+            Stage::Faults | Stage::Recovery | Stage::Done => {}
         }
         Ok(())
     }
@@ -162,34 +186,20 @@ impl World {
         self.disks.checker.expect(probes, condition, self.now);
     }
 
-    fn inject_disk_fault(&mut self) -> CheckResult {
-        match self.random.below(400) {
-            0 => self.fill_disks(),
-            1..3 => {
-                let id = self.pick();
-                self.fill_disk(id);
-            }
-            3..9 => self.clear_disks(),
-            _ if self.now >= self.quiet_until => {
-                let key = self.random.below(KEYS);
-                return self.write_bulk(key);
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
     /// Fills most of the disks.
-    fn fill_disks(&mut self) {
-        for id in self.servers.keys().copied().collect::<Vec<_>>() {
-            if self.random.below(6) > 0 {
-                self.fill_disk(id);
+    fn fill_disks(&mut self, random: &mut SplitMix) {
+        for id in self.server_ids() {
+            if random.below(6) > 0 {
+                self.fill_disk(id, random);
             }
         }
     }
 
-    fn fill_disk(&mut self, id: u64) {
-        let left = self.random.below(2) * self.random.below(self.disks.capacity / 8);
+    fn fill_disk(&mut self, id: u64, random: &mut SplitMix) {
+        if self.disks.capacity == 0 {
+            return;
+        }
+        let left = random.below(2) * random.below(self.disks.capacity / 8);
         self.trace(|| format!("filling the disk of server {id}, leaving {left} bytes"));
         self.stats.disks_filled += 1;
         if let Some(server) = self.servers.get(&id) {
@@ -205,13 +215,13 @@ impl World {
     }
 
     /// Occasionally restarts a server or transfers leadership.
-    fn disturb(&mut self) -> CheckResult {
-        let id = self.pick();
-        match self.random.below(30) {
+    fn disturb(&mut self, random: &mut SplitMix) -> CheckResult {
+        let id = self.pick(random);
+        match random.below(30) {
             0 => {
                 self.trace(|| format!("restarting server {id}"));
-                self.kill(id, false)?;
-                let after = self.random.below(SECOND);
+                self.kill(id, false, random)?;
+                let after = random.below(SECOND);
                 self.schedule(after, Event::Start(id));
                 Ok(())
             }
@@ -221,9 +231,9 @@ impl World {
     }
 
     /// Writes a large value. Half of the values are the same, so that many entries change nothing.
-    fn write_bulk(&mut self, key: u64) -> CheckResult {
-        let len = 2048 + self.random.below(2) * self.random.below(1024);
-        let (id, command) = (self.pick(), set(key, usize::try_from(len).unwrap_or(0)));
+    fn write_bulk(&mut self, key: u64, random: &mut SplitMix) -> CheckResult {
+        let len = 2048 + random.below(2) * random.below(1024);
+        let (id, command) = (self.pick(random), set(key, usize::try_from(len).unwrap_or(0)));
         self.spawn_on(id, |node| {
             Box::pin(async move {
                 // The write may be rejected or lost.
@@ -232,11 +242,11 @@ impl World {
         })
     }
 
-    fn send_probe(&mut self, probe: Probe) -> CheckResult {
-        if self.random.below(3) > 0 {
+    fn send_probe(&mut self, probe: Probe, random: &mut SplitMix) -> CheckResult {
+        if random.below(3) > 0 {
             return Ok(());
         }
-        let (id, sent_at, succeeded) = (self.pick(), self.now, Arc::clone(&self.disks.succeeded));
+        let (id, sent_at, succeeded) = (self.pick(random), self.now, Arc::clone(&self.disks.succeeded));
         self.spawn_on(id, move |node| {
             Box::pin(async move {
                 if succeeds(&node, probe).await {

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::{Event, World};
 use crate::invariants::{CheckResult, ExpiryChecker, InvariantViolation, Timer, TimerKind};
+use crate::random::fork;
 use crate::server::Process;
 
 /// The catalog node of the renewed sessions.
@@ -53,7 +54,8 @@ impl World {
         if self.healed || self.now < self.quiet_until {
             return Ok(());
         }
-        let (server, now) = (self.pick_mostly_leader(), self.now / 1000);
+        let random = &mut fork(&mut self.random);
+        let (server, now) = (self.pick_mostly_leader(random), self.now / 1000);
         if now > self.model.renewals.valid_until(self.lifetimes.session) + LATE_RENEWALS_MS {
             let ttl_ms = 200 + self.random.below(600);
             let id = self.create_session(server, RENEWED_NODE, ttl_ms)?;

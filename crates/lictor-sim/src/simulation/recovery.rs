@@ -12,7 +12,6 @@ use crate::invariants::{CheckResult, InvariantViolation, ensure, state_hash};
 use crate::request::{Query, Row};
 use crate::server::Micros;
 use crate::server::request_handlers::{read_values, select};
-use crate::server::values::ReadFault;
 
 /// Maximum time for the cluster to recover, expire all sessions and reap all ACL tokens that expire.
 const RECOVERY_TIMEOUT: Micros = 30 * SECOND;
@@ -22,12 +21,12 @@ impl World {
         self.trace(|| "healing all faults".to_owned());
         self.healed = true;
         self.network.heal();
-        for id in self.servers.keys().copied().collect::<Vec<_>>() {
+        for id in self.server_ids() {
             let after = self.random.below(SECOND / 2);
             self.schedule(after, Event::Start(id));
             if let Some(server) = self.servers.get_mut(&id) {
                 server.slow_until = 0;
-                server.set_read_fault(ReadFault::None);
+                server.end_read_fault();
                 let incarnation = server.incarnation;
                 self.schedule(0, Event::Resume { id, incarnation });
             }

@@ -3,16 +3,34 @@
 //! A restore undoes acknowledged writes, which no register history can explain. These runs therefore have
 //! only the workloads whose checks survive a restore.
 
-use super::{Event, SECOND, World};
+use lictor_raft::SplitMix;
+
+use super::faults::FaultKind;
+use super::{SECOND, World};
 use crate::client::Client;
 use crate::invariants::CheckResult;
 use crate::server::Process;
 
-/// One run in this many restores a snapshot.
-pub(super) const RESTORE_ONE_IN: u64 = 6;
+/// Saves a snapshot during the run, and later restores it.
+pub(super) const SNAPSHOT_RESTORE: FaultKind = FaultKind::new("snapshot restore", |world, random| {
+    if !world
+        .clients
+        .iter()
+        .any(|client| matches!(client, Client::Contender(_)))
+    {
+        world.clients.extend(Client::contenders());
+    }
+    world.clients.retain(tolerates_restore);
+    world.later(
+        SECOND + random.below(3 * SECOND),
+        random,
+        World::save_or_restore_snapshot,
+    );
+    Ok(())
+});
 
 /// Returns whether the checks of a client's workload remain valid if a snapshot is restored.
-pub(super) fn tolerates_restore(client: &Client) -> bool {
+fn tolerates_restore(client: &Client) -> bool {
     matches!(
         client,
         Client::Bank(_) | Client::Locks(_) | Client::Contender(_) | Client::Queues(_) | Client::Watcher(_)
@@ -22,7 +40,7 @@ pub(super) fn tolerates_restore(client: &Client) -> bool {
 impl World {
     /// Saves a snapshot on the leader, and restores it at the next call. Repeats a step that is not possible
     /// yet.
-    pub(super) fn save_or_restore_snapshot(&mut self) -> CheckResult {
+    fn save_or_restore_snapshot(&mut self, random: &mut SplitMix) -> CheckResult {
         if self.healed {
             return Ok(());
         }
@@ -35,7 +53,7 @@ impl World {
         let state = process.map(Process::copy_state).transpose()?;
         // A snapshot without the built-in ACL objects would make the leader create them a second time.
         let Some(state) = state.filter(|state| self.model.acl.check_settled(state).is_ok()) else {
-            self.schedule(SECOND / 5, Event::SnapshotRestore);
+            self.later(SECOND / 5, random, Self::save_or_restore_snapshot);
             return Ok(());
         };
         self.trace(|| format!("saving a snapshot at index {}", state.applied().0));
@@ -43,8 +61,7 @@ impl World {
             process.stage_snapshot(&state)?;
         }
         self.model.saved_snapshot = Some(state);
-        let after = self.random.below(3 * SECOND);
-        self.schedule(after, Event::SnapshotRestore);
+        self.later(random.below(3 * SECOND), random, Self::save_or_restore_snapshot);
         Ok(())
     }
 }

@@ -1,47 +1,50 @@
 //! Faults that slow down the write pipeline for seconds, while Raft keeps running.
 
-use super::{Event, SECOND, World};
+use super::SECOND;
+use super::faults::FaultKind;
 
-impl World {
-    /// Stalls an apply thread or slows all disks, and schedules the next such fault.
-    pub(super) fn stall(&mut self) {
-        if self.healed {
-            return;
-        }
-        let next = 3 * SECOND + self.random.below(6 * SECOND);
-        self.schedule(next, Event::Stall);
-        let until = self.heals_at.min(self.now + self.random.below(4 * SECOND));
-        if self.random.below(3) == 0 {
-            let sync = 20_000 + self.random.below(SECOND / 2);
-            self.trace(|| {
-                format!(
-                    "slowing all disks to {} ms per sync until {} ms",
-                    sync / 1000,
-                    until / 1000
-                )
-            });
-            self.stats.slow_disk_periods += 1;
-            for server in self.servers.values_mut() {
-                (server.slow_until, server.slow_sync) = (until, sync);
-            }
-            return;
-        }
-        let id = self.pick_mostly_leader();
-        self.trace(|| {
-            format!(
-                "stalling the apply thread of server {id} until {} ms",
-                until / 1000
-            )
-        });
-        self.stats.apply_stalls += 1;
-        if let Some(server) = self.servers.get_mut(&id) {
-            server.apply_stalled_until = until;
-        }
+/// Stalls one apply thread, usually the leader's.
+pub(super) const APPLY_STALL: FaultKind = FaultKind::new("apply stall", |world, random| {
+    let until = world.heals_at.min(world.now + random.below(4 * SECOND));
+    let id = world.pick_mostly_leader(random);
+    world.trace(|| {
+        format!(
+            "stalling the apply thread of server {id} until {} ms",
+            until / 1000
+        )
+    });
+    world.stats.apply_stalls += 1;
+    if let Some(server) = world.servers.get_mut(&id) {
+        server.apply_stalled_until = until;
     }
+    Ok(())
+});
 
-    /// Returns the leader two times out of three, and otherwise a random server.
-    pub(super) fn pick_mostly_leader(&mut self) -> u64 {
-        let leader = self.leader().filter(|_| self.random.below(3) > 0);
-        leader.unwrap_or_else(|| self.pick())
+/// Slows the syncs of one disk.
+pub(super) const SLOW_DISK: FaultKind = FaultKind::new("slow disk", |world, random| {
+    let (until, sync) = (world.now + random.below(4 * SECOND), 5_000 + random.below(SECOND));
+    let id = world.pick(random);
+    world.trace(|| format!("slowing the disk of server {id} to {} ms per sync", sync / 1000));
+    if let Some(server) = world.servers.get_mut(&id) {
+        (server.slow_until, server.slow_sync) = (until, sync);
     }
-}
+    Ok(())
+});
+
+/// Slows the syncs of all disks.
+pub(super) const SLOW_DISKS: FaultKind = FaultKind::new("slow disks", |world, random| {
+    let until = world.heals_at.min(world.now + random.below(4 * SECOND));
+    let sync = 20_000 + random.below(SECOND / 2);
+    world.trace(|| {
+        format!(
+            "slowing all disks to {} ms per sync until {} ms",
+            sync / 1000,
+            until / 1000
+        )
+    });
+    world.stats.slow_disk_periods += 1;
+    for server in world.servers.values_mut() {
+        (server.slow_until, server.slow_sync) = (until, sync);
+    }
+    Ok(())
+});

@@ -4,26 +4,63 @@
 use bytes::Bytes;
 use lictor_proto::Command;
 use lictor_proto::v1::{KvHistoryPurge, KvRetentionDelete, KvRetentionSet};
-use lictor_raft::SplitMix;
 
+use super::faults::FaultKind;
 use super::{Event, SECOND, World};
 use crate::invariants::{CheckResult, InvariantViolation};
+use crate::random::{choose, fork};
 use crate::server::values::ReadFault;
 use crate::server::{Micros, SimServer};
 
 const TICK: Micros = 20_000;
-/// Mean number of ticks between two changes of a server's read fault.
-const FAULT_TICKS: u64 = 25;
 /// Time after the faults within which all unused values must be deleted. A leader retains a Raft snapshot for a minute.
 const AT_REST_TIMEOUT: Micros = 100 * SECOND;
-/// Separates the choice in [`are_on_disk`] from the other uses of the seed. With this number, the regression seeds
-/// that are older than the value store keep their values in memory, and so keep their schedules.
-const SALT: u64 = 84;
 
-/// Returns whether the run with this seed keeps its values on disk. Four of five runs do.
-pub(super) fn are_on_disk(seed: u64) -> bool {
-    SplitMix(seed ^ SALT).below(5) > 0
-}
+/// Lowers the servers' threshold for large values.
+pub(super) const VALUES_ON_DISK: FaultKind = FaultKind::new("values on disk", |world, _| {
+    world.disks.has_values = true;
+    world.schedule(0, Event::ValueTick);
+    Ok(())
+});
+
+/// Makes the reads of one value store slow, failing or healthy.
+pub(super) const READ_FAULT: FaultKind = FaultKind::new("read fault", |world, random| {
+    let fault = match random.below(10) {
+        0..3 => ReadFault::None,
+        3..7 => ReadFault::Slow,
+        _ => ReadFault::Failing,
+    };
+    let id = world.pick(random);
+    if let Some(server) = world.servers.get(&id).filter(|_| world.disks.has_values) {
+        world.trace(|| format!("setting the fault of value reads on server {id} to {fault:?}"));
+        server.set_read_fault(fault, fork(random));
+    }
+    Ok(())
+});
+
+/// Creates, purges or deletes a retention rule, so that the history of keys holds values too.
+pub(super) const RETENTION_CHANGE: FaultKind = FaultKind::new("retention change", |world, random| {
+    if world.now < world.quiet_until {
+        return Ok(());
+    }
+    let prefix = Bytes::from(choose(["reg/", "bank/", "lock/"].into_iter(), random).unwrap_or_default());
+    let command = match random.below(6) {
+        0 => Command::KvHistoryPurge(KvHistoryPurge { prefix }),
+        1 => Command::KvRetentionDelete(KvRetentionDelete { prefix }),
+        _ => Command::KvRetentionSet(KvRetentionSet {
+            prefix,
+            max_age_ms: 1000 + random.below(20_000),
+            max_bytes: 1024 + random.below(4096),
+        }),
+    };
+    world.with_process(world.pick(random), |process| {
+        let node = process.node().clone();
+        process.spawn(Box::pin(async move {
+            // The command may be lost, or rejected until all servers are upgraded.
+            let _ = node.propose(command).await;
+        }));
+    })
+});
 
 impl World {
     pub(super) fn tick_values(&mut self) -> CheckResult {
@@ -32,51 +69,12 @@ impl World {
         if self.disks.capacity == 0 {
             self.run_checkpoint_threads()?;
         }
-        if self.healed || self.random.below(FAULT_TICKS) > 0 {
-            return Ok(());
-        }
-        if self.now >= self.quiet_until && self.random.below(3) == 0 {
-            self.change_retention()?;
-        }
-        let fault = match self.random.below(10) {
-            0..3 => ReadFault::None,
-            3..7 => ReadFault::Slow,
-            _ => ReadFault::Failing,
-        };
-        let id = self.pick();
-        self.trace(|| format!("setting the fault of value reads on server {id} to {fault:?}"));
-        if let Some(server) = self.servers.get(&id) {
-            server.set_read_fault(fault);
-        }
         Ok(())
-    }
-
-    /// Creates, purges or deletes a retention rule, so that the history of keys holds values too.
-    fn change_retention(&mut self) -> CheckResult {
-        let prefixes = ["reg/", "bank/", "lock/"];
-        let prefix = Bytes::from(prefixes[usize::try_from(self.random.below(3)).unwrap_or(0)]);
-        let command = match self.random.below(6) {
-            0 => Command::KvHistoryPurge(KvHistoryPurge { prefix }),
-            1 => Command::KvRetentionDelete(KvRetentionDelete { prefix }),
-            _ => Command::KvRetentionSet(KvRetentionSet {
-                prefix,
-                max_age_ms: 1000 + self.random.below(20_000),
-                max_bytes: 1024 + self.random.below(4096),
-            }),
-        };
-        let id = self.pick();
-        self.with_process(id, |process| {
-            let node = process.node().clone();
-            process.spawn(Box::pin(async move {
-                // The command may be lost, or rejected until all servers are upgraded.
-                let _ = node.propose(command).await;
-            }));
-        })
     }
 
     /// Runs one iteration of about half of the checkpoint threads.
     pub(super) fn run_checkpoint_threads(&mut self) -> CheckResult {
-        for id in self.servers.keys().copied().collect::<Vec<_>>() {
+        for id in self.server_ids() {
             if self.random.below(2) == 0 {
                 self.with_server(id, SimServer::maintain_disk)?;
             }

@@ -1,0 +1,176 @@
+//! The simulated operator, which transfers leadership, and restarts, upgrades, adds and removes servers.
+
+use std::sync::Arc;
+
+use lictor_node::ClusterMembership;
+use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
+use lictor_raft::SplitMix;
+
+use super::faults::FaultKind;
+use super::{Event, SECOND, World};
+use crate::invariants::CheckResult;
+use crate::random::{choose, fork};
+use crate::server::{Process, SimServer, member};
+
+/// The state of the simulated operator.
+#[derive(Debug, Default)]
+pub(super) struct Operator {
+    /// The ID of a server that was destroyed with its disk. It is cleared once the replacement has become a
+    /// voter and the destroyed server has been removed from the cluster.
+    pub(super) lost: Option<u64>,
+    /// Whether a server was restored from a stale disk image or was corrupted. If so, no other server loses data
+    /// in this run.
+    pub(super) has_reverted: bool,
+    /// Whether a server has left the cluster. One server may then have the only copy of a write, so no server
+    /// loses data in the rest of the run.
+    has_left: bool,
+}
+
+/// Transfers leadership to a random server.
+pub(super) const TRANSFER: FaultKind = FaultKind::new("transfer", |world, random| {
+    let Some(leader) = world.leader() else {
+        return Ok(());
+    };
+    let to = RaftId(world.pick(random));
+    world.trace(|| format!("transferring leadership from server {leader} to server {to}"));
+    world.with_process(leader, |process| process.node().transfer_leadership(Some(to)))
+});
+
+/// Makes one server, or occasionally all servers at once, leave the cluster. Each restarts soon after, whether
+/// or not it has finished leaving.
+pub(super) const LEAVE: FaultKind = FaultKind::new("leave", |world, random| {
+    if world.operator.has_lost_data() {
+        return Ok(());
+    }
+    world.operator.has_left = true;
+    let leaving = match random.below(3) {
+        0 => world.server_ids(),
+        _ => vec![world.pick(random)],
+    };
+    for id in leaving {
+        world.trace(|| format!("server {id} is leaving"));
+        world.with_process(id, Process::leave)?;
+        world.later(random.below(SECOND), random, move |world, random| {
+            world.trace(|| format!("restarting server {id}"));
+            world.kill(id, false, random)?;
+            world.schedule(20_000 + random.below(SECOND / 2), Event::Start(id));
+            Ok(())
+        });
+    }
+    Ok(())
+});
+
+/// Starts the cluster with builds that are limited to cluster version 0, so that it needs a rolling upgrade.
+pub(super) const OLD_BUILDS: FaultKind = FaultKind::new("old builds", |world, _| {
+    world.trace(|| "starting with builds that support cluster version 0".to_owned());
+    for server in world.servers.values_mut() {
+        server.set_initial_version(0);
+    }
+    Ok(())
+});
+
+/// Restarts a server with the newer build, during a rolling upgrade.
+pub(super) const UPGRADE: FaultKind = FaultKind::new("upgrade", |world, random| {
+    world.change_build(CLUSTER_VERSION_MAX, random)
+});
+
+/// Restarts a server with the older build, during a rolling upgrade.
+pub(super) const DOWNGRADE: FaultKind =
+    FaultKind::new("downgrade", |world, random| world.change_build(0, random));
+
+impl Operator {
+    /// Returns whether the durability guarantee would still hold if one server lost data now.
+    pub(super) fn may_lose_data(&self) -> bool {
+        !self.has_left && !self.has_lost_data()
+    }
+
+    fn has_lost_data(&self) -> bool {
+        self.lost.is_some() || self.has_reverted
+    }
+}
+
+impl World {
+    /// Returns whether the voters in `membership` are exactly the existing servers.
+    pub(super) fn all_servers_are_voters(&self, membership: &ClusterMembership) -> bool {
+        let voters = membership.members().voters().map(|voter| voter.0);
+        !membership.members().is_joint() && voters.eq(self.servers.keys().copied())
+    }
+
+    /// Runs one step of the simulated operator, which adds running non-members to the cluster, removes a
+    /// destroyed server and finishes an upgrade after the faults. The leader's autopilot decides on promotions.
+    pub(super) fn operate(&mut self) -> CheckResult {
+        self.schedule(SECOND / 5, Event::Operate);
+        let random = &mut fork(&mut self.random);
+        if random.below(10) == 0 {
+            self.with_process(self.pick(random), Process::register_negative_port)?;
+        }
+        let Some((leader, membership)) = self.leader_and_membership() else {
+            return Ok(());
+        };
+        let is_outside = |server: &&SimServer| {
+            server.process.is_some() && !server.paused && !membership.members().contains(RaftId(server.id))
+        };
+        if let Some(server) = self.servers.values().find(is_outside) {
+            let server = member(server.id, server.max_version);
+            self.stats.rejoins += u64::from(membership.may_rejoin(RaftId(server.raft_id)).is_some());
+            return self.with_process(leader, |process| process.add_member(server));
+        }
+        if !self.all_servers_are_voters(&membership) {
+            // If the replacement became a voter before the lost server was declared dead, remove the lost
+            // server manually.
+            let votes = |id: &u64| membership.members().voters().any(|voter| voter.0 == *id);
+            return match self.operator.lost.filter(|_| self.servers.keys().all(votes)) {
+                Some(old) => self.with_process(leader, |process| process.remove_member(old)),
+                None => Ok(()),
+            };
+        }
+        if let Some(old) = self.operator.lost.take() {
+            self.trace(|| format!("finished replacing server {old}"));
+            self.stats.replaced += 1;
+        }
+        if self.healed {
+            self.change_build(CLUSTER_VERSION_MAX, random)?;
+        }
+        Ok(())
+    }
+
+    fn leader_and_membership(&self) -> Option<(u64, Arc<ClusterMembership>)> {
+        let leader = self.leader()?;
+        let process = self.servers.get(&leader)?.process.as_ref()?;
+        Some((leader, process.node().membership()))
+    }
+
+    /// Restarts one server with the build that supports `max_version`, unless all servers are upgraded. Does
+    /// nothing until the cluster membership records the version that each server currently runs.
+    fn change_build(&mut self, max_version: u32, random: &mut SplitMix) -> CheckResult {
+        let Some((_, membership)) = self.leader_and_membership() else {
+            return Ok(());
+        };
+        let is_known = |server: &SimServer| {
+            let listed = membership.get(RaftId(server.id));
+            server.process.is_some()
+                && listed.is_some_and(|listed| listed.max_cluster_version == server.max_version)
+        };
+        let is_ready = self.servers.values().any(|server| server.max_version == 0)
+            && self.all_servers_are_voters(&membership)
+            && self.servers.values().all(is_known);
+        let candidates = self
+            .servers
+            .values()
+            .filter(|server| server.max_version != max_version);
+        let candidates: Vec<_> = candidates.map(|server| server.id).collect();
+        let Some(id) = choose(candidates.into_iter(), random).filter(|_| is_ready) else {
+            return Ok(());
+        };
+        self.trace(|| {
+            format!("restarting server {id} with a build that supports cluster version {max_version}")
+        });
+        self.kill(id, false, random)?;
+        self.stats.version_changes += 1;
+        if let Some(server) = self.servers.get_mut(&id) {
+            server.max_version = max_version;
+        }
+        self.schedule(20_000 + random.below(SECOND), Event::Start(id));
+        Ok(())
+    }
+}
