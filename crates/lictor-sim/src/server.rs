@@ -186,6 +186,8 @@ pub(crate) struct Process {
     seen: [u64; 3],
     /// The index of the last snapshot restore, as of the last check.
     restored_index: u64,
+    /// [`State::replaced_at`] at the last check.
+    replaced_at: LogIndex,
 }
 
 /// Returns the cluster membership record of server `id`, whose build supports cluster versions (feature
@@ -620,7 +622,7 @@ impl Process {
         values: Arc<SimValueStore>,
         log_events: LogEvents,
     ) -> Self {
-        let applied = sim_node.node().view().applied().0;
+        let state = Arc::clone(&sim_node.node().view());
         Self {
             sim_node,
             tasks: Tasks::default(),
@@ -629,9 +631,10 @@ impl Process {
             log_events,
             next_step_at: NEVER,
             is_poll_scheduled: false,
-            applied,
+            applied: state.applied().0,
             seen: [0; 3],
-            restored_index: 0,
+            restored_index: state.meta().restored_index,
+            replaced_at: state.replaced_at(),
         }
     }
 
@@ -756,10 +759,18 @@ impl Process {
     }
 
     /// Checks that the applied index and the `X-Consul-Index` values of KV reads never decrease while the
-    /// process runs.
+    /// process runs. A restore may lower them, but must mark the state as replaced, which blocking queries and
+    /// caches rely on.
     fn check_monotonic_indexes(&mut self, id: u64, state: &State) -> CheckResult {
         let restored_index = state.meta().restored_index;
+        let is_replaced =
+            std::mem::replace(&mut self.replaced_at, state.replaced_at()) != state.replaced_at();
         if std::mem::replace(&mut self.restored_index, restored_index) < restored_index {
+            ensure(is_replaced, || {
+                format!(
+                    "the state of server {id} includes the restore at {restored_index}, but is not marked as replaced"
+                )
+            })?;
             self.seen[1..].fill(0);
         }
         let now = [

@@ -207,7 +207,17 @@ mod tests {
         let mut seen = BTreeSet::new();
 
         for (name, _, draw) in runs.flatten() {
-            assert!(seen.insert(draw), "a profile or the kind {name} occurs twice");
+            assert!(seen.insert(draw), "{name} repeats the draw of another fault");
+        }
+    }
+
+    #[test]
+    fn no_profile_lists_a_name_twice() {
+        for profile in PROFILES {
+            let mut names = BTreeSet::new();
+            for name in profile.rates().map(|rate| rate.kind.name) {
+                assert!(names.insert(name), "{name} occurs twice in {}", profile.name);
+            }
         }
     }
 
