@@ -10,7 +10,10 @@
 #                    for a chosen time share NIGHTLY_MINUTES=60
 # make consul        build Consul 1.14, which `make test` then compares with; needs Go
 # make upgrade       build the commit in tests/upgrade-baseline-commit and run mixed-version clusters
-# make sim           simulate clusters under faults: SEEDS=1000 seeds from FROM=1, or one SEED=7 with a trace
+# make sim           simulate clusters under faults: SEEDS=100 seeds from FROM=1, as many as fit in SIM_SECONDS, or one
+#                    SEED=7 with a trace; each runs in every fault profile, or only in SIM_PROFILE
+# make mutations     check that the simulator and the robustness test catch the bugs in tests/mutations, or only those in
+#                    MUTATIONS; needs Python, and root for the robustness test
 # make soak          run the next four targets
 # make mixed-load    run mixed load for SOAK_SECONDS=600
 # make rolling-upgrades
@@ -143,8 +146,13 @@ upgrade: upgrade-baseline
 	@scripts/run-test-stages "upgrade tests" "$(CARGO_TEST) --test cluster $(ALL) upgrade::"
 
 sim: deps
-	cargo run --quiet --profile sim -p lictor-sim -- \
-	    $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FROM),--from $(FROM)))
+	cargo run --quiet --profile sim -p lictor-sim -- $(if $(SIM_PROFILE),--profile $(SIM_PROFILE)) \
+	    $(if $(SEED),--seed $(SEED),$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM))) \
+	    $(if $(SIM_SECONDS),--seconds $(SIM_SECONDS))
+
+.PHONY: mutations
+mutations: deps
+	@scripts/mutations $(MUTATIONS)
 
 .PHONY: nightly mixed-load rolling-upgrades robustness
 nightly:

@@ -354,6 +354,39 @@ fn no_todo_dbg_or_tests_that_are_ignored_without_a_missing_prerequisite() {
     assert_eq!(left, "");
 }
 
+/// `make mutations` is too slow for every change, so this finds the patches that a change has made obsolete.
+#[test]
+fn mutations_have_a_header_and_still_apply() {
+    let mut patches = Vec::new();
+    files(&root().join("tests/mutations"), &|_| true, &mut patches);
+    assert!(patches.len() >= 10, "{patches:?}");
+
+    for patch in patches {
+        let (name, text) = (patch.display(), std::fs::read_to_string(&patch).unwrap());
+        let header = text.split("\n\n").next().unwrap();
+        let field = |field: &str| header.lines().find_map(|line| line.strip_prefix(field));
+        let has_suite = match field("Suite: ") {
+            Some("simulator") => field("Profile: ").is_some(),
+            suite => suite == Some("robustness"),
+        };
+        assert!(
+            has_suite && field("Bug: ").is_some() && field("Violation: ").is_some(),
+            "{name} has an incomplete header"
+        );
+
+        // Within an enclosing repository, git would skip the patch's paths.
+        let mut git = std::process::Command::new("git");
+        git.current_dir(root())
+            .env("GIT_CEILING_DIRECTORIES", root().parent().unwrap());
+        let output = git.args(["apply", "--check"]).arg(&patch).output().unwrap();
+        assert!(
+            output.status.success(),
+            "{name} no longer applies; update it and run it with `make mutations`:\n{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+}
+
 #[test]
 fn every_crate_has_crate_level_docs() {
     let undocumented = violations(|name, text| {
