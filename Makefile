@@ -58,7 +58,9 @@ SUITE_BIN := $(abspath $(or $(LICTOR_BIN),$(BIN)))
 ifdef LICTOR_BIN
 export override LICTOR_BIN := $(TEST_BIN)
 endif
+# The number of concurrent tests in each of the three concurrent stages of `make test`, and in the end-to-end stage of `make check`.
 TEST_THREADS ?= 4
+CHECK_THREADS ?= 16
 # The products that `make deployments` runs.
 WITH ?= lictor consul
 BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
@@ -67,6 +69,8 @@ BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 CARGO_TEST := cargo test --no-fail-fast
 # Also runs the tests that need root or other programs. Each reports a skip if its prerequisite is missing.
 ALL := -- --include-ignored
+# The black-box test targets, except `cluster`.
+SERVER_TESTS := $(filter-out cluster,$(shell sed -n '/^\[\[test\]\]/{n;s/name = "\(.*\)"/\1/p}' crates/lictor/Cargo.toml))
 # The names of the integration test targets of the library crates.
 CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/tests/*.rs) \
     $(patsubst %/main.rs,%,$(wildcard crates/*/tests/*/main.rs)))))
@@ -74,8 +78,9 @@ CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/t
 TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_checks:: locks:: lock_queues:: \
     consul_parity:: prepared_queries:: api_extensions:: leader_election:: --skip fair_locks::
 
-.PHONY: run check test consul build install lint doc upgrade upgrade-baseline sim soak fuzz coverage openapi differential clients hcl bench \
-    differential-fixed deployments large-state sockaddr dist ui proto deps
+.PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
+    mixed-load rolling-upgrades robustness large-state fuzz coverage openapi differential differential-fixed clients \
+    deployments hcl sockaddr bench
 .DEFAULT_GOAL := build
 
 deps:
@@ -94,8 +99,8 @@ run:
 check:
 	@scripts/install-deps test
 	cargo test --no-run --lib --bins --test e2e
-	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
-	    "&end-to-end tests" "$(CARGO_TEST) --test e2e" \
+	@scripts/run-test-stages \
+	    "&end-to-end tests" "$(CARGO_TEST) --test e2e -- --test-threads=$(CHECK_THREADS)" \
 	    "formatting" "cargo fmt --all --check" \
 	    "unit tests" "$(CARGO_TEST) --lib --bins"
 
@@ -106,11 +111,9 @@ test:
 	cargo test --no-run --tests
 	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&cluster tests" "$(CARGO_TEST) --test cluster $(ALL)" \
-	    "&end-to-end tests" "$(CARGO_TEST) --test e2e $(ALL)" \
-	    "&load tests" "$(CARGO_TEST) --test crash --test soak --test large_state --test robustness $(ALL)" \
+	    "&end-to-end, manual and load tests" "$(CARGO_TEST) $(addprefix --test ,$(SERVER_TESTS)) $(ALL)" \
 	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
 	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
-	    "manuals" "$(CARGO_TEST) --test manuals $(ALL)" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "doc tests" "$(CARGO_TEST) --doc" \
 	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test"
@@ -150,11 +153,9 @@ sim: deps
 	    $(if $(SEED),--seed $(SEED),$(if $(SEEDS),--seeds $(SEEDS)) $(if $(FROM),--from $(FROM))) \
 	    $(if $(SIM_SECONDS),--seconds $(SIM_SECONDS))
 
-.PHONY: mutations
 mutations: deps
 	@scripts/mutations $(MUTATIONS)
 
-.PHONY: nightly mixed-load rolling-upgrades robustness
 nightly:
 	@scripts/nightly $(SUITES)
 
@@ -194,7 +195,7 @@ differential: $(if $(LICTOR_BIN),,build)
 differential-fixed: consul
 	@scripts/install-deps test
 	$(if $(LICTOR_BIN),,cargo test --no-run --test e2e)
-	@scripts/differential-fixed $(TEST_BIN) $(CACHE)/peers
+	@scripts/differential-fixed $(TEST_BIN) $(CACHE)/peers/consul
 
 UPDATE_DOCS ?= yes
 clients: $(if $(LICTOR_BIN),,build)
