@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{
-    Client, Cluster, NodeConfig, Server, ServerOptions, binary, free_port, is_consul, join_address, skip,
-    wait_until,
+    Cluster, NodeConfig, Server, ServerOptions, free_port, is_consul, join_address, skip, wait_until,
 };
 use serde_json::{Value, json};
 

@@ -96,7 +96,11 @@ fn an_index_below_the_floor_fails_with_the_oldest_available_one() -> Result<()> 
         &["kv", "rollback", "-recurse", &to, "app/"],
     ] {
         let (code, error) = cli.failure(args)?;
-        assert!(code == 1 && tokens(&error).contains(&floor), "{args:?}: {error}");
+        let mut numbers = error.split(|letter: char| !letter.is_ascii_digit());
+        assert!(
+            code == 1 && numbers.any(|number| number == floor),
+            "{args:?}: {error}"
+        );
     }
     assert_eq!(server.get("/v1/kv/app/a")?.value()?, b"public");
     Ok(())
