@@ -667,14 +667,15 @@ def main():
     ap.add_argument("--jobs", type=int, default=8, help="number of scenarios to run concurrently (default: 8)")
     ap.add_argument("--runs", type=int, default=3, help="for record: number of runs that must give the same results (default: 3)")
     ap.add_argument("--skip-serial", action="store_true", help="skip scenarios that need exclusive use of the server")
+    ap.add_argument("--only-serial", action="store_true", help="skip all other scenarios")
     ap.add_argument("--verbose", action="store_true", help="for check: print every step, its differences and scenario durations")
     args = ap.parse_args()
     root = pathlib.Path(args.dir).resolve()
     try:
-        scenarios = [s for s in load(root, args.only) if not (s.serial and args.skip_serial)]
+        scenarios = [s for s in load(root, args.only) if not (args.skip_serial if s.serial else args.only_serial)]
         scenarios = [s for s in scenarios if not any(fnmatch.fnmatch(s.name, g) for g in args.exclude)]
         if not scenarios:
-            print("no scenario selected; check --dir, --only, --exclude and --skip-serial", file=sys.stderr)
+            print("no scenario selected; check --dir, --only, --exclude, --skip-serial and --only-serial", file=sys.stderr)
             return 2
         if args.command == "list":
             for s in scenarios:
