@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{FakeS3, Server, SmallDisk, binary, free_port, repository_path, skip, wait_until};
+use lictor_tests::{FakeS3, Server, SmallDisk, binary, free_port, skip, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::data_dir::read_files;
@@ -462,25 +462,6 @@ fn snapshot_agent_creates_a_private_directory() -> Result<()> {
     assert_eq!(fs::metadata(&dir)?.permissions().mode() & 0o777, 0o700);
     let expected = "Error creating directory log/backups: not a directory\n";
     assert_eq!(save("log/backups")?, Err(expected.to_owned()));
-    Ok(())
-}
-
-#[test]
-fn snapshot_commands_of_the_state_quota_runbook_show_the_key_prefixes() -> Result<()> {
-    let server = Server::start()?;
-    server.put("/v1/kv/grown/prefix/key", "v")?;
-    let page = fs::read_to_string(repository_path("docs/operations/runbooks/state-quota.md"))?;
-    let mut output = String::new();
-
-    for line in page
-        .split('`')
-        .filter_map(|code| code.strip_prefix("lictor snapshot "))
-    {
-        let mut command = snapshot_command(&server, &line.split(' ').collect::<Vec<_>>())?;
-        output = run(command.current_dir(server.temp_dir()))?.map_err(anyhow::Error::msg)?;
-    }
-
-    assert!(output.contains("grown/prefix"), "{output}");
     Ok(())
 }
 

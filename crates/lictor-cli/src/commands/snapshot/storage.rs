@@ -58,9 +58,8 @@ impl SnapshotDestination {
     /// Creates the local directory that snapshots are written to, and its parents, if they are missing. Only the
     /// owner can access them, because a snapshot contains every token secret.
     pub(super) fn create_directory(&self) -> Result<(), CommandError> {
-        let dir = match &self.storage {
-            SnapshotStorage::Directory(dir) => dir,
-            SnapshotStorage::Bucket { .. } => &self.scratch,
+        let SnapshotStorage::Directory(dir) = &self.storage else {
+            return Ok(());
         };
         let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
         let missing: Vec<_> = dir.ancestors().take_while(is_missing).collect();
