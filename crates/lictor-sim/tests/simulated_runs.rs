@@ -4,7 +4,7 @@ use std::process::Command;
 
 use lictor_sim::{PROFILES, Profile, Report, RunStats, run};
 
-/// Number of seeds to run in each profile. Each run takes a few seconds in an unoptimized build.
+/// Number of seeds to run in each profile.
 const SEEDS: u64 = 3;
 
 fn run_seed(profile: &Profile, seed: u64) -> Report {
