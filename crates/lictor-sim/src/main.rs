@@ -1,6 +1,10 @@
 //! Runs a range of seeds in every fault profile, or one seed with a trace.
 
 #![expect(clippy::print_stdout, reason = "this binary reports its results on stdout")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the clock limits the number of runs, and affects none of them"
+)]
 
 use std::num::NonZero;
 use std::panic::catch_unwind;
