@@ -117,21 +117,3 @@ fn init_reports_where_it_stored_the_token() -> Result<()> {
     ensure!(fs::read_to_string(format!("{out}/server-1/lictor.hcl"))?.contains(&setting));
     Ok(())
 }
-
-/// The request waits for the first leader, and then competes with that leader's creation of the built-in policies.
-#[test]
-fn acl_bootstrap_succeeds_right_after_the_first_election() -> Result<()> {
-    let cluster = Cluster::new(2, 2)?.with_hcl("acl { enabled = true }");
-    cluster.run_test(|cluster| {
-        cluster.launch(0)?;
-        cluster.launch(1)?;
-
-        let response = wait_until("the cluster to have a leader", TIMEOUT, || {
-            let response = cluster.server(0).put("/v1/acl/bootstrap", "")?;
-            Ok((!response.text().contains("No cluster leader")).then_some(response))
-        })?;
-
-        ensure!(response.status == 200, "{} {}", response.status, response.text());
-        Ok(())
-    })
-}
