@@ -16,7 +16,7 @@ use crate::shell::Shell;
 const SINGLE_SERVER: &str = "-server -bootstrap-expect=1 -data-dir=/var/lib/lictor -bind=127.0.0.1";
 /// The flag that enables ACLs as the security guide does.
 const WITH_ACLS: &str = r#"-hcl='acl { enabled = true, default_policy = "deny" }'"#;
-/// What `snapshot agent` prints after each snapshot.
+/// The start of the line that `snapshot agent` prints after each snapshot.
 const SNAPSHOT_SAVED: &str = "Saved and verified";
 
 /// Starts the servers at 10.0.0.2 and 10.0.0.3 of a cluster of three.
