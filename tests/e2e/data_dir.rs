@@ -56,6 +56,11 @@ pub(crate) fn populated_data_dir() -> Result<tempfile::TempDir> {
         server.put(&format!("/v1/kv/k/{n}"), "x".repeat(1000))?;
     }
     server.kill()?;
+    // The ballast file only reserves space. The callers read and rewrite every file, which is slow at its full size.
+    let path = server.data_dir().join("BALLAST");
+    if let Ok(ballast) = fs::File::options().write(true).open(path) {
+        ballast.set_len(4096)?;
+    }
     Ok(dir)
 }
 
