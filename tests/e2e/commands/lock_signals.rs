@@ -4,12 +4,12 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Server, Terminal, wait_until};
+use lictor_tests::{RunningCommand, Server, Terminal, wait_until};
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
 
 use super::lock_descendants::{Worker, holder, is_running};
-use super::{Cli, RunningCommand, TIMEOUT, await_file};
+use super::{Cli, TIMEOUT, await_file};
 
 /// The signals that end the job.
 const ENDING: [Signal; 13] = [
@@ -137,7 +137,7 @@ fn hangup_with_closed_output_lets_the_job_clean_up_and_releases_the_lock() -> Re
     let mut command = Cli::lictor(&server)?.command(&["lock", "-verbose", "job", &script]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let pipes = (child.stdout.take(), child.stderr.take());
-    let lock = RunningCommand(Some(child));
+    let lock = RunningCommand::from(child);
     worker.await_pid()?;
     drop(pipes);
 

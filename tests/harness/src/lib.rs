@@ -9,6 +9,7 @@
 //!   └─ Client ── blocking HTTP/1.1 client that preserves header case
 //! Cluster ── several servers; waits for a leader and convergence, prints logs on failure
 //! Network ── a network namespace for each node, and a router that drops selected traffic
+//! Cli ── runs client commands against a server, with pipes
 //! Terminal ── a process with a pseudo-terminal on all three streams
 //! Load ── write workers that check their acknowledged writes against the stored keys
 //! Bank ── clients that transfer money and check the total balance
@@ -26,6 +27,7 @@
 //! send a management token.
 
 mod bank_workload;
+mod cli;
 mod client;
 mod cluster;
 mod crash_history;
@@ -42,6 +44,7 @@ mod wait;
 mod write_workload;
 
 pub use bank_workload::Bank;
+pub use cli::{Cli, RunningCommand};
 pub use client::{Client, Response, exchange};
 pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
 pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};
