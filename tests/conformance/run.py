@@ -185,6 +185,12 @@ class Client:
 
 # ---------------------------------------------------------------- running one scenario
 
+def wait_seconds(path):
+    """Returns the `wait` parameter of a request in seconds, or infinity if it has none in seconds or milliseconds."""
+    wait = re.search(r"[?&]wait=([\d.]+)(ms|s)(&|$)", path)
+    return float(wait[1]) / (1000 if wait[2] == "ms" else 1) if wait else float("inf")
+
+
 def count_values(path, response):
     """Returns the number of non-empty KV values in a response."""
     if response["status"] != 200 or not path.startswith(("/v1/kv/", "/v1/txn")):
@@ -265,11 +271,12 @@ class Run:
             if "result" not in b:
                 raise ScenarioError(f"step {n + 1}: background request {name!r} never returned")
             rec = {"n": n, "step": {**b["step"], **step}, "label": "join " + step["join"], **b["result"]}
+            rec["took"] = b["end"] - b["start"]
             if trigger is not None and trigger["start"] >= b["start"]:
                 rec["early"] = b["end"] < trigger["start"]
-                rec["took"] = max(0.0, b["end"] - trigger["start"])
-            else:
-                rec["took"] = b["end"] - b["start"]
+                # The time of a timeout does not depend on the steps in between.
+                if rec["took"] < wait_seconds(b["step"]["path"]):
+                    rec["took"] = max(0.0, b["end"] - trigger["start"])
             self.server.values_received.append(count_values(rec["step"]["path"], rec))
             self.capture_variables(rec["step"], rec)
             self.raw.append(rec)
