@@ -1,5 +1,7 @@
 // Launches Chromium and provides helpers for the browser tests.
 import assert from "node:assert/strict";
+import { existsSync } from "node:fs";
+import { delimiter, join } from "node:path";
 import { chromium } from "playwright-core";
 
 const ARGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
@@ -8,8 +10,16 @@ const ARGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "
 /** The timeout is long because the tests may share the machine with a build. */
 export const TIMEOUT_MS = 120_000;
 
+/** The headless shell has the same engine as the full browser, but spends no time on a window for each context. */
 export function launch() {
-  return chromium.launch({ executablePath: process.env.CHROMIUM ?? "/usr/bin/chromium", args: ARGS, timeout: TIMEOUT_MS });
+  const executablePath = process.env.CHROMIUM ?? findOnPath("chromium-headless-shell");
+  return chromium.launch({ executablePath, args: ARGS, timeout: TIMEOUT_MS });
+}
+
+function findOnPath(name) {
+  const path = process.env.PATH.split(delimiter).map((directory) => join(directory, name)).find(existsSync);
+  assert.ok(path, `${name} is not on PATH; install it, or set CHROMIUM to the path of a browser`);
+  return path;
 }
 
 /** Opens a page in a new browser context, and records its script errors, CSP violations and request URLs. */
