@@ -111,6 +111,10 @@ impl World {
             server.process.is_some() && !server.paused && !membership.members().contains(RaftId(server.id))
         };
         if let Some(server) = self.servers.values().find(is_outside) {
+            // The cluster version rose while this server was not a member. The leader refuses its build.
+            if server.max_version < membership.cluster_version() {
+                return self.restart_with_build(server.id, CLUSTER_VERSION_MAX, random);
+            }
             let server = member(server.id, server.max_version);
             self.stats.rejoins += u64::from(membership.may_rejoin(RaftId(server.raft_id)).is_some());
             return self.with_process(leader, |process| process.add_member(server));
@@ -162,6 +166,10 @@ impl World {
         let Some(id) = choose(candidates.into_iter(), random).filter(|_| is_ready) else {
             return Ok(());
         };
+        self.restart_with_build(id, max_version, random)
+    }
+
+    fn restart_with_build(&mut self, id: u64, max_version: u32, random: &mut SplitMix) -> CheckResult {
         self.trace(|| {
             format!("restarting server {id} with a build that supports cluster version {max_version}")
         });
