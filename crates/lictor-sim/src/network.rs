@@ -1,7 +1,7 @@
 //! The simulated network between servers, which delays, drops, duplicates and reorders packets and can be
 //! partitioned.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_raft::SplitMix;
 
@@ -19,6 +19,8 @@ const SLOW_LINK_PERIOD: Micros = 3_000_000;
 pub(crate) struct Network {
     /// The (sender, receiver) pairs between which all packets are dropped.
     blocked: BTreeSet<(u64, u64)>,
+    /// For each stalled (sender, receiver) pair, the time until which its packets are held back.
+    stalled: BTreeMap<(u64, u64), Micros>,
     pub(crate) loss: Option<Loss>,
     pub(crate) long_delays: Option<LongDelays>,
     /// The delay of every packet while the links are slow.
@@ -63,6 +65,21 @@ impl Network {
 
     pub(crate) fn block(&mut self, from: u64, to: u64) {
         self.blocked.insert((from, to));
+    }
+
+    pub(crate) fn unblock(&mut self, from: u64, to: u64) {
+        self.blocked.remove(&(from, to));
+    }
+
+    /// Holds back the packets of a link, and delivers them in random order at the time `until`.
+    pub(crate) fn stall(&mut self, from: u64, to: u64, until: Micros) {
+        self.stalled.insert((from, to), until);
+    }
+
+    /// Returns how long a packet that is sent at the time `now` is held back.
+    pub(crate) fn stall_delay(&self, from: u64, to: u64, now: Micros) -> Micros {
+        let until = self.stalled.get(&(from, to));
+        until.map_or(0, |until| until.saturating_sub(now))
     }
 
     pub(crate) fn is_blocked(&self, from: u64, to: u64) -> bool {

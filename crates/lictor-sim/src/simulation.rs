@@ -464,9 +464,10 @@ impl World {
                     reply,
                 } => self.deliver_reply(client, request_id, &reply)?,
                 ServerAction::Send { to, body } => {
+                    let stall = self.network.stall_delay(id, to, self.now);
                     for after in self.network.delivery_delays(&body, self.now, &mut self.random) {
                         let body = body.clone();
-                        self.schedule(after, Event::Arrival { from: id, to, body });
+                        self.schedule(stall + after, Event::Arrival { from: id, to, body });
                     }
                 }
             }

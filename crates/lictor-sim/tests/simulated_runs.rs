@@ -36,6 +36,8 @@ fn invariants_hold_under_faults() {
     let shortfalls = shortfalls!(stats:
         elections > 40,
         slow_link_elections > 0,
+        late_elections > 3,
+        lost_transfers > 0,
         snapshots > 5,
         lease_reads > 400,
         read_index_reads > 400,

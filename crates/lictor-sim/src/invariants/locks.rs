@@ -31,6 +31,8 @@ struct TrackedSession {
     destroy_requested: bool,
     /// The time at which the session was removed from the replicated state.
     removed_at: Option<u64>,
+    /// Whether a restore brought the session back. Its client may then rely on a lock that the restore undid.
+    is_restored: bool,
 }
 
 impl TrackedSession {
@@ -59,6 +61,7 @@ impl LockChecker {
             renewed_at: sent,
             destroy_requested: false,
             removed_at: None,
+            is_restored: false,
         });
         self.on_session_renewed(id, sent)
     }
@@ -74,6 +77,16 @@ impl LockChecker {
         };
         session.renewed_at = session.renewed_at.max(sent);
         check_not_expired_early(id, session)
+    }
+
+    /// Records a snapshot restore. It restarts the TTL of each session in the snapshot, and replaces all locks.
+    pub(crate) fn on_restore(&mut self, is_restored: impl Fn(SessionId) -> bool, now: u64) {
+        self.sessions.retain(|id, _| is_restored(*id));
+        for session in self.sessions.values_mut() {
+            (session.renewed_at, session.removed_at, session.is_restored) = (now, None, true);
+        }
+        self.holders.clear();
+        self.delays.clear();
     }
 
     /// Records that the client requested the destruction of its session.
@@ -110,7 +123,7 @@ impl LockChecker {
     /// Returns a violation if another live session also holds the lock.
     pub fn on_lock_acknowledged(&mut self, key: &Bytes, id: SessionId, now: u64) -> CheckResult {
         let is_live = |id: &SessionId| {
-            let session = self.sessions.get(id);
+            let session = self.sessions.get(id).filter(|session| !session.is_restored);
             session.is_some_and(|session| !session.destroy_requested && now < session.valid_until())
         };
         let holders = self.holders.entry(key.clone()).or_default();
@@ -178,6 +191,17 @@ mod tests {
         locks.on_session_created(ONE, 1000, 0).unwrap();
         locks.on_session_created(TWO, 1000, 0).unwrap();
         locks
+    }
+
+    #[test]
+    fn expiry_soon_after_a_restore_is_detected() {
+        let mut locks = two_sessions();
+        locks.on_session_removed(ONE, 2000).unwrap();
+
+        locks.on_restore(|id| id == ONE, 3000);
+
+        assert!(locks.on_session_removed(ONE, 3100).is_err());
+        assert_eq!(locks.on_session_removed(TWO, 3100), Ok(()));
     }
 
     #[test]

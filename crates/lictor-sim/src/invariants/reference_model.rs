@@ -10,9 +10,7 @@ use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogPosition};
 use lictor_state::{Effect, Effects, Outcome, QueueOutcome, RowWrite, State, TableRow, snapshot};
 
-use super::{
-    AclChecker, CheckResult, DurabilityChecker, InvariantViolation, LockChecker, RenewalChecker, ensure,
-};
+use super::{AclChecker, CheckResult, DurabilityChecker, InvariantViolation, RenewalChecker, ensure};
 use crate::server::SimContext;
 
 /// Interval, in Raft log indexes, at which the servers' states are compared with the reference state.
@@ -143,7 +141,8 @@ fn apply_restore(entry: &LogEntry, context: &mut SimContext<'_>) -> CheckResult 
     model.renewals.on_restore();
     context.stats.entries += 1;
     context.stats.snapshot_restores += 1;
-    *context.locks = LockChecker::default();
+    let is_restored = |id| model.state.session(id).is_some();
+    context.locks.on_restore(is_restored, context.now / 1000);
     context.queues.on_restore(&model.state)
 }
 

@@ -28,6 +28,10 @@ pub struct RunStats {
     pub apply_stalls: u64,
     /// Number of periods in which all disks were slow.
     pub slow_disk_periods: u64,
+    /// Number of times that two followers campaigned in turn over a stalled link.
+    pub late_elections: u64,
+    /// Number of leadership transfers whose messages were dropped.
+    pub lost_transfers: u64,
     /// Number of session renewals that reached a leader with a valid lease.
     pub renewals_at_leader: u64,
     /// Number of times that another program filled a disk.
@@ -100,6 +104,8 @@ impl RunStats {
         self.crashes += other.crashes;
         self.apply_stalls += other.apply_stalls;
         self.slow_disk_periods += other.slow_disk_periods;
+        self.late_elections += other.late_elections;
+        self.lost_transfers += other.lost_transfers;
         self.renewals_at_leader += other.renewals_at_leader;
         self.disks_filled += other.disks_filled;
         self.disk_recoveries += other.disk_recoveries;

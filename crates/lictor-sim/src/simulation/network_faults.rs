@@ -1,9 +1,13 @@
 //! Partitions, and lossy or slow links.
 
+use lictor_proto::RaftId;
+use lictor_raft::SplitMix;
+
 use super::faults::FaultKind;
 use super::{Event, SECOND, World};
 use crate::network::Loss;
 use crate::random::{choose, fork};
+use crate::server::Micros;
 
 /// Partitions one server from all others.
 pub(super) const ISOLATE: FaultKind = FaultKind::new("isolate", |world, random| {
@@ -59,14 +63,7 @@ pub(super) const SLOW_LINKS: FaultKind = FaultKind::new("slow links", |world, ra
 /// then restarted, so that it forgets that contact. Clients stay idle, so that the campaigning follower's
 /// log remains up to date.
 pub(super) const RIVAL_ELECTION: FaultKind = FaultKind::new("rival election", |world, random| {
-    let Some(leader) = world.leader() else {
-        return Ok(());
-    };
-    let mut followers = world.server_ids();
-    followers.retain(|id| *id != leader);
-    let challenger = choose(followers.iter().copied(), random);
-    followers.retain(|id| Some(*id) != challenger);
-    let (Some(challenger), Some(voter)) = (challenger, choose(followers.into_iter(), random)) else {
+    let Some([leader, challenger, voter]) = world.leader_and_two_followers(random) else {
         return Ok(());
     };
     world.trace(|| format!("provoking server {challenger} to campaign against leader {leader}"));
@@ -93,7 +90,81 @@ pub(super) const RIVAL_ELECTION: FaultKind = FaultKind::new("rival election", |w
     Ok(())
 });
 
+/// Tries to elect a second leader with late messages. Two followers take turns losing contact with the leader, which
+/// keeps its quorum and its lease. The link between them delivers the messages of one turn in a later turn. Clients
+/// stay idle, so that the logs remain equal.
+pub(super) const LATE_ELECTION: FaultKind = FaultKind::new("late election", |world, random| {
+    /// Longer than any election timeout.
+    const TURN: Micros = 700_000;
+    let Some([leader, challenger, voter]) = world.leader_and_two_followers(random) else {
+        return Ok(());
+    };
+    if world.now < world.quiet_until {
+        return Ok(());
+    }
+    world.trace(|| {
+        format!("making servers {challenger} and {voter} campaign in turn against leader {leader}")
+    });
+    world.stats.late_elections += 1;
+    // In-flight client requests finish before the first turn.
+    let start = 100_000;
+    world.quiet_until = world.now + start + 3 * TURN + 100_000;
+    let turns = [
+        vec![challenger],
+        vec![voter],
+        vec![challenger],
+        vec![challenger, voter],
+    ];
+    for (turn, cut_off) in (0..).zip(turns) {
+        world.later(start + turn * TURN, random, move |world, _| {
+            if world.healed {
+                return Ok(());
+            }
+            world.network.reconnect();
+            for follower in cut_off {
+                world.partition(leader, follower);
+            }
+            if turn == 0 {
+                world
+                    .network
+                    .stall(challenger, voter, world.now + 2 * TURN - 10_000);
+                world.network.stall(voter, challenger, world.now + 3 * TURN);
+            }
+            Ok(())
+        });
+    }
+    Ok(())
+});
+
+/// Starts a leadership transfer whose messages are lost. The leader stays in office, but may have no lease for the rest
+/// of its term.
+pub(super) const LOST_TRANSFER: FaultKind = FaultKind::new("lost transfer", |world, random| {
+    let Some([leader, target, _]) = world.leader_and_two_followers(random) else {
+        return Ok(());
+    };
+    world.trace(|| format!("losing a leadership transfer from server {leader} to server {target}"));
+    world.stats.lost_transfers += 1;
+    world.network.block(leader, target);
+    // The leader has given up the transfer by then.
+    world.later(700_000, random, move |world, _| {
+        world.network.unblock(leader, target);
+        Ok(())
+    });
+    world.with_process(leader, |process| {
+        process.node().transfer_leadership(Some(RaftId(target)))
+    })
+});
+
 impl World {
+    fn leader_and_two_followers(&self, random: &mut SplitMix) -> Option<[u64; 3]> {
+        let leader = self.leader()?;
+        let mut followers = self.server_ids();
+        followers.retain(|id| *id != leader);
+        let first = choose(followers.iter().copied(), random)?;
+        followers.retain(|id| *id != first);
+        Some([leader, first, choose(followers.into_iter(), random)?])
+    }
+
     fn partition(&mut self, one: u64, other: u64) {
         self.network.block(one, other);
         self.network.block(other, one);

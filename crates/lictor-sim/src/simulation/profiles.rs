@@ -9,7 +9,8 @@ use super::disk_space::{CLEAR_DISKS, FILL_DISK, FILL_MOST_DISKS, SMALL_DISKS};
 use super::faults::{FaultRate, Profile};
 use super::long_delays::{LATE_DISCONNECTS, LONG_DELAYS};
 use super::network_faults::{
-    ISOLATE, LOSSY_NETWORK, ONE_WAY_PARTITION, RECONNECT, RIVAL_ELECTION, SLOW_LINKS,
+    ISOLATE, LATE_ELECTION, LOSSY_NETWORK, LOST_TRANSFER, ONE_WAY_PARTITION, RECONNECT, RIVAL_ELECTION,
+    SLOW_LINKS,
 };
 use super::operator::{DOWNGRADE, LEAVE, OLD_BUILDS, TRANSFER, UPGRADE};
 use super::process_faults::{CLOCK_DRIFT, CRASH, PAUSE, POWER_OUTAGE};
@@ -33,6 +34,8 @@ pub const PROFILES: &[Profile] = &[
                 STALE_DISK.every_ms(800),
                 LOST_MACHINE.every_ms(20_000),
                 LEAVE.every_ms(2_000).in_percent_of_runs(20),
+                LATE_ELECTION.every_ms(10_000).in_percent_of_runs(10),
+                LOST_TRANSFER.every_ms(20_000),
             ],
         ],
     },
@@ -49,6 +52,17 @@ pub const PROFILES: &[Profile] = &[
                 LONG_DELAYS.every_ms(2_000),
                 RIVAL_ELECTION.every_ms(3_000),
                 TRANSFER.every_ms(4_000),
+            ],
+        ],
+    },
+    Profile {
+        name: "elections",
+        faults: &[
+            BACKGROUND,
+            &[
+                LATE_ELECTION.every_ms(1_000).without_warm_up(),
+                LOST_TRANSFER.every_ms(4_000).in_percent_of_runs(50),
+                RECONNECT.every_ms(5_000),
             ],
         ],
     },

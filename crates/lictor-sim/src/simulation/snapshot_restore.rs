@@ -47,6 +47,10 @@ impl World {
         let leader = self.leader();
         if let Some(leader) = leader.filter(|_| self.model.saved_snapshot.is_some()) {
             self.trace(|| format!("restoring the snapshot through server {leader}"));
+            // The leader appends further entries behind the restore before it applies it.
+            if let Some(server) = self.servers.get_mut(&leader).filter(|_| random.below(2) == 0) {
+                server.apply_stalled_until = self.heals_at.min(self.now + random.below(2 * SECOND));
+            }
             return self.with_process(leader, Process::restore_snapshot);
         }
         let process = leader.and_then(|id| self.servers.get(&id)?.process.as_ref());
