@@ -69,8 +69,8 @@ BINDIR ?= $(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 CARGO_TEST := cargo test --no-fail-fast
 # Also runs the tests that need root or other programs. Each reports a skip if its prerequisite is missing.
 ALL := -- --include-ignored
-# The black-box test targets, except `cluster`.
-SERVER_TESTS := $(filter-out cluster,$(shell sed -n '/^\[\[test\]\]/{n;s/name = "\(.*\)"/\1/p}' crates/lictor/Cargo.toml))
+# The black-box test targets, except those with a stage of their own.
+SERVER_TESTS := $(filter-out cluster large_state,$(shell sed -n '/^\[\[test\]\]/{n;s/name = "\(.*\)"/\1/p}' crates/lictor/Cargo.toml))
 # The names of the integration test targets of the library crates.
 CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/tests/*.rs) \
     $(patsubst %/main.rs,%,$(wildcard crates/*/tests/*/main.rs)))))
@@ -105,7 +105,8 @@ check:
 	    "unit tests" "$(CARGO_TEST) --lib --bins"
 
 # Most tests wait for timeouts and elections rather than compute, so they run concurrently, with more threads than cores.
-# The conformance tests run alone, because they compare response times with recordings.
+# The conformance tests run alone, because they compare response times with recordings. The large state test runs late, because
+# its background load lasts as long as it does, so it does more work on a busy machine.
 test:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
@@ -117,7 +118,8 @@ test:
 	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
 	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
 	    "doc tests" "$(CARGO_TEST) --doc" \
-	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test"
+	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test" \
+	    "large state test" "$(CARGO_TEST) --test large_state $(ALL)"
 
 build: deps
 	cargo build --release -p lictor
