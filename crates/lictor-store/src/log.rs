@@ -93,7 +93,8 @@ impl Default for LogOptions {
             write_buffer_bytes: 8 << 20,
             block_cache_bytes: 1 << 20,
             // Slightly larger than the memtable, because a WAL file is used until the memtable is full.
-            preallocated_bytes: 9 << 20,
+            // The tests start thousands of servers from a debug build, and few of those fill a file.
+            preallocated_bytes: if cfg!(debug_assertions) { 1 << 20 } else { 9 << 20 },
         }
     }
 }
