@@ -87,12 +87,7 @@ const TORN_BYTES: usize = 9;
 impl TornWrite {
     fn tear(self, log: &Path) -> Result<()> {
         let contents = fs::read(log)?;
-        // The file may be preallocated, so find the last non-zero byte.
-        let end = contents
-            .iter()
-            .rposition(|byte| *byte != 0)
-            .context("the Raft log file is empty")?
-            + 1;
+        let end = end_of_records(log, &contents)?;
         let from = end
             .checked_sub(TORN_BYTES)
             .context("the Raft log file is too short to tear")?;
@@ -108,6 +103,32 @@ impl TornWrite {
             }
         }
         Ok(fs::write(log, torn)?)
+    }
+}
+
+/// Returns the offset at which the records of a RocksDB WAL file end. The file is recycled, so records with an older
+/// file number follow them.
+fn end_of_records(log: &Path, contents: &[u8]) -> Result<usize> {
+    const BLOCK_BYTES: usize = 32 << 10;
+    /// A checksum, a length of two bytes, a type, and four bytes of the file's number.
+    const HEADER_BYTES: usize = 11;
+    let number = log.file_stem().and_then(|stem| stem.to_str());
+    let number: u32 = number.context("the Raft log file has no number")?.parse()?;
+    let mut end = 0;
+    loop {
+        let rest_of_block = BLOCK_BYTES - end % BLOCK_BYTES;
+        let start = end
+            + if rest_of_block < HEADER_BYTES {
+                rest_of_block
+            } else {
+                0
+            };
+        match contents.get(start..start + HEADER_BYTES) {
+            Some(header) if header[7..] == number.to_le_bytes() => {
+                end = start + HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
+            }
+            _ => return Ok(end.min(contents.len())),
+        }
     }
 }
 
