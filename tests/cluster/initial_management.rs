@@ -1,6 +1,7 @@
-//! Revocation of the management token that the configuration defines.
+//! The initialization of ACLs, and revocation of the management token that the configuration defines.
 
 use std::fs;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Cluster, Response, Server, is_consul, run_binary, skip, wait_until};
@@ -116,4 +117,24 @@ fn init_reports_where_it_stored_the_token() -> Result<()> {
     );
     ensure!(fs::read_to_string(format!("{out}/server-1/lictor.hcl"))?.contains(&setting));
     Ok(())
+}
+
+/// A rolling restart that enables ACLs passes through this state. A wait for the leader's ACL initialization takes a second.
+#[test]
+fn server_with_acls_does_not_delay_key_requests_while_the_leader_has_none() -> Result<()> {
+    Cluster::new(3, 2)?.run_test(|cluster| {
+        cluster.launch(0)?;
+        cluster.launch(1)?;
+        cluster.await_leader(&[0, 1])?;
+        cluster.launch_with(2, |options| {
+            options.hcl += "\nacl { enabled = true default_policy = \"allow\" }";
+        })?;
+        cluster.await_ready()?;
+
+        wait_until("a write that is not delayed", TIMEOUT, || {
+            let started = Instant::now();
+            ensure!(cluster.server(2).put("/v1/kv/k", "v")?.is_true());
+            Ok((started.elapsed() < Duration::from_millis(900)).then_some(()))
+        })
+    })
 }

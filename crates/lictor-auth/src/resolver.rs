@@ -73,14 +73,18 @@ impl TokenResolver {
         sent.unwrap_or_else(|| self.default_token()).into()
     }
 
-    /// Returns `true` if the leader has yet to create the management policy, or the configured initial management
-    /// token. Always `false` on a client agent, whose state has no ACL objects.
-    pub fn is_initialization_pending(&self) -> bool {
-        let state = self.node.view();
-        state.acl_bootstrap_index() == 0
+    /// Returns `true` if the leader has yet to create the configured initial management token. Always `false`
+    /// on a client agent, whose state has no ACL objects.
+    pub fn is_initial_token_pending(&self) -> bool {
+        !self.settings.initial_management.is_empty()
+            && self.node.view().acl_bootstrap_index() == 0
             && !self.node.is_client()
-            && (!self.settings.initial_management.is_empty()
-                || state.acl_policy(&MANAGEMENT_POLICY_ID).is_none())
+    }
+
+    /// Returns `true` if the leader has yet to create the management policy. That lasts for as long as the leader
+    /// has ACLs disabled. Always `false` on a client agent.
+    pub fn is_management_policy_pending(&self) -> bool {
+        !self.node.is_client() && self.node.view().acl_policy(&MANAGEMENT_POLICY_ID).is_none()
     }
 
     /// Returns `true` if the token is cached, is up to date with `state`, and may read `key`. `false` is not

@@ -1,4 +1,4 @@
-//! Requests wait while the leader initializes ACLs, because an ACL bootstrap needs the management policy.
+//! ACL requests wait while the leader initializes ACLs, because an ACL bootstrap needs the management policy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,12 @@ async fn initialization_is_pending_until_the_management_policy_exists() {
     .unwrap();
     let agent = Agent::start(node.clone(), Config::default()).unwrap();
     let resolver = TokenResolver::new(node.clone(), Arc::clone(agent.tokens()), AclSettings::default());
-    assert!(resolver.is_initialization_pending());
+    assert!(resolver.is_management_policy_pending());
 
     node.enable_acl_tasks(AclConfig::default());
 
     let initialized = async {
-        while resolver.is_initialization_pending() {
+        while resolver.is_management_policy_pending() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

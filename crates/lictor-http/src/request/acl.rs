@@ -169,11 +169,18 @@ impl Acl {
         resolver.allows_cached_key_read(state, &resolver.secret_or_default(secret()), key)
     }
 
-    /// Returns `true` if the leader has yet to create the management policy or the initial management token.
-    pub(crate) fn is_initialization_pending(&self) -> bool {
+    /// Returns `true` if the leader has yet to create the configured initial management token.
+    pub(crate) fn is_initial_token_pending(&self) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|resolver| resolver.is_initialization_pending())
+            .is_some_and(|resolver| resolver.is_initial_token_pending())
+    }
+
+    /// Returns `true` if the leader has yet to create the management policy.
+    pub(crate) fn is_management_policy_pending(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|resolver| resolver.is_management_policy_pending())
     }
 
     /// On a client agent, returns the default token to attach to forwarded requests that have none.

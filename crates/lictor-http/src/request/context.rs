@@ -340,7 +340,10 @@ impl RequestContext {
         // A client that has waited for a leader expects the initial management token and the ACL bootstrap to
         // work, so wait briefly for the leader to initialize ACLs.
         for _ in 0..ACL_INITIALIZATION_POLLS {
-            if !self.api.acl.is_initialization_pending() || self.api.node.leader().is_none() {
+            let acl = &self.api.acl;
+            let is_pending = acl.is_initial_token_pending()
+                || (self.route.starts_with("/v1/acl/") && acl.is_management_policy_pending());
+            if !is_pending || self.api.node.leader().is_none() {
                 break;
             }
             tokio::time::sleep(ACL_INITIALIZATION_POLL_INTERVAL).await;

@@ -68,7 +68,7 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
     if !(is_plain && api.acl.allows_cached_key_read(&state, key, token)) {
         view.reader = RequestAuthorizer::new(&api.acl, token);
         if let Err(denied) = view.reader.authorize(view.resource(), Access::Read) {
-            return (!api.acl.is_initialization_pending()).then(|| denied.into_reply());
+            return (!api.acl.is_initial_token_pending()).then(|| denied.into_reply());
         }
     }
     let reply = view
