@@ -1,10 +1,10 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, anyhow};
-use lictor_tests::{Server, skip, wait_until};
+use lictor_tests::{Server, Terminal, skip, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -119,30 +119,7 @@ fn child_is_terminated_when_the_monitors_retries_get_no_response() -> Result<()>
         return skip("Consul does not limit the duration of the retries");
     }
     let server = Server::start()?;
-    let (listener, upstream) = (TcpListener::bind("127.0.0.1:0")?, server.http_addr());
-    let address = format!("-http-addr={}", listener.local_addr()?);
-    std::thread::spawn(move || -> Result<()> {
-        let has_failed = Arc::new(AtomicBool::new(false));
-        for client in listener.incoming() {
-            let (mut client, mut server) = (client?, TcpStream::connect(upstream)?);
-            let (responses, to_client) = (server.try_clone()?, client.try_clone()?);
-            std::thread::spawn(move || copy_stream(responses, to_client, None));
-            let has_failed = Arc::clone(&has_failed);
-            std::thread::spawn(move || -> Result<()> {
-                let mut buffer = [0; 4096];
-                while let len @ 1.. = client.read(&mut buffer)? {
-                    if !String::from_utf8_lossy(&buffer[..len]).contains("consistent") {
-                        server.write_all(&buffer[..len])?;
-                    } else if !has_failed.swap(true, Ordering::Relaxed) {
-                        client
-                            .write_all(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n")?;
-                    }
-                }
-                Ok(())
-            });
-        }
-        Ok(())
-    });
+    let address = stalling_proxy(server.http_addr(), "consistent", 1)?;
 
     let output = lictor_tests::run_binary(&[
         "lock",
@@ -155,6 +132,22 @@ fn child_is_terminated_when_the_monitors_retries_get_no_response() -> Result<()>
 
     let output = String::from_utf8(output.stdout)?;
     assert!(output.contains("Lock lost, killing child"), "{output}");
+    Ok(())
+}
+
+#[test]
+fn timeout_ends_an_attempt_that_gets_no_response() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul's lock command waits for the response without a limit");
+    }
+    let server = Server::start()?;
+    let address = stalling_proxy(server.http_addr(), "wait=", 0)?;
+    let mut lock =
+        Terminal::spawn(Cli::lictor(&server)?.command(&["lock", "-timeout=1ms", &address, "job", "true"]))?;
+
+    lock.await_text("timeout during lock acquisition")?;
+
+    assert_eq!(lock.await_exit()?.code(), Some(1));
     Ok(())
 }
 
@@ -375,6 +368,36 @@ fn session_is_renewed_while_child_runs() -> Result<()> {
     std::fs::write(dir.path().join("release"), "")?;
     assert_eq!(lock.wait()?.0, Some(0));
     Ok(())
+}
+
+/// Starts a proxy that fails the first `failures` requests that contain `text`, and never responds to later ones.
+/// Returns the flag that selects it.
+fn stalling_proxy(upstream: SocketAddr, text: &'static str, failures: usize) -> Result<String> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let address = format!("-http-addr={}", listener.local_addr()?);
+    std::thread::spawn(move || -> Result<()> {
+        let matched = Arc::new(AtomicUsize::new(0));
+        for client in listener.incoming() {
+            let (mut client, mut server) = (client?, TcpStream::connect(upstream)?);
+            let (responses, to_client) = (server.try_clone()?, client.try_clone()?);
+            std::thread::spawn(move || copy_stream(responses, to_client, None));
+            let matched = Arc::clone(&matched);
+            std::thread::spawn(move || -> Result<()> {
+                let mut buffer = [0; 4096];
+                while let len @ 1.. = client.read(&mut buffer)? {
+                    if !String::from_utf8_lossy(&buffer[..len]).contains(text) {
+                        server.write_all(&buffer[..len])?;
+                    } else if matched.fetch_add(1, Ordering::Relaxed) < failures {
+                        client
+                            .write_all(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n")?;
+                    }
+                }
+                Ok(())
+            });
+        }
+        Ok(())
+    });
+    Ok(address)
 }
 
 /// Starts a TCP proxy to `server` that records the bytes sent by clients.

@@ -1,6 +1,7 @@
 //! No catchable signal leaves the job of `lictor lock` running without the lock, and the job can use the terminal.
 
 use std::fs;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, ensure};
@@ -82,7 +83,8 @@ fn all_other_catchable_signals_leave_the_job_running_with_its_lock() -> Result<(
     let cli = Cli::lictor(&server)?;
     let mut lock = cli.command(&["lock", "job", &format!("{}; {check}", kills.join("; "))]);
 
-    let output = lock.env("LICTOR", &cli.path).output()?;
+    // SIGTSTP makes the command continue its process group, in which other tests pause their servers.
+    let output = lock.env("LICTOR", &cli.path).process_group(0).output()?;
 
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(0), &b"1\n"[..]));
     assert_eq!(holder(&server)?, None);
@@ -165,6 +167,70 @@ fn ctrl_z_suspends_neither_the_lock_command_nor_its_job() -> Result<()> {
 }
 
 #[test]
+fn ctrl_z_leaves_no_command_of_the_pipeline_stopped() -> Result<()> {
+    let server = Server::start()?;
+    let mut shell = shell(&server)?;
+    shell.type_keys("$LICTOR lock job 'echo step-$((1)); read word </dev/tty; echo got-$word' | cat\n")?;
+    shell.await_text("step-1")?;
+
+    shell.type_keys("\x1a")?;
+
+    shell.await_text("Cannot suspend the lock command")?;
+    shell.type_keys("input\n")?;
+    shell.await_text("got-input").map(drop)
+}
+
+#[test]
+fn ctrl_z_does_not_stop_the_cleanup_of_a_job() -> Result<()> {
+    let server = Server::start()?;
+    let mut shell = shell(&server)?;
+    let cleanup = "echo step-$((2)); read word </dev/tty; echo got-\\$word; exit";
+    let job = format!("trap \"{cleanup}\" INT; echo step-$((1)); while :; do sleep 0.1; done");
+    shell.type_keys(&format!("$LICTOR lock job '{job}'\n"))?;
+    shell.await_text("step-1")?;
+    shell.type_keys("\x03")?;
+    shell.await_text("step-2")?;
+
+    shell.type_keys("\x1a")?;
+
+    shell.await_text("Cannot suspend the lock command")?;
+    shell.type_keys("input\n")?;
+    shell.await_text("got-input").map(drop)
+}
+
+/// Bash ignores SIGQUIT, so that signal would end only the script's current command.
+#[test]
+fn sigquit_does_not_make_a_bash_script_run_its_next_command() -> Result<()> {
+    let server = Server::start()?;
+    let worker = Worker::new("ulimit -c 0")?;
+    let script = format!("{}; echo next", worker.command());
+    let lock = Cli::lictor(&server)?.start(&["lock", "-shell=false", "job", "bash", "-c", &script])?;
+    worker.await_pid()?;
+
+    lock.signal(Signal::QUIT)?;
+
+    assert_eq!(lock.wait()?.1, "");
+    Ok(())
+}
+
+#[test]
+fn hangup_under_nohup_ends_neither_the_lock_command_nor_its_job() -> Result<()> {
+    let server = Server::start()?;
+    let cli = Cli::lictor(&server)?;
+    let job = r#"kill -HUP $PPID $$; "$LICTOR" kv get -detailed job/.lock | grep -c '^Session  *[0-9a-f]'"#;
+    let mut nohup = Command::new("nohup");
+    nohup.arg(&cli.path).args(["lock", "job", job]);
+    nohup
+        .env("LICTOR", &cli.path)
+        .env("CONSUL_HTTP_ADDR", &cli.address);
+
+    let output = nohup.env("SHELL", "/bin/sh").stdin(Stdio::null()).output()?;
+
+    assert_eq!((output.status.code(), &output.stdout[..]), (Some(0), &b"1\n"[..]));
+    Ok(())
+}
+
+#[test]
 fn background_job_that_reads_the_terminal_waits_for_fg_without_stopping_the_renewals() -> Result<()> {
     let server = Server::start()?;
     let mut shell = shell(&server)?;
@@ -216,7 +282,7 @@ fn ctrl_c_reaches_the_job_of_lock_and_watch_once() -> Result<()> {
 }
 
 #[test]
-fn watch_forwards_sigquit_to_the_descendants_of_its_handler() -> Result<()> {
+fn sigquit_to_watch_ends_the_descendants_of_its_handler() -> Result<()> {
     let server = Server::start()?;
     let worker = Worker::new("ulimit -c 0")?;
     let script = format!("ulimit -c 0; {}; true", worker.command());

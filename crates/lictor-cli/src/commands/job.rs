@@ -118,8 +118,8 @@ impl Job {
     pub(super) async fn signal_and_wait(&mut self, shutdown: Shutdown) -> io::Result<ExitStatus> {
         self.forward(shutdown);
         let status = self.wait_for_child().await;
-        // The background commands of a shell script ignore SIGINT and SIGQUIT.
-        if [Signal::INT, Signal::QUIT].contains(&shutdown.signal) {
+        // The background commands of a shell script ignore SIGINT.
+        if shutdown.signal == Signal::INT {
             self.signal(Signal::TERM);
         }
         self.wait_for_all(shutdown.signal == Signal::KILL).await;
@@ -135,11 +135,6 @@ impl Job {
             }
         }
         // A stopped process handles a signal only after it continues.
-        self.resume();
-    }
-
-    /// Continues the processes of the job that are stopped.
-    pub(super) fn resume(&self) {
         self.signal(Signal::CONT);
     }
 
@@ -210,11 +205,33 @@ impl Drop for Job {
     }
 }
 
-/// The IDs of a process, its parent and its Unix session.
+/// Continues the processes that the terminal stopped with this one: the job, and the rest of a pipeline, which the job
+/// may write to. A script that runs this command stays stopped, because the shell knows that and can continue it.
+pub(super) fn resume_process_group() {
+    let all = all_processes();
+    let parent_of = |pid: &i32| {
+        all.iter()
+            .find(|process| process.pid == *pid)
+            .map(|process| process.parent)
+    };
+    // A scan is not atomic, so reused IDs could form a cycle.
+    let ancestors = std::iter::successors(Some(getpid().as_raw_pid()), parent_of).take(all.len());
+    let (ancestors, group): (BTreeSet<_>, _) = (ancestors.collect(), getpgrp().as_raw_pid());
+    let others = all
+        .iter()
+        .filter(|process| process.group == group && !ancestors.contains(&process.pid));
+    for pid in others.filter_map(|process| Pid::from_raw(process.pid)) {
+        // Ignore errors: the process may have just exited.
+        let _ = kill_process(pid, Signal::CONT);
+    }
+}
+
+/// The IDs of a process, its parent, its group and its Unix session.
 #[derive(Debug, PartialEq, Eq)]
 struct Process {
     pid: i32,
     parent: i32,
+    group: i32,
     session: i32,
 }
 
@@ -234,7 +251,8 @@ fn parse_stat(pid: i32, stat: &str) -> Option<Process> {
     Some(Process {
         pid,
         parent: fields.nth(1)?.parse().ok()?,
-        session: fields.nth(1)?.parse().ok()?,
+        group: fields.next()?.parse().ok()?,
+        session: fields.next()?.parse().ok()?,
     })
 }
 
@@ -251,6 +269,7 @@ mod tests {
             Some(Process {
                 pid: 9,
                 parent: 7,
+                group: 8,
                 session: 5
             })
         );

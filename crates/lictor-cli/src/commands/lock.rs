@@ -27,7 +27,7 @@ use lictor_client::{ApiRequest, Client, ClientError};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::job::{Job, JobSignals, Orphans, Received};
+use super::job::{Job, JobSignals, Orphans, Received, resume_process_group};
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
 use contender::{Cleanup, Contender};
@@ -39,6 +39,8 @@ use supervisor::{MESSAGES_MAX, Message, SUSPEND_REFUSED, supervise};
 const CHILD_FAILED: u8 = 2;
 /// The environment variable that passes the lock's fencing token to the child process.
 const FENCING_TOKEN_VARIABLE: &str = "LICTOR_FENCING_TOKEN";
+/// Time after `-timeout` that an attempt in progress gets to complete.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for releasing the lock. If the release times out, the session's TTL frees the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -106,8 +108,9 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let mut contender = Contender::new(&options, client.with_new_connection(), session.id());
 
     let deadline = options.timeout.map(|timeout| Instant::now() + timeout);
+    let last_deadline = deadline.map(|deadline| deadline + ATTEMPT_TIMEOUT);
     let acquired = tokio::select! {
-        acquired = contender.acquire(deadline) => acquired,
+        acquired = contender::until(last_deadline, contender.acquire(deadline)) => acquired.unwrap_or(Ok(false)),
         () = session.lost() => Ok(false),
         () = wait_for_shutdown(&signals, ui) => Ok(false),
     };
@@ -135,6 +138,7 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
 /// Waits for a shutdown signal before the job has started.
 async fn wait_for_shutdown(signals: &JobSignals, ui: &mut Ui<'_>) {
     while let Received::Suspend(_) = signals.next().await {
+        resume_process_group();
         let _ = ui.warn(SUSPEND_REFUSED);
     }
 }

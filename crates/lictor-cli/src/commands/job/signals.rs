@@ -14,10 +14,13 @@ use rustix::process::Signal;
 use tokio::net::unix::pipe;
 
 /// The signals that ask for a shutdown, and that the job receives unchanged.
-pub(super) const FORWARDED: [Name; 4] = [Name::SIGHUP, Name::SIGINT, Name::SIGQUIT, Name::SIGTERM];
-/// The signals that report a fault of this process. The job receives SIGTERM instead. Any other signal that
-/// ends a process by default, such as SIGUSR1, stays blocked and has no effect, as in Consul.
-const FAULTS: [Name; 9] = [
+const FORWARDED: [Name; 3] = [Name::SIGHUP, Name::SIGINT, Name::SIGTERM];
+/// The signals for which the job receives SIGTERM instead. Most report a fault of this process. Bash ignores
+/// SIGQUIT, so a script would lose its current command and go on with the next.
+///
+/// Any other signal that ends a process by default, such as SIGUSR1, stays blocked and has no effect, as in Consul.
+const TERMINATING: [Name; 10] = [
+    Name::SIGQUIT,
     Name::SIGABRT,
     Name::SIGBUS,
     Name::SIGFPE,
@@ -44,8 +47,8 @@ pub(crate) enum Received {
 pub(crate) struct Shutdown {
     /// The signal for the job's processes.
     pub(super) signal: Signal,
-    /// Whether the terminal has already sent the signal to this process group, because the user pressed Ctrl-C
-    /// or Ctrl-\. Many programs skip their cleanup on a second signal.
+    /// Whether the terminal has already sent the signal to this process group, because the user pressed Ctrl-C.
+    /// Many programs skip their cleanup on a second signal.
     pub(super) is_from_keyboard: bool,
 }
 
@@ -94,8 +97,11 @@ impl JobSignals {
             blocked.remove(*signal);
         }
         blocked.thread_block()?;
-        let handled = FORWARDED.into_iter().chain(FAULTS).chain(SUSPENDING);
-        let handled: SigSet = handled.filter(|signal| blocked.contains(*signal)).collect();
+        let handled = FORWARDED.into_iter().chain(TERMINATING).chain(SUSPENDING);
+        let mut handled: SigSet = handled.filter(|signal| blocked.contains(*signal)).collect();
+        if is_hangup_ignored() {
+            handled.remove(Name::SIGHUP);
+        }
         let source = SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         let readiness = pipe::Receiver::from_owned_fd_unchecked(source.as_fd().try_clone_to_owned()?)?;
         Ok(Self { source, readiness })
@@ -122,6 +128,14 @@ impl JobSignals {
                 .try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
     }
+}
+
+/// Returns whether this process inherited the setting of `nohup`. `sigaction` would need unsafe code.
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (Name::SIGHUP as i32 - 1)) != 0)
 }
 
 fn classify(number: i32, code: i32) -> Received {

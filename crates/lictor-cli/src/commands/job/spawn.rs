@@ -11,15 +11,14 @@ use nix::spawn::{PosixSpawnAttr, PosixSpawnFileActions, PosixSpawnFlags, posix_s
 use nix::sys::signal::{SigSet, Signal};
 use rustix::process::Pid;
 
-use super::signals::FORWARDED;
-
 /// Starts the program of `command` with its arguments and environment. The child inherits the standard streams,
 /// except that `stdin` replaces its input.
 pub(super) fn spawn(command: &Command, stdin: Option<&OwnedFd>) -> io::Result<Pid> {
     let mut attributes = PosixSpawnAttr::init()?;
     attributes.set_sigmask(&SigSet::empty())?;
     // The Rust runtime ignores SIGPIPE, and a script's background commands ignore SIGINT and SIGQUIT.
-    attributes.set_sigdefault(&FORWARDED.into_iter().chain([Signal::SIGPIPE]).collect())?;
+    let restored = [Signal::SIGPIPE, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM];
+    attributes.set_sigdefault(&restored.into_iter().collect())?;
     attributes.set_flags(PosixSpawnFlags::POSIX_SPAWN_SETSIGMASK | PosixSpawnFlags::POSIX_SPAWN_SETSIGDEF)?;
     let mut actions = PosixSpawnFileActions::init()?;
     if let Some(stdin) = stdin {

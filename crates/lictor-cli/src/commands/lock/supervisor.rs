@@ -3,6 +3,7 @@
 //! The supervisor runs as a task of its own and only queues its messages. A closed or stalled output therefore
 //! cannot keep it from stopping the job.
 
+use std::convert::Infallible;
 use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use crate::commands::job::{Job, JobSignals, Received, Shutdown};
+use crate::commands::job::{Job, JobSignals, Received, Shutdown, resume_process_group};
 
 /// Time that a job has to exit after it is signalled, before it is killed.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -50,20 +51,44 @@ pub(super) async fn supervise(
     messages: mpsc::Sender<Message>,
 ) -> io::Result<JobEnd> {
     let step = |text: &str| drop(messages.try_send(Message::Step(text.to_owned())));
-    let mut lost = std::pin::pin!(lost);
+    let shutdown = tokio::select! {
+        // Ctrl-C reaches the job too. Its exit then counts as a shutdown.
+        biased;
+        () = lost => {
+            step("Lock lost, killing child");
+            Some(Shutdown::TERMINATE)
+        }
+        shutdown = next_shutdown(&signals, &messages) => {
+            step("Shutdown triggered, killing child");
+            Some(shutdown)
+        }
+        status = job.wait() => {
+            status?;
+            None
+        }
+    };
+    let status = tokio::select! {
+        status = finish(&mut job, shutdown, &step) => status?,
+        never = refuse_suspension(&signals, &messages) => match never {},
+    };
+    Ok(JobEnd {
+        status,
+        was_terminated: shutdown.is_some(),
+    })
+}
+
+/// Waits for a signal that ends the job. Meanwhile, continues the job whenever the terminal stops it.
+async fn next_shutdown(signals: &JobSignals, messages: &mpsc::Sender<Message>) -> Shutdown {
     let mut is_resume_due = false;
-    let shutdown = loop {
+    loop {
         tokio::select! {
-            // Ctrl-C reaches the job too. Its exit then counts as a shutdown.
             biased;
-            () = &mut lost => {
-                step("Lock lost, killing child");
-                break Some(Shutdown::TERMINATE);
-            }
             received = signals.next() => match received {
                 Received::Shutdown(shutdown) => {
-                    step("Shutdown triggered, killing child");
-                    break Some(shutdown);
+                    if is_resume_due {
+                        resume_process_group();
+                    }
+                    return shutdown;
                 }
                 Received::Suspend(signal) => {
                     is_resume_due = true;
@@ -72,36 +97,44 @@ pub(super) async fn supervise(
                     }
                 }
             },
-            status = job.wait() => {
-                status?;
-                break None;
-            }
             // The shell does not know that the job is stopped, so it would never continue it.
             () = sleep(RESUME_DELAY), if is_resume_due => {
-                job.resume();
+                resume_process_group();
                 is_resume_due = false;
             }
         }
-    };
+    }
+}
+
+/// Keeps a job that is shutting down from being stopped. Further shutdown signals have no effect.
+async fn refuse_suspension(signals: &JobSignals, messages: &mpsc::Sender<Message>) -> Infallible {
+    loop {
+        next_shutdown(signals, messages).await;
+    }
+}
+
+/// Ends the job with `shutdown`, or what is left of it after the child has exited. Returns the child's status.
+async fn finish(
+    job: &mut Job,
+    shutdown: Option<Shutdown>,
+    step: &(impl Fn(&str) + Sync),
+) -> io::Result<ExitStatus> {
     let status = if let Some(shutdown) = shutdown {
         if let Some(pid) = job.child_id() {
             step(&format!("Terminating child pid {pid}"));
         }
-        let status = stop(&mut job, shutdown, &step).await?;
+        let status = stop(job, shutdown, step).await?;
         step("Child terminated");
         status
     } else {
         if job.has_descendants() {
             step("Child left processes running, terminating them");
         }
-        let status = stop(&mut job, Shutdown::TERMINATE, &step).await?;
+        let status = stop(job, Shutdown::TERMINATE, step).await?;
         step("Child terminated, releasing lock");
         status
     };
-    Ok(JobEnd {
-        status,
-        was_terminated: shutdown.is_some(),
-    })
+    Ok(status)
 }
 
 /// Signals all processes of the job, and kills those that do not exit within the grace period.
