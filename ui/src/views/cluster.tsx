@@ -130,7 +130,7 @@ function Servers({ health, versions }: { health: Health; versions: Versions | nu
                 <td><b>{server.Name}</b> <span class="muted mono">{server.Address}</span></td>
                 <td>{server.Leader ? <Chip tone="accent">Leader</Chip> : server.Voter ? "Follower" : "Learner (non-voter)"}</td>
                 <td><Chip tone={server.Healthy ? "good" : "bad"}>{server.Healthy ? "healthy" : server.SerfStatus === "alive" ? "unhealthy" : server.SerfStatus}</Chip></td>
-                <td class="number">{server.Leader ? "–" : entriesBehind === null ? "?" : entriesBehind === 0 ? "up to date" : `${formatNumber(entriesBehind)} entries`}</td>
+                <td class="number">{server.Leader ? "–" : entriesBehind === null ? "?" : entriesBehind === 0 ? "up to date" : `${formatNumber(entriesBehind)} ${entriesBehind === 1 ? "entry" : "entries"}`}</td>
                 <td class="number">{server.Leader ? "–" : server.LastContact}</td>
                 <td class="number">{formatNumber(server.LastIndex)}</td>
                 <td class="muted">{formatTime(server.StableSince)}</td>
