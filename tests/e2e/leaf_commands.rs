@@ -10,8 +10,11 @@ mod local;
 mod operations;
 mod user;
 
+use std::process::Command;
+
 use anyhow::{Result, ensure};
 use lictor_cli::leaf_commands;
+use lictor_tests::{Server, Terminal, binary};
 
 use self::user::{Streams, User};
 
@@ -68,4 +71,30 @@ fn every_command_belongs_to_a_scenario() {
     missing.retain(|leaf| !is_under(leaf, COVERED));
 
     assert!(missing.is_empty(), "no scenario runs {missing:?}");
+}
+
+#[test]
+fn progress_is_not_drawn_over_a_pipeline_or_from_the_background() -> Result<()> {
+    let server = Server::start()?;
+    server.put("/v1/kv/k", "v")?;
+    for (line, shows_progress) in [
+        ("\"$0\" kv export >/dev/null", true),
+        ("\"$0\" kv export | cat", false),
+        ("set -m; \"$0\" kv export >/dev/null & wait $!", false),
+    ] {
+        let mut bash = Command::new("bash");
+        bash.args(["-c", line]).arg(binary()?);
+        bash.env("CONSUL_HTTP_ADDR", server.http_addr().to_string());
+        let mut terminal = Terminal::spawn(bash)?;
+
+        ensure!(terminal.await_exit()?.success(), "{line}");
+
+        let output = terminal.output();
+        assert_eq!(
+            output.contains("exported 1 key"),
+            shows_progress,
+            "{line}: {output:?}"
+        );
+    }
+    Ok(())
 }

@@ -71,8 +71,8 @@ pub(crate) struct Ui<'a> {
     pub(crate) err: &'a mut dyn Write,
     pub(crate) input: &'a mut dyn Read,
     pub(crate) env: &'a dyn Fn(&str) -> Option<std::ffi::OsString>,
-    /// Whether standard error is a terminal.
-    pub(crate) interactive: bool,
+    /// Whether to draw progress bars on standard error.
+    pub(crate) shows_progress: bool,
     /// Whether standard output is a terminal.
     pub(crate) out_is_terminal: bool,
     /// Parser for the service and check definitions in configuration files.

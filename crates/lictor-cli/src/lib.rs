@@ -117,7 +117,7 @@ impl ClientCommand {
             err: &mut stderr,
             input: &mut stdin,
             env: &|name| std::env::var_os(name),
-            interactive: io::stderr().is_terminal(),
+            shows_progress: stdout::has_terminal_to_itself(),
             out_is_terminal: io::stdout().is_terminal(),
             definitions: Some(validators),
         };

@@ -3,14 +3,27 @@
 
 use std::cell::Cell;
 use std::ffi::OsStr;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal as _, Write};
 use std::path::Path;
+
+use rustix::fs::{FileType, fstat};
+use rustix::process::getpgrp;
+use rustix::termios::tcgetpgrp;
 
 use crate::container_entrypoint;
 
 /// Exit code if stdout is closed early. It is the shell's code for a process killed by SIGPIPE, as Consul
 /// would be.
 pub(crate) const EXIT_BROKEN_PIPE: u8 = 141;
+
+/// Returns whether standard error is a terminal to which no other process is likely to write. A progress bar would
+/// overwrite the output of a pipe's reader, or the shell's prompt if this process is in the background.
+pub(crate) fn has_terminal_to_itself() -> bool {
+    let kind = fstat(io::stdout()).map(|stat| FileType::from_raw_mode(stat.st_mode));
+    let is_piped = matches!(kind, Ok(FileType::Fifo | FileType::Socket));
+    let is_in_background = tcgetpgrp(io::stderr()).is_ok_and(|foreground| foreground != getpgrp());
+    io::stderr().is_terminal() && !is_piped && !is_in_background
+}
 
 /// Returns the name by which the binary was invoked, for use in example commands.
 pub fn program_name() -> String {

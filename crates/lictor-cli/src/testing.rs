@@ -56,7 +56,7 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
         err: &mut err,
         input: &mut input,
         env: &env,
-        interactive: false,
+        shows_progress: false,
         out_is_terminal: false,
         definitions: None,
     };

@@ -398,7 +398,7 @@ impl Mirror {
         self.reported_counts = (self.reported_counts.0 + written, self.reported_counts.1 + deleted);
         let index = self.synced_index;
         let status = match index {
-            0 => "Initial comparison of source and target keys is not yet complete".to_owned(),
+            0 => "The comparison of source and target keys is not yet complete".to_owned(),
             _ => format!("Target is synced to source index {index}"),
         };
         self.bar

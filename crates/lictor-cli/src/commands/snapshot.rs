@@ -299,7 +299,7 @@ async fn open(files: &[String], store: StoreArgs, ui: &Ui<'_>) -> Result<File, C
 /// Creates a progress bar for a transfer, or a spinner if the size is unknown. It is drawn only on a
 /// terminal, to standard error.
 fn progress_bar(ui: &Ui<'_>, total_bytes: Option<u64>) -> ProgressBar {
-    if !ui.interactive {
+    if !ui.shows_progress {
         return ProgressBar::hidden();
     }
     let (bar, template) = match total_bytes {

@@ -165,7 +165,7 @@ mod tests {
             err: &mut std::io::sink(),
             input: &mut Cursor::new(Vec::new()),
             env: &|_| None,
-            interactive: false,
+            shows_progress: false,
             out_is_terminal: false,
             definitions: None,
         };

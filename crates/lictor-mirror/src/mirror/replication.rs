@@ -82,6 +82,7 @@ impl Mirror {
                 }
                 Err(StepError::Transient(reason)) => {
                     self.metrics.following.set(0);
+                    self.bar.set_message("replication is interrupted; retrying");
                     self.metrics.errors.increment();
                     if !std::mem::replace(&mut is_down, true) {
                         self.print_status(console, &format!("{reason}; retrying"))?;

@@ -34,10 +34,13 @@ impl Mirror {
         {
             Ok(()) => self.writer.state.index_above = index + INDEX_MARGIN,
             Err(error @ StepError::Transient(_)) => return Err(error.into()),
-            Err(StepError::Permanent(reason)) => console.warn(&format!(
-                "Warning: failed to raise the target's indexes above the source's, so a blocking \
-                 query may miss a change at cutover until it is reissued: {reason}"
-            ))?,
+            Err(StepError::Permanent(reason)) => {
+                let text = format!(
+                    "Warning: failed to raise the target's indexes above the source's, so a blocking \
+                     query may miss a change at cutover until it is reissued: {reason}"
+                );
+                self.bar.suspend(|| console.warn(&text))?;
+            }
         }
         Ok(())
     }

@@ -50,7 +50,7 @@ fn load(name: Option<&str>, file: Option<&Path>, vars: &[String]) -> Result<Vec<
         Some(name) => templates.push(template(name, variables(vars)?)),
         None if vars.is_empty() => {}
         None => {
-            let text = "-var requires the name of a templated policy, for example with -templated-policy";
+            let text = "-var requires a flag that names a templated policy";
             return Err(CommandError(text.to_owned()));
         }
     }

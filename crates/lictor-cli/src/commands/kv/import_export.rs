@@ -69,7 +69,7 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
         }) => None,
         Err(error) => return Err(query_failed(error)),
     };
-    // Redraw only when a key is written, so that the spinner does not cover a pager that has stopped reading.
+    // From here on, each key redraws the spinner.
     spinner.disable_steady_tick();
     if ui.out_is_terminal {
         // The exported keys show the progress, and the spinner would overwrite them.
@@ -245,10 +245,9 @@ fn join_prefix(prefix: &str, key: &str) -> String {
     super::normalize_prefix(prefix) + strip_leading_slash(key)
 }
 
-/// Creates a progress bar, or a spinner if `total` is `None`. It is drawn only on a terminal and only to
-/// standard error, so it never mixes with the command's output.
+/// Creates a progress bar, or a spinner if `total` is `None`. It is drawn on standard error, if at all.
 pub(crate) fn progress_bar(ui: &Ui<'_>, total: Option<usize>, label: &'static str) -> ProgressBar {
-    if !ui.interactive {
+    if !ui.shows_progress {
         return ProgressBar::hidden();
     }
     let (bar, template) = match total {
