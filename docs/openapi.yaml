@@ -512,7 +512,7 @@ paths:
           in: query
           description: Discards the rule's history instead. The body is ignored.
           allowEmptyValue: true
-          schema: {$ref: "#/components/schemas/Flag"}
+          schema: {type: string, enum: ["", "true"]}
       requestBody:
         content:
           application/json:
@@ -2465,7 +2465,7 @@ components:
         Interval: {type: string}
         Timeout: {type: string}
         ExposedPort: {type: integer, minimum: 0, maximum: 4294967295}
-        Definition: {$ref: "#/components/schemas/StoredJson"}
+        Definition: {type: [object, "null"], description: The check's definition in the format of Consul's catalog.}
         ModifyIndex: {$ref: "#/components/schemas/Uint64"}
         CreateIndex: {$ref: "#/components/schemas/ServerAssigned"}
         Namespace: {$ref: "#/components/schemas/IgnoredString"}

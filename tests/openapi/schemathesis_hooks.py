@@ -39,6 +39,11 @@ EXPECTED_400 = [
     r"Import failed after ",
     # A duration is out of range, or a glob or a time is malformed.
     r"Invalid (ttl|match|wait time|max_stale)|.*time: invalid duration|.*parsing time ",
+    r"Invalid retention rule: MaxAge must be between ",
+    # A position must come from the server, and `after` must be an index only together with `history`.
+    r"Invalid position .*: not an X-Lictor-Position|Invalid after .*: must be an index",
+    # Whether a key has a history depends on the stored rules.
+    r"No retention rule covers ",
     # JSON Schema counts `1.0` as an integer, but Consul's decoder does not.
     r".*(invalid type: floating point|cannot unmarshal number into .* of type int)",
 ]
@@ -79,6 +84,9 @@ def filter_failure(context, failure, case, response):
     if isinstance(failure, ServerError) and response.status_code == 500:
         return not any(case.path.startswith(path) and re.match(pattern, text) for path, pattern in EXPECTED_500.items())
     if isinstance(failure, RejectedPositiveData) and response.status_code == 400:
+        # The schema of a retention rule is optional only because a purge has no body.
+        if case.operation.label == "PUT /v1/kv-retention/{prefix}" and not response.request.body:
+            return "purge" in (case.query or {})
         return not any(re.match(pattern, text) for pattern in EXPECTED_400)
     if isinstance(failure, AcceptedNegativeData):
         return "in path" in failure.message or not is_valid_as_sent(case, response.request)
@@ -116,7 +124,8 @@ def is_valid_as_sent(case, request):
         readings = [texts, texts[0], *([int(texts[0])] if re.fullmatch(r"-?[0-9]+", texts[0]) else [])]
         if not any(is_valid(schema, reading) for reading in readings):
             return False
-    if case.media_type != "application/json":
+    # A purge ignores its body.
+    if case.media_type != "application/json" or "purge" in values:
         return True
     content = operation["requestBody"]["content"]
     return case.body is None or is_valid(content["application/json"]["schema"], without_nulls(case.body))
