@@ -5,6 +5,7 @@ use std::process::Output;
 
 use anyhow::{Context, Result};
 use lictor_tests::{Server, ServerOptions, free_port, run_binary, skip};
+use rustix::process::Signal;
 
 fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
@@ -251,7 +252,9 @@ fn log_file_is_written_to_directory_and_rotated() -> Result<()> {
         args: args.map(str::to_owned).to_vec(),
         ..ServerOptions::default()
     })?;
-    server.kill()?;
+    // SIGKILL could interrupt a rotation.
+    server.signal(Signal::TERM)?;
+    server.await_exit()?;
 
     let names = fs::read_dir(dir.path())?.map(|entry| Ok(entry?.file_name().display().to_string()));
     let mut names = names.collect::<Result<Vec<_>>>()?;

@@ -42,6 +42,19 @@ fn process_status(pid: &str) -> Result<Vec<String>> {
     Ok(fields.split_whitespace().map(str::to_owned).collect())
 }
 
+/// Returns a command that starts with the default action for every signal, even if the tests run under `nohup`.
+fn with_default_signals(server: &Server, args: &[&str]) -> Result<Command> {
+    let cli = Cli::lictor(server)?;
+    let env = Cli {
+        path: "env".into(),
+        address: cli.address,
+    };
+    let mut command = env.command(&["--default-signal"]);
+    command.arg(cli.path).args(args).stdin(Stdio::null());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    Ok(command)
+}
+
 /// Starts an interactive shell with job control, in which `$LICTOR` is the binary.
 fn shell(server: &Server) -> Result<Terminal> {
     let cli = Cli::lictor(server)?;
@@ -59,7 +72,7 @@ fn ending_signals_stop_the_job_before_the_lock_is_released() -> Result<()> {
     for signal in ENDING {
         let worker = Worker::new("ulimit -c 0")?;
         let script = format!("ulimit -c 0; {}; true", worker.command());
-        let lock = Cli::lictor(&server)?.start(&["lock", "job", &script])?;
+        let lock = RunningCommand::from(with_default_signals(&server, &["lock", "job", &script])?.spawn()?);
         let pid = worker.await_pid()?;
 
         lock.signal(signal)?;
@@ -136,8 +149,7 @@ fn hangup_with_closed_output_lets_the_job_clean_up_and_releases_the_lock() -> Re
     let cleaned = server.temp_dir().join("cleaned");
     let worker = Worker::new(&format!("trap 'echo yes >{}; exit 3' HUP", cleaned.display()))?;
     let script = format!("exec {}", worker.command());
-    let mut command = Cli::lictor(&server)?.command(&["lock", "-verbose", "job", &script]);
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = with_default_signals(&server, &["lock", "-verbose", "job", &script])?.spawn()?;
     let pipes = (child.stdout.take(), child.stderr.take());
     let lock = RunningCommand::from(child);
     worker.await_pid()?;
