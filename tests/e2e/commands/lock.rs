@@ -141,13 +141,16 @@ fn timeout_ends_an_attempt_that_gets_no_response() -> Result<()> {
         return skip("Consul's lock command waits for the response without a limit");
     }
     let server = Server::start()?;
-    let address = stalling_proxy(server.http_addr(), "wait=", 0)?;
-    let mut lock =
-        Terminal::spawn(Cli::lictor(&server)?.command(&["lock", "-timeout=1ms", &address, "job", "true"]))?;
+    let locks = ["agent/self", "session/create", "wait="].map(|request| {
+        let address = stalling_proxy(server.http_addr(), request, 0)?;
+        Terminal::spawn(Cli::lictor(&server)?.command(&["lock", "-timeout=1ms", &address, "job", "true"]))
+    });
 
-    lock.await_text("timeout during lock acquisition")?;
-
-    assert_eq!(lock.await_exit()?.code(), Some(1));
+    for lock in locks {
+        let mut lock = lock?;
+        lock.await_text("timeout during lock acquisition")?;
+        assert_eq!(lock.await_exit()?.code(), Some(1));
+    }
     Ok(())
 }
 

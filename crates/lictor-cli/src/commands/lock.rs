@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use super::job::{Job, JobSignals, Orphans, Received, resume_process_group};
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
-use contender::{Cleanup, Contender};
+use contender::{Cleanup, Contender, until};
 use mutex::Mutex;
 use session::Session;
 use supervisor::{MESSAGES_MAX, Message, SUSPEND_REFUSED, supervise};
@@ -84,9 +84,11 @@ struct LockOptions {
 pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let options = LockOptions::new(args)?;
     let mut client = ui.client(&options.args.client)?;
-    client
-        .send(ApiRequest::get("agent/self"))
+    let deadline = options.timeout.map(|timeout| Instant::now() + timeout);
+    let last_deadline = deadline.map(|deadline| deadline + ATTEMPT_TIMEOUT);
+    until(last_deadline, client.send(ApiRequest::get("agent/self")))
         .await
+        .ok_or_else(not_acquired)?
         .map_err(query_failed)?;
     let signals = JobSignals::unsuspendable()?;
     let description = if options.limit == 1 {
@@ -101,16 +103,14 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     options.print_verbose(ui, "Attempting lock acquisition");
     let session_name = options.session_name();
     let session = tokio::select! {
-        session = Session::create(&mut client, &session_name, options.limit > 1) => session,
+        session = until(last_deadline, Session::create(&mut client, &session_name, options.limit > 1)) => session,
         () = wait_for_shutdown(&signals, ui) => return Err(not_acquired()),
     };
-    let session = session.map_err(acquisition_failed)?;
+    let session = session.ok_or_else(not_acquired)?.map_err(acquisition_failed)?;
     let mut contender = Contender::new(&options, client.with_new_connection(), session.id());
 
-    let deadline = options.timeout.map(|timeout| Instant::now() + timeout);
-    let last_deadline = deadline.map(|deadline| deadline + ATTEMPT_TIMEOUT);
     let acquired = tokio::select! {
-        acquired = contender::until(last_deadline, contender.acquire(deadline)) => acquired.unwrap_or(Ok(false)),
+        acquired = until(last_deadline, contender.acquire(deadline)) => acquired.unwrap_or(Ok(false)),
         () = session.lost() => Ok(false),
         () = wait_for_shutdown(&signals, ui) => Ok(false),
     };
