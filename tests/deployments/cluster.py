@@ -53,6 +53,11 @@ class Agent(Host):
         if not self.api("status/leader", token=""):
             raise Failure(f"{self.name} knows no leader")
 
+    def check_votes(self):
+        peers = self.api("operator/raft/configuration")["Servers"]
+        if not any(peer["Voter"] and peer["Address"] == f"{self.address}:8300" for peer in peers):
+            raise Failure(f"{self.name} does not vote")
+
     def use_https(self, ca=None, cert=None, key=None):
         """Points the CLI and `api` at the HTTPS port. Without `ca`, they do not verify the agent's certificate."""
         env = {"CONSUL_HTTP_ADDR": "https://localhost:8501", "CONSUL_HTTP_SSL_VERIFY": "true" if ca else "false"}
@@ -202,6 +207,10 @@ class Cluster:
                 self.write(other)
             start(agent)
             eventually(f"{agent.name} is ready", lambda: ready(agent))
+            # Consul adds a server that it has removed as a non-voter. If the next server stops before this one is promoted,
+            # Consul can lose its quorum for good.
+            if agent.server and agent.network.is_consul:
+                eventually(f"{agent.name} votes", agent.check_votes)
             if not stays_available:
                 self.write(other)
 
@@ -209,8 +218,8 @@ class Cluster:
         """Restarts the servers one at a time, and verifies the cluster, the data and the lock afterwards.
 
         `stop`, `start` and `ready` are functions of an agent. The next server stops as soon as `ready` raises no `Failure`,
-        even if this one does not vote yet. The cluster must accept a write while each server is down, or, with
-        `stays_available=False`, once it is ready.
+        even if this one does not vote yet, except with Consul. The cluster must accept a write while each server is down, or,
+        with `stays_available=False`, once it is ready.
         """
         self._restart(self.servers, **procedure)
         self.verify()

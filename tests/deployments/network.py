@@ -33,6 +33,7 @@ class Network:
 
     def __init__(self, binary, logs):
         self.binary, self.logs = binary, logs
+        self.is_consul = "Lictor" not in subprocess.run([binary, "version"], capture_output=True, text=True, check=True).stdout
         self.hosts, self.daemons = [], []
         # Names that resolve to the gateway.
         self.gateway_names = []
