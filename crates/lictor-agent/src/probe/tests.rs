@@ -179,11 +179,17 @@ async fn response_timeout_is_critical() {
     assert!(result.output.contains("deadline exceeded"), "{}", result.output);
 }
 
+/// Reserves a port that refuses connections. A closed listener could stay open in a child that another test is starting.
+fn refusing_port() -> (tokio::net::TcpSocket, std::net::SocketAddr) {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
 #[tokio::test]
 async fn connection_refused_is_critical() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    drop(listener);
+    let (_socket, address) = refusing_port();
     let tcp = CheckDefinition {
         kind: CheckKind::Tcp(target(address.to_string())),
         ..CheckDefinition::default()
@@ -378,7 +384,8 @@ async fn udp_check_passes_on_timeout_and_fails_on_refusal() {
     };
 
     let silent = run(&check).await;
-    drop(socket);
+    // A connected socket refuses other senders. A closed one could stay open in a child that another test is starting.
+    socket.connect("127.0.0.1:1").await.unwrap();
     let default_timeout = CheckDefinition { timeout: 0, ..check };
     let refused = run(&default_timeout).await;
 
@@ -502,11 +509,7 @@ async fn grpc_check_queries_health_service() {
         assert_eq!(server.await.unwrap(), requests);
     }
 
-    let closed = TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let (_socket, closed) = refusing_port();
     let result = run(&grpc(closed.to_string())).await;
     assert_eq!(
         result.output,

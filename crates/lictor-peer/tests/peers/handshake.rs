@@ -2,7 +2,6 @@
 
 use lictor_peer::certs::{self, CaParams, CertKeyPair, CertRequest, CertUsage};
 use lictor_peer::{Certificates, NotSentReason, Role, RpcError, Security, SecurityError, TlsPolicy};
-use tokio::net::TcpListener;
 
 use crate::roles::policy;
 use crate::test_server::{ECHO, TestServerConfig};
@@ -266,13 +265,11 @@ async fn unexpected_server_at_the_peer_address_is_rejected() {
 #[tokio::test]
 async fn rpc_to_a_closed_port_is_not_sent() {
     let a = TestServerConfig::new(1).start().await;
-    let closed_address = TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    // The socket does not listen, and keeps other tests from listening on its port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
 
-    let error = a.echo_once(closed_address).await.unwrap_err();
+    let error = a.echo_once(socket.local_addr().unwrap()).await.unwrap_err();
 
     assert!(
         matches!(error, RpcError::NotSent(NotSentReason::Unreachable(_))),
