@@ -48,6 +48,8 @@ fn passes_image_check(server: &Server) -> Result<bool> {
     check
         .args(&command[2..])
         .env_clear()
+        // Without this variable, `make coverage` leaves a profile in the source tree.
+        .envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"))
         .env("CONSUL_HTTP_ADDR", server.http_addr().to_string());
     Ok(check.output()?.status.success())
 }

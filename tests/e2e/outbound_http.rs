@@ -399,6 +399,8 @@ fn s3_requests_use_the_proxy() -> Result<()> {
             "s3://bucket/key",
         ])
         .env_clear()
+        // Without this variable, `make coverage` leaves a profile in the source tree.
+        .envs(std::env::vars_os().filter(|(name, _)| name == "LLVM_PROFILE_FILE"))
         .envs([("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")])
         .env("HTTP_PROXY", proxy.url(""))
         .output()?;
