@@ -514,9 +514,7 @@ fn abandoned_blocking_queries_leak_no_resources() -> Result<()> {
                 )?;
                 polls.push(poll);
             }
-            wait_until("the server to accept the connections", TIMEOUT, || {
-                Ok((server.open_fds()? >= before + BATCH_SIZE).then_some(()))
-            })?;
+            server.await_waiting_requests(BATCH_SIZE)?;
             let dropped = Instant::now();
             drop(polls);
             wait_until("the server to close the connections", TIMEOUT, || {

@@ -395,13 +395,18 @@ impl Server {
         })
     }
 
-    /// Returns the number of file descriptors that the process has open.
+    /// Returns the number of file descriptors that the process has open, except those of SST files. Every
+    /// checkpoint opens more of those, until a compaction merges them.
     ///
     /// # Errors
     ///
     /// Returns an error if `/proc` cannot be read.
     pub fn open_fds(&self) -> Result<usize> {
-        Ok(fs::read_dir(format!("/proc/{}/fd", self.pid()))?.count())
+        let descriptors = fs::read_dir(format!("/proc/{}/fd", self.pid()))?;
+        let files = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+        Ok(files
+            .filter(|file| file.extension() != Some("sst".as_ref()))
+            .count())
     }
 
     /// Sends a signal to the process.
