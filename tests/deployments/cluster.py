@@ -207,8 +207,8 @@ class Cluster:
                 self.write(other)
             start(agent)
             eventually(f"{agent.name} is ready", lambda: ready(agent))
-            # Consul adds a server that it has removed as a non-voter. If the next server stops before this one is promoted,
-            # Consul can lose its quorum for good.
+            # In Consul, a removed server rejoins as a non-voter. If the next server stops before this one is promoted, the
+            # cluster can lose its quorum permanently.
             if agent.server and agent.network.is_consul:
                 eventually(f"{agent.name} votes", agent.check_votes)
             if not stays_available:
