@@ -307,13 +307,15 @@ impl Cluster {
     /// Returns the test's error.
     pub fn run_test(mut self, test: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let result = test(&mut self);
-        if result.is_err() {
+        if let Err(error) = &result {
             let tails = self.log_tails();
             writeln!(std::io::stderr(), "{tails}")?;
             for server in self.servers.iter_mut().flatten() {
                 let name = server.node().to_owned();
                 writeln!(std::io::stderr(), "{name}: {}", server.keep_files().display())?;
             }
+            // Rust's test harness prints the error only after all tests, far from these logs.
+            writeln!(std::io::stderr(), "the test failed: {error:#}")?;
         }
         result
     }
