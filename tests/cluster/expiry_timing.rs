@@ -7,17 +7,42 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use lictor_tests::{Cluster, Response, Server, skip, wait_until};
+use lictor_tests::{Cluster, Response, Server, wait_until};
 use serde_json::{Value, json};
 
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token, request_with_token};
-use crate::fault_injection_shim::Shim;
-use crate::thread_and_clock_stalls::{voter_and_learner, with_stalls};
+use crate::fault_injection_shim::{Shim, with_shim};
+use crate::thread_and_clock_stalls::voter_and_learner;
 use crate::{TIMEOUT, with_cluster};
 
 /// The time after which the sessions and fair locks in the stall tests expire without a renewal.
 const LIFETIME: Duration = Duration::from_secs(4);
 const RENEW_INTERVAL: Duration = Duration::from_millis(200);
+
+/// C source of an `LD_PRELOAD` library that blocks the apply thread while the `apply` flag is set. The thread
+/// blocks when it orders two keys under `stall/`. It is then inside the state machine, where it holds no lock
+/// that another thread waits for. The library sets the `blocked` flag for as long as the thread blocks.
+const APPLY_STALL_SHIM: &str = r#"
+#include <string.h>
+#include <sys/prctl.h>
+
+int memcmp(const void *left, const void *right, size_t len) {
+    static int (*real)(const void *, const void *, size_t);
+    if (!real) real = dlsym(RTLD_NEXT, "memcmp");
+    if (len >= 6 && !real(left, "stall/", 6) && !real(right, "stall/", 6)) {
+        char thread[16];
+        prctl(PR_GET_NAME, thread);
+        if (!strcmp(thread, "apply") && is_on("apply")) {
+            char blocked[4096];
+            snprintf(blocked, sizeof blocked, "%s/blocked", getenv("SHIM_FILES"));
+            fclose(fopen(blocked, "w"));
+            while (is_on("apply")) usleep(5 * 1000);
+            unlink(blocked);
+        }
+    }
+    return real(left, right, len);
+}
+"#;
 
 fn manage(server: &Server, method: &str, target: &str, body: &Value) -> Result<Response> {
     let response = request_with_token(server, MANAGEMENT_TOKEN, method, target, body)?;
@@ -30,7 +55,7 @@ fn manage(server: &Server, method: &str, target: &str, body: &Value) -> Result<R
     Ok(response)
 }
 
-/// Runs a test on a leader (server 0) and a learner (server 1). The shim can stall the threads of `stalled`.
+/// Runs a test on a leader (server 0) and a learner (server 1). The shim can stall the apply thread of `stalled`.
 fn with_stallable(
     stalled: usize,
     has_acls: bool,
@@ -42,7 +67,7 @@ fn with_stallable(
         autopilot {{ server_stabilization_time = "1h" }}
         acl {{ enabled = {has_acls} default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT_TOKEN}" }} }}"#
     ));
-    with_stalls(planned, |shim, cluster| {
+    with_shim(APPLY_STALL_SHIM, planned, |shim, cluster| {
         cluster.launch_with(stalled, |options| options.env = shim.env())?;
         cluster.start()?;
         test(shim, cluster)
@@ -51,17 +76,17 @@ fn with_stallable(
 
 /// Stalls the apply thread of the server that has the shim, with a committed entry to apply.
 fn stall_apply(shim: &Shim, cluster: &Cluster, stalled: usize) -> Result<()> {
-    stall_apply_with_write(shim, cluster, stalled, "stall", TIMEOUT)
+    stall_apply_with_write(shim, cluster, stalled, 0, TIMEOUT)
 }
 
 /// Calls `prepare` and then stalls the leader's apply thread. Repeats both if the stall's write is not committed
-/// in time: a background write can stall the thread first, and a request may wait for it before it is proposed.
+/// in time, because the session or lock that `prepare` created could expire before the stall.
 fn stall_leader_after<T>(shim: &Shim, cluster: &Cluster, prepare: impl Fn() -> Result<T>) -> Result<T> {
     let mut attempt = 0;
     wait_until("the leader's apply thread to stall", TIMEOUT, || {
         attempt += 1;
         let prepared = prepare()?;
-        let stalled = stall_apply_with_write(shim, cluster, 0, &format!("stall-{attempt}"), LIFETIME / 4);
+        let stalled = stall_apply_with_write(shim, cluster, 0, attempt, LIFETIME / 4);
         if stalled.is_err() {
             shim.set("apply", false)?;
         }
@@ -73,12 +98,15 @@ fn stall_apply_with_write(
     shim: &Shim,
     cluster: &Cluster,
     stalled: usize,
-    key: &str,
+    attempt: u32,
     timeout: Duration,
 ) -> Result<()> {
     shim.set("apply", true)?;
-    // Use a transaction, because the Raft thread applies a write of a single key by itself.
-    let body = json!([{"KV": {"Verb": "set", "Key": key}}]).to_string();
+    // Use a transaction, because the Raft thread applies a write of a single key by itself. The second
+    // operation orders its key after that of the first.
+    let key = format!("stall/{attempt}");
+    let set = |key: &str| json!({"KV": {"Verb": "set", "Key": key}});
+    let body = json!([set(&key), set(&format!("{key}/next"))]).to_string();
     let request = format!(
         "PUT /v1/txn HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {MANAGEMENT_TOKEN}\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
@@ -89,6 +117,9 @@ fn stall_apply_with_write(
     let read = |number| manage(cluster.server(number), "GET", &target, &Value::Null);
     wait_until("the other server to apply the write", timeout, || {
         read(1 - stalled).map(Some)
+    })?;
+    wait_until("the apply thread to block", timeout, || {
+        Ok(shim.is_set("blocked").then_some(()))
     })?;
     ensure!(read(stalled).is_err(), "the apply thread is not stalled");
     Ok(())
@@ -251,13 +282,7 @@ int fdatasync(int fd) { return slowly("fdatasync", fd); }
 fn session_expires_on_time_while_writers_saturate_a_slow_disk() -> Result<()> {
     const WRITERS: usize = 110;
     const TTL: Duration = Duration::from_secs(10);
-    if lictor_tests::is_consul()? {
-        return skip("this test is specific to Lictor servers");
-    }
-    let Some(disk) = Shim::compile(SLOW_FSYNC_SHIM)? else {
-        return skip("needs a C compiler");
-    };
-    Cluster::new(1, 1)?.run_test(|cluster| {
+    with_shim(SLOW_FSYNC_SHIM, Cluster::new(1, 1)?, |disk, cluster| {
         cluster.launch_with(0, |options| options.env = disk.env())?;
         cluster.start()?;
         let (server, stop) = (cluster.server(0), &AtomicBool::new(false));

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use lictor_tests::{Cluster, skip};
 use tempfile::TempDir;
 
 /// C code prepended to every fault injection library. Its `is_on` function returns the state of a flag set
@@ -69,6 +70,10 @@ impl Shim {
         .into()
     }
 
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        self.file(name).exists()
+    }
+
     pub(crate) fn set(&self, name: &str, on: bool) -> Result<()> {
         if on {
             fs::write(self.file(name), "")?;
@@ -77,4 +82,20 @@ impl Shim {
         }
         Ok(())
     }
+}
+
+/// Compiles `source` and runs a test on the planned cluster. The test launches the servers, and passes
+/// [`Shim::env`] to those that get the faults.
+pub(crate) fn with_shim(
+    source: &str,
+    planned: Cluster,
+    test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>,
+) -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let Some(shim) = Shim::compile(source)? else {
+        return skip("needs a C compiler");
+    };
+    planned.run_test(|cluster| test(&shim, cluster))
 }

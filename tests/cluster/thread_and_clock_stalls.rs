@@ -3,17 +3,20 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use lictor_tests::{Cluster, Server, exchange, skip, wait_until};
+use lictor_tests::{Cluster, Server, exchange, wait_until};
 use rustix::process::Signal;
 
 use crate::TIMEOUT;
 use crate::crash_and_disk_faults::set_first_server_leadership;
-use crate::fault_injection_shim::Shim;
+use crate::fault_injection_shim::with_shim;
 use crate::server_maintenance::{await_log_text, voters};
 
 /// C source of an `LD_PRELOAD` library that stalls threads. A thread blocks at its next clock read while a
 /// flag file with the thread's name is set. While the `suspended` flag is set, the monotonic clock excludes
 /// process pauses, as on a suspended machine.
+///
+/// `parking_lot` reads the clock while it holds a lock that unrelated threads share. A test that sets the flag
+/// of a running thread must therefore not expect the other threads to make progress.
 const STALL_SHIM: &str = r#"
 #include <pthread.h>
 #include <sys/prctl.h>
@@ -45,19 +48,6 @@ int clock_gettime(clockid_t clock, struct timespec *time) {
 /// for a blocked one weakens the test but does not fail it.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 const VALUE_BYTES: usize = 500_000;
-
-pub(crate) fn with_stalls(
-    planned: Cluster,
-    test: impl FnOnce(&Shim, &mut Cluster) -> Result<()>,
-) -> Result<()> {
-    if lictor_tests::is_consul()? {
-        return skip("this test is specific to Lictor servers");
-    }
-    let Some(shim) = Shim::compile(STALL_SHIM)? else {
-        return skip("needs a C compiler");
-    };
-    planned.run_test(|cluster| test(&shim, cluster))
-}
 
 /// Returns a cluster in which server 0 is the only voter, and therefore always the leader. Server 1 stays a
 /// learner.
@@ -146,7 +136,7 @@ fn write_until_leader_lags(leader: &Server, learner: &Server) -> Result<String> 
 /// stalls the leader's checkpoint thread, which blocks applying once too many rows wait to be written.
 #[test]
 fn leader_that_lags_behind_its_learner_serves_no_stale_reads() -> Result<()> {
-    with_stalls(voter_and_learner()?, |shim, cluster| {
+    with_shim(STALL_SHIM, voter_and_learner()?, |shim, cluster| {
         shim.set("checkpoint", true)?;
         cluster.launch_with(0, |options| options.env = shim.env())?;
         cluster.start()?;
@@ -167,7 +157,7 @@ fn leader_that_lags_behind_its_learner_serves_no_stale_reads() -> Result<()> {
 fn server_added_under_heavy_writes_needs_only_one_snapshot() -> Result<()> {
     const SNAPSHOT_FETCHED_LOG: &str = "received Raft snapshot";
     const STATE_VALUES: usize = 64;
-    with_stalls(voter_and_learner()?, |shim, cluster| {
+    with_shim(STALL_SHIM, voter_and_learner()?, |shim, cluster| {
         shim.set("checkpoint", true)?;
         cluster.launch(0)?;
         cluster.await_ready()?;
@@ -201,7 +191,7 @@ fn server_added_under_heavy_writes_needs_only_one_snapshot() -> Result<()> {
 
 #[test]
 fn leader_serves_no_stale_reads_after_machine_suspend() -> Result<()> {
-    with_stalls(Cluster::new(3, 3)?, |shim, cluster| {
+    with_shim(STALL_SHIM, Cluster::new(3, 3)?, |shim, cluster| {
         cluster.launch_with(0, |options| options.env = shim.env())?;
         cluster.start()?;
         set_first_server_leadership(cluster, true)?;
