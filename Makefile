@@ -105,19 +105,19 @@ check:
 	    "unit tests" "$(CARGO_TEST) --lib --bins"
 
 # Most tests wait for timeouts and elections rather than compute, so they run concurrently, with more threads than cores.
-# The conformance tests run alone, because they compare response times with recordings. The large state test runs late, because
-# its background load lasts as long as it does, so it does more work on a busy machine.
+# The conformance tests compare response times with recordings, so only the doc tests, which use one core, run beside them. The
+# large state test runs late, because its background load lasts as long as it does, so it does more work on a busy machine.
 test:
 	@scripts/install-deps test
 	-@scripts/install-deps browser
 	cargo test --no-run --tests
 	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
+	    "&doc tests" "$(CARGO_TEST) --doc" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
 	    "&cluster tests" "$(CARGO_TEST) --test cluster $(ALL)" \
 	    "&end-to-end, manual and load tests" "$(CARGO_TEST) $(addprefix --test ,$(SERVER_TESTS)) $(ALL)" \
 	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
 	    "end-to-end tests with ACLs" "LICTOR_TEST_ACLS=1 $(CARGO_TEST) --test e2e $(ALL) $(TESTS_WITH_ACLS)" \
-	    "doc tests" "$(CARGO_TEST) --doc" \
 	    "web UI tests" "LICTOR_BIN=$(TEST_BIN) LICTOR_SHOTS=$(TARGET_DIR)/ui-screenshots scripts/ui-test" \
 	    "large state test" "$(CARGO_TEST) --test large_state $(ALL)"
 
