@@ -199,10 +199,14 @@ fn child_that_ignores_sigterm_is_killed() -> Result<()> {
         lock.signal(Signal::TERM)?;
 
         let (code, output, errors) = lock.wait()?;
-        assert_eq!(
-            (code, errors.as_str()),
-            (Some(0), "Error running handler: signal: killed\n")
-        );
+        let message = "Error running handler: signal: killed\n";
+        if program.path == lictor_tests::binary()? {
+            assert_eq!(errors, message);
+        } else {
+            // Consul's CLI exits without waiting for the goroutine that prints the message.
+            assert!(message.starts_with(&errors), "{errors}");
+        }
+        assert_eq!(code, Some(0));
         assert!(
             output.contains("Child did not exit after grace period of 5s\nKilling child pid "),
             "{output}"
