@@ -151,19 +151,23 @@ impl ChunkCache {
         self.inner.lock().chunks.get(key).cloned()
     }
 
-    pub(crate) fn insert(&self, key: ChunkKey, chunk: CachedChunk) {
+    /// Caches a chunk and returns its bytes. If another response cached the same chunk first, returns that copy, so that
+    /// slow clients hold one copy between them.
+    pub(crate) fn get_or_insert(&self, key: ChunkKey, chunk: CachedChunk) -> Bytes {
         let mut inner = self.inner.lock();
-        let len = chunk.bytes.len();
-        if inner.chunks.insert(key.clone(), chunk).is_some() {
-            return;
+        if let Some(cached) = inner.chunks.get(&key) {
+            return cached.bytes.clone();
         }
+        let bytes = chunk.bytes.clone();
+        inner.chunks.insert(key.clone(), chunk);
         inner.order.push_back(key);
-        inner.len_bytes += len;
+        inner.len_bytes += bytes.len();
         while inner.len_bytes > Self::MAX_BYTES
             && let Some(oldest) = inner.order.pop_front()
         {
             inner.len_bytes -= inner.chunks.remove(&oldest).map_or(0, |chunk| chunk.bytes.len());
         }
+        bytes
     }
 
     /// Clears the cache. Called when no streamed response is left that could use it.
@@ -253,7 +257,7 @@ mod tests {
         let key = |at| (Arc::clone(&name), BodyFormat::default(), at);
         for at in 0..500 {
             let bytes = Bytes::from(vec![0; 100_000]);
-            cache.insert(
+            cache.get_or_insert(
                 key(at),
                 CachedChunk {
                     bytes,

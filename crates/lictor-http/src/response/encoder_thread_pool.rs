@@ -261,11 +261,12 @@ impl ListStreamTask {
                 continue;
             }
             self.sent += 1;
-            let bytes = track_unsent(self.encoder.encode(text, is_last), &load, self.list.caller);
+            let mut bytes = track_unsent(self.encoder.encode(text, is_last), &load, self.list.caller);
             // Cache the chunk only if another response is in flight that could use it.
             if let Some(cache_key) = cache_key.filter(|_| load.responses.total() > 1) {
-                let bytes = bytes.clone();
-                load.cache.insert(cache_key, CachedChunk { bytes, is_last });
+                bytes = load
+                    .cache
+                    .get_or_insert(cache_key, CachedChunk { bytes, is_last });
             }
             return Ok((bytes, is_last));
         }
@@ -329,4 +330,44 @@ fn track_unsent(bytes: Vec<u8>, load: &StreamingLoad, caller: Option<CallerId>) 
         _charge: load.unsent_bytes.charge(caller, bytes.len()),
         bytes,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::response::json_list_encoder::{ListWriter, json_array};
+
+    /// Returns a response whose list yields before its first chunk, as it does for a value on disk.
+    fn slow_response(load: &Arc<StreamingLoad>) -> ListStreamTask {
+        let reply = json_array(async |mut writer: ListWriter| {
+            writer.yield_now().await;
+            writer.yield_now().await;
+            writer.entry(|out| out.extend_from_slice(b"1")).await;
+            writer
+        });
+        let mut list = reply.into_list().unwrap();
+        list.cache_key = Some("list".into());
+        ListStreamTask {
+            list,
+            values: Arc::new(ValueReader::new(Handle::current())),
+            format: BodyFormat::default(),
+            encoder: ChunkEncoder::new(BodyFormat::default()),
+            written: 0,
+            sent: 0,
+            in_flight: InFlightGuard::new(load, None),
+        }
+    }
+
+    #[tokio::test]
+    async fn responses_that_encode_a_chunk_concurrently_keep_one_copy() {
+        let load = Arc::default();
+        let (mut one, mut other) = (slow_response(&load), slow_response(&load));
+
+        let (first, second) = tokio::join!(one.next(), other.next());
+
+        let (first, second) = (first.unwrap().0, second.unwrap().0);
+        assert_eq!((&first[..], &second[..]), (&b"[1]"[..], &b"[1]"[..]));
+        assert_eq!((one.written, other.written), (1, 1));
+        assert_eq!(load.unsent_bytes.total(), 3);
+    }
 }

@@ -67,6 +67,10 @@ impl ListWriter {
     /// Appends an entry as compact JSON, preceded by a comma unless it is the first. The caller must await
     /// the result.
     pub(crate) fn entry(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> YieldPoint {
+        // A chunk's buffer is allocated with its first entry, so that a response holds none while it waits for its client.
+        if self.flush_threshold_bytes == CHUNK_BYTES && self.buffer.is_empty() {
+            self.buffer.reserve(CHUNK_BYTES + CHUNK_BYTES / 4);
+        }
         if std::mem::replace(&mut self.has_entries, true) {
             self.buffer.push(b',');
         }
@@ -86,8 +90,7 @@ impl ListWriter {
             return self.skip_row();
         }
         self.flush_threshold_bytes = CHUNK_BYTES;
-        let next = Vec::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4);
-        let text = std::mem::replace(&mut self.buffer, next);
+        let text = std::mem::take(&mut self.buffer);
         self.exchange.lock().output = (text, std::mem::take(&mut self.chunk_ends));
         YieldPoint(true)
     }
