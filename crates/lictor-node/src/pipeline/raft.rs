@@ -41,6 +41,8 @@ const INLINE_APPLY_MAX: usize = 16;
 /// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
 /// microseconds, so this many do not delay Raft messages.
 const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
+/// Maximum total size of those entries. A large value takes longer, because the state machine copies and hashes it.
+const INLINE_APPLY_MAX_BYTES: usize = 1 << 20;
 /// Size of the checkpoint thread's backlog at which the leader pauses `Cleanup` entries. They produce rows
 /// faster than the checkpoint is written, and a full backlog would block the apply stage and with it all writes.
 const CLEANUP_BACKLOG_BYTES_MAX: usize = super::checkpoint::BACKLOG_BYTES / 2;
@@ -389,12 +391,16 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         if self.server.raft().is_only_member() {
             return entries.len() <= INLINE_APPLY_MAX;
         }
-        entries.len() <= INLINE_APPLY_SINGLE_KEY_MAX
-            && entries
-                .iter()
-                .all(|entry| Command::is_single_key_write(&entry.data))
-            && self.checkpoint.has_capacity()
+        is_cheap_to_apply(entries) && self.checkpoint.has_capacity()
     }
+}
+
+/// Returns whether `entries` are a few small writes of single keys.
+fn is_cheap_to_apply(entries: &[CommittedEntry]) -> bool {
+    let commands = || entries.iter().map(|entry| &entry.data[..]);
+    entries.len() <= INLINE_APPLY_SINGLE_KEY_MAX
+        && commands().all(Command::is_single_key_write)
+        && commands().map(<[u8]>::len).sum::<usize>() <= INLINE_APPLY_MAX_BYTES
 }
 
 /// Returns the system time and a random accessor ID.
@@ -415,4 +421,33 @@ fn expect_sent<T>(sent: Result<(), T>) {
             &"the pipeline thread that should receive the work has already stopped",
         )
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_proto::v1::KvSet;
+    use lictor_proto::{LogIndex, Term};
+
+    use super::*;
+
+    fn writes(count: usize, value_bytes: usize) -> Vec<CommittedEntry> {
+        let command = Command::KvSet(KvSet {
+            value: vec![0; value_bytes].into(),
+            ..KvSet::default()
+        });
+        let entry = CommittedEntry {
+            index: LogIndex(1),
+            term: Term(1),
+            data: command.to_entry_bytes().into(),
+            proposal: None,
+        };
+        vec![entry; count]
+    }
+
+    #[test]
+    fn batch_of_large_values_is_left_to_the_apply_thread() {
+        assert!(is_cheap_to_apply(&writes(64, 1000)));
+        assert!(is_cheap_to_apply(&writes(1, 512 << 10)));
+        assert!(!is_cheap_to_apply(&writes(3, 512 << 10)));
+    }
 }
