@@ -2,7 +2,7 @@ use lictor_proto::{LogIndex, RaftId, Term};
 use raft::eraftpb::{Message, MessageType};
 
 use super::test_cluster::{TestCluster, config};
-use crate::{Input, MemberChange, Proposal, ProposalId, ReadId, RejectReason, SimDisk};
+use crate::{Config, Input, MemberChange, Proposal, ProposalId, ReadId, RejectReason, SimDisk};
 
 #[test]
 fn sole_voter_leads_immediately_and_commits_after_its_own_sync() {
@@ -754,6 +754,36 @@ fn appends_to_a_lagging_follower_respect_the_size_limit() {
         largest <= Some(limit),
         "the largest append has {largest:?} bytes, which exceeds the limit"
     );
+}
+
+/// The leader sends no heartbeat while it reads its log, so it must not fill a follower's whole window at once.
+#[test]
+fn leader_reads_few_stored_entries_at_a_time_for_a_lagging_follower() {
+    const ENTRY_BYTES: usize = 1000;
+    let mut cluster = TestCluster::with_settings(3, |id, incarnation| Config {
+        max_append_bytes: ENTRY_BYTES as u64,
+        cache_bytes: 0,
+        ..config(id, incarnation)
+    });
+    cluster.tick_until(|cluster| cluster.leader() == Some(1));
+    cluster.isolated.insert(3);
+    for id in 0..40 {
+        let (id, data) = (ProposalId(id), vec![7; ENTRY_BYTES]);
+        cluster.input(1, Input::Propose(vec![Proposal { id, data }]));
+        cluster.settle();
+    }
+    let last = cluster.node(1).core.status().last;
+    cluster.isolated.clear();
+    cluster.sent.clear();
+
+    let mut largest_burst = 0;
+    cluster.tick_until(|cluster| {
+        let burst = cluster.sent.drain(..).map(|message| message.entries.len()).sum();
+        largest_burst = largest_burst.max(burst);
+        cluster.node(3).core.status().last == last
+    });
+
+    assert_eq!(largest_burst, 2);
 }
 
 #[test]
