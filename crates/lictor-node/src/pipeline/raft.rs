@@ -41,7 +41,7 @@ const INLINE_APPLY_MAX: usize = 16;
 /// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
 /// microseconds, so this many do not delay Raft messages.
 const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
-/// Maximum total size of those entries. A large value takes longer, because the state machine copies and hashes it.
+/// Maximum total size of the entries that it applies there in one step. The state machine copies and hashes large values.
 const INLINE_APPLY_MAX_BYTES: usize = 1 << 20;
 /// Size of the checkpoint thread's backlog at which the leader pauses `Cleanup` entries. They produce rows
 /// faster than the checkpoint is written, and a full backlog would block the apply stage and with it all writes.
@@ -179,8 +179,14 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             }
         }
         let mut inline_work = Vec::new();
+        let is_small_step = commits_few_bytes(&actions);
         for action in actions.drain(..) {
-            self.execute(action, started, &mut inline_work);
+            match action {
+                Action::Raft(Output::Apply(entries)) if self.should_apply_inline(&entries, is_small_step) => {
+                    expect_sent(self.apply.run_inline_or_send(ApplyWork::Entries(entries)));
+                }
+                action => self.execute(action, started, &mut inline_work),
+            }
         }
         self.actions = actions;
         inline_work
@@ -307,9 +313,6 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             }
             Output::Compact(to) => self.send_to_log(inline_work.drain(..).chain([LogWork::Compact(to)])),
             Output::ResetLog(to) => self.send_to_log(inline_work.drain(..).chain([LogWork::Reset(to)])),
-            Output::Apply(entries) if self.should_apply_inline(&entries) => {
-                expect_sent(self.apply.run_inline_or_send(ApplyWork::Entries(entries)));
-            }
             Output::Apply(entries) => expect_sent(self.apply.send(ApplyWork::Entries(entries))),
             Output::ApplyConf(entry) => expect_sent(self.apply.send(ApplyWork::ConfChange(entry))),
             Output::Members { index, members } => {
@@ -387,20 +390,26 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
 
     /// Returns whether to apply `entries` on the Raft thread instead of the apply thread: either this server
     /// has no peers, or the entries are too cheap to delay Raft messages.
-    fn should_apply_inline(&self, entries: &[CommittedEntry]) -> bool {
+    fn should_apply_inline(&self, entries: &[CommittedEntry], is_small_step: bool) -> bool {
         if self.server.raft().is_only_member() {
             return entries.len() <= INLINE_APPLY_MAX;
         }
-        is_cheap_to_apply(entries) && self.checkpoint.has_capacity()
+        is_small_step
+            && entries.len() <= INLINE_APPLY_SINGLE_KEY_MAX
+            && entries
+                .iter()
+                .all(|entry| Command::is_single_key_write(&entry.data))
+            && self.checkpoint.has_capacity()
     }
 }
 
-/// Returns whether `entries` are a few small writes of single keys.
-fn is_cheap_to_apply(entries: &[CommittedEntry]) -> bool {
-    let commands = || entries.iter().map(|entry| &entry.data[..]);
-    entries.len() <= INLINE_APPLY_SINGLE_KEY_MAX
-        && commands().all(Command::is_single_key_write)
-        && commands().map(<[u8]>::len).sum::<usize>() <= INLINE_APPLY_MAX_BYTES
+/// Returns whether all entries that one step has committed fit in [`INLINE_APPLY_MAX_BYTES`].
+fn commits_few_bytes(actions: &[Action]) -> bool {
+    let entries = actions.iter().flat_map(|action| match action {
+        Action::Raft(Output::Apply(entries)) => &entries[..],
+        _ => &[],
+    });
+    entries.map(|entry| entry.data.len()).sum::<usize>() <= INLINE_APPLY_MAX_BYTES
 }
 
 /// Returns the system time and a random accessor ID.
@@ -425,29 +434,24 @@ fn expect_sent<T>(sent: Result<(), T>) {
 
 #[cfg(test)]
 mod tests {
-    use lictor_proto::v1::KvSet;
     use lictor_proto::{LogIndex, Term};
 
     use super::*;
 
-    fn writes(count: usize, value_bytes: usize) -> Vec<CommittedEntry> {
-        let command = Command::KvSet(KvSet {
-            value: vec![0; value_bytes].into(),
-            ..KvSet::default()
-        });
+    fn batch(count: usize, entry_bytes: usize) -> Action {
         let entry = CommittedEntry {
             index: LogIndex(1),
             term: Term(1),
-            data: command.to_entry_bytes().into(),
+            data: vec![0; entry_bytes].into(),
             proposal: None,
         };
-        vec![entry; count]
+        Action::Raft(Output::Apply(vec![entry; count]))
     }
 
     #[test]
-    fn batch_of_large_values_is_left_to_the_apply_thread() {
-        assert!(is_cheap_to_apply(&writes(64, 1000)));
-        assert!(is_cheap_to_apply(&writes(1, 512 << 10)));
-        assert!(!is_cheap_to_apply(&writes(3, 512 << 10)));
+    fn limit_on_inline_apply_covers_all_batches_of_a_step() {
+        assert!(commits_few_bytes(&[batch(64, 1000), batch(1, 512 << 10)]));
+        assert!(!commits_few_bytes(&[batch(3, 512 << 10)]));
+        assert!(!commits_few_bytes(&[batch(1, 600 << 10), batch(1, 600 << 10)]));
     }
 }
