@@ -38,8 +38,8 @@
 //! * Election timeouts cannot be seeded. Tests set [`Config::election_ticks_fixed`].
 //! * By default a message carries one entry. The core sets [`Config::max_append_bytes`]:
 //!   `proposal_batch_is_one_append_per_follower_and_one_log_task`.
-//! * A lagging follower's whole window is read from disk at once, which delays heartbeats. The core limits each step:
-//!   `leader_reads_few_stored_entries_at_a_time_for_a_lagging_follower`.
+//! * A lagging follower's whole window is read and encoded at once, which delays heartbeats. The core limits each step:
+//!   `lagging_followers_share_a_few_appends_per_step`.
 //! * Every heartbeat response from a probed follower triggers a full resend. The core throttles these
 //!   responses: `reads_do_not_trigger_repeated_appends_to_a_probed_follower`.
 //! * A follower panics if it has lost entries that it acknowledged. The core has the leader resend them:
@@ -229,7 +229,7 @@ impl<R: LogReader> Core<R> {
     pub fn handle(&mut self, input: Input, now: MonoTime, out: &mut Vec<Output>) {
         if now > self.now {
             self.now = now;
-            self.raw.store().start_step();
+            self.send_deferred_appends();
         }
         match input {
             Input::Start => self.campaign_if_sole_voter(),

@@ -108,6 +108,21 @@ impl<R: LogReader> Core<R> {
         too_often
     }
 
+    /// Starts a new step. If the previous one reached its limit on append messages, sends one to each member that
+    /// lags, starting with the member whose log is longest, because the quorum needs it soonest.
+    pub(super) fn send_deferred_appends(&mut self) {
+        if !self.raw.store().start_step() {
+            return;
+        }
+        let last = LogIndex(self.raw.raft.raft_log.last_index());
+        let mut lagging = self.peers();
+        lagging.retain(|peer| peer.next <= last);
+        lagging.sort_by_key(|peer| Reverse(peer.matched));
+        for peer in lagging {
+            self.raw.raft.send_append(peer.id.0);
+        }
+    }
+
     /// Records that a message of the current term arrived from `from`.
     pub(super) fn record_contact(&mut self, from: u64) {
         let raft = &self.raw.raft;

@@ -756,34 +756,58 @@ fn appends_to_a_lagging_follower_respect_the_size_limit() {
     );
 }
 
-/// The leader sends no heartbeat while it reads its log, so it must not fill a follower's whole window at once.
+/// The leader sends no heartbeat during a step, so it must not fill a follower's whole window at once.
 #[test]
-fn leader_reads_few_stored_entries_at_a_time_for_a_lagging_follower() {
+fn lagging_followers_share_a_few_appends_per_step() {
     const ENTRY_BYTES: usize = 1000;
-    let mut cluster = TestCluster::with_settings(3, |id, incarnation| Config {
-        max_append_bytes: ENTRY_BYTES as u64,
-        cache_bytes: 0,
-        ..config(id, incarnation)
-    });
-    cluster.tick_until(|cluster| cluster.leader() == Some(1));
-    cluster.isolated.insert(3);
-    for id in 0..40 {
-        let (id, data) = (ProposalId(id), vec![7; ENTRY_BYTES]);
-        cluster.input(1, Input::Propose(vec![Proposal { id, data }]));
-        cluster.settle();
+    fn cached(id: u64, incarnation: u64) -> Config {
+        Config {
+            max_append_bytes: ENTRY_BYTES as u64,
+            ..config(id, incarnation)
+        }
     }
-    let last = cluster.node(1).core.status().last;
-    cluster.isolated.clear();
-    cluster.sent.clear();
+    fn stored(id: u64, incarnation: u64) -> Config {
+        Config {
+            cache_bytes: 0,
+            ..cached(id, incarnation)
+        }
+    }
 
-    let mut largest_burst = 0;
-    cluster.tick_until(|cluster| {
-        let burst = cluster.sent.drain(..).map(|message| message.entries.len()).sum();
-        largest_burst = largest_burst.max(burst);
-        cluster.node(3).core.status().last == last
-    });
+    for settings in [cached, stored] {
+        let mut cluster = TestCluster::with_settings(5, settings);
+        cluster.tick_until(|cluster| cluster.leader() == Some(1));
+        cluster.isolated.extend([4, 5]);
+        for id in 0..40 {
+            let (id, data) = (ProposalId(id), vec![7; ENTRY_BYTES]);
+            cluster.input(1, Input::Propose(vec![Proposal { id, data }]));
+            cluster.settle();
+        }
+        cluster.ticks(30);
+        let last = cluster.node(1).core.status().last;
+        cluster.isolated.clear();
+        cluster.sent.clear();
 
-    assert_eq!(largest_burst, 2);
+        let mut bursts = Vec::new();
+        cluster.tick_until(|cluster| {
+            bursts.push(
+                cluster
+                    .sent
+                    .drain(..)
+                    .map(|message| message.entries.len())
+                    .sum::<usize>(),
+            );
+            [4, 5]
+                .iter()
+                .all(|&id| cluster.node(id).core.status().last == last)
+        });
+
+        assert_eq!(bursts.iter().max(), Some(&2), "{bursts:?}");
+        let mut transfer = bursts.iter().skip_while(|&&burst| burst == 0);
+        assert!(
+            transfer.all(|&burst| burst > 0),
+            "the leader waited for a heartbeat: {bursts:?}"
+        );
+    }
 }
 
 #[test]

@@ -13,8 +13,9 @@ use super::{EntryKind, HardState, LogEntry, LogError, LogPosition, LogReader};
 
 /// The approximate size that raft-rs counts for an entry in addition to its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 16;
-/// Maximum number of append messages that the leader reads from the log store before its clock advances.
-const STORED_APPENDS_PER_STEP: usize = 2;
+/// The leader stops reading entries for followers once it has read this many times the size limit of an append message.
+/// It continues when its clock advances.
+const FULL_APPENDS_PER_STEP: u64 = 2;
 
 /// The Raft log as raft-rs sees it, including entries that are not yet persisted. Owned by [`crate::Core`].
 pub(crate) struct LogView<R> {
@@ -29,11 +30,11 @@ pub(crate) struct LogView<R> {
     /// Pauses applying: while set, raft-rs gets an empty result when it fetches committed entries. raft-rs
     /// has no option for this, but it fetches them only inside `RawNode::ready` and accepts an empty result.
     pub(crate) apply_paused: Cell<bool>,
-    /// How many more append messages may be read from the log store. See [`Self::start_step`].
-    ///
-    /// raft-rs would fill a lagging follower's whole window in one step, during which the leader sends no heartbeat. It
-    /// asks for the refused entries again at the follower's next response.
-    stored_appends_left: Cell<usize>,
+    /// The size of the entries that were read for append messages since [`Self::start_step`]. raft-rs would fill a
+    /// lagging follower's whole window in one step, during which the leader sends no heartbeat.
+    append_bytes: Cell<u64>,
+    /// Whether raft-rs was refused entries because of `append_bytes`.
+    has_deferred_append: Cell<bool>,
     /// The snapshots that are ready for raft-rs, keyed by the receiver's Raft ID.
     offered: RefCell<BTreeMap<u64, Snapshot>>,
     /// The members for which raft-rs requested a snapshot that was not ready.
@@ -59,7 +60,8 @@ impl<R: LogReader> LogView<R> {
             hard_state,
             members,
             apply_paused,
-            stored_appends_left: Cell::new(STORED_APPENDS_PER_STEP),
+            append_bytes: Cell::new(0),
+            has_deferred_append: Cell::new(false),
             offered,
             requested,
         }
@@ -73,9 +75,10 @@ impl<R: LogReader> LogView<R> {
         self.truncated
     }
 
-    /// Allows further append messages to be read from the log store. Called whenever the core's clock advances.
-    pub(crate) fn start_step(&self) {
-        self.stored_appends_left.set(STORED_APPENDS_PER_STEP);
+    /// Allows further entries to be read for append messages. Returns whether any were refused in the previous step.
+    pub(crate) fn start_step(&self) -> bool {
+        self.append_bytes.set(0);
+        self.has_deferred_append.take()
     }
 
     /// Makes the entries readable immediately, before they are persisted.
@@ -137,15 +140,24 @@ impl<R: LogReader> LogView<R> {
         Error::Store(StorageError::Other(Box::new(error)))
     }
 
-    /// Returns the lowest index that can be read without the log store.
-    fn cached_from(&self) -> u64 {
-        self.cache.first().map_or(self.last.index.0 + 1, |first| first.0)
+    fn read_for_append(&self, low: u64, high: u64, max_bytes: u64) -> raft::Result<Vec<Entry>> {
+        if self.append_bytes.get() >= max_bytes.saturating_mul(FULL_APPENDS_PER_STEP) {
+            self.has_deferred_append.set(true);
+            return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
+        }
+        let entries = self.read(low, high, max_bytes)?;
+        let sizes = entries
+            .iter()
+            .map(|entry| entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES);
+        self.append_bytes
+            .set(self.append_bytes.get() + sizes.sum::<u64>());
+        Ok(entries)
     }
 
     fn read(&self, low: u64, high: u64, max_bytes: u64) -> raft::Result<Vec<Entry>> {
         let mut remaining_bytes = max_bytes;
         let mut found = Vec::new();
-        let cached_from = self.cached_from();
+        let cached_from = self.cache.first().map_or(self.last.index.0 + 1, |first| first.0);
         if low < cached_from {
             let stored_to = high.min(cached_from);
             let stored = self
@@ -197,17 +209,15 @@ impl<R: LogReader> Storage for LogView<R> {
         if high > self.last.index.0 + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        if self.apply_paused.get() && !context.can_async() {
+        let max_bytes = max_size.into().unwrap_or(u64::MAX);
+        // raft-rs can wait only for the entries of an append message.
+        if context.can_async() {
+            return self.read_for_append(low, high, max_bytes);
+        }
+        if self.apply_paused.get() {
             return Ok(Vec::new());
         }
-        // raft-rs can wait only for the entries of an append message.
-        if context.can_async() && low < self.cached_from() {
-            let Some(left) = self.stored_appends_left.get().checked_sub(1) else {
-                return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
-            };
-            self.stored_appends_left.set(left);
-        }
-        self.read(low, high, max_size.into().unwrap_or(u64::MAX))
+        self.read(low, high, max_bytes)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
