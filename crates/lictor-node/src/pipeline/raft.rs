@@ -41,7 +41,8 @@ const INLINE_APPLY_MAX: usize = 16;
 /// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
 /// microseconds, so this many do not delay Raft messages.
 const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
-/// Maximum total size of the entries that it applies there in one step. The state machine copies and hashes large values.
+/// Maximum total size of the entries that a server with peers applies on the Raft thread in one step. The state
+/// machine copies and hashes large values, which would delay heartbeats.
 const INLINE_APPLY_MAX_BYTES: usize = 1 << 20;
 /// Size of the checkpoint thread's backlog at which the leader pauses `Cleanup` entries. They produce rows
 /// faster than the checkpoint is written, and a full backlog would block the apply stage and with it all writes.

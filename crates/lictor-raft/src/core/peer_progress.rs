@@ -108,8 +108,10 @@ impl<R: LogReader> Core<R> {
         too_often
     }
 
-    /// Starts a new step. If the previous one reached its limit on append messages, sends one to each member that
-    /// lags, starting with the member whose log is longest, because the quorum needs it soonest.
+    /// Starts a new step, which consists of all inputs with the same timestamp.
+    ///
+    /// If the previous step reached its size limit for append messages, sends an append to each lagging member. The
+    /// member with the longest log comes first, because the quorum needs it soonest.
     pub(super) fn send_deferred_appends(&mut self) {
         if !self.raw.store().start_step() {
             return;
