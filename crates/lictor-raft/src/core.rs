@@ -117,6 +117,8 @@ pub struct Core<R: LogReader> {
     lease: LeaderLease,
     backoff: ElectionBackoff,
     contacts: ContactTracker,
+    /// Number of steps that began with deferred appends. Selects the member that is served first.
+    deferred_steps: usize,
     reversion: ReversionTracker,
     proposals: PendingProposals,
     reads: PendingReads,
@@ -195,6 +197,7 @@ impl<R: LogReader> Core<R> {
             lease: LeaderLease::new(&config),
             backoff: ElectionBackoff::new(),
             contacts: ContactTracker::default(),
+            deferred_steps: 0,
             reversion: ReversionTracker::new(config.acked_positions.clone(), config.id),
             proposals: PendingProposals::default(),
             reads: PendingReads::new(&config),
@@ -222,6 +225,9 @@ impl<R: LogReader> Core<R> {
 
     /// Processes one input and appends the resulting actions to `out`. The caller must perform them in order.
     ///
+    /// All inputs with the same `now` form one step, in which the leader reads a limited number of bytes for its
+    /// followers.
+    ///
     /// # Panics
     ///
     /// Panics if a Raft invariant is violated, because continuing could make members diverge. Also panics if
@@ -229,7 +235,10 @@ impl<R: LogReader> Core<R> {
     pub fn handle(&mut self, input: Input, now: MonoTime, out: &mut Vec<Output>) {
         if now > self.now {
             self.now = now;
-            self.send_deferred_appends();
+            if self.raw.store().start_step() {
+                self.send_deferred_appends();
+                self.emit_outputs(out);
+            }
         }
         match input {
             Input::Start => self.campaign_if_sole_voter(),
@@ -265,6 +274,11 @@ impl<R: LogReader> Core<R> {
             Input::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok),
             Input::Installed { position, ok } => self.on_snapshot_installed(position, ok, out),
         }
+        self.emit_outputs(out);
+    }
+
+    /// Turns the changes in raft-rs into outputs. Must run before the next input, which could make them obsolete.
+    fn emit_outputs(&mut self, out: &mut Vec<Output>) {
         self.update_backoff();
         self.detect_role_change(out);
         self.drain_ready(out);

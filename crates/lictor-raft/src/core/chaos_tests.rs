@@ -15,13 +15,16 @@ use crate::{Config, Input, ProposalId, ReadId, RejectReason};
 const MEMBERS: u64 = 3;
 const STEPS: u64 = 1000;
 
-/// Returns a configuration that retains almost no log, so that snapshots are needed often.
+/// Returns a configuration that retains almost no log, so that snapshots are needed often. The appends of
+/// member 1 hold one entry each, so it often defers them to its next step.
 fn config(id: u64, incarnation: u64) -> Config {
+    let default = test_cluster::config(id, incarnation);
     Config {
+        max_append_bytes: if id == 1 { 32 } else { default.max_append_bytes },
         trailing_entries: 0,
         max_retained_entries: 3,
         follower_timeout_ms: 60,
-        ..test_cluster::config(id, incarnation)
+        ..default
     }
 }
 

@@ -108,18 +108,16 @@ impl<R: LogReader> Core<R> {
         too_often
     }
 
-    /// Starts a new step, which consists of all inputs with the same timestamp.
+    /// Sends an append to each lagging member, after a step that reached its size limit for append messages.
     ///
-    /// If the previous step reached its size limit for append messages, sends an append to each lagging member. The
-    /// member with the longest log comes first, because the quorum needs it soonest.
+    /// The members take turns at being first, because the limit may not cover all of them.
     pub(super) fn send_deferred_appends(&mut self) {
-        if !self.raw.store().start_step() {
-            return;
-        }
         let last = LogIndex(self.raw.raft.raft_log.last_index());
         let mut lagging = self.peers();
         lagging.retain(|peer| peer.next <= last);
-        lagging.sort_by_key(|peer| Reverse(peer.matched));
+        self.deferred_steps = self.deferred_steps.wrapping_add(1);
+        let first = self.deferred_steps % lagging.len().max(1);
+        lagging.rotate_left(first);
         for peer in lagging {
             self.raw.raft.send_append(peer.id.0);
         }

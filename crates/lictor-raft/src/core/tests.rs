@@ -811,6 +811,32 @@ fn lagging_followers_share_a_few_appends_per_step() {
 }
 
 #[test]
+fn deferred_appends_starve_no_follower() {
+    const ENTRY_BYTES: usize = 1000;
+    let mut cluster = TestCluster::with_settings(5, |id, incarnation| Config {
+        max_append_bytes: ENTRY_BYTES as u64,
+        ..config(id, incarnation)
+    });
+    cluster.tick_until(|cluster| cluster.leader() == Some(1));
+    let proposal = |id| Proposal {
+        id: ProposalId(id),
+        data: vec![7; ENTRY_BYTES],
+    };
+    cluster.input(1, Input::Propose((0..40).map(proposal).collect()));
+    cluster.settle();
+    let last_indexes = |cluster: &mut TestCluster| [2, 3, 4, 5].map(|id| cluster.node(id).core.status().last);
+    let before = last_indexes(&mut cluster);
+
+    cluster.ticks(4);
+
+    let after = last_indexes(&mut cluster);
+    let leader_last = cluster.node(1).core.status().last;
+    for (old, new) in before.iter().zip(&after) {
+        assert!(old < new && *new < leader_last, "{before:?} became {after:?}");
+    }
+}
+
+#[test]
 fn sole_voter_with_a_learner_is_not_the_only_member() {
     let mut cluster = TestCluster::new(1);
     cluster.settle();

@@ -146,11 +146,8 @@ impl<R: LogReader> LogView<R> {
             return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
         }
         let entries = self.read(low, high, max_bytes)?;
-        let sizes = entries
-            .iter()
-            .map(|entry| entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES);
-        self.append_bytes
-            .set(self.append_bytes.get() + sizes.sum::<u64>());
+        let bytes: u64 = entries.iter().map(|entry| size_of_entry(&entry.data)).sum();
+        self.append_bytes.set(self.append_bytes.get() + bytes);
         Ok(entries)
     }
 
@@ -166,7 +163,7 @@ impl<R: LogReader> LogView<R> {
                 .map_err(|error| self.storage_error(error))?;
             found.reserve(stored.len());
             for entry in &stored {
-                remaining_bytes = remaining_bytes.saturating_sub(size_of_entry(entry));
+                remaining_bytes = remaining_bytes.saturating_sub(size_of_entry(&entry.data));
                 found.push(to_raft(entry));
             }
         }
@@ -175,7 +172,7 @@ impl<R: LogReader> LogView<R> {
             let Some(entry) = self.cache.get(LogIndex(index)) else {
                 break;
             };
-            let size = size_of_entry(entry);
+            let size = size_of_entry(&entry.data);
             if !found.is_empty() && size > remaining_bytes {
                 break;
             }
@@ -261,8 +258,8 @@ impl<R: LogReader> Storage for LogView<R> {
     }
 }
 
-fn size_of_entry(entry: &LogEntry) -> u64 {
-    entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES
+fn size_of_entry(payload: &[u8]) -> u64 {
+    payload.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
 fn to_raft(entry: &LogEntry) -> Entry {

@@ -1,8 +1,8 @@
 use lictor_proto::{LogIndex, RaftId};
-use raft::eraftpb::MessageType;
+use raft::eraftpb::{Message, MessageType};
 
 use crate::core::test_cluster::{ApplyWork, TestCluster, config};
-use crate::{Input, LogPosition, ReplicationState};
+use crate::{Input, LogPosition, PeerMessage, Proposal, ProposalId, ReplicationState};
 
 /// Returns a cluster in which member 3 was isolated while the others wrote 100 entries and compacted their
 /// logs.
@@ -24,6 +24,28 @@ fn cluster_with_lagging_follower() -> TestCluster {
         first > last,
         "the leader's log should be compacted past the follower's last entry"
     );
+    cluster
+}
+
+/// Returns a cluster whose leader waits for a snapshot for member 3 and has deferred an append to member 2. The
+/// leader's next input starts a new step.
+fn cluster_with_snapshot_request_and_deferred_append() -> TestCluster {
+    let mut cluster = cluster_with_lagging_follower();
+    cluster.node(1).stall_snapshots = true;
+    cluster.isolated.clear();
+    cluster.tick_until(|cluster| !cluster.node(1).snapshot_requests.is_empty());
+    let data = vec![7; usize::try_from(config(1, 1).max_append_bytes).unwrap()];
+    let proposal = |id| Proposal {
+        id: ProposalId(id),
+        data: data.clone(),
+    };
+    cluster.input(1, Input::Propose((100..106).map(proposal).collect()));
+    cluster.settle();
+    assert!(
+        cluster.node(2).core.status().last < cluster.node(1).core.status().last,
+        "the entries should not fit in one step"
+    );
+    cluster.advance(1);
     cluster
 }
 
@@ -79,6 +101,41 @@ fn snapshot_is_requested_once_until_the_runtime_responds() {
     cluster.create_snapshot(1);
     cluster.ticks(10);
     assert!(same_state(&mut cluster, 1, 3));
+}
+
+#[test]
+fn deferred_append_does_not_request_a_snapshot_that_was_just_sent() {
+    let mut cluster = cluster_with_snapshot_request_and_deferred_append();
+
+    cluster.create_snapshot(1);
+
+    assert_eq!(cluster.sent(MessageType::MsgSnapshot).len(), 1);
+    assert_eq!(cluster.node(1).snapshot_requests, []);
+    cluster.tick_until(|cluster| same_state(cluster, 1, 3));
+}
+
+#[test]
+fn deferred_append_does_not_make_a_deposed_leader_replicate() {
+    let mut cluster = cluster_with_snapshot_request_and_deferred_append();
+    let term = cluster.node(1).core.status().term.0 + 1;
+    let mut heartbeat = Message {
+        from: 2,
+        to: 1,
+        term,
+        ..Message::default()
+    };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+
+    cluster.input(1, Input::Peer(PeerMessage::from_raft(&heartbeat)));
+    assert_eq!(cluster.node(1).core.status().leader, Some(RaftId(2)));
+    while !cluster.node(1).snapshot_requests.is_empty() {
+        cluster.create_snapshot(1);
+    }
+    cluster.settle();
+
+    let mut appends = cluster.sent(MessageType::MsgAppend);
+    appends.retain(|append| append.term == term);
+    assert_eq!(appends, [] as [&Message; 0]);
 }
 
 #[test]
