@@ -1308,6 +1308,12 @@ paths:
                             neither TLS settings nor a cluster key.
                           type: string
                           enum: ["", anyone, key, certificate, certificate-and-key, anyone-as-agent]
+                        Duplicate:
+                          description: A second running process with this member's identity, which the cluster refuses.
+                          type: [object, "null"]
+                          properties:
+                            OriginalAddress: {type: string}
+                            Address: {type: string}
                         CertificatesExpireAt:
                           description: The earliest expiry of the member's certificates and CAs, in seconds since the Unix epoch.
                           type: [integer, "null"]

@@ -47,6 +47,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-proto",
             "lictor-state",
             "lictor-raft",
+            "lictor-core",
             "lictor-peer",
             "lictor-node",
         ],

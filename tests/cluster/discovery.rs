@@ -122,46 +122,6 @@ fn all_addresses_of_a_name_are_joined_once_it_resolves() -> Result<()> {
     await_log(&agents[0], &format!("[::1]:{port}"))
 }
 
-#[test]
-#[ignore = "needs root to mount a file system"]
-fn wan_joins_reach_all_addresses_of_a_name() -> Result<()> {
-    let Some(hosts) = Hosts::new()? else {
-        return skip("needs root to mount a file system");
-    };
-    let port = lictor_tests::free_port()?;
-    let start = |number, hcl: &str| {
-        Server::start_with(ServerOptions {
-            node_config: Some(agent_at(number, 1, port)?),
-            program: Some(hosts.script()),
-            hcl: format!("datacenter = \"dc{number}\" {hcl}"),
-            ..ServerOptions::default()
-        })
-    };
-    let _others = [start(0, "")?, start(1, "")?, start(2, "")?, start(3, "")?];
-    let await_wan_members = |server: &Server, count| {
-        wait_until("the WAN members", TIMEOUT, || {
-            let members = server.get("/v1/agent/members?wan=1")?.json()?;
-            Ok((members.as_array().map(Vec::len) == Some(count)).then_some(()))
-        })
-    };
-
-    hosts.set("127.0.0.1 127.0.0.2")?;
-    let server = start(
-        4,
-        &format!("retry_join_wan = [\"servers.test:{port}\"] retry_interval_wan = \"1s\""),
-    )?;
-    await_wan_members(&server, 3)?;
-
-    hosts.set("127.0.0.3 127.0.0.4")?;
-    assert_eq!(
-        server
-            .put(&format!("/v1/agent/join/servers.test:{port}?wan=1"), "")?
-            .status,
-        200
-    );
-    await_wan_members(&server, 5)
-}
-
 /// Responds to every request with `body`, and returns the URL.
 fn serve_forever(body: String) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0")?;

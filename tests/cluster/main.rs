@@ -24,6 +24,7 @@ mod fair_locks;
 mod fault_injection_shim;
 mod fencing;
 mod history;
+mod identity;
 mod initial_management;
 mod join_command;
 mod keyring;
@@ -52,7 +53,7 @@ mod thread_and_clock_stalls;
 mod tls_settings;
 mod upgrade;
 mod value_reads;
-mod wan_membership;
+mod voter_changes;
 mod watches;
 mod write_permits;
 

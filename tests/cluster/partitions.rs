@@ -8,7 +8,7 @@ use lictor_tests::{Client, Cluster, Load, Network, skip};
 
 use crate::{FAST_PROMOTION_HCL, ensure_no_failed_writes, verify_histories, without_election};
 
-fn with_network(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> {
+pub(crate) fn with_network(test: impl FnOnce(&Network, &mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }

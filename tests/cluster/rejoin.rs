@@ -12,7 +12,7 @@ use crate::server_maintenance::{await_log_text, await_voters, voters};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, term, verify_histories, with_cluster};
 
 /// Time without contact after which autopilot removes a server.
-const CLEANUP_AFTER: Duration = Duration::from_secs(45);
+const CLEANUP_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs a test on three servers that leave the cluster on SIGTERM and SIGINT.
 fn with_leaving_cluster(hcl: &str, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
@@ -299,12 +299,11 @@ fn dead_servers_are_removed_and_rejoin_by_themselves() -> Result<()> {
         cluster.server_mut(killed).kill()?;
         cluster.server(paused).signal(Signal::STOP)?;
 
-        // A stall of the leader restarts its count of the silence.
-        wait_until("the first removal", 5 * TIMEOUT, || {
+        wait_until("the first removal", TIMEOUT, || {
             Ok((voters(cluster, leader)?.len() < 5).then_some(()))
         })?;
         ensure!(
-            since.elapsed() > CLEANUP_AFTER.saturating_sub(Duration::from_secs(5)),
+            since.elapsed() > CLEANUP_AFTER.saturating_sub(Duration::from_secs(1)),
             "{:?}",
             since.elapsed()
         );

@@ -52,13 +52,22 @@ pub(crate) fn await_log_text(cluster: &Cluster, at: usize, text: &str) -> Result
     })
 }
 
-/// Follows `docs/operations/upgrades.md`: restart one server at a time, the leader last. `UPGRADES` sets the number of
-/// rounds (default 1). From the second round on, servers stay down for up to 40 seconds.
+/// Follows `docs/operations/upgrades.md` for slow restarts: one server at a time, the leader last. `UPGRADES` sets the number
+/// of rounds (default 1). From the second round on, servers stay down for up to 40 seconds.
 #[test]
 fn an_upgrade_of_five_servers_keeps_all_voters_and_locks() -> Result<()> {
     let upgrades = std::env::var("UPGRADES").map_or(Ok(1), |text| text.parse::<u64>())?;
     with_cluster(5, |cluster| {
         let all = cluster.all();
+        let http = format!("-http-addr={}", cluster.server(0).http_addr());
+        let args = [
+            "operator",
+            "autopilot",
+            "set-config",
+            &http,
+            "-cleanup-dead-servers=false",
+        ];
+        ensure!(lictor_tests::run_binary(&args)?.status.success());
         let locks = all.iter().map(|&number| acquire_lock(cluster, number));
         let locks = locks.collect::<Result<Vec<_>>>()?;
         let mut unplanned = 0;

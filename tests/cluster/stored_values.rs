@@ -238,12 +238,12 @@ fn server_starts_unrepaired_if_its_repair_of_values_finds_no_leader() -> Result<
 
 #[test]
 #[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
-fn values_of_the_baseline_move_to_disk_and_the_baseline_then_reports_the_format() -> Result<()> {
+fn values_of_the_baseline_are_on_disk_after_an_upgrade() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");
     };
     let mut server = Server::start_with(ServerOptions {
-        program: Some(baseline.clone()),
+        program: Some(baseline),
         ..ServerOptions::default()
     })?;
     write(&server, 0..4, 0)?;
@@ -255,12 +255,5 @@ fn values_of_the_baseline_move_to_disk_and_the_baseline_then_reports_the_format(
     ensure_values(&server, 0..4, 0)?;
     stop(&mut server)?;
     ensure!(!blob_files(&server)?.is_empty());
-    server.relaunch_as(Some(baseline))?;
-    let (status, log) = (server.await_exit()?, server.log_tail());
-    ensure!(!status.success() && !log.contains("corrupt"), "{status}: {log}");
-    ensure!(
-        log.contains("unsupported data format 4") || log.contains("a newer version"),
-        "{log}"
-    );
     Ok(())
 }

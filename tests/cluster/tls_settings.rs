@@ -139,6 +139,7 @@ fn cluster_with_certificates_for_the_former_default_domain_can_be_upgraded() -> 
             Command::new(&baseline)
                 .arg("tls")
                 .args(args)
+                .arg("-domain=lictor")
                 .current_dir(&dir)
                 .output()?
                 .status

@@ -108,8 +108,8 @@ fn snapshot_of_the_baseline_can_be_restored() -> Result<()> {
 /// Performs the peer handshake with server 0 as the member with `raft_id`, claiming to support cluster
 /// versions up to `max_version`. Returns the encoded response as text.
 fn handshake(cluster: &Cluster, raft_id: u64, max_version: u64) -> Result<String> {
-    // Protocol versions 2 to 2, a connection for a single RPC, and no TLS.
-    const PREAMBLE: &[u8] = b"\x02\x02\x05\x00";
+    // Protocol versions 3 to 3, a connection for a single RPC, and no TLS.
+    const PREAMBLE: &[u8] = b"\x03\x03\x05\x00";
     // A `PeerHello` with the node ID (2), name (4), datacenter (6) and preamble (8), followed by the Raft ID
     // (3) and the maximum cluster version (9) as varints.
     let mut hello = [

@@ -133,10 +133,10 @@ fn ignored_settings_are_named_once() -> Result<()> {
     let file = dir.path().join("a.hcl");
     fs::write(
         &file,
-        "gossip_lan { probe_interval = \"1s\" } disable_remote_exec = false raft_protocol = 3",
+        "gossip_wan { probe_interval = \"1s\" } disable_remote_exec = false raft_protocol = 3",
     )?;
     let server = Server::start_with(ServerOptions {
-        hcl: "gossip_lan { gossip_nodes = 4 } limits { rpc_rate = 9 }".to_owned(),
+        hcl: "gossip_wan { gossip_nodes = 4 } limits { rpc_rate = 9 }".to_owned(),
         args: vec![
             format!("-config-file={}", file.display()),
             "-raft-protocol=3".to_owned(),
@@ -148,7 +148,7 @@ fn ignored_settings_are_named_once() -> Result<()> {
 
     let log = server.log();
     for key in [
-        "gossip_lan",
+        "gossip_wan",
         "disable_remote_exec",
         "raft_protocol",
         "limits.rpc_rate",

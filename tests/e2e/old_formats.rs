@@ -250,7 +250,7 @@ fn peer_with_protocol_version_1_is_rejected() -> Result<()> {
         // Status 1 and the supported versions let the old peer log the mismatch too.
         let mut response = [0; 8];
         stream.read_exact(&mut response)?;
-        assert_eq!(&response, b"LICT\x01\x02\x02\x00");
+        assert_eq!(&response, b"LICT\x01\x03\x03\x00");
         let reason = "the peer supports 1 to 1; upgrade the agent with the lower version";
         wait_until("the server to log the rejection", TIMEOUT, || {
             Ok(server.log().contains(reason).then_some(()))

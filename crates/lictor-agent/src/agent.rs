@@ -128,6 +128,8 @@ pub struct Config {
     pub node_meta: BTreeMap<String, String>,
     /// Serf LAN port reported in member lists.
     pub serf_lan_port: u16,
+    /// The time after a client agent's failure at which the leader deregisters its node. Zero selects the default.
+    pub reconnect_timeout: std::time::Duration,
     /// The node's `wan` tagged address. Defaults to its address.
     pub wan_address: Option<String>,
     /// Maximum check output to store, in bytes. 0 selects [`OUTPUT_MAX_BYTES`].

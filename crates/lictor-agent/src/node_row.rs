@@ -27,6 +27,8 @@ pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
         client: config.is_client.then(|| ClientAgent {
             port: config.serf_lan_port.into(),
             version: config.version.clone(),
+            reconnect_timeout_ms: u64::try_from(config.reconnect_timeout.as_nanos().div_ceil(1_000_000))
+                .unwrap_or(u64::MAX),
         }),
         ..NodeRow::default()
     }

@@ -7,7 +7,7 @@ use crate::error::ConfigError;
 use crate::resolve_settings::{Result, invalid};
 
 /// The settings that may contain templates. Each is a string or a list of strings.
-const KEYS: [&str; 14] = [
+const KEYS: [&str; 11] = [
     "addresses.dns",
     "addresses.http",
     "addresses.https",
@@ -17,11 +17,8 @@ const KEYS: [&str; 14] = [
     "client_addr",
     "recursors",
     "retry_join",
-    "retry_join_wan",
     "serf_lan",
-    "serf_wan",
     "start_join",
-    "start_join_wan",
 ];
 
 /// Replaces each template in `settings` with its result. In a list, each address becomes an element of its own.
@@ -118,10 +115,7 @@ mod tests {
         .unwrap();
 
         assert_eq!(config.advertise_addr.to_string(), "127.0.0.1");
-        assert_eq!(
-            config.join_addrs.map(|ip| ip.to_string()),
-            ["127.0.0.1", "0.0.0.0"]
-        );
+        assert_eq!(config.join_bind_addr.to_string(), "127.0.0.1");
         assert_eq!(
             format!("{:?}", config.dns.recursors),
             "[127.0.0.1:53, 127.0.0.1:54]"

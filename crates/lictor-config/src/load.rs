@@ -111,8 +111,7 @@ impl ConfigSources {
         let config = crate::address_templates::expand_all(&mut merged, &mut warnings)
             .and_then(|()| resolve_settings::resolve(merged, unsupported, warnings, self.dev))
             .map_err(|error| diagnostics.with_location(error))?;
-        let is_on_ipv6 =
-            config.bind_addr.is_ipv6() || config.join_addrs.iter().any(std::net::IpAddr::is_ipv6);
+        let is_on_ipv6 = config.bind_addr.is_ipv6() || config.join_bind_addr.is_ipv6();
         match diagnostics.ipv4_only.filter(|_| is_on_ipv6) {
             Some(key) => Err(ConfigError::Invalid(format!(
                 "{key}: {}",

@@ -77,7 +77,7 @@ pub(crate) fn resolve(
         datacenter,
         data_dir: data_dir(&merged, dev)?,
         bind_addr,
-        join_addrs: join_addresses(&merged, bind_addr)?,
+        join_bind_addr: address(&merged, "serf_lan")?.unwrap_or(bind_addr),
         advertise_addr,
         advertise_addr_wan: address(&merged, "advertise_addr_wan")?,
         http: http_listeners(&merged, ports.http)?,
@@ -104,7 +104,9 @@ pub(crate) fn resolve(
         telemetry: crate::telemetry::resolve(&merged, &mut warnings)?,
         raft_multiplier: merged.number("performance.raft_multiplier", (1, 10))?,
         autopilot: autopilot(&merged)?,
-        retry_join: retry_join(&merged)?,
+        failure_timeout: failure_timeout(&merged)?,
+        advertise_reconnect_timeout: reconnect_timeout(&merged, server)?,
+        retry_join: retry_join(&merged, &mut warnings)?,
         encrypt: encrypt(&merged)?,
         persist_keyring: !merged.is_enabled("disable_keyring_file"),
         enable_script_checks: scripts,
@@ -196,11 +198,6 @@ fn address(merged: &MergedConfig, name: &str) -> Result<Option<IpAddr>> {
     text.map(|text| or_invalid(parse_ip(name, text))).transpose()
 }
 
-fn join_addresses(merged: &MergedConfig, bind: IpAddr) -> Result<[IpAddr; 2]> {
-    let [lan, wan] = ["serf_lan", "serf_wan"].map(|name| address(merged, name));
-    Ok([lan?.unwrap_or(bind), wan?.unwrap_or(bind)])
-}
-
 fn own_addresses(merged: &MergedConfig, dev: bool) -> Result<(IpAddr, IpAddr)> {
     let bind = match address(merged, "bind_addr")? {
         Some(bind) => bind,
@@ -227,7 +224,6 @@ fn ports(merged: &MergedConfig) -> Result<Ports> {
         https: port(merged, "ports.https")?,
         server: port(merged, "ports.server")?.unwrap_or(8300),
         serf_lan: port(merged, "ports.serf_lan")?,
-        serf_wan: port(merged, "ports.serf_wan")?,
     })
 }
 
@@ -286,15 +282,18 @@ fn http_listeners(merged: &MergedConfig, port: Option<u16>) -> Result<Vec<Listen
     Ok(http)
 }
 
-fn retry_join(merged: &MergedConfig) -> Result<RetryJoin> {
+fn retry_join(merged: &MergedConfig, warnings: &mut Vec<String>) -> Result<RetryJoin> {
     let entries = |keys: [&str; 2]| {
         let entries = keys.into_iter().flat_map(|key| merged.texts(key));
-        entries.filter(|entry| !entry.is_empty()).collect()
+        entries.filter(|entry| !entry.is_empty()).collect::<Vec<_>>()
     };
+    if !entries(["retry_join_wan", "start_join_wan"]).is_empty() {
+        let warning = "retry_join_wan has no effect: Lictor does not federate datacenters, so requests for another \
+                       datacenter fail; send them to an agent of that datacenter";
+        warnings.push(warning.to_owned());
+    }
     Ok(RetryJoin {
         addresses: entries(["retry_join", "start_join"]),
-        wan_addresses: entries(["retry_join_wan", "start_join_wan"]),
-        wan_interval: merged.duration("retry_interval_wan")?,
         interval: Some(merged.duration("retry_interval")?).filter(|interval| !interval.is_zero()),
         max: merged.number("retry_max", (0, u32::MAX))?,
     })
@@ -435,6 +434,22 @@ fn autopilot(merged: &MergedConfig) -> Result<AutopilotSettings> {
         min_quorum: merged.number("autopilot.min_quorum", (0, 99))?,
         server_stabilization_time: merged.duration("autopilot.server_stabilization_time")?,
     })
+}
+
+/// Returns the time in which Consul declares a member of a small cluster failed: one probe, and then the suspicion.
+fn failure_timeout(merged: &MergedConfig) -> Result<std::time::Duration> {
+    let interval = merged.duration("gossip_lan.probe_interval")?;
+    let probe = merged.duration("gossip_lan.probe_timeout")?.max(interval);
+    let suspicion = interval.saturating_mul(merged.number("gossip_lan.suspicion_mult", (0, u32::MAX))?);
+    Ok(probe.saturating_add(suspicion))
+}
+
+fn reconnect_timeout(merged: &MergedConfig, is_server: bool) -> Result<std::time::Duration> {
+    let timeout = merged.duration("advertise_reconnect_timeout")?;
+    if is_server && !timeout.is_zero() {
+        return invalid("advertise_reconnect_timeout can only be used on a client");
+    }
+    Ok(timeout)
 }
 
 fn data_dir(merged: &MergedConfig, dev: bool) -> Result<DataDir> {

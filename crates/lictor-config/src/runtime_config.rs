@@ -50,8 +50,8 @@ pub struct RuntimeConfig {
     pub data_dir: DataDir,
     /// The IP address that the server RPC port binds to.
     pub bind_addr: IpAddr,
-    /// The IP addresses that `ports.serf_lan` and `ports.serf_wan` bind to, in that order.
-    pub join_addrs: [IpAddr; 2],
+    /// The IP address that `ports.serf_lan` binds to.
+    pub join_bind_addr: IpAddr,
     /// The IP address advertised to other agents and to clients.
     pub advertise_addr: IpAddr,
     /// The IP address in the node's `wan` tagged addresses, if it differs from [`Self::advertise_addr`].
@@ -108,6 +108,10 @@ pub struct RuntimeConfig {
     pub raft_multiplier: u32,
     /// Autopilot settings.
     pub autopilot: AutopilotSettings,
+    /// The silence after which a member is declared failed, as derived from `gossip_lan`. The server enforces a minimum.
+    pub failure_timeout: Duration,
+    /// On a client agent, the time after its failure at which its node is deregistered. Zero selects the default.
+    pub advertise_reconnect_timeout: Duration,
     /// The addresses to join and the retry policy.
     pub retry_join: RetryJoin,
     /// The cluster encryption key in base64.
@@ -175,8 +179,6 @@ pub struct Ports {
     pub server: u16,
     /// Consul's LAN gossip port, which other agents list in `retry_join`.
     pub serf_lan: Option<u16>,
-    /// The port on which servers of other datacenters can join. Disabled by default.
-    pub serf_wan: Option<u16>,
 }
 
 /// TLS settings of the HTTPS listener.
@@ -364,7 +366,7 @@ pub struct Limits {
 /// Autopilot settings (the `autopilot` block).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AutopilotSettings {
-    /// Whether a server is removed after 45 seconds without contact.
+    /// Whether a server is removed after 10 seconds of silence, or the failure timeout if that is longer.
     pub cleanup_dead_servers: bool,
     /// Maximum time without contact with the leader before a server is unhealthy.
     pub last_contact_threshold: Duration,
@@ -395,10 +397,6 @@ pub struct RaftKvDemoConfig {
 pub struct RetryJoin {
     /// Addresses of servers to join, as `HOST`, `HOST:PORT` or the settings of a provider, which may be secret.
     pub addresses: Vec<String>,
-    /// Like [`Self::addresses`], for the servers of other datacenters.
-    pub wan_addresses: Vec<String>,
-    /// Interval between attempts to join [`Self::wan_addresses`].
-    pub wan_interval: Duration,
     /// Interval between join attempts, if configured.
     pub interval: Option<Duration>,
     /// Maximum number of join attempts in which no server responds, or 0 for no limit.

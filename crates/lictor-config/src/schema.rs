@@ -182,6 +182,7 @@ pub(crate) const ROOT: &[Key] = &[
         "IP address advertised to other agents and to clients")
         .flag("advertise", "IP").default_description("`bind_addr`, the only private address, or that of the default route"),
     key("advertise_addr_wan", Text, "IP address in the `wan` tagged addresses of this node").flag("advertise-wan", "IP").default_description("`advertise_addr`"),
+    key("advertise_reconnect_timeout", Duration, "on a client agent, time after its failure at which its node is deregistered").default_description("72h"),
     key("alt_domain", Text, "second domain of the [DNS interface](../operations/dns.md)").flag("alt-domain", "DOMAIN"),
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
@@ -245,6 +246,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("encrypt", Text, "cluster encryption key from `lictor keygen`; must be the same on all agents").flag("encrypt", "KEY"),
     key("encrypt_verify_incoming", Bool, "refuse agents that do not hold the cluster key").default("true"),
     key("encrypt_verify_outgoing", Bool, "connect only to servers that hold the cluster key").default("true"),
+    key("gossip_lan", Object(GOSSIP_LAN), ""),
     key("http_config", Object(HTTP_CONFIG), ""),
     key("key_file", Text, "deprecated alias of `tls.defaults.key_file`").reloadable(),
     key("leave_on_terminate", Bool, "leave the cluster gracefully on SIGTERM").default_description("false; true for a client agent"),
@@ -280,14 +282,13 @@ pub(crate) const ROOT: &[Key] = &[
     key("retry_interval", Duration,
         "interval between join attempts while no address responds")
         .flag("retry-interval", "DURATION").default_description("less than a second"),
-    key("retry_interval_wan", Text, "interval between attempts to join `retry_join_wan`").flag("retry-interval-wan", "DURATION").default("30s"),
     key("retry_join", Texts, "addresses, DNS names or `provider=` settings of servers to join at startup; retried until one responds").flag("retry-join", "ADDRESS"),
-    key("retry_join_wan", Texts, "servers of other datacenters to list as WAN members; requests are not forwarded to them").flag("retry-join-wan", "ADDRESS"),
+    key("retry_join_wan", Texts, "has no effect and causes a warning: Lictor does not federate datacenters").flag("retry-join-wan", "ADDRESS"),
     key("retry_max", Int,
         "maximum number of join attempts before the agent exits with code 1; 0 retries forever")
         .flag("retry-max", "COUNT").default("0"),
     key("serf_lan", Text, "IP address to bind for `ports.serf_lan`").flag("serf-lan-bind", "IP").default_description("`bind_addr`"),
-    key("serf_wan", Text, "IP address to bind for `ports.serf_wan`").flag("serf-wan-bind", "IP").default_description("`bind_addr`"),
+    key("serf_wan", Text, "has no effect").flag("serf-wan-bind", "IP"),
     key("server", Bool,
         "run as a server instead of a [client agent](../operations/client-agents.md)")
         .flag("server", "").default_description("false; true with `-dev`"),
@@ -334,7 +335,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("advertise_addr_ipv6"),
     ignored("advertise_addr_wan_ipv4"),
     ignored("advertise_addr_wan_ipv6"),
-    ignored("advertise_reconnect_timeout"),
     ignored("ae_interval"),
     ignored("cache"),
     ignored("check_deregister_interval_min"),
@@ -351,7 +351,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("enable_central_service_config"),
     ignored("enable_debug"),
     ignored("experiments"),
-    ignored("gossip_lan"),
     ignored("gossip_wan"),
     ignored("license_path"),
     ignored("license_poll_base_time"),
@@ -376,6 +375,7 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("reap"),
     ignored("reconnect_timeout"),
     ignored("reconnect_timeout_wan"),
+    ignored_flag("retry_interval_wan", "retry-interval-wan", Text),
     ignored_flag("retry_max_wan", "retry-max-wan", Int),
     ignored("rpc"),
     ignored_flag("segment", "segment", Text),
@@ -509,8 +509,19 @@ const AUTO_ENCRYPT: &[Key] = &[
 ];
 
 #[rustfmt::skip]
+const GOSSIP_LAN: &[Key] = &[
+    key("probe_interval", Duration,
+        "on a server, the unit of the [failure timeout](../concepts/cluster.md#failure-detection)").default("1s"),
+    key("probe_timeout", Duration, "lengthens the failure timeout if it exceeds `probe_interval`").default("500ms"),
+    key("suspicion_mult", Int, "the failure timeout is one more than this number of probe intervals").default("4"),
+    ignored("gossip_interval"),
+    ignored("gossip_nodes"),
+    ignored("retransmit_mult"),
+];
+
+#[rustfmt::skip]
 const AUTOPILOT: &[Key] = &[
-    key("cleanup_dead_servers", Bool, "remove a server after 45 seconds without contact, if at least three voters remain").default("true"),
+    key("cleanup_dead_servers", Bool, "remove a server after 10 seconds of silence, or the failure timeout if that is longer, if at least three voters remain").default("true"),
     key("last_contact_threshold", Duration, "maximum time without contact with the leader before a server is considered unhealthy").default("200ms"),
     key("max_trailing_logs", Int, "maximum number of log entries that a server may lag behind before it is considered unhealthy").default("250"),
     key("min_quorum", Int, "number of servers below which autopilot does not remove dead servers").default("0"),
@@ -609,9 +620,7 @@ const PORTS: &[Key] = &[
         "port of the HTTPS API; requires a certificate")
         .flag("https-port", "PORT").default_description("none"),
     key("serf_lan", Int, "port on which other agents join the cluster, as listed in their `retry_join`").flag("serf-lan-port", "PORT").default("8301"),
-    key("serf_wan", Int,
-        "additional port on which [servers of other datacenters](compatibility.md#http-api) can join")
-        .flag("serf-wan-port", "PORT").default_description("none"),
+    key("serf_wan", Int, "has no effect: nothing listens on this port").flag("serf-wan-port", "PORT"),
     key("server", Int,
         "server RPC port, used for traffic between agents and shown in `/v1/status/leader`")
         .flag("server-port", "PORT").default("8300"),

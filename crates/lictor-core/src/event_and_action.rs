@@ -10,8 +10,8 @@ use lictor_raft::{Input, LogPosition, Membership, Output, Proposal, ProposalId, 
 use lictor_session::SessionManager;
 
 use crate::{
-    AclCheck, AclConfig, AddMemberRequest, AutopilotConfig, AutopilotInput, ClusterHealth, ClusterMembership,
-    DueAclCommand, ReadPolicy,
+    AclCheck, AclConfig, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand, MemberRequest,
+    ReadPolicy,
 };
 
 /// An input to [`crate::Server::step`].
@@ -25,12 +25,9 @@ pub enum Event {
     Propose(Proposal),
     /// A command that the leader derived from its state in the given term. It is rejected in any other term.
     ProposeInTerm(Term, Proposal),
-    /// A request to add a server as a learner, or to update a member's address. Its caller receives the
-    /// result in the same way as for [`Event::Propose`].
-    AddMember(ProposalId, Box<AddMemberRequest>),
-    /// This member is about to leave, so the leader promotes an up-to-date learner in its place, if there is
-    /// one. The caller receives the result in the same way as for [`Event::Propose`].
-    PromoteSuccessor(ProposalId, RaftId, Arc<AutopilotConfig>),
+    /// A request to join or to leave the cluster. Its caller receives the result in the same way as for
+    /// [`Event::Propose`].
+    ChangeMembers(ProposalId, Box<MemberRequest>),
     /// Reads are waiting for a ReadIndex request; see [`Action::ReadIndexStarted`].
     Read(ReadPolicy),
     /// The apply stage has applied a membership change. Sent before the entry is reported as applied.
@@ -95,7 +92,7 @@ pub enum Action {
     /// Start the leader's expiry timers: after the work already queued for the apply stage, call
     /// [`crate::Timers::arm`], then send [`Event::TimersArmed`].
     ArmTimers(LeadershipEpoch),
-    /// Collect an [`AutopilotInput`], then send [`Event::HealthCollected`].
+    /// Probe the members and collect an [`AutopilotInput`], then send [`Event::HealthCollected`].
     CollectHealth(LeadershipEpoch),
     /// Call [`AclCheck::run`] with the published state, and send the event that it returns.
     CheckAcls(AclCheck),

@@ -22,11 +22,9 @@
 
 mod acl;
 mod apply_horizon;
-mod autopilot;
 mod disk_space;
 mod event_and_action;
 mod expiry_timers;
-mod member_health;
 mod membership;
 mod proposal_batcher;
 mod proposal_window;
@@ -37,18 +35,23 @@ mod snapshot_pins;
 mod storage;
 
 pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
-pub use autopilot::{
-    AddMemberRequest, AutopilotConfig, RemovedByOperator, deregister_command, describe_promotion_blocker,
-    updated_member,
-};
 pub use disk_space::DiskUsage;
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
 pub use expiry_timers::Timers;
-pub use member_health::{
-    ALIVE_WITHIN, AutopilotInput, ClusterHealth, DEAD_AFTER, HEALTH_CHECK, LastContacts, MonitoredNodes,
-    client_agents, former_servers,
+pub use membership::agent_heartbeats::AgentHeartbeats;
+pub use membership::autopilot::{
+    AutopilotConfig, MemberRequest, deregister_command, describe_promotion_blocker, updated_member,
 };
-pub use membership::{ClusterMembership, UnsupportedClusterVersion, address};
+pub use membership::cluster_membership::{ClusterMembership, UnsupportedClusterVersion, address};
+pub use membership::health::{
+    AutopilotInput, ClusterHealth, HEALTH_CHECK, MonitoredNodes, client_agents, former_servers,
+};
+pub use membership::local_member::{
+    DuplicateProcess, JoinSettings, Link, LocalMember, MEMBER_TICK, MemberContext, MemberEffect,
+    PeerProcesses,
+};
+pub use membership::survey::Survey;
+pub use membership::{ALIVE_WITHIN, FAILURE_TIMEOUT_MIN};
 pub use read_index::ReadPolicy;
 pub use read_watermark::{ReadWatermark, WatermarkStore, Watermarks};
 pub use server::Server;

@@ -5,7 +5,7 @@
 //!                                                           └─ timer due ── lease or ReadIndex ── expiry proposed
 //! ```
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,14 +19,14 @@ use prost::Message as _;
 
 use crate::acl::AclTasks;
 use crate::apply_horizon::ApplyHorizon;
-use crate::autopilot::{self, Autopilot, AutopilotPlan};
+use crate::membership::autopilot::{Autopilot, AutopilotPlan, Requests};
 use crate::proposal_batcher::{InflightStatus, ProposalBatcher};
 use crate::proposal_window::ProposalWindow;
 use crate::read_index::ReadIndexQueue;
 use crate::snapshot_pins::SnapshotPins;
 use crate::{
-    Action, AddMemberRequest, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand, Event,
-    LeadershipEpoch, ProposeError, ReadPolicy, Role, StepContext, Timers,
+    Action, AutopilotInput, ClusterHealth, ClusterMembership, DueAclCommand, Event, LeadershipEpoch,
+    MemberRequest, ProposeError, ReadPolicy, Role, StepContext, Survey, Timers,
 };
 
 /// Delay before the leader sends followers a new commit index in a message of its own. It is longer than a
@@ -105,6 +105,7 @@ struct LeaderState {
     cleanup_batches: VecDeque<(LogIndex, usize)>,
     apply_horizon: ApplyHorizon,
     autopilot: Autopilot,
+    member_requests: Requests,
     /// Time of the next autopilot run, and the log index that must be applied before it. `None` while a run
     /// is in progress.
     next_autopilot_run: Option<(Duration, LogIndex)>,
@@ -293,12 +294,7 @@ impl<R: LogReader> Server<R> {
             }
             Event::Propose(proposal) => self.batcher.push((None, proposal), self.now),
             Event::ProposeInTerm(term, proposal) => self.batcher.push((Some(term), proposal), self.now),
-            Event::AddMember(id, request) => self.add_member(id, *request),
-            Event::PromoteSuccessor(id, leaving, config) => {
-                let plan =
-                    autopilot::plan_successor(leaving, &self.membership, &self.cluster_health(), &config);
-                self.propose_requested_plan(plan, id);
-            }
+            Event::ChangeMembers(id, request) => self.queue_member_request(id, *request),
             Event::Read(policy) => self.read_index.request(policy),
             Event::MembershipChanged(membership) => self.membership = membership,
             Event::TimersArmed(epoch) if epoch == self.epoch => {
@@ -400,7 +396,9 @@ impl<R: LogReader> Server<R> {
         self.epoch.0 += 1;
         let timers = self.timers.clear_for(self.epoch);
         self.actions.extend(timers.map(Arc::new).map(Action::DropTimers));
-        self.leader_state = LeaderState::default();
+        for id in std::mem::take(&mut self.leader_state).member_requests.into_ids() {
+            self.reject(id, ProposeError::NoLeader);
+        }
         self.set_role(role);
     }
 
@@ -468,12 +466,14 @@ impl<R: LogReader> Server<R> {
         // it acts only under a valid lease or after a ReadIndex request has confirmed its leadership.
         let is_verified =
             std::mem::take(&mut leader_state.is_confirmed) || self.lease.is_some_and(|until| millis < until);
+        let has_request = leader_state.member_requests.needs_survey();
         let is_autopilot_due = leader_state
             .next_autopilot_run
-            .is_some_and(|(at, after)| at <= self.now && after <= applied);
+            .is_some_and(|(at, after)| (at <= self.now || has_request) && after <= applied);
         if is_autopilot_due && is_verified {
             leader_state.next_autopilot_run = None;
             leader_state.autopilot.record_run(self.now);
+            leader_state.member_requests.start_survey();
             self.actions.push(Action::CollectHealth(self.epoch));
         }
         let has_capacity = leader_state.has_capacity(applied);
@@ -544,58 +544,62 @@ impl<R: LogReader> Server<R> {
     }
 
     fn cluster_health(&self) -> ClusterHealth {
-        ClusterHealth {
+        let mut health = ClusterHealth {
             status: self.raft.status(),
             now: self.millis(),
             peers: self.raft.peers(),
             disk: self.raft.disk_status(),
-            healthy_for: self.leader_state.autopilot.healthy_for(self.now),
-            promotion_blockers: self.leader_state.autopilot.promotion_blockers(),
-        }
+            healthy_for: BTreeMap::new(),
+            promotion_blockers: BTreeMap::new(),
+            survey: Survey::default(),
+            caught_up: BTreeSet::new(),
+        };
+        self.leader_state.autopilot.annotate(&mut health, self.now);
+        health
     }
 
     /// Runs autopilot and proposes its changes. Transfers leadership instead if another voter's disk has a
     /// better status.
     fn run_autopilot(&mut self, input: &AutopilotInput) {
         let health = self.cluster_health();
+        let (before, leader_state) = (health.status.last, &mut self.leader_state);
         let successor = self.raft.best_successor().and_then(|id| health.peer(id));
         if successor.is_some_and(|peer| peer.disk < health.disk)
-            && self.leader_state.autopilot.observed_for > DISK_FULL_TRANSFER_AFTER
+            && leader_state.autopilot.observed_for > DISK_FULL_TRANSFER_AFTER
         {
             tracing::warn!("disk is nearly full; transferring leadership to a server with more space");
             self.transfer(None);
         } else if Arc::ptr_eq(&input.membership, &self.membership) {
-            let plan = self.leader_state.autopilot.run(&health, input, self.now);
-            self.propose_plan(plan, INTERNAL_PROPOSAL_ID);
+            let requests = &mut leader_state.member_requests;
+            let plan = leader_state.autopilot.run(health, input, requests, self.now);
+            self.carry_out(plan);
         }
         // Delay the next autopilot run until this run's proposals are applied, so that it sees their effect.
-        let proposed = Some(self.raft.status().last).filter(|last| *last > health.status.last);
+        let proposed = Some(self.raft.status().last).filter(|last| *last > before);
         self.leader_state.next_autopilot_run =
             Some((self.now + AUTOPILOT_INTERVAL, proposed.unwrap_or_default()));
     }
 
-    fn add_member(&mut self, id: ProposalId, request: AddMemberRequest) {
-        if self.role != Role::Leader {
-            return self.reject(id, ProposeError::NoLeader);
-        }
-        match autopilot::plan_add_member(request, &self.membership, &self.cluster_health()) {
-            Err(reason) => self.reject(id, ProposeError::Refused(reason.to_string())),
-            Ok(plan) => self.propose_requested_plan(plan, id),
-        }
+    fn queue_member_request(&mut self, id: ProposalId, request: MemberRequest) {
+        let requests = &mut self.leader_state.member_requests;
+        let result = match self.role {
+            Role::Leader => requests.push(id, request, &self.membership, self.now),
+            _ => Some(Err(ProposeError::NoLeader)),
+        };
+        self.actions
+            .extend(result.map(|result| Action::CompleteProposal(id, result)));
     }
 
-    /// Proposes a plan for which a caller waits. A plan without a membership change succeeds at once.
-    fn propose_requested_plan(&mut self, plan: AutopilotPlan, id: ProposalId) {
-        if plan.changes.is_empty() {
-            self.actions.push(Action::CompleteProposal(id, Ok(())));
-        } else {
-            self.propose_plan(plan, id);
-        }
-    }
-
-    /// Proposes an autopilot plan. The membership change is skipped if the commands that precede it cannot be
+    /// Carries out an autopilot plan. The membership change is skipped if the commands that precede it cannot be
     /// proposed.
-    fn propose_plan(&mut self, plan: AutopilotPlan, id: ProposalId) {
+    fn carry_out(&mut self, plan: AutopilotPlan) {
+        let results = plan.results.into_iter();
+        self.actions
+            .extend(results.map(|(id, result)| Action::CompleteProposal(id, result)));
+        if plan.should_transfer && !self.raft.is_transferring_leadership() {
+            self.transfer(None);
+        }
+        let id = plan.requested_by.unwrap_or(INTERNAL_PROPOSAL_ID);
         if self.is_disk_full && !plan.commands.is_empty() {
             return self.reject(id, ProposeError::disk_full());
         }
@@ -610,8 +614,9 @@ impl<R: LogReader> Server<R> {
             self.actions.push(Action::LogHealthChanges(health_changes));
         }
         self.propose_internal(plan.commands);
-        if !plan.changes.is_empty() {
-            let (changes, context) = (plan.changes, plan.context.encode_to_vec());
+        if let Some(change) = plan.change {
+            let (changes, context) = change.into_parts();
+            let context = context.encode_to_vec();
             self.step_raft(Input::ChangeMembers { id, changes, context });
         }
     }

@@ -5,6 +5,7 @@
 pub(crate) mod certificate_issuer;
 pub(crate) mod dns_lookup;
 pub(crate) mod enrollment;
+mod event_deduplicator;
 mod large_reply;
 mod local_node;
 mod ownership;

@@ -58,7 +58,7 @@ pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, DnsLookupHandl
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
     AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,
-    ClusterHealth, ClusterMembership, DiskUsage, ProposeError, ReadWatermark, Volume, WriteSet,
+    ClusterHealth, ClusterMembership, DiskUsage, JoinSettings, ProposeError, ReadWatermark, Volume, WriteSet,
     describe_promotion_blocker,
 };
 pub use lictor_raft::DiskStatus;
@@ -66,13 +66,10 @@ pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};
 pub use member_settings::MemberReport;
 pub use membership::add_member::{AddMemberError, NewMember};
-pub use membership::bootstrap::{
-    BootstrapError, BootstrapOutcome, Bootstrapper, DiscoveryTransport, JoinRetry,
-};
+pub use membership::discovery::BootstrapError;
 pub use membership::join_addresses::JoinAddresses;
 pub use membership::join_command::JoinError;
 pub use membership::quorum::LeaderlessDiagnosis;
-pub use membership::wan::{WanJoinError, WanMember};
 pub use metrics::entry_timings::EntryTimings;
 pub use metrics_export::QueueStats;
 pub use node::{Node, NodeOptions};
@@ -84,7 +81,7 @@ pub use published_state::{RPC_HOLD_TIMEOUT, Status};
 pub use read::{Consistency, ReadError, ReadMeta};
 pub use session::RenewalAuthorizer;
 pub use session::remaining_ttl::TTL_QUERY_MAX;
-pub use sim_node::SimNode;
+pub use sim_node::{SimMember, SimNode};
 pub use snapshot::backup_log_stream::{LogTail, LogUnavailable};
 pub use snapshot::restore::RestoreAuthorizer;
 pub use snapshot::restore_error::RestoreError;

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lictor_core::{ClusterHealth, ClusterMembership, DEAD_AFTER};
+use lictor_core::{ClusterHealth, ClusterMembership};
 use lictor_peer::PeerTraffic;
 use lictor_proto::RaftId;
 use lictor_state::ValueStoreStats;
@@ -187,10 +187,11 @@ pub(crate) async fn sample_followers(subsystems: &Subsystems) {
 
 /// Returns the number of servers that this server has heard from recently, including itself.
 pub(crate) fn reachable_servers(subsystems: &Subsystems) -> usize {
-    let contacts = subsystems.members.last_contacts();
-    let others = contacts
-        .iter()
-        .filter(|(id, silence)| **id != subsystems.replica.me && **silence <= DEAD_AFTER);
+    let membership = subsystems.replica.membership();
+    let members = membership
+        .servers()
+        .map(|server| lictor_proto::RaftId(server.raft_id));
+    let others = members.filter(|id| *id != subsystems.replica.me && subsystems.members.is_reachable(*id));
     1 + others.count()
 }
 

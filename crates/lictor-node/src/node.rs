@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lictor_core::{
-    AclConfig, CheckpointStore, ClusterMembership, Event, ProposeError, Role, deregister_command,
+    AclConfig, BootstrapStore, CheckpointStore, ClusterMembership, Event, JoinSettings, ProposeError, Role,
+    deregister_command,
 };
 use lictor_peer::Peers;
-use lictor_proto::v1::{RemainingTtlRequest, RemainingTtlsMessage, SessionRow};
+use lictor_proto::v1::{BootstrapRecord, RemainingTtlRequest, RemainingTtlsMessage, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
 use lictor_raft::{Config, LogStore, MemLog};
 use lictor_state::{Outcome, State};
@@ -29,9 +30,9 @@ use crate::clock::Clock;
 use crate::lock_queue::lock_attempt::{LockAttempt, LockRequest};
 use crate::lock_queue::waiter_report::run_waiter_reporter;
 use crate::member_settings::run_acl_mismatch_checks;
-use crate::membership::bootstrap::Bootstrapper;
+use crate::membership::discovery::{BootstrapError, run_discovery};
+use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::quorum::run_quorum_checks;
-use crate::membership::wan::run_wan_probes;
 use crate::node_identity::Identity;
 use crate::peer_handler::PeerHandler;
 use crate::pipeline::mem_checkpoint::MemCheckpoint;
@@ -59,8 +60,6 @@ struct Inner {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Connection to the servers. Set only on a client agent.
     upstream: OnceLock<Arc<Upstream>>,
-    /// Set on a server that has a peer transport.
-    bootstrapper: OnceLock<Arc<Bootstrapper>>,
     /// Set on a server before its pipeline starts.
     cluster_id: OnceLock<Uuid>,
 }
@@ -99,7 +98,6 @@ impl Node {
             backlogs: OnceLock::new(),
             threads: Mutex::default(),
             upstream: OnceLock::new(),
-            bootstrapper: OnceLock::new(),
             cluster_id: OnceLock::new(),
         })))
     }
@@ -125,35 +123,69 @@ impl Node {
         Ok(node)
     }
 
-    /// Attaches the peer transport. The function `peers` builds the transport from the handler for incoming
-    /// messages. Call this method before [`Self::start`]. Also starts autopilot, consistency checks, WAN
-    /// probes and the reporting of waiting lock requests to the leader.
-    pub fn connect(
+    /// Loads the bootstrap record from `store`. Call it once, before [`Self::connect`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the record cannot be read.
+    pub fn load_bootstrap_record(
         &self,
-        bootstrapper: Arc<Bootstrapper>,
-        peers: impl FnOnce(Arc<PeerHandler>) -> Peers,
-    ) -> Peers {
-        self.0.bootstrapper.get_or_init(|| Arc::clone(&bootstrapper));
-        let peers = peers(Arc::new(self.peer_handler(Arc::clone(&bootstrapper))));
+        settings: JoinSettings,
+        store: impl BootstrapStore,
+    ) -> std::io::Result<()> {
+        let me = self.identity().to_member(self.raft_id());
+        self.subsystems()
+            .members
+            .discovery
+            .load(me, settings, Box::new(store))
+    }
+
+    /// Returns the record of this server's cluster, or `None` if it has not bootstrapped or joined one.
+    pub fn bootstrap_record(&self) -> Option<BootstrapRecord> {
+        self.subsystems().members.discovery.cluster()
+    }
+
+    /// Waits until this server has bootstrapped or joined a cluster. Until the node stops, a background task then
+    /// restores the contact with the leader whenever it is lost. Call it once, after [`Self::connect`].
+    ///
+    /// `listed_address` is this server's address in its stored membership. If the server is a copy, the original runs
+    /// there.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the bootstrap record cannot be persisted, or if the retry limit is reached.
+    pub async fn join_cluster(
+        &self,
+        join_addresses: impl JoinAddresses + 'static,
+        listed_address: Option<String>,
+    ) -> Result<BootstrapRecord, BootstrapError> {
+        let (subsystems, discovery) = (self.subsystems(), &self.subsystems().members.discovery);
+        discovery.step(|member, _| member.add_contacts(listed_address));
+        subsystems
+            .transport
+            .spawn(run_discovery(Arc::downgrade(discovery), join_addresses));
+        discovery.wait_for_cluster().await
+    }
+
+    /// Attaches the peer transport. The function `peers` builds the transport from the handler for incoming
+    /// messages. Call this method before [`Self::start`]. Also starts autopilot, consistency checks
+    /// and the reporting of waiting lock requests to the leader.
+    pub fn connect(&self, peers: impl FnOnce(Arc<PeerHandler>) -> Peers) -> Peers {
+        let peers = peers(Arc::new(self.peer_handler()));
         let subsystems = self.subsystems();
         subsystems.transport.connect(peers.clone());
         tokio::spawn(run_consistency_checks(Arc::downgrade(&subsystems.consistency)));
         tokio::spawn(run_waiter_reporter(Arc::downgrade(&subsystems.lock_queues)));
         tokio::spawn(run_acl_mismatch_checks(Arc::downgrade(&subsystems.settings)));
-        tokio::spawn(run_quorum_checks(
-            Arc::downgrade(&subsystems.members),
-            bootstrapper,
-        ));
-        tokio::spawn(run_wan_probes(Arc::downgrade(&subsystems.wan)));
+        tokio::spawn(run_quorum_checks(Arc::downgrade(&subsystems.members)));
         peers
     }
 
     /// Returns a handler that dispatches incoming peer traffic to this node.
-    pub(crate) fn peer_handler(&self, bootstrapper: Arc<Bootstrapper>) -> PeerHandler {
+    pub(crate) fn peer_handler(&self) -> PeerHandler {
         PeerHandler {
             subsystems: Arc::downgrade(self.subsystems()),
             standby: Arc::clone(&self.0.standby),
-            bootstrapper,
         }
     }
 

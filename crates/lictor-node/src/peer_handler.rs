@@ -6,12 +6,11 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_peer::{AdmitError, BulkStream, Handler, RemotePeer, Role};
-use lictor_proto::v1::Leave;
-use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
+use lictor_proto::v1::ServerRow;
+use lictor_proto::{CLUSTER_VERSION_MAX, HostPort, RaftId};
 use lictor_raft::{Input, PeerMessage};
 use prost::Message;
 
-use crate::membership::bootstrap::Bootstrapper;
 use crate::pipeline::standby_raft_thread::Standby;
 use crate::published_state::INBOX_MAX;
 use crate::subsystem_wiring::Subsystems;
@@ -26,7 +25,6 @@ pub struct PeerHandler {
     /// Wakes the standby Raft thread if a message arrives while the active Raft thread is stalled on a disk
     /// write.
     pub(crate) standby: Arc<Standby>,
-    pub(crate) bootstrapper: Arc<Bootstrapper>,
 }
 
 impl PeerHandler {
@@ -49,8 +47,9 @@ impl PeerHandler {
     /// Returns the subsystems if `from` may send this request. All RPCs and streams pass through here.
     fn authorize(&self, from: &RemotePeer, kind: u16, channel: Channel) -> Option<Arc<Subsystems>> {
         let subsystems = self.subsystems.upgrade()?;
-        let is_same_datacenter = from.identity.datacenter == subsystems.replica.identity.datacenter;
-        if !rpc_kind::is_allowed(kind, channel, from.role, is_same_datacenter) {
+        // A copy of this server may only find out that it is one.
+        let is_twin = from.identity.raft_id == subsystems.replica.me;
+        if !rpc_kind::is_allowed(kind, channel, from.role) || is_twin && kind != rpc_kind::HELLO {
             tracing::debug!(
                 peer = %from,
                 role = ?from.role,
@@ -63,30 +62,17 @@ impl PeerHandler {
         Some(subsystems)
     }
 
-    /// Dispatches a discovery, bootstrap, join, leave or operator RPC.
-    fn on_membership_rpc(
-        &self,
-        subsystems: Arc<Subsystems>,
-        kind: u16,
-        body: Bytes,
-    ) -> BoxFuture<'static, Bytes> {
+    /// Dispatches a greeting, a probe, or a join, leave or operator RPC.
+    fn on_membership_rpc(subsystems: Arc<Subsystems>, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+        let discovery = &subsystems.members.discovery;
         match kind {
-            rpc_kind::HELLO | rpc_kind::BOOTSTRAP_PREPARE => {
-                if kind == rpc_kind::HELLO {
-                    subsystems.members.record_hello_sender(&body);
-                }
-                Box::pin(ready(self.bootstrapper.handle_rpc(kind, body)))
-            }
-            rpc_kind::JOIN => {
-                let bootstrapper = Arc::clone(&self.bootstrapper);
-                respond(body, |join| async move {
-                    leader_reply::encode_with_refusal(
-                        subsystems.members.handle_join(&bootstrapper, join).await,
-                    )
-                })
-            }
-            rpc_kind::LEAVE => respond(body, |leave: Leave| async move {
-                leader_reply::encode(subsystems.members.remove_on_leader(leave).await)
+            rpc_kind::HELLO => respond(body, |hello| ready(discovery.handle_hello(&hello))),
+            rpc_kind::PROBE => Box::pin(ready(discovery.probe_reply().encode_to_vec().into())),
+            rpc_kind::JOIN => respond(body, |join| async move {
+                leader_reply::encode(subsystems.members.handle_join(join).await)
+            }),
+            rpc_kind::LEAVE => respond(body, |removal| async move {
+                leader_reply::encode(subsystems.members.handle_removal(removal).await)
             }),
             rpc_kind::OPERATOR => respond(body, |operation| async move {
                 leader_reply::encode(subsystems.members.handle_operator(operation).await)
@@ -97,7 +83,6 @@ impl PeerHandler {
 
     /// Dispatches an RPC from or about a client agent. Any other kind gets the empty response.
     fn on_client_agent_rpc(
-        &self,
         subsystems: Arc<Subsystems>,
         from: &Arc<RemotePeer>,
         kind: u16,
@@ -105,21 +90,18 @@ impl PeerHandler {
     ) -> BoxFuture<'static, Bytes> {
         match kind {
             rpc_kind::AGENT_HEARTBEAT => {
-                let (bootstrapper, agent) = (Arc::clone(&self.bootstrapper), Arc::clone(from));
+                let agent = Arc::clone(from);
                 Box::pin(async move {
                     subsystems
                         .agents
-                        .handle_agent_heartbeat(&bootstrapper, &agent, body)
+                        .handle_agent_heartbeat(&subsystems.members.discovery, &agent, body)
                         .await
                 })
             }
             rpc_kind::AGENT_PROPOSE => {
                 let agent = Arc::clone(from);
                 respond(body, |proposal| async move {
-                    subsystems
-                        .agents
-                        .handle_agent_proposal(&agent.identity, proposal)
-                        .await
+                    subsystems.agents.handle_agent_proposal(&agent, proposal).await
                 })
             }
             rpc_kind::AGENT_CA => Box::pin(ready(subsystems.issuer.handle_ca_request(&body))),
@@ -134,7 +116,9 @@ impl PeerHandler {
                 Some(handler) => respond(body, |lookup| handler(&from.identity.name, lookup)),
                 None => empty_response(),
             },
-            rpc_kind::AGENT_ALIVE => Box::pin(ready(subsystems.agents.handle_agent_alive(&body))),
+            rpc_kind::AGENT_ALIVE => respond(body, |alive| {
+                ready(leader_reply::encode(subsystems.agents.handle_agent_alive(alive)))
+            }),
             rpc_kind::AGENT_LEAVE => {
                 let agent = Arc::clone(from);
                 Box::pin(async move { subsystems.agents.handle_agent_leave(&agent.identity, body).await })
@@ -169,24 +153,49 @@ impl Handler for PeerHandler {
         let Some(subsystems) = self.subsystems.upgrade() else {
             return Err(AdmitError::ShuttingDown);
         };
-        let identity = &remote.identity;
-        if identity.raft_id == subsystems.replica.me || identity.name == subsystems.replica.identity.node {
-            return Err(AdmitError::NameConflict(identity.name.clone()));
+        let (identity, membership) = (&remote.identity, subsystems.replica.membership.load());
+        let is_member = membership.get(identity.raft_id).is_some();
+        if remote.role == Role::Server && is_member {
+            let supported = membership.check_cluster_version(&identity.name, remote.max_cluster_version);
+            return supported.map_err(|error| AdmitError::Incompatible(error.into()));
         }
-        let membership = subsystems.replica.membership.load();
-        if remote.role != Role::Server {
-            // Only a server's handshake may update the name, address and version of a member.
-            return match membership.get(identity.raft_id) {
-                Some(_) => Err(AdmitError::ImpersonatesServer(identity.name.clone())),
-                None => Ok(()),
-            };
-        }
-        if let Some(net) = subsystems.transport.net.get() {
-            net.record_version(&membership, remote)
-                .map_err(|error| AdmitError::Incompatible(error.into()))?;
-            net.record_address(&membership, identity.raft_id, &identity.address);
+        if remote.role != Role::Server && (is_member || identity.raft_id == subsystems.replica.me) {
+            return Err(AdmitError::ImpersonatesServer(identity.name.clone()));
         }
         Ok(())
+    }
+
+    fn admit_process(&self, remote: &RemotePeer, carries_raft: bool) -> Result<(), AdmitError> {
+        let Some(subsystems) = self.subsystems.upgrade() else {
+            return Err(AdmitError::ShuttingDown);
+        };
+        let (identity, replica) = (&remote.identity, &subsystems.replica);
+        if identity.raft_id == replica.me || identity.name == replica.identity.node {
+            return Err(AdmitError::NameConflict(identity.name.clone()));
+        }
+        // Only a server's handshake may update the name, address and version of a member.
+        let (Role::Server, Ok(HostPort { host, port })) = (remote.role, identity.address.parse()) else {
+            return Ok(());
+        };
+        let server = ServerRow {
+            raft_id: identity.raft_id.0,
+            name: identity.name.clone(),
+            address: host,
+            port: port.into(),
+            version: identity.version.clone(),
+            max_cluster_version: remote.max_cluster_version,
+            ..ServerRow::default()
+        };
+        let discovery = &subsystems.members.discovery;
+        let admitted =
+            discovery.step(|member, context| member.admit(remote.process_id, server, carries_raft, context));
+        admitted.map_err(|error| AdmitError::Incompatible(error.into()))
+    }
+
+    fn on_disconnected(&self, remote: &RemotePeer) {
+        if let Some(subsystems) = self.subsystems.upgrade() {
+            subsystems.agents.report_disconnect(remote);
+        }
     }
 
     fn on_raft_message(&self, from: RaftId, message: Bytes) {
@@ -207,7 +216,6 @@ impl Handler for PeerHandler {
             return empty_response();
         };
         match kind {
-            rpc_kind::WAN_HELLO => Box::pin(ready(subsystems.wan.handle_wan_hello(from, body))),
             // A peer with another cluster version may encode the state differently, so its hashes are not
             // comparable.
             rpc_kind::STATE_HASH | rpc_kind::RESYNC if from.max_cluster_version != CLUSTER_VERSION_MAX => {
@@ -253,12 +261,10 @@ impl Handler for PeerHandler {
                 subsystems.broadcasts.handle_broadcast(body);
                 empty_response()
             }
-            rpc_kind::HELLO
-            | rpc_kind::BOOTSTRAP_PREPARE
-            | rpc_kind::JOIN
-            | rpc_kind::LEAVE
-            | rpc_kind::OPERATOR => self.on_membership_rpc(subsystems, kind, body),
-            _ => self.on_client_agent_rpc(subsystems, from, kind, body),
+            rpc_kind::HELLO | rpc_kind::PROBE | rpc_kind::JOIN | rpc_kind::LEAVE | rpc_kind::OPERATOR => {
+                Self::on_membership_rpc(subsystems, kind, body)
+            }
+            _ => Self::on_client_agent_rpc(subsystems, from, kind, body),
         }
     }
 

@@ -82,16 +82,28 @@ pub(crate) struct Replica {
 
 /// Provides this member's current security settings, some of which change at run time.
 #[derive(Default)]
-pub(crate) struct SettingsSource(parking_lot::Mutex<Option<Box<dyn Fn() -> MemberSettings + Send>>>);
+pub(crate) struct SettingsSource {
+    source: parking_lot::Mutex<Option<Box<dyn Fn() -> MemberSettings + Send>>>,
+    /// This member's address and that of a running copy of it.
+    duplicate: parking_lot::Mutex<Option<(String, String)>>,
+}
 
 impl SettingsSource {
     pub(crate) fn set(&self, source: Box<dyn Fn() -> MemberSettings + Send>) {
-        *self.0.lock() = Some(source);
+        *self.source.lock() = Some(source);
+    }
+
+    /// Returns whether the addresses have changed.
+    pub(crate) fn set_duplicate(&self, addresses: Option<(String, String)>) -> bool {
+        let mut current = self.duplicate.lock();
+        std::mem::replace(&mut *current, addresses) != *current
     }
 
     /// Returns `None` until the source has been set.
     pub(crate) fn get(&self) -> Option<MemberSettings> {
-        self.0.lock().as_ref().map(|source| source())
+        let mut settings = self.source.lock().as_ref().map(|source| source())?;
+        (settings.address, settings.duplicate_address) = self.duplicate.lock().clone().unwrap_or_default();
+        Some(settings)
     }
 }
 

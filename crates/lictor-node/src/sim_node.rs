@@ -9,9 +9,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_core::{AclCheckInputs, AclConfig, BootstrapStore, CheckpointStore, Event, ReadWatermark};
+use lictor_core::{
+    AclCheckInputs, AclConfig, BootstrapStore, CheckpointStore, Event, JoinSettings, ReadWatermark, address,
+};
 use lictor_peer::{Handler as _, Identity as PeerIdentity, RemotePeer, Role as PeerRole};
-use lictor_proto::v1::{BootstrapRecord, ServerRow};
+use lictor_proto::v1::ServerRow;
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 use lictor_raft::{LogStore, LogWriter as _, Status};
 use lictor_state::State;
@@ -19,7 +21,6 @@ use uuid::Uuid;
 
 use crate::clock::{Clock, now};
 use crate::lock_queue::waiter_report::run_waiter_reporter;
-use crate::membership::bootstrap::Bootstrapper;
 use crate::node::{Node, NodeOptions};
 use crate::peer_handler::PeerHandler;
 use crate::pipeline::apply::ApplyWork;
@@ -27,12 +28,96 @@ use crate::pipeline::log::LogWork;
 use crate::pipeline::stage::Worker as _;
 use crate::pipeline::{InitialState, Pipeline, StartError};
 use crate::transport::peer_transport::PeerTransport;
+use crate::transport::rpc_kind;
 use crate::transport::state_stream::write_state;
+
+/// A simulated server's node and peer handler, which exist before the server has a cluster. Clones refer to the same.
+#[derive(Debug, Clone)]
+pub struct SimMember {
+    node: Node,
+    handler: Arc<PeerHandler>,
+}
+
+impl SimMember {
+    /// The kind of the RPC with which a leader begins its safety check.
+    pub const PROBE: u16 = rpc_kind::PROBE;
+
+    /// Creates a server whose clock runs at `percent` of the simulated time (100 means no drift). The caller must then
+    /// run [`Node::join_cluster`].
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the node cannot be created or `store` cannot be read.
+    pub fn new(
+        options: NodeOptions,
+        transport: Arc<dyn PeerTransport>,
+        percent: u32,
+        settings: JoinSettings,
+        store: impl BootstrapStore,
+    ) -> io::Result<Self> {
+        let node = Node::with_clock(options, Clock::Simulated(now(), percent)).map_err(io::Error::other)?;
+        let subsystems = node.subsystems();
+        let me = ServerRow {
+            max_cluster_version: transport.max_cluster_version(),
+            ..node.identity().to_member(node.raft_id())
+        };
+        // Setting the transport cannot fail, because the node was just created.
+        let _ = subsystems.transport.link.set(transport);
+        subsystems.members.discovery.load(me, settings, Box::new(store))?;
+        let handler = Arc::new(node.peer_handler());
+        Ok(Self { node, handler })
+    }
+
+    /// Returns the node handle that requests use.
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// Returns whether this server accepts a Raft stream from the process `process_id` of the server `from`.
+    pub fn admit(&self, from: &ServerRow, process_id: u64) -> bool {
+        let remote = RemotePeer {
+            process_id,
+            max_cluster_version: from.max_cluster_version,
+            ..self.remote(from)
+        };
+        self.handler.admit(&remote).is_ok() && self.handler.admit_process(&remote, true).is_ok()
+    }
+
+    /// Delivers an RPC from `from` and returns the response.
+    pub fn handle_rpc(&self, from: &ServerRow, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
+        self.handler.on_rpc(&Arc::new(self.remote(from)), kind, body)
+    }
+
+    /// Returns whether this process has found that it is a copy of a running server.
+    pub fn is_duplicate(&self) -> bool {
+        self.node.replica().raft_status.is_duplicate()
+    }
+
+    fn remote(&self, server: &ServerRow) -> RemotePeer {
+        let identity = PeerIdentity {
+            node_id: Uuid::from_u128(server.raft_id.into()),
+            raft_id: RaftId(server.raft_id),
+            name: server.name.clone(),
+            address: address(server),
+            datacenter: self.node.identity().datacenter.clone(),
+            version: server.version.clone(),
+        };
+        RemotePeer {
+            identity,
+            process_id: 0,
+            cluster: None,
+            role: PeerRole::Server,
+            has_cluster_key: false,
+            max_cluster_version: CLUSTER_VERSION_MAX,
+            socket: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
+        }
+    }
+}
 
 /// A server whose pipeline stages are stepped by the simulator.
 pub struct SimNode<S: LogStore, C> {
     node: Node,
-    handler: PeerHandler,
+    handler: Arc<PeerHandler>,
     stages: Pipeline<S, C>,
     events: Vec<Event>,
     /// Work that the simulated log thread (`writing`) and apply thread (`applying`) have started but not
@@ -47,41 +132,21 @@ impl<S: LogStore, C> fmt::Debug for SimNode<S, C> {
     }
 }
 
-/// A bootstrap store that persists nothing. Simulated servers need none, because they start as initial
-/// members or are added explicitly.
-struct NullStore;
-
-impl BootstrapStore for NullStore {
-    fn load(&self) -> io::Result<Option<BootstrapRecord>> {
-        Ok(None)
-    }
-
-    fn save(&self, _: Option<&BootstrapRecord>) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
-    /// Starts a simulated server whose clock runs at `percent` of the simulated time (100 means no drift).
+    /// Starts the pipeline of a server that has bootstrapped or joined a cluster.
     /// `staged` is a snapshot that was staged before this start, as by [`Self::stage_snapshot`].
     ///
     /// # Errors
     ///
     /// Returns a [`StartError`] if the log is unusable or inconsistent with the state.
     pub fn start(
-        options: NodeOptions,
-        transport: Arc<dyn PeerTransport>,
-        percent: u32,
+        SimMember { node, handler }: SimMember,
         initial: InitialState,
         log: S,
         checkpoint: C,
         staged: Option<([u8; 32], State)>,
     ) -> Result<Self, StartError> {
-        let node = Node::with_clock(options, Clock::Simulated(now(), percent))?;
         let subsystems = node.subsystems();
-        let bootstrapper = Bootstrapper::new(node.identity().to_member(node.raft_id()), 0, NullStore);
-        // Setting the transport cannot fail, because the node was just created.
-        let _ = subsystems.transport.link.set(transport);
         subsystems
             .transport
             .spawn(run_waiter_reporter(Arc::downgrade(&subsystems.lock_queues)));
@@ -91,7 +156,7 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
         let mut stages = node.build_pipeline(initial, log, checkpoint)?;
         stages.raft.start();
         Ok(Self {
-            handler: node.peer_handler(Arc::new(bootstrapper.map_err(StartError::Thread)?)),
+            handler,
             node,
             stages,
             events: Vec::new(),
@@ -221,36 +286,6 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     /// Delivers a Raft message from `from`.
     pub fn deliver_raft_message(&self, from: RaftId, message: Bytes) {
         self.handler.on_raft_message(from, message);
-    }
-
-    /// Delivers an RPC from `from` and returns the response.
-    pub fn handle_rpc(&self, from: RaftId, kind: u16, body: Bytes) -> BoxFuture<'static, Bytes> {
-        let identity = PeerIdentity {
-            node_id: Uuid::from_u128(from.0.into()),
-            raft_id: from,
-            name: from.to_string(),
-            address: String::new(),
-            datacenter: self.node.identity().datacenter.clone(),
-            version: String::new(),
-        };
-        let remote = RemotePeer {
-            identity,
-            cluster: None,
-            role: PeerRole::Server,
-            has_cluster_key: false,
-            max_cluster_version: CLUSTER_VERSION_MAX,
-            socket: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-        };
-        self.handler.on_rpc(&Arc::new(remote), kind, body)
-    }
-
-    /// Delivers a join request from `server` to this server, which should be the leader.
-    pub fn handle_join(&self, server: ServerRow) -> BoxFuture<'static, ()> {
-        let members = Arc::clone(&self.node.subsystems().members);
-        Box::pin(async move {
-            // Errors are ignored, because the joining server retries.
-            let _ = members.add_learner_on_leader(server, false).await;
-        })
     }
 
     /// Returns the ID and the encoded contents of the Raft snapshot that follower `to` requests, or `None` if

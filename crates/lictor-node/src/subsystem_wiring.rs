@@ -11,7 +11,6 @@ use crate::keyring::Keyrings;
 use crate::lock_queue::LockQueues;
 use crate::member_settings::SettingsCollector;
 use crate::membership::Members;
-use crate::membership::wan::Wan;
 use crate::published_state::Replica;
 use crate::read::Reads;
 use crate::session::Sessions;
@@ -37,7 +36,6 @@ pub(crate) struct Subsystems {
     pub(crate) restorer: Arc<Restorer>,
     pub(crate) log_tails: Arc<LogTails>,
     pub(crate) members: Arc<Members>,
-    pub(crate) wan: Arc<Wan>,
     pub(crate) keyrings: Arc<Keyrings>,
     pub(crate) settings: Arc<SettingsCollector>,
     pub(crate) broadcasts: Arc<Broadcasts>,
@@ -58,7 +56,6 @@ impl Subsystems {
         let restorer = Restorer::new(&replica, &transport, &proposer, staging_dir);
         let log_tails = LogTails::new(&replica, &reads);
         let members = Members::new(&replica, &transport, &proposer);
-        let wan = Wan::new(&replica, &transport);
         let keyrings = Keyrings::new(&replica, &transport);
         let settings = SettingsCollector::new(&replica, &transport);
         let broadcasts = Broadcasts::new(&transport);
@@ -84,7 +81,6 @@ impl Subsystems {
             restorer,
             log_tails,
             members,
-            wan,
             keyrings,
             settings,
             broadcasts,

@@ -14,15 +14,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
-use lictor_core::{ClusterMembership, Event};
+use lictor_core::{ClusterMembership, Event, Link, address};
 use lictor_peer::{Peers, RaftSendError};
 use lictor_proto::RaftId;
+use lictor_proto::v1::ServerRow;
 use lictor_raft::{Input, PeerMessage};
 use tokio::runtime;
 
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::network::Network;
 use crate::transport::peer_transport::PeerTransport;
+
+/// Maximum number of connections to servers that are not members; see [`Transport::connect_to`].
+const NON_MEMBERS_MAX: usize = 8;
 
 /// This node's connections to other servers.
 #[derive(Debug)]
@@ -46,7 +50,10 @@ impl Transport {
 
     /// Attaches the network, which runs its tasks on the current runtime. Only the first call has an effect.
     pub(crate) fn connect(&self, peers: Peers) {
-        let net = Arc::new(Network::new(peers, runtime::Handle::current()));
+        let net = Arc::new(Network {
+            peers,
+            runtime: runtime::Handle::current(),
+        });
         let _ = self.link.set(Arc::<Network>::clone(&net));
         let _ = self.net.set(net);
     }
@@ -103,12 +110,43 @@ impl Transport {
         }
     }
 
+    /// Returns the state of the connection to `peer`.
+    pub(crate) fn link_to(&self, peer: RaftId) -> Link {
+        self.link.get().map_or_else(Link::default, |link| link.link(peer))
+    }
+
+    /// Keeps connections open to `server` at the address in its record. It need not be a member: this server may have
+    /// missed the entry that added it, and must be able to respond to it.
+    pub(crate) fn connect_to(&self, server: &ServerRow) {
+        let Some(link) = self.link.get() else { return };
+        let (id, membership, peers) = (RaftId(server.raft_id), self.replica.membership(), link.peers());
+        let has_capacity = peers.len() < membership.servers().count() + NON_MEMBERS_MAX;
+        if has_capacity || peers.contains(&id) || membership.get(id).is_some() {
+            link.set_address(id, Some(&address(server)));
+        }
+    }
+
     /// Publishes a new membership and updates the peer connections to match it.
     pub(crate) fn set_membership(&self, membership: Arc<ClusterMembership>) {
-        if let Some(net) = self.net.get() {
-            net.sync_peers(self.replica.me, &membership);
+        let before = self.replica.membership.swap(Arc::clone(&membership));
+        if let Some(link) = self.link.get() {
+            let peers = link.peers();
+            for former in peers.iter().filter(|peer| membership.get(**peer).is_none()) {
+                link.set_address(*former, None);
+            }
+            for server in membership
+                .servers()
+                .filter(|server| server.raft_id != self.replica.me.0)
+            {
+                // The transport may know a newer address: after all servers have moved, the membership is updated one
+                // server at a time.
+                let (id, listed) = (RaftId(server.raft_id), address(server));
+                let has_moved = before.address(id).is_some_and(|old| old != listed);
+                if !peers.contains(&id) || has_moved && !link.link(id).is_connected {
+                    link.set_address(id, Some(&listed));
+                }
+            }
         }
-        self.replica.membership.store(Arc::clone(&membership));
         self.replica.notify(Event::MembershipChanged(membership));
     }
 }

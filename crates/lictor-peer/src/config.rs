@@ -9,8 +9,7 @@ use uuid::Uuid;
 
 use crate::security::Security;
 
-/// The ID of a cluster, generated at bootstrap. Servers of different clusters can communicate only through
-/// [`Peers::call_wan`](crate::Peers::call_wan).
+/// The ID of a cluster, generated at bootstrap. Servers of different clusters cannot communicate.
 ///
 /// A recovery from quorum loss changes the ID, which shuts out the lost servers. The new ID records its origin,
 /// so that client agents can follow: the upper 80 bits are kept, the next 16 count recoveries from a random
@@ -57,8 +56,7 @@ pub struct Identity {
     pub name: String,
     /// The advertised address of the server RPC port, as `host:port`.
     pub address: String,
-    /// The server's datacenter. Servers of different datacenters can communicate only through
-    /// [`Peers::call_wan`](crate::Peers::call_wan).
+    /// The server's datacenter. Servers of different datacenters cannot communicate.
     pub datacenter: String,
     /// The server's build version. Informational only.
     pub version: String,
@@ -72,6 +70,8 @@ pub struct Identity {
 pub struct RemotePeer {
     /// The identity that the peer presented.
     pub identity: Identity,
+    /// A random number that differs between processes, even if they have the same identity.
+    pub process_id: u64,
     /// The peer's cluster, or `None` if it has not joined one.
     pub cluster: Option<ClusterId>,
     /// The peer's authenticated role. Without `verify_server_hostname`, every peer has the server role unless its

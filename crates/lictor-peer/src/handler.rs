@@ -16,13 +16,25 @@ use crate::error::AdmitError;
 /// few microseconds of CPU time.
 pub trait Handler: Send + Sync + 'static {
     /// Decides whether to accept a peer whose credentials, protocol version, datacenter and cluster have been
-    /// verified. Called for each inbound connection, except one from
-    /// [`Peers::call_wan`](crate::Peers::call_wan).
+    /// verified. Called for each inbound connection.
     ///
     /// # Errors
     ///
     /// Returns the reason for rejecting the peer, which both sides log.
     fn admit(&self, remote: &RemotePeer) -> Result<(), AdmitError>;
+
+    /// Decides whether to keep a lasting connection with the process of `remote`, whichever side dialed. Not called for
+    /// one-shot RPCs, through which a refused process can still find out why.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason for rejecting the process.
+    fn admit_process(&self, _remote: &RemotePeer, _carries_raft: bool) -> Result<(), AdmitError> {
+        Ok(())
+    }
+
+    /// Called when the RPC connection that `remote` opened has closed, unless a newer one replaced it.
+    fn on_disconnected(&self, _remote: &RemotePeer) {}
 
     /// Handles a Raft message. Messages on one stream arrive in order, but urgent messages can overtake
     /// others. The implementation must drop the message if its queue is full.

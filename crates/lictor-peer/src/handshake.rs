@@ -35,7 +35,7 @@ use crate::wire::length_prefix;
 
 const MAGIC: [u8; 4] = *b"LICT";
 /// The minimum and maximum protocol version that this build supports.
-const VERSIONS: (u8, u8) = (2, 2);
+const VERSIONS: (u8, u8) = (3, 3);
 /// Maximum size of the hello message and of its response.
 const HELLO_MAX_BYTES: usize = 4096;
 /// Maximum length of the name, address, datacenter and version in a hello message.
@@ -59,21 +59,18 @@ pub(crate) enum StreamKind {
     /// A connection that carries a single RPC. Unlike other streams within a cluster, it is allowed before
     /// either side has joined.
     OneShotRpc = 5,
-    /// A single RPC between servers of any datacenter and cluster.
-    WanRpc = 6,
     /// A single RPC from a client agent that has no certificate yet, and requests one (`auto_encrypt`).
     Enrollment = 7,
 }
 
 impl StreamKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        const ALL: [StreamKind; 7] = [
+        const ALL: [StreamKind; 6] = [
             StreamKind::Urgent,
             StreamKind::Append,
             StreamKind::Rpc,
             StreamKind::Bulk,
             StreamKind::OneShotRpc,
-            StreamKind::WanRpc,
             StreamKind::Enrollment,
         ];
         ALL.into_iter().find(|stream_kind| *stream_kind as u8 == byte)
@@ -83,6 +80,7 @@ impl StreamKind {
 /// The state of this server that the handshake needs, whether dialing or accepting.
 pub(crate) struct LocalPeer {
     pub(crate) identity: Identity,
+    pub(crate) process_id: u64,
     pub(crate) cluster: RwLock<Option<ClusterId>>,
     pub(crate) security: Security,
     pub(crate) limits: Limits,
@@ -239,6 +237,7 @@ async fn client_handshake(
         );
         return Err(HandshakeError::RejectedLocally(text));
     }
+    admit_process(local, &remote, stream_kind).map_err(HandshakeError::RejectedLocally)?;
     Ok((stream, remote))
 }
 
@@ -284,7 +283,7 @@ pub(crate) async fn accept(
     let verdict = match authentication.authenticate_client(&mut stream, &hello.key_proof) {
         Ok(client) => {
             let remote = parse_hello(hello, client, from).ok_or(HandshakeError::UnknownProtocol)?;
-            if remote.identity.raft_id == local.identity.raft_id {
+            if remote.process_id == local.process_id {
                 Err(HandshakeError::SelfConnection)
             } else {
                 let authorized = authorize(local, &remote, stream_kind);
@@ -313,21 +312,13 @@ pub(crate) async fn accept(
 /// is logged on both sides of the connection.
 fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) -> Result<(), String> {
     let (local_identity, remote_identity) = (&local.identity, &remote.identity);
-    let requires_server_role = matches!(
-        stream_kind,
-        StreamKind::Urgent | StreamKind::Append | StreamKind::WanRpc
-    );
+    let requires_server_role = matches!(stream_kind, StreamKind::Urgent | StreamKind::Append);
     if remote.role != Role::Server && requires_server_role {
         return Err(format!(
             "node {} has a client agent certificate or no valid one, but this connection requires a server \
              certificate",
             remote_identity.name
         ));
-    }
-    if stream_kind == StreamKind::WanRpc {
-        // Any authenticated server may connect over the WAN. The handler decides which RPCs another cluster
-        // may make.
-        return Ok(());
     }
     if local_identity.datacenter != remote_identity.datacenter {
         return Err(format!(
@@ -353,10 +344,20 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
         }
         _ => {}
     }
-    local
-        .handler
-        .admit(remote)
-        .map_err(|error| truncate_reason(&error.to_string()))
+    let admitted = local.handler.admit(remote);
+    admitted.map_err(|error| truncate_reason(&error.to_string()))?;
+    admit_process(local, remote, stream_kind)
+}
+
+/// Passes a connection in either direction to [`Handler::admit_process`], unless it carries a single RPC.
+fn admit_process(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) -> Result<(), String> {
+    let carries_raft = match stream_kind {
+        StreamKind::OneShotRpc | StreamKind::Enrollment => return Ok(()),
+        StreamKind::Urgent | StreamKind::Append => true,
+        StreamKind::Rpc | StreamKind::Bulk => false,
+    };
+    let admitted = local.handler.admit_process(remote, carries_raft);
+    admitted.map_err(|error| truncate_reason(&error.to_string()))
 }
 
 fn version_mismatch((low, high): (u8, u8)) -> String {
@@ -408,6 +409,7 @@ fn build_hello(local: &LocalPeer, preamble: &[u8], key_proof: Vec<u8>) -> v1::Pe
         preamble: preamble.to_vec().into(),
         max_cluster_version: CLUSTER_VERSION_MAX,
         key_proof: key_proof.into(),
+        process_id: local.process_id,
     }
 }
 
@@ -435,6 +437,7 @@ fn parse_hello(hello: v1::PeerHello, peer: Authenticated, socket: SocketAddr) ->
     let is_valid = identity.raft_id.0 != 0 && !identity.name.is_empty() && texts.iter().all(is_valid_text);
     is_valid.then_some(RemotePeer {
         identity,
+        process_id: hello.process_id,
         cluster,
         role: peer.role,
         has_cluster_key: peer.has_cluster_key,

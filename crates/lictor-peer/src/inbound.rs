@@ -207,11 +207,8 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     if stream_kind == StreamKind::Bulk {
         return serve_bulk(shared, stream, &remote).await;
     }
-    // A WAN RPC may come from another cluster, so it does not update the last-contact time of a peer in this
-    // cluster. Neither does a client agent that presents a server's Raft ID.
-    let peer = shared
-        .peer(from)
-        .filter(|_| stream_kind != StreamKind::WanRpc && remote.role == Role::Server);
+    // A client agent that presents a server's Raft ID does not update the last-contact time of that server.
+    let peer = shared.peer(from).filter(|_| remote.role == Role::Server);
     if let Some(peer) = &peer {
         peer.retry_now();
     }
@@ -221,23 +218,14 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         }
     };
     let handler = &*local.handler;
-    let _rpc_guard = matches!(
-        stream_kind,
-        StreamKind::OneShotRpc | StreamKind::WanRpc | StreamKind::Rpc
-    )
-    .then(|| shared.rpc_connections.token());
-    if matches!(stream_kind, StreamKind::OneShotRpc | StreamKind::WanRpc) {
+    let _rpc_guard = matches!(stream_kind, StreamKind::OneShotRpc | StreamKind::Rpc)
+        .then(|| shared.rpc_connections.token());
+    if stream_kind == StreamKind::OneShotRpc {
+        // This is no contact with the peer: the caller may be a copy of it.
         // Ignore a timeout: the connection is then closed, which fails the RPC on the calling server.
         let _ = timeout(
             ONE_SHOT_RPC_TIMEOUT,
-            rpc::serve(
-                stream,
-                handler,
-                &remote,
-                &local.limits,
-                record_contact,
-                &shared.closing,
-            ),
+            rpc::serve(stream, handler, &remote, &local.limits, || {}, &shared.closing),
         )
         .await;
         return;
@@ -263,6 +251,9 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         raft_stream::receive(stream, &local.limits, on_message).await
     };
     let reason = registration.replaced.run_until_cancelled(served).await;
+    if reason.is_some() && stream_kind == StreamKind::Rpc && !shared.closing.is_cancelled() {
+        handler.on_disconnected(&remote);
+    }
     let reason = reason.map_or_else(
         || "the connection was replaced by a newer connection from the same peer".to_owned(),
         |error| error.to_string(),

@@ -94,13 +94,17 @@ impl Peers {
                  can join the cluster and modify all data; set a cluster key (encrypt) to secure it"
             );
         }
-        let local = LocalPeer {
+        Self::from_local(LocalPeer {
             identity,
+            process_id: rand::random(),
             cluster: RwLock::new(cluster),
             security,
             limits,
             handler,
-        };
+        })
+    }
+
+    fn from_local(local: LocalPeer) -> Self {
         Self(Arc::new(Shared {
             local: Arc::new(local),
             incoming: InboundConnections::default(),
@@ -341,35 +345,25 @@ impl Peers {
     /// Returns the cluster ID of the server at `address`, even if it differs from this node's. Returns `None` if
     /// the handshake fails or that server has not joined a cluster.
     pub async fn cluster_at(&self, address: &str, deadline: Instant) -> Option<ClusterId> {
-        let local = &self.0.local;
-        // Every cluster accepts the handshake of a node that has not joined one.
-        let unjoined = LocalPeer {
-            identity: local.identity.clone(),
-            cluster: RwLock::new(None),
-            security: local.security.clone(),
-            limits: local.limits.clone(),
-            handler: Arc::clone(&local.handler),
-        };
-        let dialed = dial_one_shot(&unjoined, address, StreamKind::OneShotRpc, deadline);
+        let unjoined = self.unjoined();
+        let dialed = dial_one_shot(&unjoined.0.local, address, StreamKind::OneShotRpc, deadline);
         let (_, remote, _) = dialed.await.ok()?;
         remote.cluster
     }
 
-    /// Like [`call_address`](Self::call_address), but for a server of any datacenter and cluster. The remote
-    /// [`Handler`] sees the caller's origin and decides which RPCs to allow.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`call_address`](Self::call_address).
-    pub async fn call_wan(
-        &self,
-        address: &str,
-        kind: u16,
-        body: Bytes,
-        deadline: Instant,
-    ) -> Result<(RemotePeer, Bytes), RpcError> {
-        self.call_one_shot(StreamKind::WanRpc, address, kind, body, deadline)
-            .await
+    /// Returns a transport with the same identity and credentials that belongs to no cluster. Every cluster accepts its
+    /// one-shot RPCs.
+    #[must_use]
+    pub fn unjoined(&self) -> Self {
+        let local = &self.0.local;
+        Self::from_local(LocalPeer {
+            identity: local.identity.clone(),
+            process_id: local.process_id,
+            cluster: RwLock::new(None),
+            security: local.security.clone(),
+            limits: local.limits.clone(),
+            handler: Arc::clone(&local.handler),
+        })
     }
 
     /// Like [`call_address`](Self::call_address), but presents no certificate. The server grants the role

@@ -62,6 +62,7 @@ mod proposals;
 mod read_index;
 mod ready_handler;
 mod snapshots;
+mod term_starts;
 
 #[cfg(test)]
 mod chaos_tests;
@@ -265,6 +266,7 @@ impl<R: LogReader> Core<R> {
             Input::Restored(index) => self.on_restored(index, out),
             Input::TransferLeadership(to) if self.is_leader() => self.raw.transfer_leader(to.0),
             Input::TransferLeadership(_) => {}
+            Input::Halt => self.halt(),
             Input::SnapshotReady {
                 to,
                 position,

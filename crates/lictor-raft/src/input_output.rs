@@ -90,6 +90,8 @@ pub enum Input {
     /// Transfers leadership to the member with this Raft ID. The transfer is aborted after an election
     /// timeout.
     TransferLeadership(RaftId),
+    /// Another process has this member's Raft ID. This one stops participating until its next start.
+    Halt,
     /// Responds to [`Output::WantSnapshot`]: the caller has captured a point-in-time view of the state, which
     /// the follower can fetch.
     SnapshotReady {

@@ -37,6 +37,13 @@ impl Membership {
         }
     }
 
+    /// Returns this membership with `learners` in place of its own. They must not be voters.
+    #[must_use]
+    pub fn with_learners(mut self, learners: impl IntoIterator<Item = RaftId>) -> Self {
+        self.conf.learners = learners.into_iter().map(|id| id.0).collect();
+        Self::from_raft(self.conf)
+    }
+
     /// Decodes the output of [`Self::encode`]. Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         ConfState::decode(bytes).ok().map(|conf| Self { conf })

@@ -10,6 +10,7 @@ mod lifetimes;
 pub mod linearizability;
 mod lock_queues;
 mod locks;
+pub mod membership;
 mod raft;
 mod reference_model;
 mod values;

@@ -8,7 +8,7 @@
 //!                    ├─ network: delay, loss, duplication, reordering, partitions (also one-way)
 //!                    ├─ faults: power loss, kills, pauses, slow disks, stalled apply, clock drift, lost machines,
 //!                    │          full disks, truncated and corrupt files, long delays, snapshot restores,
-//!                    │          slow and failing reads of values
+//!                    │          slow and failing reads of values, scaling, moves, wipes, copies of servers
 //!                    ├─ clients: registers, counters, transfers, locks, fair locks, key TTLs, blocking queries
 //!                    └─ checkers: after every step, and over all histories at the end
 //! ```
@@ -18,6 +18,8 @@
 //!
 //! * Each term has at most one leader, logs match, and no lease overlaps with a later leader.
 //! * No acknowledged write is lost.
+//! * No membership change costs the quorum, one identity is one process, no server enters a cluster unasked, and a
+//!   member that a quorum hears from is not declared failed.
 //! * States are equal at equal indexes, and indexes never decrease.
 //! * A lock has at most one live holder and is not acquired during its lock-delay.
 //! * Lock queues are served in log order and cannot be bypassed, and a retry keeps its position.
@@ -31,8 +33,8 @@
 //! * Every value that the checkpoint or a reader refers to is in the value store, and apply reads none of them.
 //!
 //! After the faults end, the cluster must recover, expire all sessions, delete all unused values and have a
-//! linearizable history for every key. Finally, new servers must bootstrap exactly one cluster under faults, using
-//! the same seed.
+//! linearizable history for every key. Every run starts with a bootstrap. Finally, other new servers must
+//! bootstrap exactly one cluster under heavy faults, using the same seed.
 //!
 //! ```
 //! let profile = &lictor_sim::PROFILES[0];

@@ -25,6 +25,8 @@ pub(crate) struct Network {
     pub(crate) long_delays: Option<LongDelays>,
     /// The delay of every packet while the links are slow.
     pub(crate) slow_link_delay: Micros,
+    /// While set, Raft snapshots arrive late or not at all.
+    pub(crate) bad_snapshots: Option<SplitMix>,
     /// If set, decides how late a server notices that a client has disconnected.
     pub(crate) late_disconnects: Option<SplitMix>,
 }
@@ -82,6 +84,10 @@ impl Network {
         until.map_or(0, |until| until.saturating_sub(now))
     }
 
+    pub(crate) fn has_partition(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+
     pub(crate) fn is_blocked(&self, from: u64, to: u64) -> bool {
         self.blocked.contains(&(from, to))
     }
@@ -100,7 +106,11 @@ impl Network {
         now: Micros,
         random: &mut SplitMix,
     ) -> Vec<Micros> {
-        let latency = 80 + random.below(400) + self.link_delay(now);
+        let mut latency = 80 + random.below(400) + self.link_delay(now);
+        if let (PeerMessage::Fetch { .. }, Some(random)) = (body, &mut self.bad_snapshots) {
+            // Most of these transfers time out.
+            latency += 1_500_000 + random.below(2_000_000);
+        }
         let mut delays = self
             .loss
             .as_mut()

@@ -1,6 +1,9 @@
 //! The requests and replies between simulated clients and servers, and the messages between servers.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use lictor_proto::v1::ServerRow;
 use lictor_proto::{Command, SessionId};
 use lictor_state::Outcome;
 
@@ -59,10 +62,46 @@ pub(crate) enum Reply {
     Unknown,
 }
 
+/// One run of a server's process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ProcessId {
+    pub(crate) machine: u64,
+    pub(crate) incarnation: u64,
+}
+
+/// The sender of a packet, as its handshake would describe it.
+#[derive(Debug)]
+pub(crate) struct Sender {
+    pub(crate) process: ProcessId,
+    pub(crate) server: ServerRow,
+}
+
+/// The destination of a packet.
+#[derive(Debug, Clone)]
+pub(crate) enum Route {
+    /// The lasting connection to the server with this Raft ID, at this address.
+    Stream(u64, String),
+    /// A new connection to whichever process has this address.
+    OneShot(String),
+    /// The connection on which a request from this machine arrived. It is a lasting one if the flag is set.
+    Reply(u64, bool),
+}
+
+/// A message on the network.
+#[derive(Debug, Clone)]
+pub(crate) struct Packet {
+    pub(crate) sender: Arc<Sender>,
+    /// Whether the packet travels on a lasting connection, which the receiver must admit.
+    pub(crate) is_stream: bool,
+    pub(crate) body: PeerMessage,
+}
+
 /// A message between servers.
 #[derive(Debug, Clone)]
 pub(crate) enum PeerMessage {
     Raft(Bytes),
+    /// The transport's sign of life on an idle connection.
+    Ping,
     Rpc {
         request_id: u64,
         kind: u16,

@@ -10,6 +10,7 @@
 
 pub(crate) mod corruption;
 mod disk;
+mod joining;
 pub(crate) mod request_handlers;
 mod restore;
 mod stats;
@@ -20,19 +21,17 @@ mod volume;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lictor_core::Link;
 use lictor_node::{
-    AclCheckInputs, AclConfig, AutopilotConfig, ClusterMembership, Identity, InitialState, Node, NodeOptions,
-    ReadWatermark, SimNode,
+    AclCheckInputs, AclConfig, AutopilotConfig, Node, PeerTransport as _, ReadWatermark, SimMember, SimNode,
 };
-use lictor_proto::v1::{NodeRow, Register, ServerRow, ServiceRow};
+use lictor_proto::v1::{NodeRow, Register, ServiceRow};
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
 use lictor_raft::{
-    Config, EntryKind, LogEntry, LogPosition, LogReader as _, LogStore as _, MemLog, SimDisk, SplitMix,
-    Status,
+    EntryKind, LogEntry, LogPosition, LogReader as _, LogStore as _, MemLog, SimDisk, SplitMix, Status,
 };
 use lictor_state::State;
 
@@ -40,11 +39,14 @@ use crate::invariants::{
     CheckResult, INITIAL_MANAGEMENT, InvariantViolation, LockChecker, QueueChecker, RaftChecker,
     ReferenceModel, ensure,
 };
-use crate::request::{PeerMessage, Reply, Request};
+use crate::request::{Packet, PeerMessage, Reply, Request, Route, Sender};
 use disk::{LogEvent, LogEvents, RecordingLog, SimCheckpoint};
+use joining::{Joining, RecordFile};
+pub(crate) use joining::{host_address, member};
 pub use stats::RunStats;
 use tasks::Tasks;
 use transport::SimTransport;
+pub(crate) use transport::Takeover;
 use values::{Reader, SimValueStore};
 use volume::SimVolume;
 
@@ -53,10 +55,8 @@ pub(crate) type Micros = u64;
 
 /// A deadline that is never reached.
 const NEVER: Micros = u64::MAX;
-/// Maximum number of blocking queries per server. With so few, the simulated apply thread always wakes them
-/// directly instead of delegating to the watch registry's real thread, whose timing the seed could not
-/// control.
-const BLOCKING_QUERIES_MAX: usize = 16;
+/// Interval between the pings on each lasting connection, as in the real transport.
+const PING_INTERVAL: Micros = 500_000;
 /// Autopilot's stabilization time: how long a new server must be healthy before it is promoted.
 const STABILIZATION_TIME: Duration = Duration::from_secs(1);
 
@@ -75,22 +75,24 @@ pub(crate) enum ServerEvent {
     PollTasks,
     /// The rows of the Raft snapshot with this ID have been sent.
     SnapshotSent(u64),
+    /// The transport pings its peers.
+    Ping,
     Packet {
-        from: u64,
-        /// The highest cluster version (feature level) that the sender's build supports, or `None` if the
-        /// network generated this packet to report an unreachable peer.
-        max_version: Option<u32>,
-        body: PeerMessage,
+        packet: Packet,
+        is_sender_running: bool,
     },
+    /// The request with this ID failed, because its receiver is unreachable.
+    Unreachable(u64),
 }
 
 /// An action that a server requests from the simulator.
 #[derive(Debug)]
 pub(crate) enum ServerAction {
-    Send {
-        to: u64,
-        body: PeerMessage,
-    },
+    Send(Route, PeerMessage),
+    /// Reports that this server has appended an entry as the leader.
+    Proposed(LogEntry),
+    /// Reports that this server has accepted another process for a Raft ID.
+    Admitted(Takeover),
     Schedule {
         after: Micros,
         event: ServerEvent,
@@ -110,6 +112,8 @@ pub(crate) struct SimContext<'a> {
     pub(crate) random: &'a mut SplitMix,
     /// Whether the servers of this run have a low threshold for large values.
     pub(crate) has_values_on_disk: bool,
+    /// Autopilot's `max_trailing_logs` in this run.
+    pub(crate) max_trailing_logs: u64,
     pub(crate) raft: &'a mut RaftChecker,
     pub(crate) model: &'a mut ReferenceModel,
     pub(crate) locks: &'a mut LockChecker,
@@ -132,15 +136,21 @@ impl SimContext<'_> {
 /// A simulated machine.
 pub(crate) struct SimServer {
     pub(crate) id: u64,
+    /// Equal to `id`, unless the machine is a copy of another.
+    pub(crate) raft_id: u64,
+    /// The number of the machine's address. At most one running machine has it.
+    pub(crate) host: u64,
     /// Number of times that the process has started.
     pub(crate) incarnation: u64,
     /// Clock rate in percent; 100 means no drift.
     pub(crate) clock_percent: u32,
     /// The highest cluster version (feature level) that the Lictor build on this machine supports.
     pub(crate) max_version: u32,
-    /// The initial members of the cluster, or the members of the cluster that this server joins.
-    peers: Vec<ServerRow>,
-    is_initial_member: bool,
+    /// The server's `bootstrap_expect`.
+    pub(crate) expect: u32,
+    /// The server's `retry_join` at its next start.
+    pub(crate) join_addresses: Vec<String>,
+    record: RecordFile,
     pub(crate) volume: Arc<SimVolume>,
     disk: SimDisk,
     checkpoint: SimCheckpoint,
@@ -152,6 +162,9 @@ pub(crate) struct SimServer {
     /// The simulator's copy of the most recent entries in this server's Raft log, kept for the invariant
     /// checks.
     entries: BTreeMap<LogIndex, LogEntry>,
+    /// The process while it has no cluster.
+    joining: Option<Joining>,
+    /// The process once it has a cluster.
     pub(crate) process: Option<Process>,
     /// Whether the process is stopped, as by SIGSTOP. Its events then wait in `deferred`.
     pub(crate) paused: bool,
@@ -173,6 +186,7 @@ struct Backup {
 /// A running server process.
 pub(crate) struct Process {
     sim_node: SimNode<RecordingLog<MemLog>, SimCheckpoint>,
+    member: SimMember,
     tasks: Tasks,
     transport: Arc<SimTransport>,
     values: Arc<SimValueStore>,
@@ -190,40 +204,12 @@ pub(crate) struct Process {
     replaced_at: LogIndex,
 }
 
-/// Returns the cluster membership record of server `id`, whose build supports cluster versions (feature
-/// levels) up to `max_version`.
-pub(crate) fn member(id: u64, max_version: u32) -> ServerRow {
-    ServerRow {
-        max_cluster_version: max_version,
-        ..identity(id).to_member(RaftId(id))
-    }
-}
-
-fn node_options(id: u64) -> NodeOptions {
-    NodeOptions {
-        identity: identity(id),
-        raft_id: RaftId(id),
-        limit_watches: BLOCKING_QUERIES_MAX,
-        staging_dir: PathBuf::new(),
-    }
-}
-
-fn identity(id: u64) -> Identity {
-    let id = id % corruption::REPAIR_ID_STEP;
-    Identity {
-        node: format!("server-{id}"),
-        node_id: id.to_string(),
-        datacenter: "dc1".to_owned(),
-        address: "127.0.0.1".to_owned(),
-        server_port: 8300,
-        http_address: String::new(),
-    }
-}
-
-/// Configures autopilot and enables ACLs on server `id`. Its wall clock is the true time since `epoch`.
-fn configure(sim_node: &mut SimNode<RecordingLog<MemLog>, SimCheckpoint>, id: u64, epoch: Instant) {
+/// Configures autopilot and enables ACLs on server `id`. Its wall clock is the true time since the start of the run.
+fn configure(sim_node: &mut SimNode<RecordingLog<MemLog>, SimCheckpoint>, id: u64, context: &SimContext<'_>) {
+    let epoch = context.epoch;
     sim_node.node().configure_autopilot(AutopilotConfig {
         server_stabilization_time: STABILIZATION_TIME,
+        max_trailing_logs: context.max_trailing_logs,
         ..AutopilotConfig::default()
     });
     let initial_management = INITIAL_MANAGEMENT.to_owned();
@@ -237,16 +223,19 @@ fn configure(sim_node: &mut SimNode<RecordingLog<MemLog>, SimCheckpoint>, id: u6
 }
 
 impl SimServer {
-    /// Creates a machine. An initial member bootstraps a cluster with `peers`, which includes itself; any
-    /// other server joins the cluster of `peers`.
-    pub(crate) fn new(id: u64, max_version: u32, peers: Vec<ServerRow>, is_initial_member: bool) -> Self {
+    /// Creates a machine with an empty disk.
+    pub(crate) fn new(id: u64, host: u64, max_version: u32) -> Self {
         Self {
             id,
+            raft_id: id,
+            host,
             incarnation: 0,
             clock_percent: 100,
             max_version,
-            peers,
-            is_initial_member,
+            expect: 0,
+            join_addresses: Vec::new(),
+            record: RecordFile::default(),
+            joining: None,
             volume: Arc::default(),
             disk: SimDisk::default(),
             checkpoint: SimCheckpoint::default(),
@@ -263,81 +252,46 @@ impl SimServer {
         }
     }
 
-    /// Gives all initial members, as this machine knows them, a build that supports cluster versions up to
-    /// `max_version`. The process must not have started yet.
-    pub(crate) fn set_initial_version(&mut self, max_version: u32) {
-        self.max_version = max_version;
-        for peer in &mut self.peers {
-            peer.max_cluster_version = max_version;
+    /// Returns a machine on `host` with a copy of this one's disk.
+    pub(crate) fn copy(&self, id: u64, host: u64) -> Self {
+        Self {
+            raft_id: self.raft_id,
+            record: self.record.image(),
+            disk: self.disk.image(),
+            checkpoint: self.checkpoint.image(),
+            ..Self::new(id, host, self.max_version)
         }
     }
 
-    pub(crate) fn start(&mut self, context: &mut SimContext<'_>) -> CheckResult {
-        self.incarnation += 1;
-        let id = self.id;
-        let start_failed = |cause: &dyn std::fmt::Display| {
-            InvariantViolation(format!("failed to start server {id}: {cause}"))
-        };
-        let raft = Config {
-            election_ticks_fixed: Some(15 + usize::try_from(context.random.below(15)).unwrap_or(0)),
-            trailing_entries: 20,
-            max_retained_entries: 150,
-            follower_timeout_ms: 1500,
-            snapshot_retry_ms: 500,
-            read_timeout_ms: 2000,
-            ..Config::new(RaftId(id), self.incarnation)
-        };
-        let raft = self.volume.configure(raft);
-        self.checkpoint.volume = Arc::clone(&self.volume);
-        let values = Arc::new(self.checkpoint.values.reopen(self.volume.is_finite(), context));
-        self.checkpoint.values = Arc::clone(&values);
-        let mut initial = match self.checkpoint.open().map_err(|error| start_failed(&error))? {
-            Some((state, membership, installed)) => InitialState {
-                raft,
-                state,
-                membership,
-                installed,
-                read_watermark: ReadWatermark::default(),
-            },
-            None if self.is_initial_member => {
-                let initial = InitialState::bootstrap(raft, self.peers.clone());
-                self.checkpoint.bootstrap(&initial.state, &initial.membership);
-                initial
-            }
-            None => InitialState {
-                raft,
-                state: State::default(),
-                membership: ClusterMembership::joining(self.peers.clone()),
-                installed: true,
-                read_watermark: ReadWatermark::default(),
-            },
-        };
-        initial.read_watermark = self.watermark.after_restart();
-        self.reload_entries();
-        let log_events = LogEvents::default();
-        let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| start_failed(&error))?;
-        let transport = Arc::new(SimTransport::new(
-            self.incarnation,
-            self.max_version,
-            Arc::clone(&values),
-        ));
-        let link = Arc::clone(&transport);
-        let sim_node = SimNode::start(
-            node_options(id),
-            link,
-            self.clock_percent,
-            initial,
-            log,
-            self.checkpoint.clone(),
-            restore::staged(context.model, &values)?,
-        );
-        let mut sim_node = sim_node.map_err(|error| start_failed(&error))?;
-        configure(&mut sim_node, id, context.epoch);
-        self.volume.track_log(sim_node.log_reader());
-        self.process = Some(Process::new(sim_node, transport, values, log_events));
-        let pause = 200_000 + context.random.below(1_500_000);
-        context.schedule(ServerEvent::Checkpoint, pause);
-        self.after_step(context)
+    fn transport(&self) -> Option<&SimTransport> {
+        let running = self.process.as_ref().map(|process| &process.transport);
+        running
+            .or(self.joining.as_ref().map(|joining| &joining.transport))
+            .map(|transport| &**transport)
+    }
+
+    /// Returns the identity of the running process, with or without a cluster.
+    pub(crate) fn sender(&self) -> Option<&Arc<Sender>> {
+        self.transport().map(|transport| &transport.2)
+    }
+
+    /// Returns the state of this server's connection to `peer`.
+    pub(crate) fn link(&self, peer: u64) -> Link {
+        self.transport()
+            .map_or_else(Link::default, |transport| transport.link(RaftId(peer)))
+    }
+
+    /// Closes this server's connections with `machine`, whose process has ended.
+    pub(crate) fn disconnect(&self, machine: u64) {
+        self.transport()
+            .inspect(|transport| transport.disconnect(machine));
+    }
+
+    /// Returns whether the process has found that it is a copy of a running server.
+    pub(crate) fn is_duplicate(&self) -> bool {
+        self.process
+            .as_ref()
+            .is_some_and(|process| process.member.is_duplicate())
     }
 
     /// Makes the simulator's copy of the log match the entries that are left on the disk, which a power
@@ -356,7 +310,7 @@ impl SimServer {
     /// Handles one event in this server.
     pub(crate) fn handle(&mut self, event: ServerEvent, context: &mut SimContext<'_>) -> CheckResult {
         let Some(process) = &mut self.process else {
-            return Ok(());
+            return self.handle_joining(event, context);
         };
         match event {
             // The next Raft step was rescheduled after this event was queued, so ignore this event.
@@ -387,16 +341,29 @@ impl SimServer {
                 context.stats.snapshots += 1;
                 process.sim_node.snapshot_sent(view);
             }
-            ServerEvent::Packet {
-                from,
-                max_version,
-                body,
-            } => {
-                if let Some(max_version) = max_version {
-                    process.transport.record_contact(from, max_version);
-                }
-                process.receive(from, body, context);
+            ServerEvent::Ping => {
+                context.schedule(ServerEvent::Ping, PING_INTERVAL);
+                process.transport.ping();
             }
+            ServerEvent::Packet {
+                packet,
+                is_sender_running,
+            } => {
+                if process
+                    .transport
+                    .admit(&process.member, &packet, is_sender_running)
+                {
+                    process.receive(packet, context);
+                }
+                context.actions.extend(
+                    process
+                        .transport
+                        .take_takeovers()
+                        .into_iter()
+                        .map(ServerAction::Admitted),
+                );
+            }
+            ServerEvent::Unreachable(request_id) => process.transport.complete(request_id, None),
         }
         self.after_step(context)
     }
@@ -441,7 +408,7 @@ impl SimServer {
         let out = process.transport.take_outgoing().into_iter();
         context
             .actions
-            .extend(out.map(|(to, body)| ServerAction::Send { to, body }));
+            .extend(out.map(|(route, body)| ServerAction::Send(route, body)));
         for completed in process.tasks.take_completed() {
             completed.count(context.stats);
             let (client, request_id, reply) = (completed.client, completed.request_id, completed.reply);
@@ -498,6 +465,10 @@ impl SimServer {
             context
                 .raft
                 .check_append(self.id, (entry.index, entry.term), checksum, before)?;
+            let status = process.sim_node.status();
+            if status.is_leader && status.term == entry.term {
+                context.actions.push(ServerAction::Proposed(entry.clone()));
+            }
             self.entries.insert(entry.index, entry);
         }
         while self.entries.len() > 1000 {
@@ -595,6 +566,7 @@ impl SimServer {
     ) -> Result<Vec<(usize, u64)>, InvariantViolation> {
         self.paused = false;
         self.deferred.clear();
+        self.joining = None;
         let Some(process) = self.process.take() else {
             return Ok(Vec::new());
         };
@@ -618,6 +590,8 @@ impl SimServer {
 impl Process {
     fn new(
         sim_node: SimNode<RecordingLog<MemLog>, SimCheckpoint>,
+        member: SimMember,
+        tasks: Tasks,
         transport: Arc<SimTransport>,
         values: Arc<SimValueStore>,
         log_events: LogEvents,
@@ -625,7 +599,8 @@ impl Process {
         let state = Arc::clone(&sim_node.node().view());
         Self {
             sim_node,
-            tasks: Tasks::default(),
+            member,
+            tasks,
             transport,
             values,
             log_events,
@@ -645,12 +620,6 @@ impl Process {
     /// Runs a task in this process until it completes or the process ends.
     pub(crate) fn spawn(&mut self, task: futures_util::future::BoxFuture<'static, ()>) {
         self.tasks.add(task);
-    }
-
-    /// Submits a join request for `server` to this leader. If it fails, the simulated operator retries later.
-    pub(crate) fn add_member(&mut self, server: ServerRow) {
-        let joined = self.sim_node.handle_join(server);
-        self.tasks.add(joined);
     }
 
     /// Removes a server from the cluster as an operator would. If this fails, the simulated operator retries
@@ -697,16 +666,21 @@ impl Process {
         }));
     }
 
-    fn receive(&mut self, from: u64, body: PeerMessage, context: &mut SimContext<'_>) {
-        match body {
+    fn receive(&mut self, packet: Packet, context: &mut SimContext<'_>) {
+        let (from, reply_to) = (
+            packet.sender.server.raft_id,
+            (packet.sender.process.machine, packet.is_stream),
+        );
+        match packet.body {
             PeerMessage::Raft(message) => self.sim_node.deliver_raft_message(RaftId(from), message),
+            PeerMessage::Ping => {}
             PeerMessage::Rpc {
                 request_id,
                 kind,
                 body,
             } => {
                 let is_txn = matches!(Command::from_entry_bytes(body.clone()), Ok(Some(Command::Txn(_))));
-                let mut response = self.sim_node.handle_rpc(RaftId(from), kind, body);
+                let mut response = self.member.handle_rpc(&packet.sender.server, kind, body);
                 if is_txn {
                     // The results of a forwarded transaction contain values.
                     let values = Arc::clone(&self.values);
@@ -716,8 +690,7 @@ impl Process {
                 }
                 let transport = Arc::clone(&self.transport);
                 self.tasks.add(Box::pin(async move {
-                    let response = Some(response.await);
-                    transport.send(from, PeerMessage::Response { request_id, response });
+                    transport.reply(reply_to, request_id, Some(response.await));
                 }));
             }
             PeerMessage::Fetch { request_id, head } => {
@@ -728,8 +701,7 @@ impl Process {
                     context.schedule(ServerEvent::SnapshotSent(view), 1000);
                 }
                 let response = response.map(|(_, rows)| rows.into());
-                self.transport
-                    .send(from, PeerMessage::Response { request_id, response });
+                self.transport.reply(reply_to, request_id, response);
             }
             PeerMessage::Response { request_id, response } => self.transport.complete(request_id, response),
         }

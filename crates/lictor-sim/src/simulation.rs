@@ -5,8 +5,11 @@ mod disk_space;
 mod faults;
 mod lifetimes;
 mod long_delays;
+mod membership_checks;
+mod membership_faults;
 mod network_faults;
 mod operator;
+mod packets;
 mod process_faults;
 mod profiles;
 mod recovery;
@@ -33,12 +36,15 @@ use crate::invariants::{
 };
 use crate::network::Network;
 use crate::random::{choose, fork, stream};
-use crate::request::{PeerMessage, Reply, Request};
-use crate::server::{Micros, Process, RunStats, ServerAction, ServerEvent, SimContext, SimServer, member};
+use crate::request::{Packet, Reply, Request};
+use crate::server::{
+    Micros, Process, RunStats, ServerAction, ServerEvent, SimContext, SimServer, host_address,
+};
 pub use faults::Profile;
 use faults::ScheduledFault;
 use lifetimes::Lifetimes;
 use long_delays::ConnectionEvent;
+use membership_checks::MembershipWatch;
 use operator::Operator;
 pub use profiles::PROFILES;
 
@@ -82,9 +88,11 @@ enum Event {
         server_event: ServerEvent,
     },
     Arrival {
-        from: u64,
-        to: u64,
-        body: PeerMessage,
+        /// The receiving machine, or `None` if there is none at the address.
+        to: Option<u64>,
+        /// The process that the packet is for, unless any on that machine may receive it.
+        incarnation: Option<u64>,
+        packet: Packet,
     },
     Start(u64),
     Resume {
@@ -121,7 +129,11 @@ pub(crate) struct World {
     faults: Vec<ScheduledFault>,
     /// The stream of the workloads, and of the timing of healthy threads and links. Faults have their own.
     random: SplitMix,
+    /// The machines that must end the run as the voters of the cluster.
     servers: BTreeMap<u64, SimServer>,
+    /// The machines that must stay out of the cluster: copies, replaced servers and servers of other clusters.
+    outsiders: BTreeMap<u64, SimServer>,
+    membership: MembershipWatch,
     network: Network,
     clients: Vec<Client>,
     /// The ID of each client's in-flight request.
@@ -137,6 +149,8 @@ pub(crate) struct World {
     disks: disk_space::Disks,
     /// Clients send no requests before this time.
     quiet_until: Micros,
+    /// Until this time, only the faults that are harmless to a healthy cluster occur.
+    calm_until: Micros,
     /// The time at which all faults end.
     heals_at: Micros,
     healed: bool,
@@ -166,9 +180,7 @@ pub fn run(profile: &Profile, seed: u64, verbose: bool) -> Result<Report, Failur
         violation,
     };
     let undecided = outcome.map_err(failure)?;
-    runtime
-        .block_on(simulate_bootstrap(profile.run_seed(seed)))
-        .map_err(failure)?;
+    simulate_bootstrap(profile.run_seed(seed)).map_err(failure)?;
     Ok(Report {
         stats: world.stats,
         undecided,
@@ -180,15 +192,18 @@ impl World {
     fn new(profile: &Profile, seed: u64, verbose: bool) -> Self {
         let mut random = stream(profile.run_seed(seed), "world");
         let size = if random.below(4) == 0 { 5 } else { 3 };
-        let members: Vec<_> = (1..=size).map(|id| member(id, CLUSTER_VERSION_MAX)).collect();
-        let initial_member = |id| (id, SimServer::new(id, CLUSTER_VERSION_MAX, members.clone(), true));
+        let initial_member = |id| {
+            let mut server = SimServer::new(id, id, CLUSTER_VERSION_MAX);
+            server.expect = u32::try_from(size).unwrap_or(0);
+            (id, server)
+        };
         let servers = (1..=size).map(initial_member).collect();
         let numbered = 6 + usize::try_from(random.below(5)).unwrap_or(0);
         let mut clients: Vec<_> = (0..numbered).map(Client::new).chain([Client::Tokens]).collect();
         if random.below(3) == 0 {
             clients.extend(Client::contenders());
         }
-        let heals_at = (5 + random.below(10)) * SECOND;
+        let heals_at = (5 + random.below(10)) * SECOND * profile.length;
         Self {
             now: 0,
             epoch: tokio::time::Instant::now().into_std(),
@@ -197,6 +212,8 @@ impl World {
             events: Slab::new(),
             faults: profile.schedule(seed, heals_at),
             servers,
+            outsiders: BTreeMap::new(),
+            membership: MembershipWatch::default(),
             network: Network::default(),
             in_flight: Vec::new(),
             clients,
@@ -210,6 +227,7 @@ impl World {
             lifetimes: Lifetimes::default(),
             disks: disk_space::Disks::default(),
             quiet_until: 0,
+            calm_until: 0,
             heals_at,
             healed: false,
             done: false,
@@ -301,6 +319,15 @@ impl World {
         );
     }
 
+    /// Returns a server or an outsider.
+    fn machine(&self, id: u64) -> Option<&SimServer> {
+        self.servers.get(&id).or(self.outsiders.get(&id))
+    }
+
+    fn machines(&self) -> impl Iterator<Item = &SimServer> {
+        self.servers.values().chain(self.outsiders.values())
+    }
+
     fn server_ids(&self) -> Vec<u64> {
         self.servers.keys().copied().collect()
     }
@@ -337,22 +364,11 @@ impl World {
                 incarnation,
                 server_event,
             } => self.deliver(id, incarnation, server_event),
-            Event::Arrival { from, to, body } => {
-                let running = self.servers.get(&to).filter(|server| server.process.is_some());
-                let max_version = self.servers.get(&from).map(|server| server.max_version);
-                match running.map(|server| server.incarnation) {
-                    Some(incarnation) if !self.network.is_blocked(from, to) => self.deliver(
-                        to,
-                        incarnation,
-                        ServerEvent::Packet {
-                            from,
-                            max_version,
-                            body,
-                        },
-                    ),
-                    _ => self.fail_rpc(from, to, &body),
-                }
-            }
+            Event::Arrival {
+                to,
+                incarnation,
+                packet,
+            } => self.receive_packet(to, incarnation, packet),
             Event::Start(id) => self.start(id),
             Event::Resume { id, incarnation } => self.resume(id, incarnation),
             Event::Client(client) => self.send_client_request(client),
@@ -378,11 +394,8 @@ impl World {
     }
 
     fn deliver(&mut self, id: u64, incarnation: u64, server_event: ServerEvent) -> CheckResult {
-        let Some(server) = self
-            .servers
-            .get_mut(&id)
-            .filter(|server| server.incarnation == incarnation)
-        else {
+        let server = self.servers.get_mut(&id).or(self.outsiders.get_mut(&id));
+        let Some(server) = server.filter(|server| server.incarnation == incarnation) else {
             return Ok(());
         };
         if server.paused {
@@ -399,28 +412,6 @@ impl World {
         if is_leader { self.check_leases() } else { Ok(()) }
     }
 
-    /// Fails an RPC to an unreachable server, so that the caller gets an error.
-    fn fail_rpc(&mut self, from: u64, to: u64, body: &PeerMessage) -> CheckResult {
-        let (PeerMessage::Rpc { request_id, .. } | PeerMessage::Fetch { request_id, .. }) = *body else {
-            return Ok(());
-        };
-        let incarnation = self.servers.get(&from).map_or(0, |server| server.incarnation);
-        let body = PeerMessage::Response {
-            request_id,
-            response: None,
-        };
-        let (from, server, max_version) = (to, from, None);
-        self.deliver(
-            server,
-            incarnation,
-            ServerEvent::Packet {
-                from,
-                max_version,
-                body,
-            },
-        )
-    }
-
     /// Runs `work` on a server and carries out the actions that it requests.
     fn with_server<T>(
         &mut self,
@@ -428,7 +419,7 @@ impl World {
         work: impl FnOnce(&mut SimServer, &mut SimContext<'_>) -> Result<T, InvariantViolation>,
     ) -> Result<T, InvariantViolation> {
         let mut actions = Vec::new();
-        let Some(server) = self.servers.get_mut(&id) else {
+        let Some(server) = self.servers.get_mut(&id).or(self.outsiders.get_mut(&id)) else {
             return Err(InvariantViolation(format!("server {id} does not exist")));
         };
         let mut context = SimContext {
@@ -436,6 +427,7 @@ impl World {
             epoch: self.epoch,
             random: &mut self.random,
             has_values_on_disk: self.disks.has_values,
+            max_trailing_logs: self.operator.max_trailing_logs.unwrap_or(250),
             raft: &mut self.raft,
             model: &mut self.model,
             locks: &mut self.locks,
@@ -463,13 +455,9 @@ impl World {
                     request_id,
                     reply,
                 } => self.deliver_reply(client, request_id, &reply)?,
-                ServerAction::Send { to, body } => {
-                    let stall = self.network.stall_delay(id, to, self.now);
-                    for after in self.network.delivery_delays(&body, self.now, &mut self.random) {
-                        let body = body.clone();
-                        self.schedule(stall + after, Event::Arrival { from: id, to, body });
-                    }
-                }
+                ServerAction::Send(route, body) => self.send_packet(id, &route, &body),
+                ServerAction::Proposed(entry) => self.check_proposal(id, &entry)?,
+                ServerAction::Admitted(takeover) => self.check_takeover(id, &takeover)?,
             }
         }
         Ok(done)
@@ -488,13 +476,17 @@ impl World {
         if self
             .servers
             .get(&id)
-            .is_none_or(|server| server.process.is_some())
+            .is_none_or(|server| server.sender().is_some())
         {
             return Ok(());
         }
         self.trace(|| format!("starting server {id}"));
-        if let Some(server) = self.servers.get(&id) {
+        // The first packet of an old connection gets a reset.
+        self.machines().for_each(|other| other.disconnect(id));
+        let addresses = self.join_addresses(id);
+        if let Some(server) = self.servers.get_mut(&id) {
             server.volume.set_capacity(self.disks.capacity);
+            server.join_addresses = addresses;
         }
         if self
             .servers
@@ -504,6 +496,16 @@ impl World {
             return self.start_corrupt(id);
         }
         self.with_server(id, SimServer::start)
+    }
+
+    /// Returns the `retry_join` of a server. Like a DNS name, it has the current address of every server.
+    fn join_addresses(&self, id: u64) -> Vec<String> {
+        let hosts = self.servers.values().map(|server| server.host);
+        let is_initial = self.servers.get(&id).is_some_and(|server| server.expect > 0);
+        hosts
+            .chain(self.operator.dead_host.filter(|_| is_initial))
+            .map(host_address)
+            .collect()
     }
 
     /// Resumes a paused process and delivers all events that arrived while it was paused.
@@ -529,6 +531,10 @@ impl World {
 
     /// Kills a process. Its in-flight client requests end with an unknown outcome.
     fn kill(&mut self, id: u64, power_loss: bool, random: &mut SplitMix) -> CheckResult {
+        self.record_failure(id);
+        if !power_loss {
+            self.machines().for_each(|other| other.disconnect(id));
+        }
         for (client, request_id) in
             self.with_server(id, |server, context| server.crash(power_loss, random, context))?
         {

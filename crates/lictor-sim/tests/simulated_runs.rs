@@ -69,6 +69,15 @@ fn invariants_hold_under_faults() {
         values_lost > 30,
         history_rows > 150,
         requests_completed > 4000,
+        scale_ups > 0,
+        dead_removals > 0,
+        moves > 0,
+        wipes > 0,
+        returns > 0,
+        copies > 0,
+        strangers > 0,
+        broken_links > 0,
+        voter_changes > 0,
     );
     assert!(
         shortfalls.is_empty(),

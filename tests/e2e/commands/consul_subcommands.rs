@@ -227,6 +227,43 @@ fn members_wan_lists_servers_with_datacenter() -> Result<()> {
     })
 }
 
+#[test]
+fn wan_join_fails_and_its_setting_causes_a_warning() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return lictor_tests::skip("Consul federates datacenters");
+    }
+    let start = |hcl: &str| {
+        lictor_tests::Server::start_with(lictor_tests::ServerOptions {
+            hcl: hcl.to_owned(),
+            ..lictor_tests::ServerOptions::default()
+        })
+    };
+    let far = start(r#"datacenter = "dc2""#)?;
+    let address = format!("127.0.0.1:{}", far.node_config().server_port);
+    let setting = format!(r#"retry_join_wan = ["{address}"]"#);
+    let near = start(&setting)?;
+    let file = near.temp_dir().join("wan.hcl");
+    std::fs::write(&file, format!(r#"data_dir = "data" {setting}"#))?;
+
+    let http = format!("-http-addr={}", near.http_addr());
+    let joined = lictor_tests::run_binary(&["join", &http, "-wan", &address])?;
+    let validated = lictor_tests::run_binary(&["validate", &file.display().to_string()])?;
+
+    let stderr = |output: &std::process::Output| String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!joined.status.success(), "{joined:?}");
+    assert!(
+        stderr(&joined).contains("WAN federation is not supported"),
+        "{joined:?}"
+    );
+    assert!(validated.status.success(), "{validated:?}");
+    for text in [stderr(&validated), near.log()] {
+        assert!(text.contains("retry_join_wan has no effect"), "{text}");
+    }
+    let members = near.get("/v1/agent/members?wan=1")?.json()?;
+    assert_eq!(members.as_array().map(Vec::len), Some(1), "{members}");
+    Ok(())
+}
+
 const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
 
 #[test]

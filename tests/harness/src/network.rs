@@ -119,6 +119,18 @@ impl Network {
         ))
     }
 
+    /// Limits the traffic to a server to `kbits` kilobits per second.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the `tc` command fails.
+    pub fn limit_rate(&self, to: usize, kbits: u32) -> Result<()> {
+        ip(&format!(
+            "netns exec {} tc qdisc replace dev s{to} root tbf rate {kbits}kbit burst 128kb latency 20ms",
+            self.router()
+        ))
+    }
+
     /// Returns a cluster with one node in each namespace and `bootstrap_expect` set to `expect`.
     ///
     /// # Errors

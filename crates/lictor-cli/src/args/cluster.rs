@@ -18,7 +18,7 @@ pub(crate) struct MembersArgs {
     /// Print only the members whose status matches this regular expression. Exits with code 2 if none match.
     #[arg(long, value_name = "REGEX", default_value = ".*", hide_default_value = true)]
     pub(crate) status: String,
-    /// Print the WAN members: the servers of all datacenters.
+    /// Print only the servers, named NODE.DATACENTER. Other datacenters are not listed.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
     /// Positional arguments, which are ignored, as in Consul.
@@ -33,7 +33,7 @@ pub(crate) struct JoinArgs {
     /// Addresses of servers to join.
     #[arg(value_name = "ADDRESS")]
     pub(crate) addresses: Vec<String>,
-    /// Join the servers of another datacenter over the WAN.
+    /// Always fails, because Lictor does not federate datacenters.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
     #[command(flatten)]
@@ -57,8 +57,8 @@ pub(crate) struct ForceLeaveArgs {
     /// Also remove the member from the member list immediately.
     #[arg(long)]
     pub(crate) prune: Option<bool>,
-    /// Remove the member only from the WAN members (the servers of other datacenters).
-    #[arg(long)]
+    /// Accepted for compatibility with Consul and ignored.
+    #[arg(long, hide = true)]
     pub(crate) wan: Option<bool>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,

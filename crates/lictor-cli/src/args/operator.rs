@@ -37,7 +37,7 @@ pub(crate) enum AutopilotCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct SetConfigArgs {
-    /// Whether to remove a server after 45 seconds without contact.
+    /// Whether to remove a server after 10 seconds of silence, or the failure timeout if that is longer.
     // A string rather than a `bool`, because this flag requires a value.
     #[arg(long, value_name = "BOOL", value_parser = ["true", "false"])]
     pub(crate) cleanup_dead_servers: Option<String>,

@@ -9,7 +9,7 @@ use lictor_raft::{
 use lictor_state::{Effects, State};
 
 use super::*;
-use crate::{LastContacts, MonitoredNodes};
+use crate::MonitoredNodes;
 
 const TICK: Duration = Duration::from_millis(20);
 
@@ -176,11 +176,12 @@ impl Pair {
     }
 
     fn report_health(&mut self, membership: Arc<ClusterMembership>, reported: Vec<ServerRow>) {
-        let last_contacts = LastContacts::from([(RaftId(2), Duration::ZERO)]);
         let input = AutopilotInput {
             membership,
             autopilot: Arc::default(),
-            last_contacts,
+            failure_timeout: crate::FAILURE_TIMEOUT_MIN,
+            survey: Survey::default(),
+            replaced_at: LogIndex(0),
             updated_members: reported,
             nodes: MonitoredNodes::default(),
         };
@@ -528,18 +529,15 @@ fn removed_server_rejoins_only_at_operator_request() {
     pair.deliver(0, Event::MembershipChanged(Arc::new(membership)));
 
     for (is_operator_request, changes) in [(false, 0), (true, 1)] {
-        let (server, last_contacts) = (row(3), LastContacts::new());
+        let join = lictor_proto::v1::Join {
+            server: Some(row(3)),
+            is_operator_request,
+        };
         pair.deliver(
             0,
-            Event::AddMember(
-                ProposalId(1),
-                Box::new(AddMemberRequest {
-                    server,
-                    is_operator_request,
-                    last_contacts,
-                }),
-            ),
+            Event::ChangeMembers(ProposalId(1), Box::new(MemberRequest::Join(join))),
         );
+        pair.report_health(Arc::clone(&pair.leader().membership), Vec::new());
 
         assert_eq!(
             (

@@ -284,7 +284,7 @@ impl Upstream {
         let response = tokio::select! {
             biased;
             response = self.retry_read(class, request, arrived) => response?,
-            reason = deadline.passed(&self.node, &self.pool) => return Err(ForwardError::Failed(reason.to_owned())),
+            reason = deadline.passed(&self.node, &self.pool) => return Err(ForwardError::Failed(reason)),
         };
         if !event_stream::is_event_stream(response.headers()) {
             return Ok(box_body(response, charge));

@@ -61,6 +61,7 @@ impl Enrollment {
     /// Sends a heartbeat to `address` over a new connection, after requesting a certificate there if one is due.
     pub(crate) async fn probe(
         &self,
+        peers: &Peers,
         address: &str,
         heartbeat: Bytes,
         timeout: Duration,
@@ -73,8 +74,7 @@ impl Enrollment {
             return Err(NotSentReason::Unreachable(text).into());
         }
         let deadline = Instant::now() + timeout;
-        let response = self
-            .peers
+        let response = peers
             .call_address(address, rpc_kind::AGENT_HEARTBEAT, heartbeat, deadline)
             .await;
         // The servers may have another CA by now, or the certificate has expired while this host was suspended.

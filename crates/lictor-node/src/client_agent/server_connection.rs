@@ -4,13 +4,14 @@
 //! A client agent has no Raft log and no replicated state. Its local state contains only its own node, as of
 //! the last heartbeat response, so that anti-entropy can determine which registrations are missing.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod server_search;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use lictor_core::{ProposeError, address};
 use lictor_peer::{
     AdmitError, BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError,
@@ -27,14 +28,17 @@ use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
 use crate::client_agent::enrollment::Enrollment;
+use crate::client_agent::event_deduplicator::EventDeduplicator;
 use crate::client_agent::large_reply;
 use crate::client_agent::local_node::{LocalNode, state_from_rows};
+use crate::client_agent::server_side::member_address;
 use crate::event_broadcast::Broadcasts;
 use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::join_command::join_each_address;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
 use crate::write::forward::decode_write_reply;
+use server_search::{Candidate, SearchState};
 
 /// Interval between heartbeats to the upstream server.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,8 +52,6 @@ const UNRELAYED_HEARTBEATS_MAX: u32 = 3;
 /// How long after the last heartbeat that reached the leader the agent considers the leader lost. The actual
 /// loss follows that heartbeat by half an interval on average.
 const LEADER_CONTACT_TIMEOUT: Duration = RPC_HOLD_TIMEOUT.saturating_add(Duration::from_millis(500));
-/// How long the agent waits for one address to respond before it also tries the next.
-const PROBE_STAGGER: Duration = Duration::from_millis(200);
 /// Delay after all known servers have been tried without success.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Minimum interval between warnings that no server was found.
@@ -58,11 +60,6 @@ const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for a join or a graceful leave.
 const JOIN_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Each heartbeat requests the user events since the previous response, plus this overlap. It exceeds the
-/// latency of a response, so that no event is missed.
-const EVENTS_OVERLAP: Duration = Duration::from_secs(3);
-/// Number of user events remembered for deduplication. It exceeds the number that one response can contain.
-const SEEN_EVENTS_MAX: usize = 512;
 /// Maximum number of addresses from join requests.
 const CONTACTS_MAX: usize = 256;
 
@@ -106,8 +103,7 @@ pub(crate) struct Upstream {
     configured: Box<dyn JoinAddresses>,
     /// Server addresses from join requests.
     contacts: Mutex<Vec<String>>,
-    /// Addresses of the servers that responded without a cluster. The agent introduces them to each other.
-    unjoined: Mutex<BTreeSet<String>>,
+    search: Mutex<SearchState>,
     /// The server list from the latest heartbeat response.
     servers: Mutex<BTreeMap<u64, ServerRow>>,
     /// The current upstream server.
@@ -128,57 +124,6 @@ pub(crate) struct Upstream {
     token_fetch: tokio::sync::Mutex<()>,
     events: Mutex<EventDeduplicator>,
     has_left: watch::Sender<bool>,
-}
-
-/// A server that has responded to a heartbeat and can become the upstream server.
-struct Candidate {
-    server: RaftId,
-    address: String,
-    cluster: ClusterId,
-    /// The time at which the heartbeat was sent.
-    sent: Instant,
-    reply: AgentHeartbeatReply,
-}
-
-/// Deduplicates the user events that servers deliver in heartbeat responses.
-#[derive(Debug, Default)]
-struct EventDeduplicator {
-    /// Time of the first heartbeat.
-    started: Option<Instant>,
-    /// Time of the latest heartbeat response, or `None` before the first.
-    last_response: Option<Instant>,
-    /// The most recent events, kept so that each is delivered only once.
-    seen: VecDeque<Bytes>,
-}
-
-impl EventDeduplicator {
-    /// Returns the maximum age, in milliseconds, of the user events to request in the next heartbeat. Events
-    /// from before this agent started are excluded.
-    fn window_ms(&mut self, now: Instant) -> u32 {
-        let started = *self.started.get_or_insert(now);
-        self.last_response.map_or(0, |last_response| {
-            let window = now.duration_since(last_response) + EVENTS_OVERLAP;
-            let window = window.min(now.duration_since(started));
-            u32::try_from(window.as_millis()).unwrap_or(u32::MAX)
-        })
-    }
-
-    /// Records the `received` events and returns those that were not seen before.
-    fn filter_unseen(&mut self, received: Vec<Bytes>, now: Instant) -> Vec<Bytes> {
-        self.last_response = Some(now);
-        let mut unseen = Vec::new();
-        for event in received {
-            if self.seen.contains(&event) {
-                continue;
-            }
-            if self.seen.len() == SEEN_EVENTS_MAX {
-                self.seen.pop_front();
-            }
-            self.seen.push_back(event.clone());
-            unseen.push(event);
-        }
-        unseen
-    }
 }
 
 /// Rejects all incoming connections, because a client agent serves no RPCs.
@@ -222,7 +167,7 @@ impl Upstream {
             me: Mutex::new(me),
             configured,
             contacts: Mutex::default(),
-            unjoined: Mutex::default(),
+            search: Mutex::default(),
             servers: Mutex::default(),
             current: watch::Sender::new(None),
             is_isolated: watch::Sender::new(false),
@@ -258,6 +203,19 @@ impl Upstream {
     /// Returns the ID of this client agent's cluster, or `None` until it has connected to a server.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         self.peers.cluster()
+    }
+
+    /// Returns why the latest search found no upstream server, if servers responded but refused this agent or belong to
+    /// another cluster.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.search.lock().refusal.clone()
+    }
+
+    /// Returns the error for a request that finds no upstream server, with [`Self::refusal`] if there is one.
+    pub(crate) fn explain_missing_server(&self) -> String {
+        let error = "No known Consul servers";
+        self.refusal()
+            .map_or_else(|| error.to_owned(), |refusal| format!("{error}: {refusal}"))
     }
 
     /// Returns the servers that this client agent knows.
@@ -331,7 +289,7 @@ impl Upstream {
         let mut current = self.current.subscribe();
         let found = tokio::time::timeout(wait, current.wait_for(Option::is_some)).await;
         let found = found.ok().and_then(Result::ok).and_then(|server| *server);
-        let unknown = || NotSentReason::Unreachable("No known Consul servers".to_owned());
+        let unknown = || NotSentReason::Unreachable(self.explain_missing_server());
         let server = found.ok_or_else(unknown)?;
         let opened = tokio::select! {
             opened = self.peers.open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[]) => opened,
@@ -377,9 +335,17 @@ impl Upstream {
         let mut known = self.configured.resolve().await;
         known.extend(self.contacts.lock().iter().cloned());
         known.extend(self.servers.lock().values().map(address));
-        let request = self
-            .enrollment
-            .probe(contact, self.encode_heartbeat(known), HEARTBEAT_TIMEOUT);
+        let request = self.enrollment.probe(
+            &self.peers,
+            contact,
+            AgentHeartbeat {
+                server_addresses: known,
+                ..self.heartbeat()
+            }
+            .encode_to_vec()
+            .into(),
+            HEARTBEAT_TIMEOUT,
+        );
         let reply = AgentHeartbeatReply::decode(request.await?.1)?;
         if !reply.refusal.is_empty() {
             return Err(UpstreamError::Refused(reply.refusal));
@@ -501,117 +467,15 @@ impl Upstream {
         }
     }
 
-    /// Tries the known addresses, and returns the first server that responds as a member of this agent's
-    /// cluster. A replacement for the server `instead_of` must also have a leader.
-    async fn find_server(&self, offset: usize, instead_of: Option<RaftId>) -> Result<Candidate, String> {
-        let configured = self.configured.resolve().await;
-        let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
-        for contact in configured.iter().chain(self.contacts.lock().iter()) {
-            if !addresses.contains(contact) {
-                addresses.push(contact.clone());
-            }
-        }
-        let mut failures = Vec::new();
-        let count = addresses.len().max(1);
-        addresses.rotate_left(offset % count);
-        let is_suitable = |found: &Candidate| {
-            self.peers
-                .cluster()
-                .is_none_or(|cluster| cluster == found.cluster)
-                && instead_of.is_none_or(|old| found.server != old && found.reply.leader_notified)
-        };
-        let rejected_by = Mutex::new(Vec::new());
-        let (mut addresses, mut probes) = (addresses.into_iter(), FuturesUnordered::new());
-        loop {
-            // Overlap the attempts. Otherwise a few silent addresses would cost the agent its sessions.
-            probes.extend(addresses.next().map(|at| self.probe(at, &rejected_by)));
-            match tokio::time::timeout(PROBE_STAGGER, probes.next()).await {
-                Ok(Some(Ok(found))) if is_suitable(&found) => return Ok(found),
-                Ok(Some(Err(error))) => failures.push(error),
-                Ok(None) => break,
-                Ok(Some(Ok(_))) | Err(_) => {}
-            }
-        }
-        // Following a recovery cannot be undone, so do it only if the current cluster has no suitable server.
-        let candidates = std::mem::take(&mut *rejected_by.lock());
-        for address in candidates {
-            if self.follow_recovery(&address).await {
-                return self.probe(address, &rejected_by).await;
-            }
-        }
-        if failures.is_empty() && !self.configured.is_empty() {
-            return Err("retry_join found no suitable server".to_owned());
-        }
-        if failures.is_empty() {
-            return Err("no server address is known; specify one with -retry-join".to_owned());
-        }
-        Err(failures.join("; "))
-    }
-
-    /// Sends one heartbeat to `address` over a new connection. Adds the address to `rejected_by` if the server
-    /// rejects the handshake.
-    async fn probe(&self, address: String, rejected_by: &Mutex<Vec<String>>) -> Result<Candidate, String> {
-        let sent = Instant::now();
-        let heartbeat = self.encode_heartbeat(self.unjoined.lock().iter().cloned().collect());
-        let response = self
-            .enrollment
-            .probe(&address, heartbeat, HEARTBEAT_TIMEOUT)
-            .await;
-        if matches!(response, Err(RpcError::NotSent(NotSentReason::Rejected(_)))) {
-            rejected_by.lock().push(address.clone());
-        }
-        let (remote, body) = response.map_err(|error| format!("{address}: {error}"))?;
-        let reply = AgentHeartbeatReply::decode(body).unwrap_or_default();
-        if !reply.refusal.is_empty() {
-            return Err(format!("{address}: {}", reply.refusal));
-        }
-        let Ok(cluster) = Uuid::parse_str(&reply.cluster_id) else {
-            let mut unjoined = self.unjoined.lock();
-            if unjoined.len() < CONTACTS_MAX {
-                unjoined.insert(remote.identity.address);
-            }
-            return Err(format!("{address}: server is not a member of a cluster yet"));
-        };
-        Ok(Candidate {
-            server: remote.identity.raft_id,
-            address,
-            cluster: ClusterId(cluster),
-            sent,
-            reply,
-        })
-    }
-
-    /// Adopts the cluster ID of the server at `address` if that cluster was recovered from this agent's.
-    /// Returns whether it did. The servers of the old cluster reject the agent from then on.
-    async fn follow_recovery(&self, address: &str) -> bool {
-        let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
-        let theirs = self.peers.cluster_at(address, deadline).await;
-        let Some((theirs, ours)) = theirs.zip(self.peers.cluster()) else {
-            return false;
-        };
-        if !theirs.is_recovered_from(ours) {
-            return false;
-        }
-        tracing::info!(old_cluster = %ours, new_cluster = %theirs, "joining the cluster that was recovered from this agent's");
-        self.peers.set_cluster(theirs);
-        let mut local_node = self.local_node.lock();
-        local_node.is_obsolete = true;
-        // No node has this index, so the next response includes the catalog rows.
-        local_node.node_index = u64::MAX;
-        true
-    }
-
     /// Makes `candidate` the upstream server.
     async fn connect(&self, candidate: Candidate) -> RaftId {
-        if self.peers.cluster().is_none() {
-            self.peers.set_cluster(candidate.cluster);
-        }
+        self.enter_cluster(candidate.cluster);
         self.peers
             .set_rpc_only_address(candidate.server, &candidate.address);
         self.handle_heartbeat_reply(candidate.reply, candidate.sent).await;
         // Discard a pending failover request, which concerns the previous server.
         let _ = self.failover.notified().now_or_never();
-        self.unjoined.lock().clear();
+        self.search.lock().finish();
         self.is_isolated.send_replace(false);
         self.current.send_replace(Some(candidate.server));
         candidate.server
@@ -624,16 +488,15 @@ impl Upstream {
     /// election no server is better.
     async fn send_heartbeats(&self, server: RaftId, offset: usize) -> (&'static str, Option<Candidate>) {
         let (mut misses, mut unrelayed) = (0, 0);
-        let (cluster, suspect) = (self.peers.cluster(), Notify::new());
+        let suspect = Notify::new();
         let heartbeats = async {
-            // The cluster changes if the search finds a recovered one, to which this server does not belong.
-            while misses < MISSED_HEARTBEATS_MAX && self.peers.cluster() == cluster {
+            while misses < MISSED_HEARTBEATS_MAX {
                 let sent = Instant::now();
                 let deadline = sent + HEARTBEAT_TIMEOUT;
                 let request = self.peers.call(
                     server,
                     rpc_kind::AGENT_HEARTBEAT,
-                    self.encode_heartbeat(Vec::new()),
+                    self.heartbeat().encode_to_vec().into(),
                     deadline,
                 );
                 let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
@@ -680,16 +543,35 @@ impl Upstream {
         }
     }
 
-    fn encode_heartbeat(&self, server_addresses: Vec<String>) -> Bytes {
-        let heartbeat = AgentHeartbeat {
-            server_addresses,
-            node: Some(self.me.lock().clone()),
-            node_index: self.local_node.lock().node_index,
+    fn heartbeat(&self) -> AgentHeartbeat {
+        let node = Some(self.me.lock().clone());
+        let node_index = self.local_node.lock().node_index;
+        let is_duplicate = self.search.lock().is_duplicate;
+        AgentHeartbeat {
+            node,
+            node_index,
             keys_digest: self.peers.keyring_hash().into(),
             events_within_ms: self.events.lock().window_ms(Instant::now()),
+            uptime_ms: self.replica.clock.now().0,
+            is_duplicate,
             settings: self.replica.settings.get(),
-        };
-        heartbeat.encode_to_vec().into()
+            ..AgentHeartbeat::default()
+        }
+    }
+
+    /// Reports a running copy of this agent in the log and to `lictor doctor`. An empty address means that there is none.
+    fn report_duplicate(&self, duplicate: &str) {
+        let addresses =
+            (!duplicate.is_empty()).then(|| (member_address(&self.me.lock()), duplicate.to_owned()));
+        if self.replica.settings.set_duplicate(addresses.clone())
+            && let Some((original, duplicate)) = addresses
+        {
+            tracing::error!(
+                original,
+                duplicate,
+                "the cluster refuses a duplicate of this agent, which has the same node name and ID; stop the duplicate"
+            );
+        }
     }
 
     /// Replaces the local keyring with the server's keys, which this agent needs to stay connected.
@@ -715,10 +597,12 @@ impl Upstream {
     /// Processes the response to the heartbeat that was sent at `sent`.
     async fn handle_heartbeat_reply(&self, mut reply: AgentHeartbeatReply, sent: Instant) {
         if Uuid::parse_str(&reply.cluster_id).ok().map(ClusterId) != self.peers.cluster() {
-            // The agent has moved to a recovered cluster since it sent the heartbeat.
+            // The server is stopping, and has sent an empty response.
             return;
         }
+        self.search.lock().record_contact();
         if reply.leader_notified {
+            self.report_duplicate(&reply.duplicate_address);
             self.leader_contact.send_replace(sent);
         }
         self.update_keys(std::mem::take(&mut reply.keys)).await;
@@ -853,37 +737,5 @@ impl Upstream {
             .state
             .apply(at, Term(0), command, &mut Effects::default());
         self.replica.view.store(Arc::new(local_node.state.clone()));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn events_are_deduplicated_in_bounded_memory() {
-        let event = |number: usize| Bytes::from(number.to_string());
-        let mut events = EventDeduplicator::default();
-        let started = Instant::now();
-        let later = |secs| started + Duration::from_secs(secs);
-        assert_eq!(events.window_ms(started), 0);
-
-        let unseen = events.filter_unseen(vec![event(1), event(2)], started);
-        assert_eq!(unseen, [event(1), event(2)]);
-        assert_eq!(
-            events.filter_unseen(vec![event(2), event(3)], later(1)),
-            [event(3)]
-        );
-        assert_eq!(
-            events.window_ms(later(2)),
-            2000,
-            "the window must not reach back before the agent started"
-        );
-        for number in 0..2 * SEEN_EVENTS_MAX {
-            events.filter_unseen(vec![event(number)], later(20));
-        }
-        assert_eq!(events.window_ms(later(21)), 4000);
-
-        assert_eq!(events.seen.len(), SEEN_EVENTS_MAX);
     }
 }

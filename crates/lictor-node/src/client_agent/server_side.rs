@@ -2,26 +2,26 @@
 //! server.
 //!
 //! A client agent sends a heartbeat to its upstream server every second ([`rpc_kind::AGENT_HEARTBEAT`]). That
-//! server relays the heartbeat to the leader. Only the leader decides whether an agent is alive. After ten
-//! seconds without a heartbeat, the leader sets the agent's `serfHealth` check to critical, which invalidates
-//! the node's sessions. A new leader gives every agent the full ten seconds. All other data about an agent is
+//! server relays the heartbeat to the leader. Only the leader decides whether an agent is alive. After the
+//! failure timeout, the leader sets the agent's `serfHealth` check to critical, which invalidates
+//! the node's sessions. A new leader gives every agent the full timeout. All other data about an agent is
 //! stored in its catalog node.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_core::{ProposeError, client_agents, deregister_command};
+use lictor_core::{AgentHeartbeats, HEALTH_CHECK, ProposeError, client_agents, deregister_command};
 use lictor_peer::{BulkStream, Identity, RawStream, RemotePeer};
-use lictor_proto::Command;
 use lictor_proto::v1::{
-    AclPolicyRow, AclTokenRow, AgentHeartbeat, AgentHeartbeatReply, AgentProposal, CheckRow, DnsLookup,
-    NodeRow, NodeRows, ResolveTokenReply, ServiceRow,
+    AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
+    AgentProposal, CheckRow, DnsLookup, NodeRow, NodeRows, ResolveTokenReply, ServiceRow,
 };
-use lictor_state::{Outcome, State, fold_name};
+use lictor_proto::{Command, HostPort};
+use lictor_state::{Outcome, State};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
@@ -31,7 +31,7 @@ use crate::client_agent::ownership::{AgentId, Conflict, Ownership};
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
 use crate::member_settings::SettingsCollector;
-use crate::membership::bootstrap::Bootstrapper;
+use crate::membership::discovery::Discovery;
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::{Transport, leader_reply, rpc_kind};
@@ -39,8 +39,6 @@ use crate::write::Proposer;
 
 /// Timeout for relaying a client agent's heartbeat to the leader.
 const HEARTBEAT_RELAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of client agents that the leader tracks. Heartbeats from further agents are ignored.
-const AGENTS_MAX: usize = 16 * 1024;
 /// Maximum number of departed client agents that are kept for the member list.
 const LEFT_MAX: usize = 256;
 /// Maximum size of a leave request, whose node row is kept for the member list. It is well above the size of
@@ -63,8 +61,8 @@ pub struct AgentDenied(pub String);
 
 /// A server's in-memory state about client agents, in addition to the catalog.
 pub(crate) struct AgentRegistry {
-    /// Time of each agent's last heartbeat, by lowercase node name. Used only on the leader.
-    last_heartbeats: Mutex<BTreeMap<Bytes, Instant>>,
+    /// Used only on the leader.
+    last_heartbeats: Mutex<AgentHeartbeats>,
     /// Agents that left gracefully, oldest first.
     left: Mutex<VecDeque<NodeRow>>,
 
@@ -119,24 +117,7 @@ impl AgentRegistry {
 
     /// Discards all heartbeat times. Called when this server is not the leader.
     pub(crate) fn clear(&self) {
-        self.last_heartbeats.lock().clear();
-    }
-
-    /// Returns the time since this leader last received a heartbeat from the named agent.
-    pub(crate) fn since_heartbeat(&self, name: &str) -> Option<Duration> {
-        self.last_heartbeats
-            .lock()
-            .get(&fold_name(name))
-            .map(Instant::elapsed)
-    }
-
-    fn record_heartbeat(&self, name: &str) -> bool {
-        let (name, mut heartbeats) = (fold_name(name), self.last_heartbeats.lock());
-        let has_capacity = heartbeats.len() < AGENTS_MAX || heartbeats.contains_key(&name);
-        if has_capacity {
-            heartbeats.insert(name, Instant::now());
-        }
-        has_capacity
+        *self.last_heartbeats.lock() = AgentHeartbeats::default();
     }
 
     fn record_left(&self, node: NodeRow) {
@@ -339,62 +320,151 @@ impl AgentService {
         Ok(())
     }
 
-    /// Handles [`rpc_kind::AGENT_ALIVE`]: records, on the leader, a client agent's heartbeat that another
-    /// server relayed.
-    pub(crate) fn handle_agent_alive(&self, name: &[u8]) -> Bytes {
-        let name = String::from_utf8_lossy(name);
-        leader_reply::encode(if !self.replica.raft_status.is_serving() {
-            Err(ProposeError::NoLeader)
-        } else if self.registry.record_heartbeat(&name) {
-            Ok(())
-        } else {
-            Err(ProposeError::Overloaded)
-        })
+    /// Returns the time since this leader last received a heartbeat from the named agent.
+    pub(crate) fn since_heartbeat(&self, name: &str) -> Option<Duration> {
+        self.registry
+            .last_heartbeats
+            .lock()
+            .since_heartbeat(name, self.replica.clock.elapsed())
+    }
+
+    /// Handles [`rpc_kind::AGENT_ALIVE`]: records, on the leader, a client agent's heartbeat or disconnect.
+    pub(crate) fn handle_agent_alive(&self, alive: AgentAlive) -> Result<AgentAliveReply, ProposeError> {
+        if !self.replica.raft_status.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let reply = self
+            .registry
+            .last_heartbeats
+            .lock()
+            .record(alive, self.replica.clock.elapsed());
+        reply.ok_or(ProposeError::Overloaded)
+    }
+
+    /// Notifies the leader that a client agent's process has closed its connection, so that a successor need not wait.
+    pub(crate) fn report_disconnect(self: &Arc<Self>, remote: &RemotePeer) {
+        if self.replica.membership().get(remote.identity.raft_id).is_some() {
+            return;
+        }
+        let alive = AgentAlive {
+            node: remote.identity.name.clone(),
+            process_id: remote.process_id,
+            has_disconnected: true,
+            ..AgentAlive::default()
+        };
+        let this = Arc::clone(self);
+        self.transport.spawn(async move { drop(this.relay(alive).await) });
+    }
+
+    /// Relays the heartbeat of an agent that may use its name to the leader. Returns the leader's decision, if it was
+    /// reached, or the response that refuses the agent.
+    async fn admit_heartbeat(
+        &self,
+        remote: &RemotePeer,
+        agent: &NodeRow,
+        heartbeat: &AgentHeartbeat,
+    ) -> Result<Option<AgentAliveReply>, Box<AgentHeartbeatReply>> {
+        let refuse = |refusal: String, duplicate_address| {
+            Box::new(AgentHeartbeatReply {
+                refusal,
+                duplicate_address,
+                ..AgentHeartbeatReply::default()
+            })
+        };
+        let ownership = self.ownership(&remote.identity);
+        let ownership = ownership.map_err(|conflict| refuse(conflict.to_string(), String::new()))?;
+        if heartbeat.needs_registration && ownership != Ownership::Owner {
+            let text = "its catalog does not have this agent's node name and ID";
+            return Err(refuse(text.to_owned(), String::new()));
+        }
+        let (registered, is_alive) = {
+            let view = self.replica.view();
+            let is_alive = view
+                .check(&agent.node, HEALTH_CHECK)
+                .is_some_and(|check| check.status != "critical");
+            (view.node(&agent.node).cloned(), is_alive)
+        };
+        // The heartbeat must not revive the failed node of another agent.
+        let is_foreign =
+            ownership == Ownership::Claimable && registered.as_ref().is_some_and(|node| !node.id.is_empty());
+        let own = member_address(agent);
+        let alive = AgentAlive {
+            node: if is_foreign {
+                String::new()
+            } else {
+                agent.node.clone()
+            },
+            process_id: remote.process_id,
+            address: own.clone(),
+            uptime_ms: heartbeat.uptime_ms,
+            is_duplicate: heartbeat.is_duplicate,
+            is_node_vacant: !is_alive,
+            has_disconnected: false,
+        };
+        let decision = self.relay(alive).await;
+        // Without the leader's decision, a known copy must not take a node that may only be restarting.
+        if !decision
+            .as_ref()
+            .map_or(heartbeat.is_duplicate, |decision| decision.is_refused)
+        {
+            return Ok(decision);
+        }
+        let AgentAliveReply {
+            has_duplicate,
+            mut other_address,
+            ..
+        } = decision.unwrap_or_default();
+        if other_address.is_empty() {
+            other_address = registered.as_deref().map(member_address).unwrap_or_default();
+        }
+        let text = format!(
+            "the agent at {own} is a duplicate of the agent at {other_address}, which has the same node name and ID; \
+             unless that agent has just stopped, give this one its own node name and an empty data directory"
+        );
+        Err(refuse(
+            text,
+            if has_duplicate {
+                other_address
+            } else {
+                String::new()
+            },
+        ))
     }
 
     /// Handles [`rpc_kind::AGENT_HEARTBEAT`]: relays a client agent's heartbeat to the leader, and responds
     /// with the server list, the agent's catalog rows, keys and user events.
     pub(crate) async fn handle_agent_heartbeat(
         &self,
-        bootstrapper: &Bootstrapper,
+        discovery: &Arc<Discovery>,
         remote: &RemotePeer,
         body: Bytes,
     ) -> Bytes {
-        let peer = &remote.identity;
-        let Ok(AgentHeartbeat {
-            node: Some(agent),
+        let mut heartbeat = AgentHeartbeat::decode(body).unwrap_or_default();
+        let Some(agent) = heartbeat.node.take() else {
+            return Bytes::new();
+        };
+        let Some(cluster) = discovery.cluster() else {
+            let addresses = heartbeat
+                .server_addresses
+                .iter()
+                .filter(|address| address.parse::<HostPort>().is_ok());
+            discovery.step(|member, _| member.add_contacts(addresses.cloned()));
+            return AgentHeartbeatReply::default().encode_to_vec().into();
+        };
+        if !AgentId::new(&remote.identity).is_own_row(&agent) {
+            return Bytes::new();
+        }
+        let decision = match self.admit_heartbeat(remote, &agent, &heartbeat).await {
+            Ok(decision) => decision,
+            Err(refusal) => return refusal.encode_to_vec().into(),
+        };
+        let AgentHeartbeat {
             node_index,
             keys_digest,
             events_within_ms,
             settings,
-            server_addresses,
-        }) = AgentHeartbeat::decode(body)
-        else {
-            return Bytes::new();
-        };
-        let Some(outcome) = bootstrapper.outcome() else {
-            bootstrapper.introduce(server_addresses);
-            return AgentHeartbeatReply::default().encode_to_vec().into();
-        };
-        if !AgentId::new(peer).is_own_row(&agent) {
-            return Bytes::new();
-        }
-        let relayed_name = match self.ownership(peer) {
-            Ok(Ownership::Claimable) if self.has_node_id(&agent.node) => {
-                // The heartbeat must not revive the failed node of another agent. With an empty name, it only
-                // confirms that the leader is reachable.
-                ""
-            }
-            Ok(_) => &agent.node,
-            Err(conflict) => {
-                let reply = AgentHeartbeatReply {
-                    refusal: conflict.to_string(),
-                    ..AgentHeartbeatReply::default()
-                };
-                return reply.encode_to_vec().into();
-            }
-        };
-        let is_recorded = self.relay_heartbeat(relayed_name).await;
+            ..
+        } = heartbeat;
         self.settings.record(&agent.node, settings);
         let keys = if remote.has_cluster_key {
             self.keyrings.keys_for(&agent.node, keys_digest)
@@ -406,9 +476,13 @@ impl AgentService {
         let indexes = indexes(&view, &agent.node);
         let rows = (indexes.node_index != node_index).then(|| inline_rows(&view, &agent.node));
         let reply = AgentHeartbeatReply {
-            cluster_id: outcome.cluster_id().to_owned(),
+            cluster_id: cluster.cluster_id,
             servers: self.replica.membership().servers().cloned().collect(),
-            leader_notified: is_recorded,
+            leader_notified: decision.is_some(),
+            duplicate_address: decision
+                .filter(|decision| decision.has_duplicate)
+                .unwrap_or_default()
+                .other_address,
             rows_omitted: matches!(rows, Some(None)),
             rows: rows.flatten(),
             keys,
@@ -418,27 +492,19 @@ impl AgentService {
         reply.encode_to_vec().into()
     }
 
-    fn has_node_id(&self, node: &str) -> bool {
-        self.replica
-            .view()
-            .node(node)
-            .is_some_and(|node| !node.id.is_empty())
-    }
-
-    /// Relays a client agent's heartbeat to the leader. Returns whether the leader recorded it.
-    async fn relay_heartbeat(&self, agent: &str) -> bool {
+    /// Passes a report about a client agent to the leader. Returns `None` if the leader did not record it.
+    async fn relay(&self, alive: AgentAlive) -> Option<AgentAliveReply> {
         if self.replica.raft_status.is_serving() {
-            return self.registry.record_heartbeat(agent);
+            return self.handle_agent_alive(alive).ok();
         }
-        let Some(leader) = self.replica.leader() else {
-            return false;
-        };
-        let deadline = Instant::now() + HEARTBEAT_RELAY_TIMEOUT;
-        let name = Bytes::copy_from_slice(agent.as_bytes());
-        let response = self
-            .transport
-            .call_leader::<()>(leader, rpc_kind::AGENT_ALIVE, name, deadline);
-        response.await.is_ok()
+        let (leader, deadline) = (self.replica.leader()?, Instant::now() + HEARTBEAT_RELAY_TIMEOUT);
+        let response = self.transport.call_leader(
+            leader,
+            rpc_kind::AGENT_ALIVE,
+            alive.encode_to_vec().into(),
+            deadline,
+        );
+        response.await.ok()
     }
 
     /// Returns the catalog nodes that are client agents.
@@ -449,13 +515,14 @@ impl AgentService {
     }
 
     /// Proposes a client agent's catalog update, forwarding it to the leader if necessary.
-    pub(crate) async fn handle_agent_proposal(&self, agent: &Identity, proposal: AgentProposal) -> Bytes {
+    pub(crate) async fn handle_agent_proposal(&self, agent: &RemotePeer, proposal: AgentProposal) -> Bytes {
         self.proposer
             .encode_write_reply(self.propose(agent, proposal).await, 0)
             .await
     }
 
-    async fn propose(&self, agent: &Identity, proposal: AgentProposal) -> Result<Outcome, ProposeError> {
+    async fn propose(&self, remote: &RemotePeer, proposal: AgentProposal) -> Result<Outcome, ProposeError> {
+        let agent = &remote.identity;
         // This also brings the ACL tokens up to date.
         let ownership = self.current_ownership(agent).await?;
         let command = Command::from_entry_bytes(proposal.entry).ok().flatten();
@@ -467,10 +534,34 @@ impl AgentService {
         let outcome = self.proposer.propose(command).await?;
         if ownership == Ownership::Claimable && self.ownership(agent) == Ok(Ownership::Owner) {
             // The leader's last heartbeat for this name is from the failed agent.
-            self.relay_heartbeat(&agent.name).await;
+            let alive = AgentAlive {
+                node: agent.name.clone(),
+                process_id: remote.process_id,
+                address: self
+                    .replica
+                    .view()
+                    .node(&agent.name)
+                    .map(|node| member_address(node))
+                    .unwrap_or_default(),
+                ..AgentAlive::default()
+            };
+            self.relay(alive).await;
         }
         Ok(outcome)
     }
+}
+
+/// Returns the address under which a client agent appears in the member list.
+pub(super) fn member_address(agent: &NodeRow) -> String {
+    let port = agent
+        .client
+        .as_ref()
+        .and_then(|client| u16::try_from(client.port).ok());
+    HostPort {
+        host: agent.address.clone(),
+        port: port.unwrap_or_default(),
+    }
+    .to_string()
 }
 
 /// Returns a heartbeat response that contains only the indexes that identify the rows of `node` in `state`.

@@ -121,7 +121,6 @@ mod tests {
     use bytes::Bytes;
     use futures_util::future::BoxFuture;
     use lictor_peer::{RaftSendError, RpcError};
-    use lictor_proto::v1::ServerRow;
     use lictor_state::State;
     use lictor_state::snapshot::LoadedSnapshot;
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -153,13 +152,27 @@ mod tests {
             Box::pin(ready(Ok(leader_reply::encode(Ok(WaiterReportReply::default())))))
         }
 
-        fn since_contact(&self, _: RaftId) -> Option<Duration> {
-            None
+        fn call_address(
+            &self,
+            _: String,
+            _: u16,
+            _: Bytes,
+            _: Instant,
+        ) -> BoxFuture<'static, Result<Bytes, RpcError>> {
+            Box::pin(std::future::pending())
         }
 
-        fn updated_member(&self, _: &ServerRow) -> Option<ServerRow> {
-            None
+        fn link(&self, _: RaftId) -> lictor_core::Link {
+            lictor_core::Link::default()
         }
+
+        fn peers(&self) -> Vec<RaftId> {
+            Vec::new()
+        }
+
+        fn set_address(&self, _: RaftId, _: Option<&str>) {}
+
+        fn close(&self) {}
 
         fn fetch(
             &self,

@@ -4,7 +4,7 @@
 //! ```text
 //! add_member(name, address) on the leader ──HELLO──> verifies the name of the server at that address
 //!     the server is added as a learner, or its address is updated
-//!     ──HELLO──> server without a cluster: learns the leader's address and joins (see `bootstrap`)
+//!     ──HELLO──> server without a cluster: learns the leader's address and joins (see `discovery`)
 //!                former member: learns where to send its responses
 //!     the server responds and catches up: autopilot promotes it to voter
 //!     the server does not respond: it is removed again
@@ -15,14 +15,11 @@
 use std::time::{Duration, Instant};
 
 use lictor_core::{ProposeError, address};
-use lictor_peer::{NotSentReason, RpcError};
-use lictor_proto::v1::{DiscoveryReply, DiscoveryRequest, Join, JoinReply, ServerRow};
+use lictor_proto::v1::{Hello, Join, Removal, RemovalKind, ServerRow};
 use lictor_proto::{HostPort, RaftId};
-use lictor_raft::MemberChange;
-use prost::Message as _;
 
 use crate::membership::Members;
-use crate::membership::bootstrap::call_address;
+use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::rpc_kind;
 
 /// How long to retry adding a server while a member with the same name still counts as alive, or another
@@ -92,7 +89,10 @@ impl Members {
         self.add_learner(&server).await?;
         let promoted = self.wait_for_promotion(id, new_member).await;
         if let (true, Err(AddMemberError::Unreachable(_))) = (is_new, &promoted) {
-            let removed = self.change_members(vec![MemberChange::Remove(id)], Vec::new());
+            let removed = self.handle_removal(Removal {
+                raft_id: id.0,
+                kind: RemovalKind::Leave.into(),
+            });
             if let Err(error) = removed.await {
                 tracing::warn!(server = server.name, server_id = id.0, %error, "failed to remove unreachable learner");
             }
@@ -106,39 +106,22 @@ impl Members {
         let member = membership.by_name(&new_member.name);
         member.is_some_and(|server| {
             let id = RaftId(server.raft_id);
-            address(server) == new_member.address.to_string()
-                && membership.members().voters().any(|voter| voter == id)
+            address(server) == new_member.address.to_string() && membership.is_voter(id)
         })
     }
 
     /// Queries the server at the address of `new_member` and verifies its name and address.
     async fn identify(&self, new_member: &NewMember) -> Result<ServerRow, AddMemberError> {
         let refused = |text: String| Err(AddMemberError::Refused(text));
-        let Some(peers) = self.transport.peers() else {
+        if self.transport.peers().is_none() {
             return refused("this server has no server RPC port".to_owned());
-        };
-        // Omit this server's identity from the discovery request. Otherwise the new server would join this
-        // cluster before its name and address have been verified.
-        let request = DiscoveryRequest {
-            server: None,
-            expect: 0,
-        };
-        let target = new_member.address.to_string();
-        let response: Result<DiscoveryReply, _> =
-            call_address(peers, &target, rpc_kind::HELLO, &request).await;
-        let reply = match response {
-            Ok(reply) => reply,
-            Err(RpcError::NotSent(NotSentReason::SelfConnection))
-                if new_member.name == self.replica.identity.node =>
-            {
-                return Ok(self.replica.identity.to_member(self.replica.me));
-            }
-            Err(RpcError::NotSent(NotSentReason::SelfConnection)) => {
-                return refused(format!(
-                    "address {target} belongs to the leader, {}",
-                    self.replica.identity.node
-                ));
-            }
+        }
+        // Only query the server. An invitation would make it join before its name and address have been verified.
+        let (target, me) = (new_member.address.to_string(), &self.replica.identity);
+        let reply = match self.discovery.call_hello(&target, &Hello::default()).await {
+            Ok(Some(reply)) => reply,
+            Ok(None) if new_member.name == me.node => return Ok(me.to_member(self.replica.me)),
+            Ok(None) => return refused(format!("address {target} belongs to the leader, {}", me.node)),
             Err(error) => return Err(AddMemberError::Unreachable(error.to_string())),
         };
         let server = reply.server.unwrap_or_default();
@@ -148,7 +131,7 @@ impl Members {
                 server.name
             ));
         }
-        if reply.bootstrap_record.is_some_and(|vow| !vow.is_complete) {
+        if reply.record.is_some_and(|record| !record.is_complete) {
             return refused(format!(
                 "server {} is bootstrapping a separate cluster",
                 server.name
@@ -171,10 +154,14 @@ impl Members {
     async fn add_learner(&self, server: &ServerRow) -> Result<(), AddMemberError> {
         let started = Instant::now();
         loop {
-            match self.add_learner_on_leader(server.clone(), true).await {
-                Ok(()) => return Ok(()),
-                Err(ProposeError::Refused(_) | ProposeError::ChangePending)
-                    if started.elapsed() < ADD_RETRY_TIMEOUT => {}
+            let join = Join {
+                server: Some(server.clone()),
+                is_operator_request: true,
+            };
+            match self.handle_join(join).await {
+                Ok(_) => return Ok(()),
+                Err(ProposeError::Refused(_) | ProposeError::NoLeader)
+                    if started.elapsed() < ADD_RETRY_TIMEOUT && self.replica.raft_status.is_serving() => {}
                 Err(ProposeError::Refused(text)) => return Err(AddMemberError::Refused(text)),
                 Err(ProposeError::NoLeader) => return Err(AddMemberError::NotLeader),
                 Err(error) => return Err(error.into()),
@@ -193,7 +180,7 @@ impl Members {
             if !self.replica.raft_status.is_serving() {
                 return Err(AddMemberError::NotLeader);
             }
-            if membership.members().voters().any(|voter| voter == id) {
+            if membership.is_voter(id) {
                 return Ok(());
             }
             if !membership.members().contains(id) {
@@ -212,7 +199,9 @@ impl Members {
                 }
                 if last_hello.is_none_or(|at| at.elapsed() >= HELLO_INTERVAL) {
                     last_hello = Some(Instant::now());
-                    self.send_hello(&new_member.address.to_string()).await;
+                    if let Err(error) = self.discovery.greet(&new_member.address.to_string(), true).await {
+                        tracing::debug!(address = %new_member.address, %error, "failed to invite the new server");
+                    }
                 }
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -227,21 +216,6 @@ impl Members {
         since_contact.is_some_and(|since_contact| since_contact < CONTACT_TIMEOUT)
     }
 
-    /// Sends a discovery request (`HELLO` RPC), so that the receiver learns this server's address.
-    async fn send_hello(&self, to: &str) {
-        let Some(peers) = self.transport.peers() else {
-            return;
-        };
-        let hello = DiscoveryRequest {
-            server: Some(self.replica.identity.to_member(self.replica.me)),
-            expect: 0,
-        };
-        let response: Result<DiscoveryReply, _> = call_address(peers, to, rpc_kind::HELLO, &hello).await;
-        if let Err(error) = response {
-            tracing::debug!(address = to, %error, "failed to send discovery request to new server");
-        }
-    }
-
     /// Reports this server's HTTP address to the leader. Returns once the membership contains it, or the node
     /// stops.
     pub(crate) async fn advertise_http_address(&self) {
@@ -252,7 +226,7 @@ impl Members {
                 Some(member) if lictor_core::updated_member(member, &me).is_none() => return,
                 // Only a follower reports its address. On the leader, autopilot updates the leader's own
                 // membership record.
-                Some(_) if leader != Some(self.replica.me) => self.report_to_leader(leader, me.clone()).await,
+                Some(_) if leader != Some(self.replica.me) => self.report_to_leader(me.clone()).await,
                 // A non-member must not report its address: the report is a join request, which would add it
                 // to the cluster.
                 _ => {}
@@ -264,26 +238,17 @@ impl Members {
 
     /// Sends this server's current name and addresses to the leader as a join request, which updates its
     /// membership record.
-    async fn report_to_leader(&self, leader: Option<RaftId>, me: ServerRow) {
-        let Some(leader) = leader else {
-            return;
-        };
-        let body = Join {
+    async fn report_to_leader(&self, me: ServerRow) {
+        let join = Join {
             server: Some(me),
             is_operator_request: false,
-        }
-        .encode_to_vec();
-        let deadline = Instant::now() + ADVERTISE_INTERVAL;
+        };
+        let local = || self.handle_join(join.clone());
         let reply = self
             .transport
-            .call_leader::<JoinReply>(leader, rpc_kind::JOIN, body.into(), deadline);
+            .forward_to_leader(rpc_kind::JOIN, &join, RetryPolicy::Idempotent, local);
         if let Err(error) = reply.await {
-            tracing::debug!(
-                peer = self.replica.membership().name(leader),
-                peer_id = leader.0,
-                %error,
-                "failed to update this server's address on the leader"
-            );
+            tracing::debug!(%error, "failed to update this server's address on the leader");
         }
     }
 }

@@ -9,14 +9,12 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
 use lictor_core::ProposeError;
-use lictor_peer::{Peers, RpcError};
+use lictor_peer::RpcError;
 use lictor_proto::RaftId;
-use lictor_proto::v1::Join;
+use lictor_proto::v1::{Hello, Join, ServerRow};
 
 use crate::membership::Members;
-use crate::membership::bootstrap::Bootstrapper;
 
 /// Maximum number of addresses of one host name that are contacted.
 const ADDRESSES_MAX: usize = 64;
@@ -41,6 +39,9 @@ pub enum JoinError {
     /// The leader refused to readmit a server, with this message.
     #[error("{0}")]
     Refused(String),
+    /// The other server has this server's Raft ID.
+    #[error("{0} is a duplicate of this server, or this server is a duplicate of it; see the logs of both")]
+    Duplicate(String),
     /// A server was removed, and no leader responded.
     #[error("failed to readmit removed server {0}: the cluster has no leader")]
     NoLeader(String),
@@ -61,76 +62,89 @@ where
 
 impl Members {
     /// Joins the servers at all addresses of `contact` (`host:port`). Succeeds if that works for one of them.
-    pub(crate) async fn join_server(
-        &self,
-        bootstrapper: &Bootstrapper,
-        contact: &str,
-    ) -> Result<(), JoinError> {
-        let peers = self.transport.peers().ok_or(JoinError::NoTransport)?;
-        join_each_address(contact, |address| self.join_address(peers, bootstrapper, address)).await
+    pub(crate) async fn join_server(&self, contact: &str) -> Result<(), JoinError> {
+        self.transport.peers().ok_or(JoinError::NoTransport)?;
+        join_each_address(contact, |address| self.join_address(address)).await
     }
 
-    async fn join_address(
-        &self,
-        peers: &Peers,
-        bootstrapper: &Bootstrapper,
-        address: String,
-    ) -> Result<(), JoinError> {
-        let Some(reply) = bootstrapper.greet(peers, &address).await? else {
-            return Ok(());
-        };
-        // The discovery loop of a server without a cluster does the rest.
-        if bootstrapper.outcome().is_none()
-            || !reply.bootstrap_record.is_some_and(|record| record.is_complete)
-        {
-            return Ok(());
-        }
-        // A removed server does not always know of its removal, so ask for both.
-        let other = Join {
-            server: reply.server,
-            is_operator_request: true,
-        };
+    async fn join_address(&self, address: String) -> Result<(), JoinError> {
         let deadline = Instant::now() + READMIT_TIMEOUT;
-        for join in [self.own_join_request(true), other] {
-            self.readmit(peers, &address, &join, deadline).await?;
-        }
-        Ok(())
-    }
-
-    /// Has the leader add the server in `join`, unless that server is a member.
-    async fn readmit(
-        &self,
-        peers: &Peers,
-        contact: &str,
-        join: &Join,
-        deadline: Instant,
-    ) -> Result<(), JoinError> {
-        let server = join.server.clone().unwrap_or_default();
+        let me = self.replica.identity.to_member(self.replica.me);
         loop {
-            match self.add_learner_on_leader(server.clone(), true).await {
+            let Some(hello) = self.discovery.greet(&address, true).await? else {
+                return Ok(());
+            };
+            let other = hello.server.clone().unwrap_or_default();
+            if other.raft_id == me.raft_id || hello.is_duplicate {
+                return Err(JoinError::Duplicate(address));
+            }
+            // The state machine of a server without a cluster does the rest.
+            if self.discovery.cluster().is_none()
+                || !hello.record.as_ref().is_some_and(|record| record.is_complete)
+            {
+                return Ok(());
+            }
+            // A removed server does not always know of its removal, so ask for both.
+            let readmitted = async {
+                self.readmit(&me, &hello).await?;
+                self.readmit(&other, &hello).await
+            };
+            match readmitted.await {
                 Ok(()) => return Ok(()),
                 Err(ProposeError::Refused(text)) => return Err(JoinError::Refused(text)),
-                Err(_) => {}
-            }
-            match self
-                .request_join(peers, vec![contact.to_owned()], join)
-                .next()
-                .await
-            {
-                Some((_, Ok(_))) => return Ok(()),
-                Some((_, Err(refusal))) => return Err(JoinError::Refused(refusal.text)),
-                None if Instant::now() < deadline => tokio::time::sleep(READMIT_INTERVAL).await,
-                None => break,
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(READMIT_INTERVAL).await,
+                Err(_) => {
+                    let membership = self.replica.membership();
+                    let barred = [me, other]
+                        .into_iter()
+                        .find(|server| membership.was_removed_by_operator(RaftId(server.raft_id)));
+                    // Otherwise the servers have exchanged their addresses, which may be all that an election needs.
+                    return barred.map_or(Ok(()), |server| Err(JoinError::NoLeader(server.name)));
+                }
             }
         }
-        if self
-            .replica
-            .membership()
-            .was_removed_by_operator(RaftId(server.raft_id))
-        {
-            return Err(JoinError::NoLeader(server.name));
+    }
+
+    /// Has the leader add `server`, unless it is a member. The leader is this server's, or else the one in `hello`.
+    async fn readmit(&self, server: &ServerRow, hello: &Hello) -> Result<(), ProposeError> {
+        let join = Join {
+            server: Some(server.clone()),
+            is_operator_request: true,
+        };
+        if self.replica.raft_status.is_serving() {
+            return self.handle_join(join).await.map(drop);
         }
-        // The servers have exchanged their addresses, which may be all that an election needs.
-        Ok(())
+        let own = self
+            .discovery
+            .step(|member, context| member.hello(false, context));
+        let leader = [&own, hello].into_iter().find_map(|hello| {
+            hello
+                .server
+                .iter()
+                .chain(&hello.servers)
+                .find(|server| server.raft_id == hello.leader)
+        });
+        self.discovery
+            .call_join(leader.ok_or(ProposeError::NoLeader)?, &join)
+            .await
+            .map(drop)
+    }
+
+    /// Returns whether one of the servers at `contacts` says, within one second, that it leads this server's cluster.
+    pub(crate) async fn has_other_leader(&self, contacts: &[String]) -> bool {
+        let membership = self.replica.membership();
+        let is_rival = |hello: Hello| {
+            let is_leader = hello.leader != self.replica.me.0 && hello.leader != 0;
+            // A server that lists a member whose removal this server has applied has the outdated membership itself.
+            let mut members = hello.servers.iter().map(|server| RaftId(server.raft_id));
+            is_leader && !members.any(|id| membership.was_removed_by_operator(id))
+        };
+        let ask = |to| async move {
+            let hello = tokio::time::timeout(Duration::from_secs(1), self.discovery.greet(to, false)).await;
+            hello.ok().and_then(Result::ok).flatten().is_some_and(is_rival)
+        };
+        futures_util::future::join_all(contacts.iter().map(|to| ask(to)))
+            .await
+            .contains(&true)
     }
 }

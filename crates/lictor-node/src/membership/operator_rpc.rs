@@ -3,15 +3,16 @@
 
 use std::time::Duration;
 
-use lictor_core::{ALIVE_WITHIN, AutopilotConfig, DEAD_AFTER, ProposeError};
+use lictor_core::{AutopilotConfig, ProposeError};
 use lictor_proto::v1::operator_reply::Result as Done;
 use lictor_proto::v1::operator_request::Operation;
 use lictor_proto::v1::{
     ClusterHealthReport, MembersContext, OperatorReply, OperatorRequest, ServerHealthReport, SetAutopilot,
 };
 use lictor_proto::{LogIndex, RaftId};
-use lictor_raft::{DiskStatus, MemberChange};
+use lictor_raft::{DiskStatus, Input, MemberChange};
 use lictor_state::Outcome;
+use prost::Message as _;
 
 use crate::clock::now;
 use crate::membership::Members;
@@ -19,11 +20,10 @@ use crate::published_state::RPC_HOLD_TIMEOUT;
 use crate::transport::leader_forwarding::RetryPolicy;
 use crate::transport::rpc_kind;
 use crate::write::Precondition;
+use crate::write::pending_proposals::{ProposalClass, ResultDetail};
 
 /// Timeout for a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval for polling a server's liveness.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Members {
     /// Returns the health of all members as seen by the leader.
@@ -31,30 +31,6 @@ impl Members {
         match self.operator_rpc(None, Operation::GetHealth(true)).await? {
             Done::Health(report) => Ok(report),
             Done::Done(_) => Err(ProposeError::NoLeader),
-        }
-    }
-
-    /// Returns whether the leader hears from a server after this call starts. Unlike the health report, this
-    /// detects a server that has just failed.
-    pub(crate) async fn is_alive(&self, id: RaftId) -> Result<bool, ProposeError> {
-        let from = tokio::time::Instant::now();
-        loop {
-            // Measure the elapsed time before requesting the health report. Otherwise a delayed response
-            // could make an earlier contact look as if it happened after this call started.
-            let elapsed = from.elapsed();
-            let report = self.server_health().await?;
-            let health = report.servers.iter().find(|health| health.raft_id == id.0);
-            let Some(health) = health.filter(|health| health.alive) else {
-                return Ok(false);
-            };
-            let since_contact = health.last_contact_ms.map(Duration::from_millis);
-            if since_contact.is_some_and(|since_contact| since_contact < elapsed) {
-                return Ok(true);
-            }
-            if elapsed > ALIVE_WITHIN {
-                return Ok(false);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -145,7 +121,6 @@ impl Members {
     async fn server_health_on_leader(&self) -> Option<ClusterHealthReport> {
         let cluster = self.cluster_health().await?;
         let config = self.autopilot_config();
-        let last_contacts = self.last_contacts();
         let stable_ms = |id| cluster.healthy_for.get(&id).copied().map_or(0, ms);
         let me = ServerHealthReport {
             raft_id: self.replica.me.0,
@@ -163,8 +138,8 @@ impl Members {
             ServerHealthReport {
                 raft_id: peer.id.0,
                 alive: cluster
-                    .since_any_contact(peer, &last_contacts)
-                    .is_some_and(|elapsed| elapsed <= DEAD_AFTER),
+                    .since_any_contact(peer)
+                    .is_some_and(|elapsed| elapsed <= self.failure_timeout()),
                 healthy: cluster.is_healthy(peer, &config),
                 stable_ms: stable_ms(peer.id),
                 last_contact_ms: since_contact.map(ms),
@@ -190,7 +165,7 @@ impl Members {
         if to == Some(me) {
             return refused("cannot transfer leadership to itself");
         }
-        if to.is_some_and(|to| !membership.members().voters().any(|voter| voter == to)) {
+        if to.is_some_and(|to| !membership.is_voter(to)) {
             return refused("cannot transfer leadership to a server that is not a voter");
         }
         if membership.members().is_sole_voter(me) {
@@ -211,7 +186,9 @@ impl Members {
         // Autopilot settings are replicated in a membership change entry, so propose a no-op change: add the
         // leader, which is already a voter.
         let changes = vec![MemberChange::AddVoter(self.replica.me)];
-        match self.change_members_with(changes, &context).await {
+        let (context, class) = (context.encode_to_vec(), ProposalClass::Internal);
+        let event = |id| Input::ChangeMembers { id, changes, context }.into();
+        match self.proposer.submit(class, 0, ResultDetail::Plain, event).await {
             Ok(outcome) => Ok(matches!(outcome, Outcome::Bool(true))),
             // Report `NoLeader`, because that error makes the caller retry.
             Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),

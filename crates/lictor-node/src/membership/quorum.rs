@@ -1,14 +1,13 @@
 //! Explains why a server has no leader, from what the server itself can observe.
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use lictor_core::{DEAD_AFTER, address};
+use lictor_core::{FAILURE_TIMEOUT_MIN, address};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
 
 use crate::membership::Members;
-use crate::membership::bootstrap::Bootstrapper;
 
 /// Interval at which a server checks whether it has a leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,23 +25,35 @@ pub struct LeaderlessDiagnosis {
 
 impl Members {
     /// Diagnoses why this server has no leader. Returns `None` if it has one, or has left the cluster.
-    pub(crate) fn diagnose_leaderless(&self, bootstrapper: &Bootstrapper) -> Option<LeaderlessDiagnosis> {
+    pub(crate) fn diagnose_leaderless(&self) -> Option<LeaderlessDiagnosis> {
         let replica = &self.replica;
         if replica.leader().is_some() || replica.was_removed() || replica.raft_status.is_stopping() {
             return None;
         }
-        let (membership, contacts) = (replica.membership(), self.last_contacts());
-        let is_unreachable = |server: &&ServerRow| {
-            let id = RaftId(server.raft_id);
-            id != replica.me && contacts.get(&id).is_none_or(|elapsed| *elapsed > DEAD_AFTER)
-        };
+        let (original, mut strangers) = self.discovery.step(|member, _| {
+            (
+                member.original().map(str::to_owned),
+                member.seen_servers().cloned().collect::<Vec<_>>(),
+            )
+        });
+        if let Some(original) = original {
+            let own = address(&replica.identity.to_member(replica.me));
+            return Some(LeaderlessDiagnosis {
+                advice: format!(
+                    "this server at {own} is a duplicate of the running server at {original}, and serves no requests; its \
+                     data directory is a copy, so stop it, and start a new server with an empty data directory"
+                ),
+                unreachable: Vec::new(),
+            });
+        }
+        let membership = replica.membership();
+        let is_unreachable = |server: &&ServerRow| !self.is_reachable(RaftId(server.raft_id));
         let unreachable: Vec<_> = membership.servers().filter(is_unreachable).cloned().collect();
         let voters: Vec<_> = membership.members().voters().map(|voter| voter.0).collect();
         let missing = unreachable
             .iter()
             .filter(|server| voters.contains(&server.raft_id));
         // A server that has lost its data directory keeps its name or address, but has a new Raft ID.
-        let mut strangers = bootstrapper.peers_seen_within(DEAD_AFTER);
         strangers.retain(|peer| membership.get(RaftId(peer.raft_id)).is_none());
         let has_lost_data = |voter: &&ServerRow| {
             let is_successor = |peer: &ServerRow| peer.name == voter.name || address(peer) == address(voter);
@@ -91,15 +102,15 @@ fn advice(voters: usize, missing: usize, emptied: usize) -> String {
 
 /// Logs the diagnosis at intervals while a member has had no leader for far longer than an election takes. Returns
 /// when the node is dropped.
-pub(crate) async fn run_quorum_checks(members: Weak<Members>, bootstrapper: Arc<Bootstrapper>) {
+pub(crate) async fn run_quorum_checks(members: Weak<Members>) {
     let (mut had_leader_at, mut logged) = (Instant::now(), None::<(Instant, LeaderlessDiagnosis)>);
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(members) = members.upgrade() else {
             return;
         };
-        // Until the server has joined, the bootstrapper logs the reason.
-        let diagnosis = members.diagnose_leaderless(&bootstrapper);
+        // Until the server has joined, discovery logs the reason.
+        let diagnosis = members.diagnose_leaderless();
         let Some(diagnosis) = diagnosis.filter(|_| members.replica.has_peers()) else {
             (had_leader_at, logged) = (Instant::now(), None);
             continue;
@@ -108,7 +119,7 @@ pub(crate) async fn run_quorum_checks(members: Weak<Members>, bootstrapper: Arc<
             .as_ref()
             .is_some_and(|(at, last)| *last == diagnosis && at.elapsed() < LOG_REPEAT_INTERVAL);
         // Wait one more interval, so that servers that failed together with the leader count as unreachable.
-        if had_leader_at.elapsed() > DEAD_AFTER + CHECK_INTERVAL && !is_repeated {
+        if had_leader_at.elapsed() > FAILURE_TIMEOUT_MIN + CHECK_INTERVAL && !is_repeated {
             let names: Vec<_> = diagnosis.unreachable.iter().map(|server| &*server.name).collect();
             tracing::error!(unreachable = names.join(","), "{}", diagnosis.advice);
             logged = Some((Instant::now(), diagnosis));

@@ -96,6 +96,15 @@ impl Node {
         }
     }
 
+    /// Returns the error text for a request that this client agent cannot forward for lack of an upstream server.
+    pub fn explain_missing_server(&self) -> String {
+        self.0
+            .upstream
+            .get()
+            .map(|upstream| upstream.explain_missing_server())
+            .unwrap_or_default()
+    }
+
     /// Waits until this client agent's heartbeats have not reached the leader for about seven seconds, whether
     /// for lack of a leader or of a server. Returns immediately while that is so. Never returns on a server.
     pub async fn leader_contact_lost(&self) {

@@ -6,19 +6,15 @@ use std::time::{Duration, Instant};
 
 use lictor_archive::SnapshotWriter;
 use lictor_core::{AutopilotConfig, ClusterHealth, ProposeError};
-use lictor_proto::v1::{ClusterHealthReport, MemberSettings, ServerRow};
+use lictor_proto::v1::{ClusterHealthReport, Join, MemberSettings, RemovalKind, ServerRow};
 use lictor_proto::{LogIndex, RaftId};
-use lictor_raft::MemberChange;
 use lictor_telemetry::MetricsEncoder;
 
 use crate::keyring::{KeyringChange, KeyringResponse};
 use crate::member_settings::MemberReport;
 use crate::membership::add_member::{AddMemberError, NewMember};
-use crate::membership::bootstrap::Bootstrapper;
-use crate::membership::join_addresses::JoinAddresses;
 use crate::membership::join_command::JoinError;
 use crate::membership::quorum::LeaderlessDiagnosis;
-use crate::membership::wan::{WanJoinError, WanMember};
 use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export::{self, QueueStats};
 use crate::node::Node;
@@ -37,14 +33,33 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Node::change_members`] and [`Node::check_removal`], and
-    /// [`ProposeError::NoLeader`] on timeout.
+    /// Returns [`ProposeError::Refused`] with the remedy if the remaining voters would have no quorum, and otherwise
+    /// the errors of [`Node::propose`].
     pub async fn remove_member(
         &self,
         precondition: Option<&Precondition<'_>>,
         id: RaftId,
     ) -> Result<(), ProposeError> {
-        self.subsystems().members.remove_member(precondition, id).await
+        self.subsystems()
+            .members
+            .request_removal(precondition, id, RemovalKind::Operator)
+            .await
+    }
+
+    /// Like [`Self::remove_member`], but has no effect on a server that responds to the leader.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::remove_member`].
+    pub async fn force_leave(
+        &self,
+        precondition: Option<&Precondition<'_>>,
+        id: RaftId,
+    ) -> Result<(), ProposeError> {
+        self.subsystems()
+            .members
+            .request_removal(precondition, id, RemovalKind::ForceLeave)
+            .await
     }
 
     /// Removes this server from the cluster and its node from the catalog, before a shutdown. The server rejoins
@@ -66,19 +81,28 @@ impl Node {
     /// Returns a [`JoinError`] if no server of this cluster, or without a cluster, responds, or if the leader
     /// does not readmit a removed server.
     pub async fn join_server(&self, contact: &str) -> Result<(), JoinError> {
-        let bootstrapper = self.0.bootstrapper.get().ok_or(JoinError::NoTransport)?;
-        self.subsystems().members.join_server(bootstrapper, contact).await
+        self.subsystems().members.join_server(contact).await
     }
 
-    /// Checks that a majority of the voters other than `id` is alive. Otherwise removing `id` would lose the
-    /// quorum.
+    /// Checks that the cluster would accept [`Self::leave_as_server`].
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::Refused`] with the remedy if the quorum would be lost, and
-    /// [`ProposeError::NoLeader`] if no leader is available.
-    pub async fn check_removal(&self, id: RaftId) -> Result<(), ProposeError> {
-        self.subsystems().members.check_removal(id).await
+    /// Returns the same errors as [`Self::remove_member`].
+    pub async fn check_leave(&self) -> Result<(), ProposeError> {
+        self.subsystems().members.check_leave().await
+    }
+
+    /// Checks that the other voters would have a quorum while this server is down.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::remove_member`].
+    pub async fn check_outage(&self) -> Result<(), ProposeError> {
+        self.subsystems()
+            .members
+            .request_removal(None, self.raft_id(), RemovalKind::CheckOutage)
+            .await
     }
 
     /// Returns the names of the servers in the catalog that are not members, because they were replaced or
@@ -99,19 +123,27 @@ impl Node {
         self.subsystems().members.configure_autopilot(config);
     }
 
-    /// Proposes a membership change and waits until it is applied on this server, which must be the leader.
-    /// `servers` holds the records of new members.
+    /// Sets the silence after which this server, as leader, declares a member failed. Values below the default have no
+    /// effect. Call it once, before the server starts.
+    pub fn set_failure_timeout(&self, timeout: Duration) {
+        self.subsystems()
+            .members
+            .configured_failure_timeout
+            .get_or_init(|| timeout);
+    }
+
+    /// Adds `server` as a learner without contacting it. Must be called on the leader.
     ///
     /// # Errors
     ///
-    /// Returns [`ProposeError::ChangePending`] if another change is in progress, [`ProposeError::NoLeader`]
-    /// if this server is not the leader, and otherwise the same errors as [`Self::propose`].
-    pub async fn change_members(
-        &self,
-        changes: Vec<MemberChange>,
-        servers: Vec<ServerRow>,
-    ) -> Result<(), ProposeError> {
-        self.subsystems().members.change_members(changes, servers).await
+    /// Returns [`ProposeError::Refused`] if the server conflicts with a live member, [`ProposeError::NoLeader`] if this
+    /// server is not the leader, and otherwise the same errors as [`Self::propose`].
+    pub async fn add_learner(&self, server: ServerRow) -> Result<(), ProposeError> {
+        let join = Join {
+            server: Some(server),
+            is_operator_request: true,
+        };
+        self.subsystems().members.handle_join(join).await.map(drop)
     }
 
     /// Starts a leadership transfer and returns immediately. The target is the server in `to`, or the most
@@ -142,19 +174,7 @@ impl Node {
         self.subsystems().members.advertise_http_address().await;
     }
 
-    /// Restores contact with the leader whenever it is lost. Runs until the node stops.
-    ///
-    /// `contacts` are the configured servers, as `host:port`. They are needed because members' addresses may
-    /// have changed while this server was offline.
-    pub async fn run_rejoin_loop(&self, bootstrapper: &Bootstrapper, contacts: &dyn JoinAddresses) {
-        self.subsystems()
-            .members
-            .run_rejoin_loop(bootstrapper, contacts)
-            .await;
-    }
-
-    /// Returns whether the members or the configured servers report, within one second, that this cluster has
-    /// another leader.
+    /// Returns whether one of the servers at `contacts` reports, within one second, that this cluster has another leader.
     pub async fn has_other_leader(&self, contacts: &[String]) -> bool {
         self.subsystems().members.has_other_leader(contacts).await
     }
@@ -166,12 +186,18 @@ impl Node {
             return self
                 .subsystems()
                 .members
-                .diagnose_leaderless(self.0.bootstrapper.get()?);
+                .diagnose_leaderless()
+                .filter(|_| self.peers().is_some());
         }
         let advice = "this client agent cannot reach any server that has the cluster's data; start the servers, or \
                       check the network and retry_join";
         self.upstream_server().is_none().then(|| LeaderlessDiagnosis {
-            advice: advice.to_owned(),
+            advice: self
+                .0
+                .upstream
+                .get()
+                .and_then(|upstream| upstream.refusal())
+                .unwrap_or_else(|| advice.to_owned()),
             unreachable: self.known_servers(),
         })
     }
@@ -183,16 +209,6 @@ impl Node {
     /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout.
     pub async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
         self.subsystems().members.server_health().await
-    }
-
-    /// Returns whether the leader hears from a server after this call starts. Unlike the health report, this
-    /// detects a server that has just failed.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::server_health`].
-    pub async fn is_alive(&self, id: RaftId) -> Result<bool, ProposeError> {
-        self.subsystems().members.is_alive(id).await
     }
 
     /// Asks the leader to transfer leadership, and waits until the leader has stepped down. The target is the
@@ -229,22 +245,6 @@ impl Node {
             .members
             .set_autopilot(precondition, config, cas)
             .await
-    }
-
-    /// Returns the known servers of other datacenters, including failed ones.
-    pub fn wan_members(&self) -> Vec<WanMember> {
-        self.subsystems().wan.wan_members()
-    }
-
-    /// Exchanges WAN member lists with the server at `contact` (`host:port`). The servers then list and probe
-    /// each other, but share no other data.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if `contact` is unreachable, or belongs to a different cluster with the same
-    /// datacenter name.
-    pub async fn join_wan(&self, contact: &str) -> Result<(), WanJoinError> {
-        self.subsystems().wan.join_wan(contact).await
     }
 
     /// Sets the function that returns this member's security settings, which it reports to the servers.

@@ -200,8 +200,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         for event in events.drain(..) {
             if let Event::Propose(Proposal { id, .. })
             | Event::ProposeInTerm(_, Proposal { id, .. })
-            | Event::AddMember(id, ..)
-            | Event::PromoteSuccessor(id, ..)
+            | Event::ChangeMembers(id, ..)
             | Event::Raft(Input::ChangeMembers { id, .. }) = event
             {
                 self.subsystems
@@ -247,7 +246,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 let agents = Arc::clone(&subsystems.agents);
                 subsystems
                     .members
-                    .collect_health(epoch, move |name| agents.registry.since_heartbeat(name));
+                    .collect_health(epoch, move |name| agents.since_heartbeat(name));
             }
             Action::CheckAcls(check) => {
                 let replica = &subsystems.replica;

@@ -34,6 +34,8 @@ pub(crate) struct RaftStatus {
     quarantine_lifted: Notify,
     /// Whether this server's log has diverged from the cluster's, which blocks reads permanently.
     diverged: AtomicBool,
+    /// Whether this process is a copy of a running server.
+    duplicate: AtomicBool,
     /// End of the leader lease in milliseconds: 0 without a lease, and [`NEVER`] for a sole voter.
     lease_until: AtomicU64,
     /// Time of the last contact with a leader in milliseconds, plus 1; 0 if there was none.
@@ -106,6 +108,7 @@ impl RaftStatus {
             quarantined: AtomicBool::new(false),
             quarantine_lifted: Notify::new(),
             diverged: AtomicBool::new(false),
+            duplicate: AtomicBool::new(false),
             lease_until: AtomicU64::new(0),
             last_contact: AtomicU64::new(0),
             term: AtomicU64::new(0),
@@ -164,6 +167,16 @@ impl RaftStatus {
     /// Blocks all reads permanently, because this server has applied entries that the cluster does not have.
     pub(crate) fn set_diverged(&self) {
         self.diverged.store(true, Ordering::SeqCst);
+    }
+
+    /// Blocks all reads permanently, because this process is a copy of a running server.
+    pub(crate) fn set_duplicate(&self) {
+        self.duplicate.store(true, Ordering::SeqCst);
+        self.set_diverged();
+    }
+
+    pub(crate) fn is_duplicate(&self) -> bool {
+        self.duplicate.load(Ordering::SeqCst)
     }
 
     pub(crate) fn has_diverged(&self) -> bool {

@@ -165,7 +165,8 @@ impl Restorer {
                 Ok(Ok(Some(response))) => return leader_reply::decode(response),
                 Err(_)
                     if net
-                        .since_contact(to)
+                        .link(to)
+                        .since_contact
                         .is_some_and(|since| since < STREAM_IDLE_TIMEOUT) => {}
                 _ => break,
             }

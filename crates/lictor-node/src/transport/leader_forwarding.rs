@@ -108,7 +108,7 @@ impl Transport {
         let since = now();
         loop {
             tokio::time::sleep(OLD_LEADER_GRACE).await;
-            let last_contact = self.link.get().and_then(|link| link.since_contact(leader));
+            let last_contact = self.link_to(leader).since_contact;
             let is_alive = last_contact.is_some_and(|elapsed| elapsed < ALIVE_WITHIN);
             if !is_alive || now() - since > OLD_LEADER_GRACE_MAX {
                 return;

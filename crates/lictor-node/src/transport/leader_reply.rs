@@ -9,48 +9,40 @@ use prost::Message;
 
 /// Encodes the result of a request.
 pub(crate) fn encode(result: Result<impl Message, ProposeError>) -> Bytes {
-    encode_with_refusal(result.map_err(|error| to_refusal(&error)))
+    match result {
+        Ok(reply) => seal(Content::Body(reply.encode_to_vec().into())),
+        Err(error) => seal(Content::Refusal(to_refusal(&error))),
+    }
 }
 
-/// Like [`encode`], for refusals that a [`ProposeError`] cannot express.
-pub(crate) fn encode_with_refusal(result: Result<impl Message, Refusal>) -> Bytes {
-    let result = Some(result.map_or_else(Content::Refusal, |reply| {
-        Content::Body(reply.encode_to_vec().into())
-    }));
-    LeaderReply { result }.encode_to_vec().into()
+/// Encodes a refusal that a [`ProposeError`] cannot express.
+pub(crate) fn encode_refusal(kind: RefusalKind, text: &str) -> Bytes {
+    seal(Content::Refusal(new_refusal(kind, text, Vec::new())))
+}
+
+fn seal(content: Content) -> Bytes {
+    LeaderReply {
+        result: Some(content),
+    }
+    .encode_to_vec()
+    .into()
 }
 
 /// Decodes the result of a request. [`ProposeError::NoLeader`] means that the request had no effect and can be
 /// retried. An empty or malformed response is [`ProposeError::OutcomeUnknown`].
 pub(crate) fn decode<R: Message + Default>(response: Bytes) -> Result<R, ProposeError> {
-    open(LeaderReply::decode(response).unwrap_or_default()).map_err(to_error)
-}
-
-/// Returns the response message or the refusal in an envelope.
-#[expect(
-    clippy::result_large_err,
-    reason = "the refusal is moved out of an envelope of the same size"
-)]
-pub(crate) fn open<R: Message + Default>(reply: LeaderReply) -> Result<R, Refusal> {
-    let malformed = || {
-        new_refusal(
-            RefusalKind::OutcomeUnknown,
-            "the response is empty or malformed",
-            Vec::new(),
-        )
-    };
-    match reply.result.ok_or_else(malformed)? {
-        Content::Body(body) => R::decode(body).map_err(|_| malformed()),
-        Content::Refusal(refusal) => Err(refusal),
+    match LeaderReply::decode(response).unwrap_or_default().result {
+        Some(Content::Body(body)) => R::decode(body).map_err(|_| ProposeError::OutcomeUnknown),
+        Some(Content::Refusal(refusal)) => Err(to_error(refusal)),
+        None => Err(ProposeError::OutcomeUnknown),
     }
 }
 
-pub(crate) fn new_refusal(kind: RefusalKind, text: &str, numbers: Vec<u64>) -> Refusal {
+fn new_refusal(kind: RefusalKind, text: &str, numbers: Vec<u64>) -> Refusal {
     Refusal {
         kind: kind.into(),
         text: text.to_owned(),
         numbers,
-        leader: None,
     }
 }
 
@@ -86,7 +78,7 @@ fn to_error(refusal: Refusal) -> ProposeError {
         RefusalKind::NotLeader => ProposeError::NoLeader,
         RefusalKind::Overloaded => ProposeError::Overloaded,
         RefusalKind::Storage => ProposeError::Storage(refusal.text),
-        RefusalKind::Refused | RefusalKind::RemovedByOperator => ProposeError::Refused(refusal.text),
+        RefusalKind::Refused => ProposeError::Refused(refusal.text),
         RefusalKind::ResultsTooLarge => match numbers.next() {
             Some(bytes) => ProposeError::ResultsTooLarge(bytes),
             None => ProposeError::ResultsUnavailable(refusal.text),

@@ -3,12 +3,12 @@
 
 use std::fmt;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use lictor_core::Link;
 use lictor_peer::{RaftSendError, RpcError};
-use lictor_proto::v1::ServerRow;
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 use lictor_state::ValueLoader;
 use lictor_state::snapshot::LoadedSnapshot;
@@ -31,12 +31,26 @@ pub trait PeerTransport: fmt::Debug + Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, RpcError>>;
 
-    /// Returns the time since any data arrived from `peer`, or `None` if none ever has.
-    fn since_contact(&self, peer: RaftId) -> Option<Duration>;
+    /// Sends an RPC over a new connection to the server at `address` (`host:port`), which may belong to no cluster.
+    fn call_address(
+        &self,
+        address: String,
+        kind: u16,
+        body: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Result<Bytes, RpcError>>;
 
-    /// Returns `member` updated with the name, address and version that the server itself last reported, or
-    /// `None` if nothing changed.
-    fn updated_member(&self, member: &ServerRow) -> Option<ServerRow>;
+    /// Returns the state of the connection to `peer`.
+    fn link(&self, peer: RaftId) -> Link;
+
+    /// Returns the servers to which connections are kept open.
+    fn peers(&self) -> Vec<RaftId>;
+
+    /// Keeps connections open to `peer` at `address`, or closes them if that is `None`.
+    fn set_address(&self, peer: RaftId, address: Option<&str>);
+
+    /// Closes all lasting connections and accepts no new one. [`Self::call_address`] keeps working.
+    fn close(&self);
 
     /// Returns the highest cluster version that this server supports.
     fn max_cluster_version(&self) -> u32 {

@@ -15,14 +15,13 @@ pub(crate) const PROPOSE_EXPLAINED: u16 = 50;
 pub(crate) const RENEW_SESSION: u16 = 2;
 /// Stream on which a follower fetches a Raft snapshot from the leader. Header: `SnapshotDescriptor`.
 pub(crate) const RAFT_SNAPSHOT: u16 = 3;
-/// Exchanges addresses and bootstrap status. Request: `DiscoveryRequest`. Response: `DiscoveryReply`.
+/// Exchanges addresses and bootstrap records. Request and response: `Hello`.
 pub(crate) const HELLO: u16 = 4;
-/// Asks a server to accept the ID and initial members of a new cluster. Request: `BootstrapRequest`.
-/// Response: `BootstrapReply`.
-pub(crate) const BOOTSTRAP_PREPARE: u16 = 5;
+/// The leader's periodic probe of a member. The request is empty. Response: `ProbeReply`.
+pub(crate) const PROBE: u16 = 13;
 /// Asks the leader to add or update a member. Request: `Join`. Result: `JoinReply`.
 pub(crate) const JOIN: u16 = 6;
-/// Asks the leader to remove a member. Request: `Leave`. The result is empty.
+/// Asks the leader to remove a member. Request: `Removal`. The result is empty.
 pub(crate) const LEAVE: u16 = 7;
 /// Delivers an opaque payload to the receiver's broadcast subscribers. The response is empty.
 pub(crate) const BROADCAST: u16 = 8;
@@ -50,7 +49,7 @@ pub(crate) const AGENT_HEARTBEAT: u16 = 60;
 /// Write from a client agent. Any server accepts it and forwards it to the leader. Request: `AgentProposal`.
 /// Result: `ProposeReply`.
 pub(crate) const AGENT_PROPOSE: u16 = 61;
-/// Relays a client agent's heartbeat to the leader. Request: the agent's node name. The result is empty.
+/// Relays a client agent's heartbeat to the leader. Request: `AgentAlive`. Result: `AgentAliveReply`.
 pub(crate) const AGENT_ALIVE: u16 = 62;
 /// Graceful leave of a client agent. Request: the agent's `NodeRow`. The result is empty.
 pub(crate) const AGENT_LEAVE: u16 = 63;
@@ -70,9 +69,6 @@ pub(crate) const RESOLVE_LARGE_TOKEN: u16 = 69;
 pub(crate) const DNS_LOOKUP: u16 = 53;
 /// Lists or changes a server's keyring. Request: `KeyringRequest`. Response: `KeyringReply`.
 pub(crate) const KEYRING: u16 = 80;
-/// Exchanges WAN member lists. It is the only RPC accepted from other datacenters. Request and response:
-/// `WanHello`.
-pub(crate) const WAN_HELLO: u16 = 81;
 /// Requests the security settings of a server and its client agents. Request: `MemberSettingsRequest`. Response:
 /// `MemberSettingsReply`.
 pub(crate) const MEMBER_SETTINGS: u16 = 82;
@@ -96,13 +92,10 @@ pub(crate) enum Channel {
 /// The peers that may send a request.
 #[derive(Debug, Clone, Copy)]
 enum Callers {
-    /// The servers and client agents of this datacenter.
+    /// Servers and client agents.
     Member,
-    /// The servers of this datacenter.
     Server,
-    /// The servers of any datacenter.
-    AnyServer,
-    /// The client agents of this datacenter that connected without a certificate, to request one.
+    /// Client agents that connected without a certificate, to request one.
     Enrollee,
 }
 
@@ -113,7 +106,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (RENEW_SESSION, Channel::Rpc, Callers::Server),
     (RAFT_SNAPSHOT, Channel::Stream, Callers::Server),
     (HELLO, Channel::Rpc, Callers::Server),
-    (BOOTSTRAP_PREPARE, Channel::Rpc, Callers::Server),
+    (PROBE, Channel::Rpc, Callers::Server),
     (JOIN, Channel::Rpc, Callers::Server),
     (LEAVE, Channel::Rpc, Callers::Server),
     (BROADCAST, Channel::Rpc, Callers::Server),
@@ -135,7 +128,6 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (RESOLVE_LARGE_TOKEN, Channel::Stream, Callers::Member),
     (DNS_LOOKUP, Channel::Rpc, Callers::Member),
     (KEYRING, Channel::Rpc, Callers::Server),
-    (WAN_HELLO, Channel::Rpc, Callers::AnyServer),
     (MEMBER_SETTINGS, Channel::Rpc, Callers::Server),
     (AGENT_CA, Channel::Rpc, Callers::Server),
     (AGENT_CERTIFICATE, Channel::Rpc, Callers::Enrollee),
@@ -144,15 +136,14 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
 ];
 
 /// Returns whether a peer with this role may send a request of this kind.
-pub(crate) fn is_allowed(kind: u16, channel: Channel, role: Role, is_same_datacenter: bool) -> bool {
+pub(crate) fn is_allowed(kind: u16, channel: Channel, role: Role) -> bool {
     let row = ALLOWED_CALLERS
         .iter()
         .find(|row| (row.0, row.1) == (kind, channel));
     row.is_some_and(|(.., callers)| match callers {
-        Callers::Member => is_same_datacenter && role != Role::Enrollee,
-        Callers::Enrollee => is_same_datacenter && role == Role::Enrollee,
-        Callers::Server => is_same_datacenter && role == Role::Server,
-        Callers::AnyServer => role == Role::Server,
+        Callers::Member => role != Role::Enrollee,
+        Callers::Enrollee => role == Role::Enrollee,
+        Callers::Server => role == Role::Server,
     })
 }
 
@@ -160,8 +151,8 @@ pub(crate) fn is_allowed(kind: u16, channel: Channel, role: Role, is_same_datace
 mod tests {
     use super::*;
 
-    fn allowed(channel: Channel, role: Role, is_same_datacenter: bool) -> Vec<u16> {
-        let kinds = (0..=u16::MAX).filter(|kind| is_allowed(*kind, channel, role, is_same_datacenter));
+    fn allowed(channel: Channel, role: Role) -> Vec<u16> {
+        let kinds = (0..=u16::MAX).filter(|kind| is_allowed(*kind, channel, role));
         kinds.collect()
     }
 
@@ -182,9 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn client_agents_and_other_datacenters_are_limited_to_their_own_requests() {
+    fn client_agents_are_limited_to_their_own_requests() {
         assert_eq!(
-            allowed(Channel::Rpc, Role::Agent, true),
+            allowed(Channel::Rpc, Role::Agent),
             [
                 DNS_LOOKUP,
                 AGENT_HEARTBEAT,
@@ -194,14 +185,10 @@ mod tests {
             ]
         );
         assert_eq!(
-            allowed(Channel::Stream, Role::Agent, true),
+            allowed(Channel::Stream, Role::Agent),
             [AGENT_TUNNEL, AGENT_ROWS, RESOLVE_LARGE_TOKEN]
         );
-        assert_eq!(allowed(Channel::Rpc, Role::Enrollee, true), [AGENT_CERTIFICATE]);
-        assert!(allowed(Channel::Stream, Role::Enrollee, true).is_empty());
-        assert_eq!(allowed(Channel::Rpc, Role::Server, false), [WAN_HELLO]);
-        assert!(allowed(Channel::Stream, Role::Server, false).is_empty());
-        assert!(allowed(Channel::Rpc, Role::Agent, false).is_empty());
-        assert!(allowed(Channel::Stream, Role::Agent, false).is_empty());
+        assert_eq!(allowed(Channel::Rpc, Role::Enrollee), [AGENT_CERTIFICATE]);
+        assert!(allowed(Channel::Stream, Role::Enrollee).is_empty());
     }
 }

@@ -60,7 +60,7 @@ impl Proposer {
     /// Handles a command that another server sent with [`Self::forward`].
     pub(crate) async fn handle_forwarded(&self, entry: Bytes, detail: ResultDetail) -> Bytes {
         let Ok(Some(command)) = Command::from_entry_bytes(entry) else {
-            return rejection_reply(
+            return leader_reply::encode_refusal(
                 RefusalKind::Malformed,
                 "forwarded command is malformed or unknown to this version",
             );
@@ -164,10 +164,6 @@ fn results_too_large(op_index: usize) -> TxnOutcome {
             what: message,
         }],
     }
-}
-
-fn rejection_reply(kind: RefusalKind, text: &str) -> Bytes {
-    leader_reply::encode_with_refusal(Err::<(), _>(leader_reply::new_refusal(kind, text, Vec::new())))
 }
 
 #[cfg(test)]

@@ -8,20 +8,18 @@
 mod large_values;
 mod pipeline_stalls;
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_node::{
-    AutopilotConfig, BootstrapStore, Bootstrapper, CheckpointError, CheckpointStore, Consistency,
-    ConsistencyReport, Identity, InitialState, Node, NodeOptions, ProposeError, WriteSet,
+    AutopilotConfig, CheckpointError, CheckpointStore, Consistency, ConsistencyReport, Identity,
+    InitialState, Node, NodeOptions, ProposeError, WriteSet,
 };
 use lictor_peer::{ClusterId, Limits, Peers, Security};
 use lictor_proto::v1::txn_op::Op;
 use lictor_proto::v1::{
-    BootstrapRecord, KvSet, KvSetTtl, KvTxnOp, KvVerb, Restore, ServerRow, SessionCreate, SessionRow, Txn,
-    TxnOp,
+    KvSet, KvSetTtl, KvTxnOp, KvVerb, Restore, ServerRow, SessionCreate, SessionRow, Txn, TxnOp,
 };
 use lictor_proto::{Command, ConsulIndex, LogIndex, RaftId, Term};
 use lictor_raft::{Config, MemLog, SimDisk};
@@ -32,19 +30,6 @@ use uuid::Uuid;
 const CLUSTER: Uuid = Uuid::from_u128(7);
 /// Timeout for each test step, far above the expected duration.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A bootstrap store that persists nothing.
-struct NullStore;
-
-impl BootstrapStore for NullStore {
-    fn load(&self) -> io::Result<Option<BootstrapRecord>> {
-        Ok(None)
-    }
-
-    fn save(&self, _record: Option<&BootstrapRecord>) -> io::Result<()> {
-        Ok(())
-    }
-}
 
 /// A checkpoint store that never reports anything as durable. The log is thus never compacted, and a server
 /// can restart from an empty state.
@@ -122,7 +107,6 @@ impl ServerSpec {
         })
         .unwrap();
         let row = self.row();
-        let bootstrapper = Arc::new(Bootstrapper::new(row.clone(), 3, NullStore).unwrap());
         let config = lictor_peer::Config {
             identity: lictor_peer::Identity {
                 node_id: Uuid::parse_str(&row.node_id).unwrap(),
@@ -136,7 +120,7 @@ impl ServerSpec {
             security: Security::plaintext(),
             limits: Limits::default(),
         };
-        let peers = node.connect(bootstrapper, |handler| Peers::new(config, handler));
+        let peers = node.connect(|handler| Peers::new(config, handler));
         peers.serve(listener);
         let mut initial =
             InitialState::bootstrap(Config::new(self.id, incarnation), initial_members.iter().cloned());
@@ -251,11 +235,10 @@ async fn concurrent_removals_through_follower_are_serialized() {
     let (_, _, servers) = cluster(dir.path()).await;
     for id in 4..9 {
         let row = new_spec(dir.path(), id).await.0.row();
-        let add = || vec![lictor_raft::MemberChange::AddLearner(RaftId(id))];
         let added = async {
             // Try each server, because any of them may be the leader.
             for server in servers.iter().cycle() {
-                if server.node.change_members(add(), vec![row.clone()]).await.is_ok() {
+                if server.node.add_learner(row.clone()).await.is_ok() {
                     break;
                 }
                 tokio::task::yield_now().await;

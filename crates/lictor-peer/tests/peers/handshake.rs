@@ -277,43 +277,6 @@ async fn rpc_to_a_closed_port_is_not_sent() {
     );
 }
 
-#[tokio::test]
-async fn other_datacenters_can_only_use_wan_rpcs() {
-    let far = TestServerConfig {
-        datacenter: "dc2",
-        cluster: Some(2),
-        ..TestServerConfig::secured(1, key(1))
-    };
-    let (far, near) = (
-        far.start().await,
-        TestServerConfig::secured(2, key(1)).start().await,
-    );
-    let wrong_key = TestServerConfig {
-        datacenter: "dc2",
-        ..TestServerConfig::secured(3, key(2))
-    };
-    let wrong_key = wrong_key.start().await;
-    let call_wan = async |from: &crate::test_server::TestServer| {
-        let deadline = std::time::Instant::now() + crate::test_server::TEST_TIMEOUT;
-        let (to, body) = (near.address.to_string(), bytes::Bytes::from_static(b"hello"));
-        from.peers.call_wan(&to, ECHO, body, deadline).await
-    };
-
-    let (remote, response) = call_wan(&far).await.unwrap();
-
-    assert_eq!(
-        (remote.identity.datacenter.as_str(), &response[..]),
-        ("dc1", &b"hello"[..])
-    );
-    assert!(
-        far.expect_rejection(near.address)
-            .await
-            .contains("different datacenters")
-    );
-    let refused = call_wan(&wrong_key).await.unwrap_err();
-    assert!(refused.to_string().contains("different cluster key"), "{refused}");
-}
-
 /// A client agent certificate permits RPCs, but not the streams that are reserved for servers.
 #[tokio::test]
 async fn client_agent_certificate_does_not_grant_the_server_role() {
@@ -338,11 +301,16 @@ async fn client_agent_certificate_does_not_grant_the_server_role() {
         b.call(a.id, ECHO, b"back").await.is_err(),
         "a client agent certificate must not be accepted as a server certificate"
     );
-    let (to, body) = (b.address.to_string(), bytes::Bytes::new());
-    let deadline = std::time::Instant::now() + crate::test_server::TEST_TIMEOUT;
-    let refused = a.peers.call_wan(&to, ECHO, body, deadline).await.unwrap_err();
-    assert!(
-        refused.to_string().contains("has a client agent certificate"),
-        "{refused}"
-    );
+    a.peers.remove(b.id);
+    a.connect_to(&b);
+    // The queue of a stream accepts messages until its first handshake has failed.
+    let refused = async {
+        while a.peers.send_raft(b.id, true, bytes::Bytes::new())
+            != Err(lictor_peer::RaftSendError::Unreachable)
+        {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    let refused = tokio::time::timeout(crate::test_server::TEST_TIMEOUT, refused).await;
+    refused.expect("a client agent must not open a Raft stream");
 }

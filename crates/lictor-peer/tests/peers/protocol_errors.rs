@@ -33,7 +33,7 @@ async fn send_raw(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
 /// Opens a socket and completes the handshake as a member of the cluster.
 async fn connect_as_peer(server: &TestServer, stream_kind: u8) -> TcpStream {
     let mut socket = TcpStream::connect(server.address).await.unwrap();
-    let preamble = [2, 2, stream_kind, 0];
+    let preamble = [3, 3, stream_kind, 0];
     socket.write_all(b"LICT").await.unwrap();
     socket.write_all(&preamble).await.unwrap();
     let hello = v1::PeerHello {
@@ -79,8 +79,8 @@ async fn garbage_input_closes_only_its_own_connection() {
         b"\xff\xff\xff\xff",
         b"\0\0\0\0",
     ] {
-        let bytes = [b"LICT\x02\x02\x03\x00", hello].concat();
-        assert_eq!(send_raw(&a, &bytes).await, b"LICT\0\x02\x02\0");
+        let bytes = [b"LICT\x03\x03\x03\x00", hello].concat();
+        assert_eq!(send_raw(&a, &bytes).await, b"LICT\0\x03\x03\0");
     }
 
     assert_eq!(b.echo_once(a.address).await.unwrap().1, "hello");
@@ -99,12 +99,12 @@ async fn protocol_version_mismatch_is_reported_to_both_sides() {
 
     assert_eq!(
         send_raw(&a, b"LICT\x08\x09\x03\x00").await,
-        b"LICT\x01\x02\x02\x00"
+        b"LICT\x01\x03\x03\x00"
     );
     let text = a.expect_rejection(address).await;
 
     assert!(
-        text.contains("this server supports versions 2 to 2, the peer supports 8 to 9"),
+        text.contains("this server supports versions 3 to 3, the peer supports 8 to 9"),
         "{text}"
     );
     assert_eq!(response.await.unwrap().len(), 8);
@@ -147,7 +147,7 @@ async fn pending_handshakes_time_out_and_are_limited() {
     let mut half_open = TcpStream::connect(a.address).await.unwrap();
     let mut slow = TcpStream::connect(a.address).await.unwrap();
     half_open.write_all(b"L").await.unwrap();
-    slow.write_all(b"LICT\x02\x02\x03\x00\x40").await.unwrap();
+    slow.write_all(b"LICT\x03\x03\x03\x00\x40").await.unwrap();
     let mut response = [0; 8];
     slow.read_exact(&mut response).await.unwrap();
     // The two stalled connections reach the per-IP limit of pending handshakes, so the server closes a third

@@ -770,6 +770,9 @@ pub struct ClientAgent {
     pub port: u32,
     #[prost(string, tag = "2")]
     pub version: ::prost::alloc::string::String,
+    /// The time after the agent's failure at which its node is deregistered; 0 for the default.
+    #[prost(uint64, tag = "3")]
+    pub reconnect_timeout_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ServiceAddress {
@@ -1293,6 +1296,9 @@ pub struct PeerHello {
     /// On a connection with certificates, the proof that the sender holds a cluster key; empty if it has none.
     #[prost(bytes = "bytes", tag = "10")]
     pub key_proof: ::prost::bytes::Bytes,
+    /// A random number that identifies the process. Copies of a data directory differ only in this number.
+    #[prost(uint64, tag = "11")]
+    pub process_id: u64,
 }
 /// The response to a PeerHello, sent by the server that accepted the connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1516,9 +1522,6 @@ pub struct Refusal {
     /// command or result, its size.
     #[prost(uint64, repeated, tag = "3")]
     pub numbers: ::prost::alloc::vec::Vec<u64>,
-    /// The leader, if a server that is not the leader refuses a join request and knows the leader.
-    #[prost(message, optional, tag = "4")]
-    pub leader: ::core::option::Option<ServerRow>,
 }
 /// The outcome of applying a command.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1745,49 +1748,58 @@ pub struct BootstrapRecord {
     #[prost(bool, tag = "4")]
     pub is_complete: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DiscoveryRequest {
-    #[prost(message, optional, tag = "1")]
-    pub server: ::core::option::Option<ServerRow>,
-    /// The number of servers expected for bootstrap; 0 if the sender only joins an existing cluster.
-    #[prost(uint32, tag = "2")]
-    pub expect: u32,
-}
+/// The request and the response with which servers find each other. It describes its sender.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DiscoveryReply {
+pub struct Hello {
+    /// Absent from a request that only asks for the response.
     #[prost(message, optional, tag = "1")]
     pub server: ::core::option::Option<ServerRow>,
+    /// The sender's `bootstrap_expect`.
     #[prost(uint32, tag = "2")]
     pub expect: u32,
+    /// The sender's record. If the sender is its coordinator, it also asks the initial members to accept the record.
     #[prost(message, optional, tag = "3")]
-    pub bootstrap_record: ::core::option::Option<BootstrapRecord>,
-    /// The servers that the responder has discovered.
-    #[prost(message, repeated, tag = "6")]
-    pub discovered: ::prost::alloc::vec::Vec<DiscoveredServer>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DiscoveredServer {
-    #[prost(message, optional, tag = "1")]
-    pub server: ::core::option::Option<ServerRow>,
-    /// The milliseconds since the server last announced its own address; absent if unknown.
-    #[prost(uint64, optional, tag = "2")]
-    pub age_ms: ::core::option::Option<u64>,
-}
-/// Asks an initial member of a new cluster to persist the BootstrapRecord, and so to take part in no other
-/// bootstrap attempt.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BootstrapRequest {
-    #[prost(message, optional, tag = "1")]
     pub record: ::core::option::Option<BootstrapRecord>,
+    /// The members of the sender's cluster or, if it has none, the servers that it has recently heard from.
+    #[prost(message, repeated, tag = "4")]
+    pub servers: ::prost::alloc::vec::Vec<ServerRow>,
+    /// The Raft ID of the sender's leader, or 0.
+    #[prost(uint64, tag = "5")]
+    pub leader: u64,
+    /// True if an operator named the receiver, which may therefore join the sender's cluster.
+    #[prost(bool, tag = "6")]
+    pub is_invitation: bool,
+    /// The time since the sending process started.
+    #[prost(uint64, tag = "7")]
+    pub uptime_ms: u64,
+    /// True if the sender knows that it is a copy of another running server.
+    #[prost(bool, tag = "8")]
+    pub is_duplicate: bool,
+    /// True if the sending process has had a leader. Of two processes with one Raft ID, the one that has had a leader is the
+    /// original, or else the older.
+    #[prost(bool, tag = "9")]
+    pub has_had_leader: bool,
 }
+/// A member's response to the leader's periodic probe.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BootstrapReply {
-    /// Whether the responder has persisted exactly the BootstrapRecord in the request.
-    #[prost(bool, tag = "1")]
-    pub accepted: bool,
-    /// The BootstrapRecord that the responder has persisted, which may be from another bootstrap attempt.
-    #[prost(message, optional, tag = "2")]
-    pub record: ::core::option::Option<BootstrapRecord>,
+pub struct ProbeReply {
+    /// The member's applied index.
+    #[prost(uint64, tag = "1")]
+    pub applied: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub silences: ::prost::alloc::vec::Vec<Silence>,
+}
+/// How long one member has not heard from another.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Silence {
+    #[prost(uint64, tag = "1")]
+    pub raft_id: u64,
+    /// The part of the silence during which the observer was running and had a leader.
+    #[prost(uint64, tag = "2")]
+    pub with_quorum_ms: u64,
+    /// The whole silence. Absent if the observing process has never heard from the member.
+    #[prost(uint64, optional, tag = "3")]
+    pub since_contact_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Join {
@@ -1810,12 +1822,11 @@ pub struct JoinReply {
 }
 /// Requests the removal of a member from the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Leave {
+pub struct Removal {
     #[prost(uint64, tag = "1")]
     pub raft_id: u64,
-    /// True if the member itself is leaving. It may then rejoin by itself.
-    #[prost(bool, tag = "2")]
-    pub is_voluntary: bool,
+    #[prost(enumeration = "RemovalKind", tag = "2")]
+    pub kind: i32,
 }
 /// A user event, which is broadcast to all servers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1899,9 +1910,55 @@ pub struct AgentHeartbeat {
     /// heartbeats to the upstream server.
     #[prost(string, repeated, tag = "5")]
     pub server_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The time since the agent's process started.
+    #[prost(uint64, tag = "6")]
+    pub uptime_ms: u64,
+    /// True if the leader has found that this process is a copy of another running agent.
+    #[prost(bool, tag = "7")]
+    pub is_duplicate: bool,
+    /// True if the agent has lost its cluster. The receiver then refuses it unless the catalog has its name and ID.
+    #[prost(bool, tag = "8")]
+    pub needs_registration: bool,
     /// Absent while the agent is starting.
     #[prost(message, optional, tag = "20")]
     pub settings: ::core::option::Option<MemberSettings>,
+}
+/// A server's report to the leader about the process of a client agent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentAlive {
+    /// The node name. If it is empty, the request only confirms that the leader is reachable.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The random ID from the process's handshake.
+    #[prost(uint64, tag = "2")]
+    pub process_id: u64,
+    /// The agent's address in the member list, as host:port.
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub uptime_ms: u64,
+    /// True if the process is a known copy.
+    #[prost(bool, tag = "5")]
+    pub is_duplicate: bool,
+    /// True if this is not a heartbeat, but the process has closed its connection.
+    #[prost(bool, tag = "6")]
+    pub has_disconnected: bool,
+    /// True if the node has failed or is not in the catalog. Only then can a known copy take it over.
+    #[prost(bool, tag = "7")]
+    pub is_node_vacant: bool,
+}
+/// The leader's decision on a client agent's heartbeat.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentAliveReply {
+    /// Whether another process keeps the node.
+    #[prost(bool, tag = "1")]
+    pub is_refused: bool,
+    /// Whether two processes with this node name have certainly run at the same time.
+    #[prost(bool, tag = "2")]
+    pub has_duplicate: bool,
+    /// The address of the other process, if there is one and the leader knows it.
+    #[prost(string, tag = "3")]
+    pub other_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentHeartbeatReply {
@@ -1935,9 +1992,13 @@ pub struct AgentHeartbeatReply {
     /// over a stream.
     #[prost(bool, tag = "10")]
     pub rows_omitted: bool,
-    /// The reason why the agent may not use its node name or ID. If set, all other fields are empty.
+    /// The reason why the agent may not use its node name or ID. If set, the fields above are empty.
     #[prost(string, tag = "11")]
     pub refusal: ::prost::alloc::string::String,
+    /// The address of another running process with the agent's identity, or empty. With a refusal, that process is the
+    /// original. Otherwise it is a copy.
+    #[prost(string, tag = "12")]
+    pub duplicate_address: ::prost::alloc::string::String,
 }
 /// A command that a client agent proposes for its own node, with the token that authorizes it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2037,21 +2098,6 @@ pub struct DnsInstance {
     /// The weight of the instance's SRV record.
     #[prost(uint32, tag = "3")]
     pub weight: u32,
-}
-/// Announces servers to a server in another datacenter. The response is also a WanHello.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WanHello {
-    /// The servers of the sender's datacenter, and the servers of other datacenters that the sender has recently
-    /// heard from.
-    #[prost(message, repeated, tag = "1")]
-    pub servers: ::prost::alloc::vec::Vec<WanServer>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WanServer {
-    #[prost(message, optional, tag = "1")]
-    pub server: ::core::option::Option<ServerRow>,
-    #[prost(string, tag = "2")]
-    pub datacenter: ::prost::alloc::string::String,
 }
 /// An operation on the keyring of one server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2162,6 +2208,11 @@ pub struct MemberSettings {
     /// The peers that a server trusts more than an operator may expect, as an identifier; empty if there are none.
     #[prost(string, tag = "7")]
     pub peer_weakness: ::prost::alloc::string::String,
+    /// The member's own address and that of a running copy of it, as host:port. Both are empty if no copy is known.
+    #[prost(string, tag = "8")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub duplicate_address: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberSettingsRequest {
@@ -2256,8 +2307,6 @@ pub enum RefusalKind {
     Refused = 50,
     /// The command was applied, but its results exceed the maximum message size.
     ResultsTooLarge = 80,
-    /// The server that asks to join was removed from the cluster by an operator.
-    RemovedByOperator = 100,
 }
 impl RefusalKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2276,7 +2325,6 @@ impl RefusalKind {
             Self::Malformed => "REFUSAL_KIND_MALFORMED",
             Self::Refused => "REFUSAL_KIND_REFUSED",
             Self::ResultsTooLarge => "REFUSAL_KIND_RESULTS_TOO_LARGE",
-            Self::RemovedByOperator => "REFUSAL_KIND_REMOVED_BY_OPERATOR",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2292,7 +2340,6 @@ impl RefusalKind {
             "REFUSAL_KIND_MALFORMED" => Some(Self::Malformed),
             "REFUSAL_KIND_REFUSED" => Some(Self::Refused),
             "REFUSAL_KIND_RESULTS_TOO_LARGE" => Some(Self::ResultsTooLarge),
-            "REFUSAL_KIND_REMOVED_BY_OPERATOR" => Some(Self::RemovedByOperator),
             _ => None,
         }
     }
@@ -2381,6 +2428,46 @@ impl ApplyFailureKind {
             "APPLY_FAILURE_KIND_MISSING_CHECK" => Some(Self::MissingCheck),
             "APPLY_FAILURE_KIND_CRITICAL_CHECK" => Some(Self::CriticalCheck),
             "APPLY_FAILURE_KIND_HISTORY_LIMIT" => Some(Self::HistoryLimit),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RemovalKind {
+    /// An operator removes the server, which then does not rejoin by itself.
+    Operator = 0,
+    /// The server leaves, and may rejoin by itself.
+    Leave = 1,
+    /// Like a removal by an operator, but without effect if the server is running.
+    ForceLeave = 2,
+    /// Changes nothing, and fails if the server's removal would be refused.
+    CheckLeave = 3,
+    /// Changes nothing, and fails unless the current voters have a quorum while the server is down.
+    CheckOutage = 4,
+}
+impl RemovalKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Operator => "REMOVAL_KIND_OPERATOR",
+            Self::Leave => "REMOVAL_KIND_LEAVE",
+            Self::ForceLeave => "REMOVAL_KIND_FORCE_LEAVE",
+            Self::CheckLeave => "REMOVAL_KIND_CHECK_LEAVE",
+            Self::CheckOutage => "REMOVAL_KIND_CHECK_OUTAGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REMOVAL_KIND_OPERATOR" => Some(Self::Operator),
+            "REMOVAL_KIND_LEAVE" => Some(Self::Leave),
+            "REMOVAL_KIND_FORCE_LEAVE" => Some(Self::ForceLeave),
+            "REMOVAL_KIND_CHECK_LEAVE" => Some(Self::CheckLeave),
+            "REMOVAL_KIND_CHECK_OUTAGE" => Some(Self::CheckOutage),
             _ => None,
         }
     }

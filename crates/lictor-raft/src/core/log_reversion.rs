@@ -19,7 +19,8 @@
 //! vote for a candidate that has every entry they are known to have acknowledged.
 //!
 //! Reverted members that were not notified in time may have committed new entries on their own. Raft cannot
-//! merge diverged logs, so a member that meets a leader with a diverged log permanently stops participating.
+//! merge diverged logs, so a member whose own leader has a diverged log permanently stops participating. A member
+//! that has a working leader ignores everything from the other history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +29,7 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Core;
+use super::term_starts::TermStarts;
 use crate::{LogPosition, LogReader, LogWatermark, Output, PeerMessage};
 
 /// The message context that marks an append rejection as a report that the sender has lost acknowledged log
@@ -35,9 +37,9 @@ use crate::{LogPosition, LogReader, LogWatermark, Output, PeerMessage};
 const REVERSION_CONTEXT: &[u8] = b"log reversion";
 
 /// The cause and remedy that are logged for diverged logs. Only an operator can decide which log to keep.
-const DIVERGENCE_HELP: &str = "the Raft logs have diverged (split brain) because servers were started with stale data directories. \
- Copy the data directory of each server, then empty those of the servers that were restored from a backup. If no \
- leader is elected after that, run `lictor recover`";
+const DIVERGENCE_HELP: &str = "the Raft logs have diverged (split brain) because servers were started with stale data directories \
+ or with a copy of one. Save the data directory of each server, then empty those of the servers that were restored or that serve \
+ no requests. If no leader is elected after that, run `lictor recover`";
 
 /// The position that a member records for itself when its log has diverged. No log can reach it, so the member
 /// stays halted after a restart.
@@ -47,34 +49,40 @@ const DIVERGED: TermIndex = (Term(u64::MAX), LogIndex(u64::MAX));
 /// ends at an equal or greater position.
 type TermIndex = (Term, LogIndex);
 
-/// For each member, a committed entry that the member is known to have persisted.
+/// For each member, a committed entry that the member is known to have persisted. Also holds the committed first entries
+/// of the latest terms.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AckedPositions(BTreeMap<u64, TermIndex>);
+pub struct AckedPositions(BTreeMap<u64, TermIndex>, TermStarts);
 
 impl AckedPositions {
-    /// Encodes the Raft ID, term and index of each member as 8-byte big-endian integers.
+    /// Encodes records of three 8-byte big-endian integers: the Raft ID, term and index of each member, then a record of
+    /// zeros, then the leader, term and index of each term's first entry.
     pub fn encode(&self) -> Vec<u8> {
-        let numbers = self
-            .0
+        let members = self.0.iter().map(|(id, (term, index))| [*id, term.0, index.0]);
+        let starts = self
+            .1
             .iter()
-            .flat_map(|(id, (term, index))| [*id, term.0, index.0]);
-        numbers.flat_map(u64::to_be_bytes).collect()
+            .map(|(term, first, leader)| [leader, term.0, first.0]);
+        let separator = self.1.iter().next().map(|_| [0; 3]);
+        members
+            .chain(separator)
+            .chain(starts)
+            .flatten()
+            .flat_map(u64::to_be_bytes)
+            .collect()
     }
 
     /// Decodes the output of [`Self::encode`]. Ignores an incomplete record at the end.
     pub fn decode(bytes: &[u8]) -> Self {
-        let members = bytes
-            .as_chunks()
-            .0
-            .as_chunks()
-            .0
-            .iter()
-            .map(|member| member.map(u64::from_be_bytes));
-        Self(
-            members
-                .map(|[id, term, index]| (id, (Term(term), LogIndex(index))))
-                .collect(),
-        )
+        let records = bytes.as_chunks().0.as_chunks().0.iter();
+        let mut records = records.map(|record| record.map(u64::from_be_bytes));
+        let members = records.by_ref().take_while(|record| *record != [0; 3]);
+        let members = members.map(|[id, term, index]| (id, (Term(term), LogIndex(index))));
+        let mut decoded = Self(members.collect(), TermStarts::default());
+        for [leader, term, first] in records {
+            decoded.1.insert(Term(term), LogIndex(first), leader);
+        }
+        decoded
     }
 
     /// Returns `true` if `member` acknowledged an entry that a log ending at `last` cannot contain.
@@ -136,6 +144,8 @@ pub(super) struct ReversionTracker {
     reverted_peers: BTreeSet<u64>,
     /// The members that reported a commit index beyond the end of this leader's log.
     diverged_peers: BTreeSet<u64>,
+    /// The members whose conflicting history has been logged.
+    ignored_peers: BTreeSet<u64>,
     /// Whether this member's committed entries conflict with those of another member. If so, it no longer
     /// participates.
     has_diverged: bool,
@@ -163,6 +173,7 @@ impl ReversionTracker {
     pub(super) fn clear_peers(&mut self) {
         self.reverted_peers.clear();
         self.diverged_peers.clear();
+        self.ignored_peers.clear();
     }
 
     /// Forgets the reverted members that are no longer voters, because they cannot affect an election.
@@ -243,6 +254,7 @@ impl<R: LogReader> Core<R> {
                 *id != raft.id && raft.prs().get(*id).is_some() && *acked <= last
             };
             self.reversion.acked_positions.0.retain(is_relevant);
+            self.reversion.acked_positions.1 = self.term_starts();
             for (id, progress) in others {
                 if let Some(entry) = self.committed_up_to(progress.matched) {
                     self.reversion.acked_positions.record(*id, entry);
@@ -279,10 +291,29 @@ impl<R: LogReader> Core<R> {
         }
     }
 
+    /// Returns the known first entries of terms, including this leader's own once it is committed.
+    fn term_starts(&self) -> TermStarts {
+        let mut starts = self.acked_positions().1.clone();
+        if let Some((term, first)) = self.committed_up_to(self.role.no_op.0) {
+            starts.insert(term, first, self.process_mark());
+        }
+        starts
+    }
+
+    fn process_mark(&self) -> u64 {
+        self.config.incarnation ^ self.config.id.0.rotate_left(32)
+    }
+
     fn acked_positions_payload(&self, needs_reverted_votes: bool) -> AckedPositionsPayload {
-        let mut acked_positions = self.acked_positions().clone();
+        let mut acked_positions = AckedPositions(self.acked_positions().0.clone(), self.term_starts());
         if let Some(own) = self.committed_up_to(self.raw.raft.raft_log.persisted) {
             acked_positions.record(self.config.id.0, own);
+        }
+        if self.role.is_leader && self.committed_up_to(self.role.no_op.0).is_none() {
+            // The first message that crosses a healed partition can be this old. Index 0 stands for "none committed".
+            acked_positions
+                .1
+                .insert(self.role.term, LogIndex(0), self.process_mark());
         }
         AckedPositionsPayload {
             acked_positions,
@@ -309,12 +340,27 @@ impl<R: LogReader> Core<R> {
                     .filter(|id| !self.reversion.is_reverted_peer(*id));
                 !members.has_quorum(&intact.collect())
             }
+            // These responses only report a higher term, which must not depose the leader of another history.
+            MessageType::MsgAppendResponse if message.index == 0 => return self.with_term_starts(message),
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse
+                if message.reject =>
+            {
+                return self.with_term_starts(message);
+            }
             _ => return PeerMessage::from_raft(message),
         };
         PeerMessage::with_attachment(
             message,
             &self.acked_positions_payload(needs_reverted_votes).encode(),
         )
+    }
+
+    fn with_term_starts(&self, message: &Message) -> PeerMessage {
+        let payload = AckedPositionsPayload {
+            acked_positions: AckedPositions(BTreeMap::new(), self.term_starts()),
+            needs_reverted_votes: false,
+        };
+        PeerMessage::with_attachment(message, &payload.encode())
     }
 
     /// Checks the acknowledged positions that a voter without a leader broadcasts for evidence of log reversion
@@ -328,7 +374,8 @@ impl<R: LogReader> Core<R> {
         let acked = payload.acked_positions.get(self.config.id.0);
         if self.proves_divergence(None, acked, TermIndex::default()) {
             self.halt_on_divergence(from.0);
-        } else {
+        } else if !self.has_other_history(&payload.acked_positions.1) {
+            // In another history, a copy of this member may have acknowledged the entries.
             self.detect_own_reversion(acked);
         }
     }
@@ -354,8 +401,23 @@ impl<R: LogReader> Core<R> {
             .as_ref()
             .map(|payload| payload.acked_positions.get(message.from))
             .unwrap_or_default();
-        if self.proves_divergence(Some(message), acked, acked_by_sender) {
-            self.halt_on_divergence(message.from);
+        let is_proven = self.proves_divergence(Some(message), acked, acked_by_sender);
+        if is_proven
+            || payload
+                .as_ref()
+                .is_some_and(|payload| self.has_other_history(&payload.acked_positions.1))
+        {
+            let is_from_leader = matches!(kind, MessageType::MsgHeartbeat | MessageType::MsgAppend);
+            if is_proven && self.is_sole_voter()
+                || is_from_leader && !self.has_leader_other_than(message.from)
+            {
+                self.halt_on_divergence(message.from);
+            } else if self.reversion.ignored_peers.insert(message.from) {
+                tracing::error!(
+                    peer_raft_id = message.from,
+                    "ignoring a peer with another history: {DIVERGENCE_HELP}"
+                );
+            }
             return false;
         }
         self.detect_own_reversion(acked);
@@ -387,7 +449,7 @@ impl<R: LogReader> Core<R> {
     ) {
         let (mut acked, me) = (TermIndex::default(), message.to);
         if let Some(AckedPositionsPayload {
-            acked_positions: AckedPositions(mut payload),
+            acked_positions: AckedPositions(mut payload, term_starts),
             ..
         }) = payload
         {
@@ -395,6 +457,9 @@ impl<R: LogReader> Core<R> {
             let known = &mut self.reversion.acked_positions.0;
             known.retain(|id, _| [me, message.from].contains(id));
             known.append(&mut payload);
+            for (term, first, leader) in term_starts.iter().filter(|(_, first, _)| first.0 > 0) {
+                self.reversion.acked_positions.1.insert(term, first, leader);
+            }
         }
         // A heartbeat's commit index is at most the index that this member acknowledged, and the leader does
         // not resend those entries unless asked. After a reversion, raft-rs would commit the wrong entries,
@@ -461,8 +526,46 @@ impl<R: LogReader> Core<R> {
             "this server stopped participating in Raft and serves no requests: {DIVERGENCE_HELP}"
         );
         self.reversion.acked_positions.record(self.config.id.0, DIVERGED);
+        self.halt();
+    }
+
+    /// Stops participating in Raft.
+    pub(super) fn halt(&mut self) {
         self.reversion.has_diverged = true;
         self.step_down();
+    }
+
+    /// Returns `true` if this member leads, or is in contact with a leader that is not `other`.
+    fn has_leader_other_than(&self, other: u64) -> bool {
+        let is_in_contact = self.raw.raft.election_elapsed < self.config.election_ticks.start;
+        self.is_leader() && !self.is_sole_voter()
+            || !self.is_leader() && is_in_contact && self.leader().is_some_and(|leader| leader.0 != other)
+    }
+
+    /// Returns `true` if the committed entries in `theirs` cannot be part of this member's history.
+    fn has_other_history(&self, theirs: &TermStarts) -> bool {
+        theirs.conflicts_with(&self.term_starts())
+            || theirs
+                .iter()
+                .any(|(term, first, _)| self.contradicts(term.0, first.0))
+    }
+
+    /// Returns `true` if a committed entry with this term and index conflicts with the entries committed here.
+    fn contradicts(&self, term: u64, index: u64) -> bool {
+        let log = &self.raw.raft.raft_log;
+        match log.term(index.min(log.committed)) {
+            // The entry was compacted from the sender's log.
+            _ if term == 0 => false,
+            // The entry was compacted from this log, but its term is at most that of the last committed entry.
+            Ok(0) | Err(_) => {
+                index > 0
+                    && log
+                        .term(log.committed)
+                        .is_ok_and(|last| (1..term).contains(&last))
+            }
+            Ok(local_term) if index <= log.committed => local_term != term,
+            Ok(local_term) => local_term > term,
+        }
     }
 
     fn step_down(&mut self) {
@@ -480,19 +583,7 @@ impl<R: LogReader> Core<R> {
         acked_by_sender: TermIndex,
     ) -> bool {
         let log = &self.raw.raft.raft_log;
-        let contradicts = |term: u64, index: u64| match log.term(index.min(log.committed)) {
-            // The entry was compacted from the sender's log.
-            _ if term == 0 => false,
-            // The entry was compacted from this log, but its term is at most that of the last committed entry.
-            Ok(0) | Err(_) => {
-                index > 0
-                    && log
-                        .term(log.committed)
-                        .is_ok_and(|last| (1..term).contains(&last))
-            }
-            Ok(local_term) if index <= log.committed => local_term != term,
-            Ok(local_term) => local_term > term,
-        };
+        let contradicts = |term, index| self.contradicts(term, index);
         if self.is_sole_voter() {
             return acked > self.last_term_index() || contradicts(acked.0.0, acked.1.0);
         }
@@ -577,251 +668,4 @@ impl<R: LogReader> Core<R> {
 }
 
 #[cfg(test)]
-mod tests {
-    use lictor_proto::RaftId;
-
-    use super::MessageType;
-    use crate::core::test_cluster::{TestCluster, config};
-    use crate::{Config, Input, MemberChange, ProposalId, SimDisk};
-
-    /// Returns a three-member cluster led by member 1, in which member 3 restarted with an empty disk after
-    /// 20 entries were committed.
-    fn cluster_with_reverted_member() -> TestCluster {
-        let mut cluster = TestCluster::with_leader(3);
-        cluster.propose(1, 0..20);
-        cluster.ticks(10);
-        cluster.nodes.remove(&3);
-        cluster.start(config(3, 2), SimDisk::default());
-        cluster
-    }
-
-    #[test]
-    fn reverted_member_reports_itself_and_catches_up_without_new_writes() {
-        let mut cluster = cluster_with_reverted_member();
-        assert_eq!(
-            cluster.node(1).core.peers()[1].lag_entries,
-            0,
-            "the leader should not have detected the reversion yet"
-        );
-
-        cluster.tick_until(|cluster| cluster.node(1).core.peers()[1].is_log_reverted);
-        cluster.ticks(20);
-
-        let last = cluster.node(1).core.status().last;
-        assert_eq!(cluster.node(3).core.status().persisted, last);
-        assert_eq!(cluster.node(1).core.peers()[1].matched, last);
-        assert_eq!(cluster.leader(), Some(1));
-        let demote = Input::ChangeMembers {
-            id: ProposalId(100),
-            changes: vec![MemberChange::AddLearner(RaftId(3))],
-            context: Vec::new(),
-        };
-        cluster.input(1, demote);
-        cluster.settle();
-        let peer = cluster.node(1).core.peers()[1];
-        assert!(peer.is_learner && !peer.is_log_reverted);
-    }
-
-    #[test]
-    fn reverted_member_does_not_vote_for_a_lagging_candidate() {
-        let mut cluster = TestCluster::with_leader(3);
-        cluster.isolated.insert(2);
-        cluster.propose(1, 0..20);
-        cluster.ticks(10);
-        // Only the leader and member 3 have the committed entries. Member 3 loses them and receives one
-        // heartbeat, and then the leader is isolated.
-        cluster.nodes.remove(&3);
-        cluster.start(config(3, 2), SimDisk::default());
-        cluster.blocked_links.insert((3, 1));
-        cluster.tick_until(|cluster| cluster.node(3).core.is_log_reverted());
-        cluster.isolated = [1].into();
-        cluster.ticks(200);
-        assert_eq!(
-            cluster.leader(),
-            None,
-            "electing a leader would lose committed entries"
-        );
-
-        cluster.isolated.clear();
-        cluster.blocked_links.clear();
-        cluster.tick_until(|cluster| cluster.leader().is_some());
-        cluster.ticks(20);
-        let commands = cluster
-            .node(2)
-            .applied
-            .iter()
-            .filter(|entry| !entry.data.is_empty());
-        assert_eq!(commands.count(), 20);
-    }
-
-    /// Crashes and restarts a member, preserving its disk and its record of the log positions that members
-    /// have acknowledged.
-    fn restart(cluster: &mut TestCluster, id: u64) {
-        let acked_positions = cluster.node(id).core.acked_positions().clone();
-        let (disk, _) = cluster.crash(id, 0);
-        cluster.start(
-            Config {
-                acked_positions,
-                ..config(id, 3)
-            },
-            disk,
-        );
-    }
-
-    #[test]
-    fn later_leader_detects_an_earlier_reversion() {
-        let mut cluster = cluster_with_reverted_member();
-        cluster.isolated.insert(3);
-        restart(&mut cluster, 1);
-        restart(&mut cluster, 2);
-        cluster.tick_until(|cluster| cluster.leader() == Some(1));
-
-        cluster.isolated.clear();
-
-        cluster.tick_until(|cluster| cluster.node(1).core.peers()[1].is_log_reverted);
-        cluster.tick_until(|cluster| !cluster.node(3).core.is_log_reverted());
-    }
-
-    #[test]
-    fn reverted_and_lagging_members_cannot_elect_a_leader() {
-        let mut cluster = TestCluster::with_leader(3);
-        cluster.propose(1, 0..20);
-        cluster.ticks(10);
-        cluster.isolated = [2].into();
-        cluster.propose(1, 20..40);
-        cluster.ticks(10);
-        cluster.isolated = [1].into();
-        cluster.start(config(3, 2), SimDisk::default());
-        restart(&mut cluster, 2);
-
-        cluster.ticks(200);
-
-        assert_eq!(
-            cluster.leader(),
-            None,
-            "electing a leader would lose the last 20 committed entries"
-        );
-        restart(&mut cluster, 3);
-        assert!(cluster.node(3).core.is_log_reverted());
-    }
-
-    #[test]
-    fn reverted_members_vote_if_the_others_are_not_a_quorum() {
-        let mut cluster = cluster_with_reverted_member();
-        cluster.start(config(2, 2), SimDisk::default());
-        restart(&mut cluster, 1);
-
-        cluster.tick_until(|cluster| cluster.leader().is_some());
-
-        assert_eq!(cluster.leader(), Some(1));
-    }
-
-    #[test]
-    fn reverted_majority_is_notified_before_it_elects_a_leader() {
-        let mut cluster = TestCluster::with_leader(3);
-        cluster.propose(1, 0..20);
-        cluster.ticks(10);
-        for id in [1, 2] {
-            cluster.start(config(id, 2), SimDisk::default());
-        }
-        restart(&mut cluster, 3);
-
-        cluster.tick_until(|cluster| cluster.leader().is_some());
-
-        assert_eq!(cluster.leader(), Some(3));
-    }
-
-    #[test]
-    fn reverted_member_does_not_apply_its_uncommitted_tail() {
-        let mut cluster = TestCluster::with_leader(3);
-        cluster.isolated = [1].into();
-        cluster.propose(1, 100..140);
-        cluster.tick_until(|cluster| cluster.leader() == Some(2));
-        let copy = cluster.node(1).disk.image();
-        cluster.isolated.clear();
-        cluster.propose(2, 0..20);
-        cluster.ticks(20);
-
-        cluster.start(config(1, 2), copy);
-        cluster.ticks(20);
-
-        let [one, other] = [1, 2].map(|id| {
-            cluster
-                .node(id)
-                .applied
-                .iter()
-                .map(|entry| entry.data.clone())
-                .collect::<Vec<_>>()
-        });
-        assert_eq!(one, other);
-    }
-
-    #[test]
-    fn diverged_member_does_not_count_toward_a_quorum() {
-        for written in [1, 60] {
-            check_diverged_member_returns(written);
-        }
-    }
-
-    fn check_diverged_member_returns(written: u64) {
-        let mut cluster = TestCluster::with_leader(3);
-        cluster.propose(1, 0..20);
-        cluster.ticks(10);
-        cluster.isolated = [3].into();
-        for id in [1, 2] {
-            cluster.start(config(id, 2), SimDisk::default());
-        }
-        cluster.ticks(60);
-        restart(&mut cluster, 1);
-        cluster.tick_until(|cluster| cluster.leader().is_some());
-        let leader = cluster.leader().unwrap();
-        cluster.propose(leader, 200..200 + written);
-        cluster.ticks(10);
-        cluster.isolated.clear();
-        cluster.ticks(10);
-        let commit = cluster.node(leader).core.status().commit;
-
-        cluster.isolated = [3 - leader].into();
-        cluster.propose(leader, 100..105);
-        cluster.ticks(5);
-
-        assert_eq!(cluster.node(leader).core.status().commit, commit);
-        assert!(cluster.node(3).core.has_diverged());
-        restart(&mut cluster, 3);
-        assert!(cluster.node(3).core.has_diverged());
-    }
-
-    #[test]
-    fn reverted_member_forgets_an_unresponsive_leader() {
-        let mut cluster = cluster_with_reverted_member();
-        cluster.blocked_links.insert((3, 1));
-        cluster.tick_until(|cluster| cluster.node(3).core.is_log_reverted());
-
-        cluster.isolated = [3].into();
-
-        cluster.tick_until(|cluster| cluster.node(3).core.status().leader.is_none());
-    }
-
-    #[test]
-    fn diverged_sole_voter_does_not_lead_after_a_restart() {
-        let mut cluster = TestCluster::with_leader(1);
-        let mut later = TestCluster::with_leader(3);
-        later.propose(1, 0..20);
-        later.ticks(10);
-        later.isolated = [1].into();
-        later.tick_until(|later| later.leader() == Some(2));
-        later.ticks(10);
-        let heartbeat = later
-            .sent(MessageType::MsgHeartbeat)
-            .into_iter()
-            .rfind(|sent| sent.to == 1)
-            .unwrap()
-            .clone();
-
-        cluster.input(1, Input::Peer(later.node(2).core.encode_message(&heartbeat)));
-        restart(&mut cluster, 1);
-        cluster.ticks(100);
-
-        assert_eq!(cluster.leader(), None);
-    }
-}
+mod tests;

@@ -88,7 +88,7 @@ pub(super) struct TestCluster {
     /// The one-way delay of directed `(from, to)` links, in milliseconds. Other links have none.
     pub(super) delays_ms: BTreeMap<(u64, u64), u64>,
     /// The messages on delayed links, by the time at which they enter `network`.
-    delayed: BTreeMap<MonoTime, Vec<PeerMessage>>,
+    pub(super) delayed: BTreeMap<MonoTime, Vec<PeerMessage>>,
     pub(super) now: MonoTime,
     /// Each member's durable state. A member without an entry starts from the bootstrap state.
     pub(super) flushed: BTreeMap<u64, StateView>,

@@ -48,7 +48,7 @@ pub struct RunStats {
     pub lost_log_ends: u64,
     /// Number of corrupt servers that rejoined under a new Raft ID.
     pub self_repairs: u64,
-    /// Number of join requests from servers that had left the cluster.
+    /// Number of times that a server became a member again after it had left the cluster.
     pub rejoins: u64,
     /// Number of server upgrades and downgrades.
     pub version_changes: u64,
@@ -87,6 +87,24 @@ pub struct RunStats {
     pub values_lost: u64,
     /// Number of rows that were added to the history of a key.
     pub history_rows: u64,
+    /// Number of servers that were added to a running cluster.
+    pub scale_ups: u64,
+    /// Number of terminated servers that autopilot removed.
+    pub dead_removals: u64,
+    /// Number of restarts at a new address.
+    pub moves: u64,
+    /// Number of servers that were replaced by one with the same name.
+    pub wipes: u64,
+    /// Number of replaced servers that were started again.
+    pub returns: u64,
+    /// Number of copies of a running server that were refused.
+    pub copies: u64,
+    /// Number of servers of another cluster that were started at a join address.
+    pub strangers: u64,
+    /// Number of times that only the link between the leader and one follower was down.
+    pub broken_links: u64,
+    /// Number of proposed changes of the voters.
+    pub voter_changes: u64,
 }
 
 impl RunStats {
@@ -133,5 +151,14 @@ impl RunStats {
         self.failed_snapshots += other.failed_snapshots;
         self.values_lost += other.values_lost;
         self.history_rows += other.history_rows;
+        self.scale_ups += other.scale_ups;
+        self.dead_removals += other.dead_removals;
+        self.moves += other.moves;
+        self.wipes += other.wipes;
+        self.returns += other.returns;
+        self.copies += other.copies;
+        self.strangers += other.strangers;
+        self.broken_links += other.broken_links;
+        self.voter_changes += other.voter_changes;
     }
 }

@@ -7,8 +7,8 @@
 use super::faults::FaultKind;
 use super::{Event, World};
 use crate::invariants::CheckResult;
+use crate::server::SimServer;
 use crate::server::corruption::REPAIR_ID_STEP;
-use crate::server::{SimServer, member};
 
 /// May kill a server and corrupt one of its files, possibly during an outage of the other servers.
 pub(super) const CORRUPTION: FaultKind = FaultKind::new("corruption", |world, random| {
@@ -64,43 +64,39 @@ pub(super) const STALE_DISK: FaultKind = FaultKind::new("stale disk", |world, ra
 
 /// Destroys a server with its disk and starts a replacement.
 pub(super) const LOST_MACHINE: FaultKind = FaultKind::new("lost machine", |world, random| {
-    if !world.operator.may_lose_data() {
+    if !world.operator.may_lose_data() || !world.servers.values().all(SimServer::has_cluster) {
         return Ok(());
     }
     let old = world.pick(random);
     let new = 1 + world.histories.last_value.max(100) * 10 + old;
     world.trace(|| format!("replacing lost server {old} with server {new}"));
     world.kill(old, true, random)?;
-    world.replace(old, new);
+    world.replace(old, new, (random.below(2) == 0).then_some(new));
     Ok(())
 });
 
 impl World {
     /// Starts a corrupt server. If it refuses, it continues with an empty disk under a new Raft ID and its old
-    /// name. The simulated operator then submits its join request, which makes the leader remove the old ID.
+    /// name. Its join request makes the leader remove the old ID.
     pub(super) fn start_corrupt(&mut self, old: u64) -> CheckResult {
         if !self.with_server(old, SimServer::start_corrupt)? {
             let new = old + REPAIR_ID_STEP;
             self.trace(|| format!("server {old} refused to start; repairing it as server {new}"));
             self.stats.self_repairs += 1;
-            self.replace(old, new);
+            self.replace(old, new, None);
         }
         Ok(())
     }
 
-    /// Replaces a stopped server with one that has an empty disk.
-    fn replace(&mut self, old: u64, new: u64) {
-        let Some(lost) = self.servers.remove(&old) else {
-            return;
-        };
-        let peers = self
-            .servers
-            .values()
-            .map(|server| member(server.id, server.max_version));
-        let mut server = SimServer::new(new, lost.max_version, peers.collect(), false);
+    /// Replaces a stopped server with one that has an empty disk, on `host` or else at the same address. Returns the old
+    /// machine.
+    pub(super) fn replace(&mut self, old: u64, new: u64, host: Option<u64>) -> Option<SimServer> {
+        let lost = self.servers.remove(&old)?;
+        let mut server = SimServer::new(new, host.unwrap_or(lost.host), lost.max_version);
         server.clock_percent = lost.clock_percent;
         self.servers.insert(new, server);
         self.operator.lost = Some(old);
         self.schedule(0, Event::Start(new));
+        Some(lost)
     }
 }

@@ -33,6 +33,8 @@ pub(super) struct FaultKind {
     /// The name of its random stream. It must be unique, and renaming it changes the runs.
     name: &'static str,
     inject: Inject,
+    /// Whether the fault also occurs while a scenario needs a healthy cluster.
+    is_harmless: bool,
 }
 
 /// A kind of fault, and how often it occurs.
@@ -50,6 +52,8 @@ pub(super) struct FaultRate {
 pub struct Profile {
     /// The name that selects the profile. It also seeds the runs, so one seed gives each profile another cluster.
     pub name: &'static str,
+    /// The factor by which the period with faults is longer than the usual 5 to 14 seconds.
+    pub(super) length: u64,
     /// The faults, in groups that profiles can share. No kind may occur twice.
     pub(super) faults: &'static [&'static [FaultRate]],
 }
@@ -65,7 +69,17 @@ pub(super) struct ScheduledFault {
 
 impl FaultKind {
     pub(super) const fn new(name: &'static str, inject: Inject) -> Self {
-        Self { name, inject }
+        Self {
+            name,
+            inject,
+            is_harmless: false,
+        }
+    }
+
+    /// Lets the fault occur while a scenario needs a healthy cluster.
+    pub(super) const fn harmless(mut self) -> Self {
+        self.is_harmless = true;
+        self
     }
 
     /// Injects the fault once, before the servers start. This suits a condition that lasts for the whole run.
@@ -147,6 +161,9 @@ impl Profile {
 
 impl ScheduledFault {
     pub(super) fn inject(mut self, world: &mut World) -> CheckResult {
+        if world.now < world.calm_until && !self.kind.is_harmless {
+            return Ok(());
+        }
         (self.kind.inject)(world, &mut self.random)
     }
 }
@@ -174,7 +191,7 @@ mod tests {
 
     /// Returns the kind, the time and the first draw of each fault.
     fn draws(profile: &Profile, seed: u64) -> Vec<(&'static str, Micros, u64)> {
-        let faults = profile.schedule(seed, 10 * SECOND).into_iter();
+        let faults = profile.schedule(seed, 10 * SECOND * profile.length).into_iter();
         faults
             .map(|mut fault| (fault.kind.name, fault.at, fault.random.next_u64()))
             .collect()

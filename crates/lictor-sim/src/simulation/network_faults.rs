@@ -156,7 +156,7 @@ pub(super) const LOST_TRANSFER: FaultKind = FaultKind::new("lost transfer", |wor
 });
 
 impl World {
-    fn leader_and_two_followers(&self, random: &mut SplitMix) -> Option<[u64; 3]> {
+    pub(super) fn leader_and_two_followers(&self, random: &mut SplitMix) -> Option<[u64; 3]> {
         let leader = self.leader()?;
         let mut followers = self.server_ids();
         followers.retain(|id| *id != leader);
@@ -165,7 +165,7 @@ impl World {
         Some([leader, first, choose(followers.into_iter(), random)?])
     }
 
-    fn partition(&mut self, one: u64, other: u64) {
+    pub(super) fn partition(&mut self, one: u64, other: u64) {
         self.network.block(one, other);
         self.network.block(other, one);
     }

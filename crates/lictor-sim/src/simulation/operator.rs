@@ -1,5 +1,6 @@
 //! The simulated operator, which transfers leadership, and restarts, upgrades, adds and removes servers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lictor_node::ClusterMembership;
@@ -10,7 +11,7 @@ use super::faults::FaultKind;
 use super::{Event, SECOND, World};
 use crate::invariants::CheckResult;
 use crate::random::{choose, fork};
-use crate::server::{Process, SimServer, member};
+use crate::server::{Micros, Process, SimServer};
 
 /// The state of the simulated operator.
 #[derive(Debug, Default)]
@@ -24,6 +25,20 @@ pub(super) struct Operator {
     /// Whether a server has left the cluster. One server may then have the only copy of a write, so no server
     /// loses data in the rest of the run.
     has_left: bool,
+    /// Whether the operator leaves the removal of the lost server to autopilot.
+    pub(super) relies_on_autopilot: bool,
+    /// The servers that were asked to leave, or that the operator has removed.
+    pub(super) dismissed: BTreeSet<u64>,
+    /// The servers that the leader has listed as former members.
+    absent: BTreeSet<u64>,
+    /// A host without a server that the initial members have among their join addresses.
+    pub(super) dead_host: Option<u64>,
+    /// Autopilot's `max_trailing_logs`, if it is not the default.
+    pub(super) max_trailing_logs: Option<u64>,
+    /// The number of machines and hosts that faults have created.
+    pub(super) created: u64,
+    /// No further membership scenario starts before this time.
+    pub(super) busy_until: Micros,
 }
 
 /// Transfers leadership to a random server.
@@ -34,7 +49,8 @@ pub(super) const TRANSFER: FaultKind = FaultKind::new("transfer", |world, random
     let to = RaftId(world.pick(random));
     world.trace(|| format!("transferring leadership from server {leader} to server {to}"));
     world.with_process(leader, |process| process.node().transfer_leadership(Some(to)))
-});
+})
+.harmless();
 
 /// Makes one server, or occasionally all servers at once, leave the cluster. Each restarts soon after, whether
 /// or not it has finished leaving.
@@ -49,6 +65,7 @@ pub(super) const LEAVE: FaultKind = FaultKind::new("leave", |world, random| {
     };
     for id in leaving {
         world.trace(|| format!("server {id} is leaving"));
+        world.operator.dismissed.insert(id);
         world.with_process(id, Process::leave)?;
         world.later(random.below(SECOND), random, move |world, random| {
             world.trace(|| format!("restarting server {id}"));
@@ -64,7 +81,7 @@ pub(super) const LEAVE: FaultKind = FaultKind::new("leave", |world, random| {
 pub(super) const OLD_BUILDS: FaultKind = FaultKind::new("old builds", |world, _| {
     world.trace(|| "starting with builds that support cluster version 0".to_owned());
     for server in world.servers.values_mut() {
-        server.set_initial_version(0);
+        server.max_version = 0;
     }
     Ok(())
 });
@@ -96,8 +113,8 @@ impl World {
         !membership.members().is_joint() && voters.eq(self.servers.keys().copied())
     }
 
-    /// Runs one step of the simulated operator, which adds running non-members to the cluster, removes a
-    /// destroyed server and finishes an upgrade after the faults. The leader's autopilot decides on promotions.
+    /// Runs one step of the simulated operator, which removes a destroyed server and finishes an upgrade after the
+    /// faults. The servers join and rejoin by themselves.
     pub(super) fn operate(&mut self) -> CheckResult {
         self.schedule(SECOND / 5, Event::Operate);
         let random = &mut fork(&mut self.random);
@@ -107,30 +124,44 @@ impl World {
         let Some((leader, membership)) = self.leader_and_membership() else {
             return Ok(());
         };
-        let is_outside = |server: &&SimServer| {
-            server.process.is_some() && !server.paused && !membership.members().contains(RaftId(server.id))
-        };
-        if let Some(server) = self.servers.values().find(is_outside) {
-            // The cluster version rose while this server was not a member. The leader refuses its build.
-            if server.max_version < membership.cluster_version() {
-                return self.restart_with_build(server.id, CLUSTER_VERSION_MAX, random);
+        self.watch_membership(leader, &membership)?;
+        for id in self.servers.keys().copied() {
+            if membership.may_rejoin(RaftId(id)).is_some() {
+                self.operator.absent.insert(id);
+            } else if membership.members().contains(RaftId(id)) {
+                self.stats.rejoins += u64::from(self.operator.absent.remove(&id));
             }
-            let server = member(server.id, server.max_version);
-            self.stats.rejoins += u64::from(membership.may_rejoin(RaftId(server.raft_id)).is_some());
-            return self.with_process(leader, |process| process.add_member(server));
+        }
+        // The cluster version rose while this server was not a member. The leader refuses its build.
+        let is_refused = |server: &&SimServer| {
+            server.sender().is_some()
+                && !server.paused
+                && !membership.members().contains(RaftId(server.id))
+                && server.max_version < membership.cluster_version()
+        };
+        if let Some(server) = self.servers.values().find(is_refused) {
+            return self.restart_with_build(server.id, CLUSTER_VERSION_MAX, random);
         }
         if !self.all_servers_are_voters(&membership) {
             // If the replacement became a voter before the lost server was declared dead, remove the lost
             // server manually.
-            let votes = |id: &u64| membership.members().voters().any(|voter| voter.0 == *id);
-            return match self.operator.lost.filter(|_| self.servers.keys().all(votes)) {
-                Some(old) => self.with_process(leader, |process| process.remove_member(old)),
+            let is_due = !self.operator.relies_on_autopilot
+                && self.servers.keys().all(|id| membership.is_voter(RaftId(*id)));
+            return match self.operator.lost.filter(|_| is_due) {
+                Some(old) => {
+                    self.operator.dismissed.insert(old);
+                    self.with_process(leader, |process| process.remove_member(old))
+                }
                 None => Ok(()),
             };
         }
         if let Some(old) = self.operator.lost.take() {
             self.trace(|| format!("finished replacing server {old}"));
-            self.stats.replaced += 1;
+            if std::mem::take(&mut self.operator.relies_on_autopilot) {
+                self.stats.dead_removals += 1;
+            } else {
+                self.stats.replaced += 1;
+            }
         }
         if self.healed {
             self.change_build(CLUSTER_VERSION_MAX, random)?;
@@ -138,7 +169,7 @@ impl World {
         Ok(())
     }
 
-    fn leader_and_membership(&self) -> Option<(u64, Arc<ClusterMembership>)> {
+    pub(super) fn leader_and_membership(&self) -> Option<(u64, Arc<ClusterMembership>)> {
         let leader = self.leader()?;
         let process = self.servers.get(&leader)?.process.as_ref()?;
         Some((leader, process.node().membership()))

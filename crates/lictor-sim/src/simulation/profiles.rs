@@ -8,6 +8,10 @@ use super::data_loss::{CORRUPTION, LOST_MACHINE, STALE_DISK};
 use super::disk_space::{CLEAR_DISKS, FILL_DISK, FILL_MOST_DISKS, SMALL_DISKS};
 use super::faults::{FaultRate, Profile};
 use super::long_delays::{LATE_DISCONNECTS, LONG_DELAYS};
+use super::membership_faults::{
+    BAD_SNAPSHOTS, BROKEN_LINK, COPY, LONG_RUN, MOVE, REPLACE, SCALE_DOWN, SCALE_UP, SINGLE_FOUNDER,
+    STRANGER, WIPE,
+};
 use super::network_faults::{
     ISOLATE, LATE_ELECTION, LOSSY_NETWORK, LOST_TRANSFER, ONE_WAY_PARTITION, RECONNECT, RIVAL_ELECTION,
     SLOW_LINKS,
@@ -22,6 +26,7 @@ use super::values::{READ_FAULT, RETENTION_CHANGE, VALUES_ON_DISK};
 pub const PROFILES: &[Profile] = &[
     Profile {
         name: "mixed",
+        length: 1,
         faults: &[
             BACKGROUND,
             OUTAGES,
@@ -41,6 +46,7 @@ pub const PROFILES: &[Profile] = &[
     },
     Profile {
         name: "network",
+        length: 1,
         faults: &[
             BACKGROUND,
             &[
@@ -48,8 +54,8 @@ pub const PROFILES: &[Profile] = &[
                 ONE_WAY_PARTITION.every_ms(5_000),
                 RECONNECT.every_ms(2_000),
                 LOSSY_NETWORK.every_ms(5_000),
-                SLOW_LINKS.at_start().in_percent_of_runs(50),
-                LONG_DELAYS.every_ms(2_000),
+                SLOW_LINKS.at_start().in_percent_of_runs(80),
+                LONG_DELAYS.every_ms(1_200),
                 RIVAL_ELECTION.every_ms(3_000),
                 TRANSFER.every_ms(4_000),
             ],
@@ -57,6 +63,7 @@ pub const PROFILES: &[Profile] = &[
     },
     Profile {
         name: "elections",
+        length: 1,
         faults: &[
             BACKGROUND,
             &[
@@ -68,6 +75,7 @@ pub const PROFILES: &[Profile] = &[
     },
     Profile {
         name: "stalls",
+        length: 1,
         faults: &[
             BACKGROUND,
             &[
@@ -82,31 +90,62 @@ pub const PROFILES: &[Profile] = &[
     },
     Profile {
         name: "disk-space",
+        length: 1,
         faults: &[BACKGROUND, OUTAGES, DISK_FILLS, &[SMALL_DISKS.at_start()]],
     },
     Profile {
         name: "corruption",
+        length: 1,
         faults: &[BACKGROUND, OUTAGES, &[CORRUPTION.every_ms(400)]],
     },
     Profile {
         name: "stale-disks",
+        length: 1,
         faults: &[BACKGROUND, OUTAGES, &[STALE_DISK.every_ms(200)]],
     },
     Profile {
         name: "lost-machines",
+        length: 1,
         faults: &[BACKGROUND, FEW_OUTAGES, &[LOST_MACHINE.every_ms(1_000)]],
     },
     Profile {
         name: "leaves",
+        length: 1,
         faults: &[BACKGROUND, FEW_OUTAGES, &[LEAVE.every_ms(1_200)]],
     },
     Profile {
         name: "restores",
+        length: 1,
         faults: &[BACKGROUND, OUTAGES, DELAYS, &[SNAPSHOT_RESTORE.at_start()]],
+    },
+    Profile {
+        name: "membership",
+        length: 5,
+        faults: &[&[
+            CLOCK_DRIFT.at_start(),
+            LONG_RUN.at_start(),
+            SINGLE_FOUNDER.at_start().in_percent_of_runs(20),
+            SCALE_UP.every_ms(9_000),
+            SCALE_DOWN.every_ms(20_000),
+            WIPE.every_ms(20_000),
+            REPLACE.every_ms(15_000),
+            COPY.every_ms(25_000),
+            STRANGER.every_ms(20_000),
+            MOVE.every_ms(12_000),
+            BROKEN_LINK.every_ms(12_000),
+            BAD_SNAPSHOTS.every_ms(12_000),
+            ISOLATE.every_ms(25_000),
+            ONE_WAY_PARTITION.every_ms(25_000),
+            RECONNECT.every_ms(4_000),
+            CRASH.every_ms(12_000).without_warm_up(),
+            POWER_OUTAGE.every_ms(80_000),
+            PAUSE.every_ms(20_000),
+            TRANSFER.every_ms(6_000),
+        ]],
     },
 ];
 
-/// The faults that every profile has.
+/// The faults that every profile of the usual length has.
 const BACKGROUND: &[FaultRate] = &[
     CLOCK_DRIFT.at_start(),
     LATE_DISCONNECTS.at_start(),

@@ -1,13 +1,14 @@
 //! Sets up the peer transport, and bootstraps, joins or rejoins the cluster at startup.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
-use lictor_config::{RetryJoin, RuntimeConfig};
-use lictor_node::{AutopilotConfig, Bootstrapper, Identity, JoinRetry, Node, NodeOptions};
+use lictor_config::RuntimeConfig;
+use lictor_node::{
+    AutopilotConfig, BootstrapStore as _, ClusterMembership, Identity, JoinSettings, Node, NodeOptions,
+};
 use lictor_peer::{ClusterId, Peers};
-use lictor_proto::v1::NodeRow;
+use lictor_proto::v1::{BootstrapRecord, NodeRow};
 use lictor_store::DataDir;
 use tokio::net::TcpListener;
 use uuid::Uuid;
@@ -25,13 +26,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// A server whose storage and peer transport are open, but which does not run Raft yet.
 pub(super) struct PendingServer {
     pub(super) node: Node,
-    bootstrap: Arc<Bootstrapper>,
     /// The transport for connections to other agents. It is `None` in development mode if its ports are in
     /// use; the server then runs standalone.
     peers: Option<Peers>,
     /// The configured addresses of other servers.
     pub(super) join_addresses: RetryJoinAddresses,
-    join_policy: JoinRetry,
     raft: lictor_raft::Config,
     backend: Backend,
 }
@@ -51,34 +50,42 @@ impl PendingServer {
             staging_dir: dir.path().join("restore"),
         })?;
         node.configure_autopilot(autopilot(config));
+        node.set_failure_timeout(config.failure_timeout);
         node.set_session_ttl_min(config.limits.session_ttl_min);
         node.set_tombstone_ttl(config.limits.tombstone_ttl);
         node.set_state_quota(super::memory_limit::state_quota(config));
         node.set_value_quota(config.limits.value_quota_bytes);
         raft_kv_demo::check(config, &node, backend.members())?;
-        let bootstrap = Bootstrapper::new(
-            node.identity().to_member(me),
-            config.bootstrap_expect,
-            dir.bootstrap_file(),
-        )
-        .with_context(|| {
+        let read_failed = || {
             format!(
                 "failed to read bootstrap record {}; restore the file from a backup, or empty \
-                     the data directory so that the server rejoins as a new member",
+                 the data directory so that the server rejoins as a new member",
                 dir.path().join("CLUSTER").display()
             )
-        })?;
-        let bootstrap = Arc::new(bootstrap);
+        };
+        let store = dir.bootstrap_file();
+        let has_cluster = store
+            .load()
+            .with_context(read_failed)?
+            .is_some_and(|record| record.is_complete);
         // With `-bootstrap`, create a single-server cluster immediately only in development mode or if no
         // join addresses are configured. Otherwise contact them first: the cluster may already exist, and
         // this server's data directory may have been wiped.
         let is_alone = config.bootstrap && (config.dev || config.retry_join.addresses.is_empty());
-        if is_alone && backend.members().is_none() && bootstrap.outcome().is_none() {
-            bootstrap
-                .record_sole_member(&dir.identity().cluster_id)
+        if is_alone && backend.members().is_none() && !has_cluster {
+            let record = BootstrapRecord {
+                cluster_id: dir.identity().cluster_id.clone(),
+                coordinator: me.0,
+                servers: vec![node.identity().to_member(me)],
+                is_complete: true,
+            };
+            store
+                .save(Some(&record))
                 .context("failed to write the bootstrap record (CLUSTER) in the data directory")?;
         }
-        let peers = match connect(config, dir, &node, &bootstrap).await {
+        node.load_bootstrap_record(join_settings(config), store)
+            .with_context(read_failed)?;
+        let peers = match connect(config, dir, &node).await {
             Ok(peers) => Some(peers),
             Err(error) if config.dev => {
                 tracing::warn!(
@@ -92,10 +99,8 @@ impl PendingServer {
         let raft = lictor_raft::Config::new(me, incarnation()).with_tick_multiplier(config.raft_multiplier);
         Ok(Self {
             node,
-            bootstrap,
             peers,
             join_addresses: RetryJoinAddresses::new(config),
-            join_policy: join_policy(&config.retry_join),
             raft,
             backend,
         })
@@ -104,29 +109,30 @@ impl PendingServer {
     /// Returns whether the server can start without waiting for peers, because it has stored state or has
     /// already recorded which cluster it belongs to.
     pub(super) fn can_start(&self) -> bool {
-        self.backend.members().is_some() || self.bootstrap.outcome().is_some()
+        self.backend.members().is_some() || self.node.bootstrap_record().is_some()
     }
 
     /// Waits until this server has bootstrapped or joined a cluster, then starts its Raft, log and apply
     /// threads.
     pub(super) async fn start(self) -> anyhow::Result<()> {
-        let formed = match (self.bootstrap.outcome(), &self.peers) {
-            (Some(formed), _) => formed,
-            (None, Some(peers)) => {
-                self.bootstrap
-                    .run(peers, &self.join_addresses, self.join_policy)
-                    .await?
+        let formed = match (self.node.bootstrap_record(), &self.peers) {
+            (_, Some(_)) => {
+                let listed = self
+                    .backend
+                    .members()
+                    .and_then(ClusterMembership::decode)
+                    .and_then(|members| members.address(self.node.raft_id()));
+                self.node.join_cluster(self.join_addresses, listed).await?
             }
+            (Some(formed), None) => formed,
             (None, None) => {
                 bail!("cannot bootstrap or join a cluster because the server RPC port is not open")
             }
         };
-        let cluster = Uuid::parse_str(formed.cluster_id()).context("cluster ID is not a valid UUID")?;
+        let cluster = Uuid::parse_str(&formed.cluster_id).context("cluster ID is not a valid UUID")?;
         self.node.set_cluster_id(cluster);
         if let Some(peers) = &self.peers {
             peers.set_cluster(ClusterId(cluster));
-            let (node, bootstrap, join_addresses) = (self.node.clone(), self.bootstrap, self.join_addresses);
-            tokio::spawn(async move { node.run_rejoin_loop(&bootstrap, &join_addresses).await });
         }
         let (node, raft, backend) = (self.node, self.raft, self.backend);
         tokio::task::spawn_blocking(move || backend.start(&node, raft, formed))
@@ -155,18 +161,11 @@ pub(super) fn start_client(
     Ok((node, peers))
 }
 
-async fn connect(
-    config: &RuntimeConfig,
-    dir: &DataDir,
-    node: &Node,
-    bootstrap: &Arc<Bootstrapper>,
-) -> anyhow::Result<Peers> {
+async fn connect(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result<Peers> {
     let mut listeners = Vec::new();
-    let [lan, wan] = config.join_addrs;
     let addresses = [
         (config.bind_addr, Some(config.ports.server)),
-        (lan, config.ports.serf_lan),
-        (wan, config.ports.serf_wan),
+        (config.join_bind_addr, config.ports.serf_lan),
     ];
     for (address, port) in addresses {
         let Some(port) = port else { continue };
@@ -175,12 +174,12 @@ async fn connect(
         listeners.push(bound.with_context(|| {
             format!(
                 "failed to listen for peer connections on {address}; choose other ports (ports.server, \
-             ports.serf_lan, ports.serf_wan)"
+             ports.serf_lan)"
             )
         })?);
     }
     let peers_config = peers_config(config, dir, node)?;
-    let peers = node.connect(Arc::clone(bootstrap), |handler| Peers::new(peers_config, handler));
+    let peers = node.connect(|handler| Peers::new(peers_config, handler));
     for listener in listeners {
         peers.serve(listener);
     }
@@ -242,13 +241,16 @@ fn autopilot(config: &RuntimeConfig) -> AutopilotConfig {
     }
 }
 
-/// Returns the retry policy for joining. By default, a server retries several times per second. If only
+/// Returns the settings for joining. By default, a server retries several times per second. If only
 /// `retry_max` is set, Consul's default interval is used, so that the attempts cover the same time as in
 /// Consul.
-fn join_policy(settings: &RetryJoin) -> JoinRetry {
+fn join_settings(config: &RuntimeConfig) -> JoinSettings {
+    let settings = &config.retry_join;
     let max = (settings.max > 0).then_some(settings.max);
-    JoinRetry {
-        interval: settings.interval.or(max.map(|_| RETRY_INTERVAL)),
+    JoinSettings {
+        expect: config.bootstrap_expect,
+        has_join_addresses: !settings.addresses.is_empty(),
+        retry_interval: settings.interval.or(max.map(|_| RETRY_INTERVAL)),
         attempts_max: max,
     }
 }

@@ -27,6 +27,7 @@ pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loade
         plaintext_address: plaintext_address.unwrap_or_default(),
         peer_weakness: weakness.map(Weakness::as_str).unwrap_or_default().to_owned(),
         certificates_expire_at: certificate_expiries(loaded).into_values().min(),
+        ..MemberSettings::default()
     };
     let tokens = Arc::clone(agent.tokens());
     node.set_member_settings(move || MemberSettings {

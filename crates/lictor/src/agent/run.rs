@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use super::cluster_setup::{self, PendingServer};
 use super::listeners::TlsConfigSender;
 use super::reload::Reloader;
-use super::retry_join::{self, RetryJoinAddresses};
+use super::retry_join::RetryJoinAddresses;
 use super::startup::StartContext;
 use super::storage_backend::Backend;
 use super::{consul_import, dns, listeners, peer_security, raft_kv_demo, storage_backend};
@@ -54,7 +54,6 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     let agent = Agent::start(node.clone(), agent_config(&context, &dir)?)?;
     // Client agents send their DNS lookups here until the peer transport stops, so this is dropped last.
     let dns = dns::start(&context, dns_listeners, &node, &agent)?;
-    retry_join::spawn_wan_join(config, node.clone());
     peer_security::start_auto_encrypt(config, &dir, &node, &agent)?;
     let joining = raft_kv_demo::join(config.raft_kv_demo.clone(), node.clone());
     let bootstrap_task = if server.can_start() {
@@ -326,6 +325,7 @@ fn agent_config(context: &StartContext, dir: &DataDir) -> anyhow::Result<lictor_
         node_meta: config.node_meta.clone(),
         wan_address: config.advertise_addr_wan.map(|ip| ip.to_string()),
         serf_lan_port: config.ports.serf_lan.unwrap_or_default(),
+        reconnect_timeout: config.advertise_reconnect_timeout,
         output_max_bytes: config.limits.check_output_max_size,
         output_delay: Some(config.limits.check_update_interval),
         discard_output: config.discard_check_output,

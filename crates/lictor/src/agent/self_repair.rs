@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use lictor_config::RuntimeConfig;
-use lictor_node::{BootstrapStore, Bootstrapper, JoinAddresses as _, JoinRetry, Node, NodeOptions};
+use lictor_node::{BootstrapStore, JoinAddresses as _, JoinSettings, Node, NodeOptions};
 use lictor_peer::{ClusterId, Peers};
 use lictor_proto::RaftId;
 use lictor_proto::v1::BootstrapRecord;
@@ -77,7 +77,7 @@ pub(super) async fn repairable_corruption(node: &Node, values: &RocksValueStore)
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         let reason = if !values.has_space_for_a_copy() {
             "the disk has no space for a second copy of the values"
-        } else if !others_have_quorum(node).await {
+        } else if node.check_outage().await.is_err() {
             "the other servers have no quorum without this one"
         } else if let Some(detail) = values.corruption() {
             return format!("{VALUES_PREFIX}{detail}");
@@ -106,24 +106,6 @@ async fn is_needed_for_a_snapshot(node: &Node) -> bool {
     servers
         .iter()
         .any(|server| server.alive && !server.healthy && server.raft_id != node.raft_id().0)
-}
-
-/// Returns whether the healthy voters other than this server are a quorum.
-async fn others_have_quorum(node: &Node) -> bool {
-    let membership = node.membership();
-    let voters: Vec<_> = membership.members().voters().collect();
-    let Ok(health) = node.server_health().await else {
-        return false;
-    };
-    let mut available = 0;
-    for server in health.servers.iter().filter(|server| server.healthy) {
-        let id = RaftId(server.raft_id);
-        // The report does not show a failure of the last moments.
-        if id != node.raft_id() && voters.contains(&id) && node.is_alive(id).await.unwrap_or(false) {
-            available += 1;
-        }
-    }
-    !membership.members().is_joint() && available > voters.len() / 2
 }
 
 /// Replaces the process with a new start of the same command, which then repairs the server. Like a crash, this
@@ -210,21 +192,20 @@ async fn join_as_new_member(
         staging_dir: dir.path().join("restore"),
     })?;
     let store = MemoryStore::default();
-    let bootstrapper = Arc::new(Bootstrapper::new(
-        node.identity().to_member(raft_id),
-        0,
-        store.clone(),
-    )?);
+    let settings = JoinSettings {
+        has_join_addresses: true,
+        ..JoinSettings::default()
+    };
+    node.load_bootstrap_record(settings, store.clone())?;
     let peers_config = cluster_setup::peers_config(config, dir, &node)?;
-    let peers = node.connect(Arc::clone(&bootstrapper), |handler| {
-        Peers::new(peers_config, handler)
-    });
+    let peers = node.connect(|handler| Peers::new(peers_config, handler));
     // Only a quorum of the same cluster has this server's data.
     let cluster = Uuid::parse_str(&own_record.cluster_id).context("cluster ID is not a valid UUID")?;
     peers.set_cluster(ClusterId(cluster));
-    let joining = bootstrapper.run(&peers, &contacts, JoinRetry::default());
+    let joining = node.join_cluster(contacts, None);
     // The store shows whether the join succeeded.
     let _ = tokio::time::timeout(LEADER_TIMEOUT, joining).await;
+    node.stop();
     peers.stop().await;
     store.load()?.with_context(|| {
         let seconds = LEADER_TIMEOUT.as_secs();

@@ -2,7 +2,8 @@
 
 use anyhow::bail;
 use lictor_config::{self as config, RuntimeConfig};
-use lictor_node::{BootstrapOutcome, ClusterMembership, InitialState, MemCheckpoint, Node, ReadWatermark};
+use lictor_node::{ClusterMembership, InitialState, MemCheckpoint, Node, ReadWatermark};
+use lictor_proto::v1::BootstrapRecord;
 use lictor_raft::MemLog;
 use lictor_state::State;
 use lictor_store::DataDir;
@@ -105,7 +106,7 @@ impl Backend {
         self,
         node: &Node,
         raft: lictor_raft::Config,
-        formed: BootstrapOutcome,
+        formed: BootstrapRecord,
     ) -> anyhow::Result<()> {
         match self {
             Self::Memory => {
@@ -119,10 +120,14 @@ impl Backend {
 }
 
 /// Returns the initial state of a server that has no stored state.
-fn initial_state(raft: lictor_raft::Config, formed: BootstrapOutcome) -> InitialState {
+fn initial_state(raft: lictor_raft::Config, formed: BootstrapRecord) -> InitialState {
     match formed {
-        BootstrapOutcome::InitialMember { servers, .. } => InitialState::bootstrap(raft, servers),
-        BootstrapOutcome::Joined { servers, .. } => InitialState {
+        BootstrapRecord {
+            coordinator: 1..,
+            servers,
+            ..
+        } => InitialState::bootstrap(raft, servers),
+        BootstrapRecord { servers, .. } => InitialState {
             raft,
             state: State::default(),
             membership: ClusterMembership::joining(servers),
@@ -142,7 +147,7 @@ mod disk {
     use lictor_store::{OpenedState, StateStore, ValueOptions, WatermarkFile};
 
     use super::{
-        BootstrapOutcome, ClusterMembership, DataDir, InitialState, Node, ReadWatermark, RuntimeConfig,
+        BootstrapRecord, ClusterMembership, DataDir, InitialState, Node, ReadWatermark, RuntimeConfig,
         initial_state,
     };
 
@@ -176,7 +181,7 @@ mod disk {
             mut self,
             node: &Node,
             raft: lictor_raft::Config,
-            formed: BootstrapOutcome,
+            formed: BootstrapRecord,
         ) -> anyhow::Result<()> {
             let (index, term) = self.opened.state.applied();
             let position = LogPosition { index, term };
@@ -199,7 +204,7 @@ mod disk {
                     read_watermark: ReadWatermark::default(),
                 }
             } else {
-                let is_initial_member = matches!(formed, BootstrapOutcome::InitialMember { .. });
+                let is_initial_member = formed.coordinator != 0;
                 let initial = initial_state(raft, formed);
                 if is_initial_member {
                     self.store

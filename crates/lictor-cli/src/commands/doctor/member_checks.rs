@@ -35,6 +35,15 @@ struct Settings {
     #[serde(default)]
     peer_weakness: String,
     certificates_expire_at: Option<i64>,
+    duplicate: Option<Duplicate>,
+}
+
+/// A second running process with a member's identity.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Duplicate {
+    original_address: String,
+    address: String,
 }
 
 impl Settings {
@@ -96,6 +105,17 @@ fn problems(member: &Member, strongest: Option<AccessControl>, now: i64) -> Vec<
         )];
     };
     let (mut problems, access_control) = (Vec::new(), settings.access_control());
+    if let Some(Duplicate {
+        original_address,
+        address,
+    }) = &settings.duplicate
+    {
+        let text = format!(
+            "the agent at {original_address} has a duplicate at {address}, which the cluster refuses. Stop the \
+             duplicate, and give it its own node name and an empty data directory"
+        );
+        problems.push((Warning, text));
+    }
     if Some(access_control) < strongest {
         let cause = match access_control {
             AccessControl::Disabled => "ACLs are disabled",

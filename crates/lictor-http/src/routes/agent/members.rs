@@ -136,23 +136,14 @@ pub(super) fn lan_stats(ctx: &RequestContext) -> serde_json::Value {
     })
 }
 
-/// Returns the known servers of all datacenters, named `<node>.<datacenter>`.
+/// Returns the servers of this datacenter, named `<node>.<datacenter>`, as Consul does without federation.
 fn wan_members(ctx: &RequestContext) -> Vec<Member> {
-    let datacenter = &ctx.api.node.identity().datacenter;
-    let local_servers = all_members(ctx).into_iter().filter(|member| !member.is_client());
-    let own = local_servers.map(|mut member| {
-        member.name = format!("{}.{datacenter}", member.name);
-        member
-    });
-    let remote_servers = ctx.api.node.wan_members();
-    let remote_servers = remote_servers.iter().map(|remote| {
-        let mut member = server_member(ctx, &remote.server);
-        member.name = format!("{}.{}", remote.server.name, remote.datacenter);
-        member.set_tag("dc", &remote.datacenter);
-        member.status = if remote.is_alive { ALIVE } else { FAILED };
-        member
-    });
-    own.chain(remote_servers).collect()
+    let mut servers = all_members(ctx);
+    servers.retain(|member| !member.is_client());
+    for server in &mut servers {
+        server.name = format!("{}.{}", server.name, ctx.api.node.identity().datacenter);
+    }
+    servers
 }
 
 /// Builds the member entry for a client agent.
@@ -199,8 +190,6 @@ fn is_failed(ctx: &RequestContext, node: &str) -> bool {
 
 /// Consul's default Serf LAN port.
 const SERF_LAN_PORT: u16 = 8301;
-/// Consul's default Serf WAN port.
-const SERF_WAN_PORT: u16 = 8302;
 /// Serf's member status codes.
 const ALIVE: u8 = 1;
 const LEFT: u8 = 3;
@@ -295,7 +284,12 @@ pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = authorize_agent_write(&ctx)?;
     let address = ctx.param_text();
     if ctx.query().non_empty("wan").is_some() {
-        return join_wan(&ctx, &permit, &address).await;
+        return Err(ApiError::internal(if ctx.api.node.is_client() {
+            "Must be a server to join a WAN cluster"
+        } else {
+            "WAN federation is not supported: Lictor does not forward requests to other datacenters; send them to \
+             an agent of that datacenter instead"
+        }));
     }
     let node = &ctx.api.node;
     let port = Some(ctx.api.agent.serf_lan_port()).filter(|port| *port != 0);
@@ -313,18 +307,6 @@ pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
         joined?;
     }
     Ok(Reply::empty_json())
-}
-
-/// Joins this server with a server of another datacenter.
-async fn join_wan(ctx: &RequestContext, permit: &Permit, address: &str) -> Result<Reply, ApiError> {
-    let node = &ctx.api.node;
-    if node.is_client() {
-        return Err(ApiError::internal("Must be a server to join a WAN cluster"));
-    }
-    let joined = node.join_wan(permit, &with_port(address, SERF_WAN_PORT)).await?;
-    joined
-        .map(|()| Reply::empty_json())
-        .map_err(|cause| join_error(address, &cause))
 }
 
 /// Returns `address` as `host:port`, with `default_port` if it has no port.
@@ -382,9 +364,7 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
     let server = servers.find(|server| server.name.eq_ignore_ascii_case(bare));
     let server = server.ok_or_else(unknown)?;
     let id = RaftId(server.raft_id);
-    if !ctx.api.node.is_alive(id).await? {
-        ctx.api.node.remove_member(&permit, id).await??;
-    }
+    ctx.api.node.force_leave(&permit, id).await??;
     Ok(Reply::empty_json())
 }
 
@@ -394,7 +374,7 @@ pub(crate) async fn force_leave(ctx: RequestContext) -> Result<Reply, ApiError> 
 pub(crate) async fn leave(ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = authorize_agent_write(&ctx)?;
     let node = &ctx.api.node;
-    let removal = node.check_removal(node.raft_id()).await;
+    let removal = node.check_leave().await;
     permit.confirm().await?;
     if let Err(refusal @ lictor_node::ProposeError::Refused(_)) = removal {
         return Err(refusal.into());

@@ -225,10 +225,11 @@ impl ConnPool {
             self.connect_and_acquire(class),
         ));
         attempt.await.unwrap_or_else(|_| {
-            Err(AttemptError::Connection(ConnectionError {
-                reason: "timeout while connecting to a server".to_owned(),
-                server: None,
-            }))
+            let reason = match self.node.upstream_server() {
+                Some(_) => "timeout while connecting to a server".to_owned(),
+                None => self.node.explain_missing_server(),
+            };
+            Err(AttemptError::Connection(ConnectionError { reason, server: None }))
         })
     }
 

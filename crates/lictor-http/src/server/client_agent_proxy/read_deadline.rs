@@ -38,13 +38,13 @@ impl ReadDeadline {
     }
 
     /// Waits until the read must fail, and returns the error message.
-    pub(super) async fn passed(self, node: &Node, pool: &ConnPool) -> &'static str {
+    pub(super) async fn passed(self, node: &Node, pool: &ConnPool) -> String {
         let reason = tokio::select! {
             () = self.leader_lost(node) => "No cluster leader",
             () = self.overdue(pool) => "rpc error making call: i/o deadline reached",
         };
         node.upstream_server()
-            .map_or("No known Consul servers", |_| reason)
+            .map_or_else(|| node.explain_missing_server(), |_| reason.to_owned())
     }
 
     /// Waits until the response is overdue. A server that is still sending other responses may

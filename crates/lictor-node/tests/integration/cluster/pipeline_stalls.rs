@@ -7,7 +7,6 @@ use std::time::Duration;
 use lictor_node::{CheckpointError, CheckpointStore, Consistency, MemCheckpoint, Node, WriteSet};
 use lictor_proto::v1::KvSet;
 use lictor_proto::{Command, LogIndex};
-use lictor_raft::MemberChange;
 use lictor_state::State;
 
 use super::{new_spec, set, wait_until};
@@ -67,12 +66,7 @@ async fn leader_read_is_never_older_than_learner_state() {
     leader.node.read(Consistency::Default).await.unwrap();
     let learner_row = learner.row();
     let learner = learner.start_on(learner_listener, &[voter.row()], 1, |_| {});
-    let joins = vec![MemberChange::AddLearner(learner.node.raft_id())];
-    leader
-        .node
-        .change_members(joins, vec![learner_row])
-        .await
-        .unwrap();
+    leader.node.add_learner(learner_row).await.unwrap();
     set(&leader.node, "k", "old").await;
 
     stalled.store(true, Ordering::Relaxed);

@@ -1,28 +1,20 @@
 //! Inputs for failure detection: the health of servers and client agents according to Raft, the transport and
 //! the catalog.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_proto::v1::{CheckRow, NodeRow, PromotionBlocker, ServerRow};
-use lictor_proto::{MonoTime, RaftId};
-use lictor_raft::{DiskStatus, PeerProgress, Status};
+use lictor_proto::{LogIndex, MonoTime, RaftId};
+use lictor_raft::{DiskStatus, PeerProgress, ReplicationState, Status};
 use lictor_state::State;
 
-use crate::autopilot::AGENT_ALIVE_WITHIN;
-use crate::{AutopilotConfig, ClusterMembership};
+use super::agent_heartbeats::AGENT_ALIVE_WITHIN;
+use crate::{AutopilotConfig, ClusterMembership, Survey};
 
-/// Time without contact after which a server is considered dead. It is far above the election timeout,
-/// because the server's sessions are invalidated with it, and a brief partial outage must not cause that.
-pub const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// A server is considered alive if its last contact is more recent than this.
-pub const ALIVE_WITHIN: Duration = Duration::from_secs(1);
 /// ID of the check that reports whether a node is alive. In Consul, the gossip layer maintains it.
 pub const HEALTH_CHECK: &str = "serfHealth";
-
-/// Time since the transport last heard from each server. Servers that it has never heard from are absent.
-pub type LastContacts = BTreeMap<RaftId, Duration>;
 
 /// One server's view of the other members at a point in time.
 #[derive(Debug, Clone)]
@@ -39,6 +31,10 @@ pub struct ClusterHealth {
     pub healthy_for: BTreeMap<RaftId, Duration>,
     /// Why each learner has not been promoted yet.
     pub promotion_blockers: BTreeMap<RaftId, PromotionBlocker>,
+    /// The latest responses to the leader's probes.
+    pub survey: Survey,
+    /// The members that have installed the state and applied a recent entry, according to `survey`.
+    pub caught_up: BTreeSet<RaftId>,
 }
 
 impl ClusterHealth {
@@ -53,22 +49,21 @@ impl ClusterHealth {
         Some(Duration::from_millis(self.now.ms_since(peer.last_contact?)))
     }
 
-    /// Returns the time since either Raft or the transport last heard from `peer`. The transport also hears
-    /// from a server whose Raft thread or disk is busy.
-    pub fn since_any_contact(&self, peer: &PeerProgress, last_contacts: &LastContacts) -> Option<Duration> {
-        self.since_raft_contact(peer)
-            .into_iter()
-            .chain(last_contacts.get(&peer.id).copied())
-            .min()
+    /// Returns the time since any member last heard from `peer`, even if its Raft thread or disk is busy.
+    pub fn since_any_contact(&self, peer: &PeerProgress) -> Option<Duration> {
+        let contacts = [self.since_raft_contact(peer), self.survey.since_contact(peer.id)];
+        contacts.into_iter().flatten().min()
     }
 
-    /// Returns whether `peer` is within autopilot's limits for last contact and trailing logs, and has enough
-    /// disk space.
+    /// Returns whether `peer` has the state, is within autopilot's limits for last contact and trailing logs, and has
+    /// enough disk space.
     pub fn is_healthy(&self, peer: &PeerProgress, autopilot: &AutopilotConfig) -> bool {
         self.since_raft_contact(peer)
             .is_some_and(|elapsed| elapsed <= autopilot.last_contact_threshold)
             && self.status.commit.0.saturating_sub(peer.matched.0) <= autopilot.max_trailing_logs
             && peer.disk == DiskStatus::Ok
+            && peer.state != ReplicationState::Snapshotting
+            && (!peer.is_learner || self.caught_up.contains(&peer.id))
     }
 }
 
@@ -80,9 +75,13 @@ pub struct AutopilotInput {
     pub membership: Arc<ClusterMembership>,
     /// The effective autopilot settings.
     pub autopilot: Arc<AutopilotConfig>,
-    /// Time since the transport last heard from each server.
-    pub last_contacts: LastContacts,
-    /// Updated records of the members that reported a new name, address or version.
+    /// The silence after which a member is declared failed. At least [`crate::FAILURE_TIMEOUT_MIN`].
+    pub failure_timeout: Duration,
+    /// The responses to probes that were sent after [`crate::Action::CollectHealth`].
+    pub survey: Survey,
+    /// The leader's [`State::replaced_at`].
+    pub replaced_at: LogIndex,
+    /// Updated records of the running members that have a new name, address or version.
     pub updated_members: Vec<ServerRow>,
     /// The catalog nodes whose health may need an update.
     pub nodes: MonitoredNodes,

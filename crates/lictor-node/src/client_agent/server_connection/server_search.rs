@@ -1,0 +1,264 @@
+//! A client agent's search for an upstream server, and the rules by which it changes its cluster.
+//!
+//! The agent stays with the first cluster that it finds. It moves to another only if its own has no suitable server:
+//!
+//! * at once, to a cluster that was recovered from its own;
+//! * after [`CLUSTER_LOST_AFTER`] without its own servers, to a cluster at its join addresses whose catalog has the
+//!   agent's name and ID. That cluster was rebuilt from a snapshot.
+//!
+//! It never returns to a cluster that it has left.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use lictor_core::address;
+use lictor_peer::{ClusterId, NotSentReason, RpcError};
+use lictor_proto::RaftId;
+use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply};
+use prost::Message as _;
+use uuid::Uuid;
+
+use crate::client_agent::server_connection::{CONTACTS_MAX, HEARTBEAT_TIMEOUT, Upstream};
+
+/// How long the agent waits for one address to respond before it also tries the next.
+const PROBE_STAGGER: Duration = Duration::from_millis(200);
+/// Time without a response from any server of its cluster after which the agent may join a rebuilt one.
+const CLUSTER_LOST_AFTER: Duration = Duration::from_secs(10);
+/// Maximum number of former clusters that the agent remembers.
+const FORMER_CLUSTERS_MAX: usize = 64;
+
+/// A server that has responded to a heartbeat and can become the upstream server.
+pub(super) struct Candidate {
+    pub(super) server: RaftId,
+    pub(super) address: String,
+    pub(super) cluster: ClusterId,
+    /// The time at which the heartbeat was sent.
+    pub(super) sent: Instant,
+    pub(super) reply: AgentHeartbeatReply,
+}
+
+/// What the agent remembers between searches.
+#[derive(Debug, Default)]
+pub(super) struct SearchState {
+    /// Addresses of the servers that responded without a cluster. The agent introduces them to each other.
+    unjoined: BTreeSet<String>,
+    /// The time of the latest response from a server of the agent's cluster.
+    last_contact: Option<Instant>,
+    /// The clusters that the agent has left, oldest first.
+    former_clusters: VecDeque<ClusterId>,
+    /// Whether the leader has found that this process is a copy of a running agent.
+    pub(super) is_duplicate: bool,
+    /// Why the servers that responded in the latest search are of no use.
+    pub(super) refusal: Option<String>,
+}
+
+impl SearchState {
+    pub(super) fn record_contact(&mut self) {
+        self.last_contact = Some(Instant::now());
+    }
+
+    /// Records that a server has accepted the agent.
+    pub(super) fn finish(&mut self) {
+        self.unjoined.clear();
+        (self.is_duplicate, self.refusal) = (false, None);
+    }
+}
+
+/// The reason why the server at an address cannot become the upstream server.
+enum Failure {
+    Unreachable(String),
+    /// The handshake failed, possibly because the server belongs to another cluster.
+    Rejected(String),
+    /// The server responded, but will not serve this agent.
+    Refused(String),
+}
+
+impl Upstream {
+    /// Tries the known addresses, and returns the first server that accepts this agent. A replacement for the server
+    /// `instead_of` must also have a leader.
+    pub(super) async fn find_server(
+        &self,
+        offset: usize,
+        instead_of: Option<RaftId>,
+    ) -> Result<Candidate, String> {
+        let mut join_addresses = self.configured.resolve().await;
+        join_addresses.extend(self.contacts.lock().iter().cloned());
+        let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
+        for contact in &join_addresses {
+            if !addresses.contains(contact) {
+                addresses.push(contact.clone());
+            }
+        }
+        let count = addresses.len().max(1);
+        addresses.rotate_left(offset % count);
+        let is_suitable = |found: &Candidate| {
+            self.peers
+                .cluster()
+                .is_none_or(|cluster| cluster == found.cluster)
+                && instead_of.is_none_or(|old| found.server != old && found.reply.leader_notified)
+        };
+        let (mut addresses, mut probes, mut failures) =
+            (addresses.into_iter(), FuturesUnordered::new(), Vec::new());
+        loop {
+            // Overlap the attempts. Otherwise a few silent addresses would cost the agent its sessions.
+            probes.extend(
+                addresses
+                    .next()
+                    .map(|at| async { (self.probe(&at, None).await, at) }),
+            );
+            match tokio::time::timeout(PROBE_STAGGER, probes.next()).await {
+                Ok(Some((Ok(found), _))) if is_suitable(&found) => return Ok(found),
+                Ok(Some((Err(failure), at))) => failures.push((at, failure)),
+                Ok(None) => break,
+                Ok(Some((Ok(_), _))) | Err(_) => {}
+            }
+        }
+        // Leaving a cluster cannot be undone, so do it only if that cluster has no suitable server.
+        for (at, failure) in &mut failures {
+            if matches!(failure, Failure::Rejected(_)) {
+                match self.probe_other_cluster(at, join_addresses.contains(at)).await {
+                    Some(Ok(found)) => return Ok(found),
+                    Some(Err(reason)) => *failure = Failure::Refused(reason),
+                    None => {}
+                }
+            }
+        }
+        Err(self.record_failures(&failures))
+    }
+
+    /// Returns the description of a failed search.
+    fn record_failures(&self, failures: &[(String, Failure)]) -> String {
+        let describe = |(at, failure): &(String, Failure)| {
+            let (Failure::Unreachable(text) | Failure::Rejected(text) | Failure::Refused(text)) = failure;
+            format!("{at}: {text}")
+        };
+        let refused = failures
+            .iter()
+            .find(|(_, failure)| matches!(failure, Failure::Refused(_)));
+        self.search.lock().refusal = refused.map(describe);
+        match (failures.is_empty(), self.configured.is_empty()) {
+            (false, _) => failures.iter().map(describe).collect::<Vec<_>>().join("; "),
+            (true, false) => "retry_join found no suitable server".to_owned(),
+            (true, true) => "no server address is known; specify one with -retry-join".to_owned(),
+        }
+    }
+
+    /// Sends one heartbeat to `address` over a new connection. `needs_registration` is set for a server of another cluster.
+    async fn probe(&self, address: &str, needs_registration: Option<bool>) -> Result<Candidate, Failure> {
+        let (sent, unjoined) = (
+            Instant::now(),
+            self.search.lock().unjoined.iter().cloned().collect(),
+        );
+        let mut heartbeat = AgentHeartbeat {
+            server_addresses: unjoined,
+            ..self.heartbeat()
+        };
+        if let Some(needs_registration) = needs_registration {
+            // No node has this index, so the response includes the catalog rows.
+            (heartbeat.needs_registration, heartbeat.node_index) = (needs_registration, u64::MAX);
+        }
+        let peers = needs_registration.map_or_else(|| self.peers.clone(), |_| self.peers.unjoined());
+        let response = self.enrollment.probe(
+            &peers,
+            address,
+            heartbeat.encode_to_vec().into(),
+            HEARTBEAT_TIMEOUT,
+        );
+        let (remote, body) = response.await.map_err(|error| match error {
+            RpcError::NotSent(NotSentReason::Rejected(_)) => Failure::Rejected(error.to_string()),
+            _ => Failure::Unreachable(error.to_string()),
+        })?;
+        let (reply, mut search) = (
+            AgentHeartbeatReply::decode(body).unwrap_or_default(),
+            self.search.lock(),
+        );
+        if remote.cluster.is_some() && remote.cluster == self.peers.cluster() {
+            search.record_contact();
+        }
+        if !reply.refusal.is_empty() {
+            search.is_duplicate |= !reply.duplicate_address.is_empty();
+            return Err(Failure::Refused(reply.refusal));
+        }
+        let Ok(cluster) = Uuid::parse_str(&reply.cluster_id) else {
+            if search.unjoined.len() < CONTACTS_MAX {
+                search.unjoined.insert(remote.identity.address);
+            }
+            return Err(Failure::Unreachable(
+                "server is not a member of a cluster yet".to_owned(),
+            ));
+        };
+        Ok(Candidate {
+            server: remote.identity.raft_id,
+            address: address.to_owned(),
+            cluster: ClusterId(cluster),
+            sent,
+            reply,
+        })
+    }
+
+    /// Returns the server at `address` if the agent may move to its cluster, or else the reason against that. Returns
+    /// `None` if no authenticated server of another cluster is there.
+    async fn probe_other_cluster(
+        &self,
+        address: &str,
+        is_join_address: bool,
+    ) -> Option<Result<Candidate, String>> {
+        let ours = self.peers.cluster()?;
+        let theirs = self
+            .peers
+            .cluster_at(address, Instant::now() + HEARTBEAT_TIMEOUT)
+            .await;
+        let theirs = theirs.filter(|theirs| *theirs != ours)?;
+        let refuse = |reason: &str| {
+            Some(Err(format!(
+                "different clusters: the server belongs to cluster {theirs}, which this agent refuses because {reason}; \
+                 to join it anyway, restart the agent"
+            )))
+        };
+        let (has_left, is_lost) = {
+            let search = self.search.lock();
+            let is_lost = search
+                .last_contact
+                .is_none_or(|at| at.elapsed() >= CLUSTER_LOST_AFTER);
+            (search.former_clusters.contains(&theirs), is_lost)
+        };
+        let is_recovered = theirs.is_recovered_from(ours);
+        if has_left || ours.is_recovered_from(theirs) {
+            return refuse("the agent's own cluster has succeeded it");
+        } else if !is_recovered && !is_join_address {
+            return refuse("this is not one of the agent's join addresses");
+        } else if !is_recovered && !is_lost {
+            return refuse("the agent's own servers responded less than 10 s ago");
+        }
+        match self.probe(address, Some(!is_recovered)).await {
+            Ok(found) => (found.cluster == theirs).then_some(Ok(found)),
+            Err(Failure::Refused(reason)) => refuse(&reason),
+            Err(_) => None,
+        }
+    }
+
+    /// Makes `cluster` this agent's. The servers of its previous cluster reject it from then on.
+    pub(super) fn enter_cluster(&self, cluster: ClusterId) {
+        let previous = self.peers.cluster();
+        if previous != Some(cluster) {
+            self.peers.set_cluster(cluster);
+        }
+        let Some(previous) = previous.filter(|previous| *previous != cluster) else {
+            return;
+        };
+        let origin = if cluster.is_recovered_from(previous) {
+            "recovered"
+        } else {
+            "rebuilt"
+        };
+        tracing::info!(old_cluster = %previous, new_cluster = %cluster, "joining the cluster that was {origin} from this agent's");
+        {
+            let former = &mut self.search.lock().former_clusters;
+            former.drain(..former.len().saturating_sub(FORMER_CLUSTERS_MAX - 1));
+            former.push_back(previous);
+        }
+        let mut local_node = self.local_node.lock();
+        (local_node.is_obsolete, local_node.node_index) = (true, u64::MAX);
+    }
+}
