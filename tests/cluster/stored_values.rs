@@ -10,7 +10,6 @@ use rustix::process::Signal;
 
 use crate::corruption::REPAIRED;
 use crate::server_maintenance::await_voters;
-use crate::upgrade::baseline_binary;
 use crate::{TIMEOUT, with_cluster};
 
 const KEYS: u64 = 32;
@@ -237,13 +236,14 @@ fn server_starts_unrepaired_if_its_repair_of_values_finds_no_leader() -> Result<
 }
 
 #[test]
-#[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
-fn values_of_the_baseline_are_on_disk_after_an_upgrade() -> Result<()> {
-    let Some(baseline) = baseline_binary() else {
-        return skip("needs the upgrade baseline; run `make upgrade-baseline`");
+#[ignore = "needs the build from before the value store; run `make upgrade`"]
+fn values_of_the_baseline_move_to_disk_and_the_baseline_then_reports_the_format() -> Result<()> {
+    let baseline = std::env::var_os("LICTOR_FORMAT_BASELINE").map(PathBuf::from);
+    let Some(baseline) = baseline.filter(|path| path.exists()) else {
+        return skip("needs the build from before the value store; run `make upgrade`");
     };
     let mut server = Server::start_with(ServerOptions {
-        program: Some(baseline),
+        program: Some(baseline.clone()),
         ..ServerOptions::default()
     })?;
     write(&server, 0..4, 0)?;
@@ -255,5 +255,12 @@ fn values_of_the_baseline_are_on_disk_after_an_upgrade() -> Result<()> {
     ensure_values(&server, 0..4, 0)?;
     stop(&mut server)?;
     ensure!(!blob_files(&server)?.is_empty());
+    server.relaunch_as(Some(baseline))?;
+    let (status, log) = (server.await_exit()?, server.log_tail());
+    ensure!(!status.success() && !log.contains("corrupt"), "{status}: {log}");
+    ensure!(
+        log.contains("unsupported data format 4") || log.contains("a newer version"),
+        "{log}"
+    );
     Ok(())
 }
