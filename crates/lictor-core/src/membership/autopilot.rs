@@ -118,7 +118,7 @@ pub(crate) struct Autopilot {
     last_run: Option<Duration>,
 }
 
-/// What one autopilot run knows.
+/// The inputs of one autopilot run.
 struct Run<'a> {
     health: &'a ClusterHealth,
     input: &'a AutopilotInput,

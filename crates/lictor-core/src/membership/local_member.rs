@@ -158,7 +158,7 @@ impl LocalMember {
     }
 
     /// Returns the address of a running copy of this server.
-    pub fn copy(&self, now: Duration) -> Option<&str> {
+    pub fn copy_address(&self, now: Duration) -> Option<&str> {
         let (address, at) = self.copy.as_ref()?;
         (now < *at + SEEN_FOR).then_some(address)
     }
@@ -431,7 +431,7 @@ impl LocalMember {
         (self.next_round, self.is_round_open) = (context.now + interval, true);
     }
 
-    /// Acts on what another server says about itself. `is_wanted` is whether this server or an operator asked for the
+    /// Processes another server's greeting or response. `is_wanted` is whether this server or an operator asked for the
     /// contact. A server never enters a cluster because one of its members happened to greet it.
     fn learn(&mut self, hello: &Hello, is_wanted: bool, context: MemberContext<'_>) {
         let Some(server) = hello
@@ -447,7 +447,7 @@ impl LocalMember {
             .zip(self.cluster())
             .is_some_and(|(a, b)| a.cluster_id == b.cluster_id);
         if theirs.is_some() && !is_same_cluster && !is_wanted {
-            // Not even remembered: new servers pass on whom they have seen, and greet those whom they are told of.
+            // Do not add the sender to `seen`. This server's responses list those servers, and other new servers greet them.
             return;
         }
         if self.seen.len() < CONTACTS_MAX || self.seen.contains_key(&server.raft_id) {
@@ -532,7 +532,9 @@ impl LocalMember {
             self.copy = Some((other.clone(), context.now));
         }
         if !self.is_log_due("duplicate", context) {
-        } else if let Some(original) = &self.original {
+            return;
+        }
+        if let Some(original) = &self.original {
             tracing::error!(
                 original,
                 duplicate = own,

@@ -247,7 +247,7 @@ pub(crate) async fn run_discovery(discovery: Weak<Discovery>, join_addresses: im
             member.tick(context);
             (
                 member.needs_join_addresses(context),
-                member.copy(context.now).map(str::to_owned),
+                member.copy_address(context.now).map(str::to_owned),
             )
         });
         let own = || address(&discovery.replica.identity.to_member(discovery.replica.me));

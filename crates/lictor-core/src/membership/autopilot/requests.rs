@@ -45,7 +45,7 @@ struct Pending {
     has_successor: bool,
 }
 
-/// What a run does for a request.
+/// The outcome of one autopilot run for a request.
 enum Decision {
     Finish(Result<(), ProposeError>),
     /// The request ends with this change.

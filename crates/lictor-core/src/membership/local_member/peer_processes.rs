@@ -1,5 +1,4 @@
-//! What each server knows about the processes of the others: which one holds each Raft ID, and how long it has been
-//! silent.
+//! Tracks the process that holds each other server's Raft ID, and the time for which that server has been silent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

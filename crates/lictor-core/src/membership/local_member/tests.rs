@@ -195,7 +195,10 @@ fn younger_of_two_processes_halts_whichever_greets_first() {
         }
 
         assert_eq!(
-            (original.member.original(), original.member.copy(original.now)),
+            (
+                original.member.original(),
+                original.member.copy_address(original.now)
+            ),
             (None, Some("copy:1"))
         );
         assert_eq!(copy.member.original(), Some("h2:1"));

@@ -38,7 +38,7 @@ pub(super) struct Candidate {
     pub(super) reply: AgentHeartbeatReply,
 }
 
-/// What the agent remembers between searches.
+/// The state that persists between searches for an upstream server.
 #[derive(Debug, Default)]
 pub(super) struct SearchState {
     /// Addresses of the servers that responded without a cluster. The agent introduces them to each other.
