@@ -67,7 +67,7 @@ pub(super) const SCALE_DOWN: FaultKind = FaultKind::new("scale down", |world, ra
     Ok(())
 });
 
-/// Empties a server's disk, as a repair does. Half of the time, another server fails just before it asks to join.
+/// Empties a server's disk, as a repair does. Half of the time, another server fails about when it asks to join.
 pub(super) const WIPE: FaultKind = FaultKind::new("wipe", |world, random| {
     if !world.start_scenario(2 * SECOND) {
         return Ok(());
@@ -75,20 +75,15 @@ pub(super) const WIPE: FaultKind = FaultKind::new("wipe", |world, random| {
     let old = world.pick(random);
     world.trace(|| format!("wiping server {old}"));
     world.kill(old, false, random)?;
-    world.operator.lost = Some(old);
-    let wiped = world.servers.remove(&old);
-    world.later(SECOND + random.below(SECOND / 2), random, move |world, random| {
-        let leader = world.leader();
-        let followers = world.server_ids().into_iter().filter(|id| Some(*id) != leader);
-        if let Some(other) =
-            choose(followers.collect::<Vec<_>>().into_iter(), random).filter(|_| random.below(2) == 0)
-        {
-            world.crash(other, true, random)?;
-        }
-        world.servers.extend(wiped.map(|wiped| (old, wiped)));
-        world.replace(old, old + REPAIR_ID_STEP, None);
-        world.stats.wipes += 1;
-        Ok(())
+    let new = old + REPAIR_ID_STEP;
+    world.replace(old, new, None);
+    world.stats.wipes += 1;
+    // The leader replaces the old server after a second of silence.
+    world.later(random.below(SECOND + SECOND / 2), random, move |world, random| {
+        let mut followers = world.server_ids();
+        followers.retain(|id| *id != new && Some(*id) != world.leader());
+        let other = choose(followers.into_iter(), random).filter(|_| random.below(2) == 0);
+        other.map_or(Ok(()), |other| world.crash(other, true, random))
     });
     Ok(())
 });
