@@ -120,6 +120,8 @@ const PUT_MANY: &[(Metric, Target)] = &[
 
 const CPU_OF_CONTROL: (Metric, Target) = (CpuRatio, at_most(1.03, 1.07));
 const CPU_OF_BASELINE: &[(Metric, Target)] = &[(Cpu, at_most_times(1.03, 1.07))];
+/// The floor allows for the randomness of election timeouts.
+const FAILOVER_OF_BASELINE: &[(Metric, Target)] = &[(P50, at_most_times(1.0, 1.1))];
 
 /// All scenarios, in the order of the report.
 pub(crate) static SCENARIOS: &[Scenario] = &[
@@ -536,13 +538,15 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "three servers: leader paused, time to the first write through another server",
         Phase::Cluster,
         &[(P50, at_most(1.0, 1.5))],
-    ),
+    )
+    .against_baseline(FAILOVER_OF_BASELINE),
     scenario(
         "cluster-kill",
         "three servers: leader killed, time to the first write through another server",
         Phase::Cluster,
         &[(P50, at_most(0.6, 1.0))],
-    ),
+    )
+    .against_baseline(FAILOVER_OF_BASELINE),
     // This target is relative to a Lictor build that retains the log by entry count.
     scenario(
         "disk-rewrite",
