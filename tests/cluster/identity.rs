@@ -34,14 +34,18 @@ fn clone_data_dir(original: &Server) -> Result<PathBuf> {
     copied.map(|()| copy)
 }
 
-/// Starts a copy of `original` at [`COPY_IP`]. It would leave the cluster on SIGTERM.
 fn launch_copy(original: &Server, client: bool) -> Result<Server> {
+    launch_at_copy_ip(original, clone_data_dir(original)?, client)
+}
+
+/// Starts a copy of `original` at [`COPY_IP`]. It would leave the cluster on SIGTERM.
+fn launch_at_copy_ip(original: &Server, data_dir: PathBuf, client: bool) -> Result<Server> {
     Server::launch(ServerOptions {
         node_config: Some(NodeConfig {
             address: COPY_IP,
             ..original.node_config().clone()
         }),
-        data_dir: Some(clone_data_dir(original)?),
+        data_dir: Some(data_dir),
         hcl: "leave_on_terminate = true".to_owned(),
         client,
         ..ServerOptions::default()
@@ -53,7 +57,11 @@ fn await_duplicate_reports(original: &Server, copy: &Server, server: &Server) ->
     let fragments = ["duplicate", "127.0.0.1:", "127.0.0.2:"];
     await_log_line(copy, &fragments)?;
     await_log_line(original, &fragments)?;
-    wait_until("doctor to report the duplicate", TIMEOUT, || {
+    await_doctor(server, &fragments)
+}
+
+pub(crate) fn await_doctor(server: &Server, fragments: &[&str]) -> Result<()> {
+    wait_until(&format!("doctor to report {fragments:?}"), TIMEOUT, || {
         let output = run_binary(&["doctor", &format!("-http-addr={}", server.http_addr())])?;
         let text = String::from_utf8(output.stdout)?;
         ensure!(fragments.iter().all(|fragment| text.contains(fragment)), "{text}");
@@ -61,7 +69,7 @@ fn await_duplicate_reports(original: &Server, copy: &Server, server: &Server) ->
     })
 }
 
-fn ensure_fails_with(agent: &Server, text: &str) -> Result<()> {
+pub(crate) fn ensure_fails_with(agent: &Server, text: &str) -> Result<()> {
     wait_until(&format!("an error that contains {text:?}"), TIMEOUT, || {
         let response = agent.client().with_timeout(TIMEOUT).get("/v1/kv/k")?;
         ensure!(
@@ -101,6 +109,28 @@ fn copy_of_a_server_is_refused_and_the_original_keeps_its_place() -> Result<()> 
             let peers = cluster.server(other).get("/v1/status/peers")?.text();
             ensure!(!peers.contains("127.0.0.2"), "{peers}");
         }
+        Ok(())
+    })
+}
+
+/// The cluster takes the copy for a server that has moved, and then depends on it.
+#[test]
+fn hung_server_that_resumes_does_not_displace_its_accepted_copy() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let [hung, down] = [cluster.others(leader)[0], cluster.others(leader)[1]];
+        cluster.server(hung).pause()?;
+        let data_dir = cluster.server(hung).temp_dir().join("copy");
+        copy_dir(cluster.server(hung).data_dir(), &data_dir)?;
+        let mut copy = launch_at_copy_ip(cluster.server(hung), data_dir, false)?;
+        copy.await_ready()?;
+        cluster.server_mut(down).kill()?;
+        ensure!(copy.put("/v1/kv/k", "before")?.is_true());
+
+        cluster.server(hung).signal(Signal::CONT)?;
+
+        ensure_fails_with(cluster.server(hung), "duplicate")?;
+        ensure!(copy.put("/v1/kv/k", "after")?.is_true());
         Ok(())
     })
 }
@@ -253,7 +283,7 @@ fn servers_with_the_same_node_id_or_name_form_no_cluster() -> Result<()> {
                 await_log_line(cluster.server(number), &["WARN", attribute, value])?;
                 await_peers(cluster.server(number), 0)?;
             }
-            Ok(())
+            await_doctor(cluster.server(0), &["share a name or a node ID"])
         })?;
     }
     Ok(())
@@ -296,11 +326,33 @@ fn new_cluster_at_a_dead_join_address_stays_apart() -> Result<()> {
 }
 
 #[test]
+fn founder_does_not_absorb_a_new_cluster_at_its_join_address() -> Result<()> {
+    let mut other = Cluster::new(3, 3)?;
+    let mut own = Cluster::new(1, 1)?;
+    own.node_config_mut(0).name = "founder".to_owned();
+    own.node_config_mut(0).retry_join = vec![join_address(other.node_config_mut(0))];
+    own.run_test(|own| {
+        own.start()?;
+        acquire(own.server(0), "lock")?;
+        other.run_test(|other| {
+            other.launch(0)?;
+            await_http(other.server(0))?;
+            // The founder greets its join addresses once a second.
+            ensure_locks_stay_held(own.server(0), "lock", Duration::from_secs(2))?;
+
+            other.start()?;
+
+            ensure!(other.server(0).get("/v1/kv/lock")?.status == 404);
+            await_peers(own.server(0), 1)
+        })
+    })
+}
+
+#[test]
 fn founder_stops_inviting_its_join_addresses_once_it_has_had_a_peer() -> Result<()> {
     Cluster::new(3, 0)?.run_test(|cluster| {
         cluster.node_config_mut(0).bootstrap_expect = 1;
         cluster.node_config_mut(1).retry_join.clear();
-        cluster.node_config_mut(2).bootstrap_expect = 3;
         cluster.node_config_mut(2).retry_join.clear();
         (0..2).try_for_each(|number| cluster.launch(number))?;
         // The promotion takes ten seconds, as long as the founder keeps inviting.

@@ -38,7 +38,7 @@ pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use disk_space::DiskUsage;
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
 pub use expiry_timers::Timers;
-pub use membership::agent_heartbeats::AgentHeartbeats;
+pub use membership::agent_heartbeats::{AGENT_ALIVE_WITHIN, AgentHeartbeats};
 pub use membership::autopilot::{
     AutopilotConfig, MemberRequest, deregister_command, describe_promotion_blocker, updated_member,
 };
@@ -47,8 +47,8 @@ pub use membership::health::{
     AutopilotInput, ClusterHealth, HEALTH_CHECK, MonitoredNodes, client_agents, former_servers,
 };
 pub use membership::local_member::{
-    DuplicateProcess, JoinSettings, Link, LocalMember, MEMBER_TICK, MemberContext, MemberEffect,
-    PeerProcesses,
+    DuplicateProcess, JoinObstacle, JoinSettings, Link, LocalMember, MEMBER_TICK, MemberContext,
+    MemberEffect, PeerProcesses,
 };
 pub use membership::survey::Survey;
 pub use membership::{ALIVE_WITHIN, FAILURE_TIMEOUT_MIN};

@@ -11,7 +11,7 @@ use lictor_state::fold_name;
 use prost::bytes::Bytes;
 
 /// A client agent is considered alive if its last heartbeat is more recent than this.
-pub(crate) const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
+pub const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
 /// Maximum number of client agents that the leader tracks. Heartbeats from further agents are ignored.
 const AGENTS_MAX: usize = 16 * 1024;
 /// Silence after which an agent is forgotten, if another needs its place.

@@ -9,6 +9,7 @@
 
 mod bootstrap;
 mod peer_processes;
+mod twins;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -81,6 +82,15 @@ pub enum MemberEffect {
     GiveUp(u32),
 }
 
+/// A reason why a server stays without a leader until an operator acts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JoinObstacle {
+    /// New servers share a name or a node ID, or have different values of `bootstrap_expect`.
+    Conflict,
+    /// The leader refuses this server's join requests.
+    Refused,
+}
+
 /// The state of this server's own membership.
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
@@ -96,6 +106,8 @@ pub struct LocalMember {
     original: Option<String>,
     /// The address of a copy of this server, and when it was last in contact.
     copy: Option<(String, Duration)>,
+    /// The latest obstacle, and when this server last met it.
+    obstacle: Option<(JoinObstacle, Duration)>,
     /// The processes of the other members, and their silences.
     pub peers: PeerProcesses,
     /// The latest resolved join addresses, or `None` before the first lookup has ended.
@@ -161,6 +173,12 @@ impl LocalMember {
     pub fn copy_address(&self, now: Duration) -> Option<&str> {
         let (address, at) = self.copy.as_ref()?;
         (now < *at + SEEN_FOR).then_some(address)
+    }
+
+    /// Returns the obstacle that has recently kept this server from bootstrapping or joining a cluster.
+    pub fn obstacle(&self, now: Duration) -> Option<JoinObstacle> {
+        let (obstacle, at) = self.obstacle?;
+        (now < at + SEEN_FOR).then_some(obstacle)
     }
 
     /// Returns the servers that have recently sent or answered a greeting.
@@ -264,21 +282,20 @@ impl LocalMember {
             uptime_ms: millis(context.now),
             is_duplicate: self.original.is_some(),
             has_had_leader: self.has_had_leader,
+            is_connected_to_quorum: self.is_connected_to_quorum(context),
+            duplicate_address: self.copy_address(context.now).unwrap_or_default().to_owned(),
+            is_founder_invitation: false,
         }
     }
 
     /// Handles another server's greeting, and returns the response.
     pub fn handle_hello(&mut self, hello: &Hello, context: MemberContext<'_>) -> Hello {
         if self.is_twin(hello) {
-            // The receiver decides, and its response tells the sender. An older process may have been cut off all along.
-            let own_claim = (self.has_had_leader, millis(context.now));
-            self.meet_twin(
-                hello,
-                (hello.has_had_leader, hello.uptime_ms) > own_claim,
-                context,
-            );
+            self.meet_twin(hello, false, context);
         } else {
-            self.learn(hello, hello.is_invitation, context);
+            // A server with `bootstrap_expect` belongs to a group that forms its own cluster.
+            let is_invited = hello.is_invitation || hello.is_founder_invitation && self.settings.expect == 0;
+            self.learn(hello, is_invited, context);
         }
         self.advance(context);
         self.hello(false, context)
@@ -335,6 +352,8 @@ impl LocalMember {
             MEMBER_TICK
         };
         self.next_join = Some(context.now + pause);
+        self.obstacle =
+            matches!(result, Err(ProposeError::Refused(_))).then_some((JoinObstacle::Refused, context.now));
         match result {
             Ok(reply) if !is_member => {
                 tracing::info!(servers = bootstrap::names(&reply.servers), "joined the cluster");
@@ -421,6 +440,8 @@ impl LocalMember {
         if is_searching || self.is_inviting(context) {
             addresses.extend(self.join_addresses.iter().flatten().cloned());
         }
+        // The copy may not know the decision yet.
+        addresses.extend(self.copy_address(context.now).map(str::to_owned));
         // A copy greets only the original, which reports it for as long as it runs.
         self.add_contacts(self.original.clone().map_or(addresses, |original| vec![original]));
         let interval = match self.cluster() {
@@ -501,55 +522,6 @@ impl LocalMember {
         }
     }
 
-    /// Returns whether `hello` comes from another process with this server's Raft ID. A recovery keeps the Raft ID, but
-    /// starts another cluster.
-    fn is_twin(&self, hello: &Hello) -> bool {
-        let records = hello
-            .record
-            .as_ref()
-            .filter(|record| record.is_complete)
-            .zip(self.cluster());
-        hello
-            .server
-            .as_ref()
-            .is_some_and(|server| server.raft_id == self.me.raft_id)
-            && records.is_none_or(|(theirs, ours)| theirs.cluster_id == ours.cluster_id)
-    }
-
-    /// Decides which of two running processes with one Raft ID is the copy. A known copy never prevails, so a restart of
-    /// the original does not cost it its place.
-    fn meet_twin(&mut self, twin: &Hello, twin_prevails: bool, context: MemberContext<'_>) {
-        let (own, other) = (
-            address(&self.me),
-            twin.server.as_ref().map(address).unwrap_or_default(),
-        );
-        if self.original.is_none() && twin_prevails && !twin.is_duplicate {
-            self.original = Some(other.clone());
-            self.contacts.clear();
-            self.effects.push(MemberEffect::Halt);
-        }
-        if self.original.is_none() {
-            self.copy = Some((other.clone(), context.now));
-        }
-        if !self.is_log_due("duplicate", context) {
-            return;
-        }
-        if let Some(original) = &self.original {
-            tracing::error!(
-                original,
-                duplicate = own,
-                "this server is a duplicate of a running server with the same Raft ID and node ID, and serves no \
-                 requests; its data directory is a copy. Stop it, and start a new server with an empty data directory"
-            );
-        } else {
-            tracing::error!(
-                original = own,
-                duplicate = other,
-                "refused a duplicate of this server, which runs on a copy of its data directory; stop the duplicate"
-            );
-        }
-    }
-
     /// Takes the next step of a bootstrap if all responses are in, and sends the greetings that are due.
     fn advance(&mut self, context: MemberContext<'_>) {
         let has_outcome = |contact: &Contact| contact.outcome != Outcome::Pending;
@@ -575,9 +547,11 @@ impl LocalMember {
             address.clone()
         };
         for address in due.map(start).collect::<Vec<_>>() {
-            let is_invitation =
-                self.is_inviting(context) && self.join_addresses.iter().flatten().any(|to| *to == address);
-            let hello = Box::new(self.hello(is_invitation, context));
+            let hello = Box::new(Hello {
+                is_founder_invitation: self.is_inviting(context)
+                    && self.join_addresses.iter().flatten().any(|to| *to == address),
+                ..self.hello(false, context)
+            });
             self.effects.push(MemberEffect::Greet(address, hello));
         }
     }

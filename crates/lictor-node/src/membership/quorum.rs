@@ -3,7 +3,7 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use lictor_core::{FAILURE_TIMEOUT_MIN, address};
+use lictor_core::{FAILURE_TIMEOUT_MIN, JoinObstacle, address};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
 
@@ -27,15 +27,25 @@ impl Members {
     /// Diagnoses why this server has no leader. Returns `None` if it has one, or has left the cluster.
     pub(crate) fn diagnose_leaderless(&self) -> Option<LeaderlessDiagnosis> {
         let replica = &self.replica;
-        if replica.leader().is_some() || replica.was_removed() || replica.raft_status.is_stopping() {
+        if replica.leader().is_some() || replica.raft_status.is_stopping() {
             return None;
         }
-        let (original, mut strangers) = self.discovery.step(|member, _| {
+        let (original, obstacle, mut strangers) = self.discovery.step(|member, context| {
             (
                 member.original().map(str::to_owned),
+                member.obstacle(context.now),
                 member.seen_servers().cloned().collect::<Vec<_>>(),
             )
         });
+        if let Some(obstacle) = obstacle {
+            return Some(LeaderlessDiagnosis {
+                advice: describe_obstacle(obstacle).to_owned(),
+                unreachable: Vec::new(),
+            });
+        }
+        if replica.was_removed() {
+            return None;
+        }
         if let Some(original) = original {
             let own = address(&replica.identity.to_member(replica.me));
             return Some(LeaderlessDiagnosis {
@@ -64,6 +74,19 @@ impl Members {
             advice: advice(voters.len(), missing.count(), emptied),
             unreachable,
         })
+    }
+}
+
+fn describe_obstacle(obstacle: JoinObstacle) -> &'static str {
+    match obstacle {
+        JoinObstacle::Conflict => {
+            "no cluster forms, because new servers share a name or a node ID, or have different values of \
+             bootstrap_expect; this server's log names them"
+        }
+        JoinObstacle::Refused => {
+            "the cluster has a leader, but it refuses to add this server; this server's log gives the reason; a server \
+             that was removed or replaced needs `lictor join` or an empty data directory"
+        }
     }
 }
 

@@ -1775,10 +1775,20 @@ pub struct Hello {
     /// True if the sender knows that it is a copy of another running server.
     #[prost(bool, tag = "8")]
     pub is_duplicate: bool,
-    /// True if the sending process has had a leader. Of two processes with one Raft ID, the one that has had a leader is the
-    /// original, or else the older.
+    /// True if the sending process has had a leader.
     #[prost(bool, tag = "9")]
     pub has_had_leader: bool,
+    /// True if the sending process is connected to a quorum of the voters. Of two processes with one Raft ID, such a process is
+    /// the original, or else the one that has had a leader, or else the older.
+    #[prost(bool, tag = "10")]
+    pub is_connected_to_quorum: bool,
+    /// The address of a running copy of the sender, which must serve nothing. Empty if the sender knows none.
+    #[prost(string, tag = "11")]
+    pub duplicate_address: ::prost::alloc::string::String,
+    /// True if the sender bootstrapped alone, and the receiver is at one of its join addresses. A receiver without
+    /// `bootstrap_expect` may then join the sender's cluster.
+    #[prost(bool, tag = "12")]
+    pub is_founder_invitation: bool,
 }
 /// A member's response to the leader's periodic probe.
 #[derive(Clone, PartialEq, ::prost::Message)]

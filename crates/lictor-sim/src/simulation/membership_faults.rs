@@ -27,11 +27,10 @@ pub(super) const LONG_RUN: FaultKind = FaultKind::new("long run", |world, random
     Ok(())
 });
 
-/// Starts the cluster with one server. It invites its join addresses, so none of them is dead.
+/// Starts the cluster with one server, which invites its join addresses.
 pub(super) const SINGLE_FOUNDER: FaultKind = FaultKind::new("single founder", |world, _| {
     world.servers.retain(|id, _| *id == 1);
     world.servers.values_mut().for_each(|server| server.expect = 1);
-    world.operator.dead_host = None;
     Ok(())
 });
 

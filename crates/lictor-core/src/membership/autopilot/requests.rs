@@ -208,8 +208,15 @@ impl Pending {
     }
 
     fn decide_removal(&mut self, id: RaftId, kind: RemovalKind, run: &Run<'_>) -> Decision {
-        if kind == RemovalKind::ForceLeave && run.input.survey.replies.contains_key(&id) {
-            return Decision::Finish(Ok(()));
+        let survey = &run.input.survey;
+        if kind == RemovalKind::ForceLeave && survey.since_contact(id).is_some_and(|ago| ago < ALIVE_WITHIN) {
+            // Without a response, either the server has just stopped or only the leader cannot reach it. The wait tells which.
+            let is_running = survey.replies.contains_key(&id) || run.now >= self.since + REQUEST_TIMEOUT;
+            return if is_running {
+                Decision::Finish(Ok(()))
+            } else {
+                Decision::Wait(ProposeError::Overloaded)
+            };
         }
         if kind == RemovalKind::Leave
             && !self.has_successor

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use lictor_proto::v1::{BootstrapRecord, Hello, ServerRow};
 
-use super::{LocalMember, MemberContext};
+use super::{JoinObstacle, LocalMember, MemberContext};
 use crate::address;
 use crate::membership::cluster_membership::shared_identity;
 
@@ -64,6 +64,7 @@ impl LocalMember {
         let has_cluster = records().any(|record| record.is_complete);
         let conflict = self.conflict(&responses).filter(|_| !has_cluster);
         if let Some(conflict) = &conflict {
+            self.obstacle = Some((JoinObstacle::Conflict, context.now));
             self.log_problem(conflict, context);
         }
         let Some(record) = self.record.clone() else {

@@ -94,6 +94,17 @@ impl Server {
         self.call(|member, context| member.handle_hello_result("", Ok(Some(response)), context));
     }
 
+    fn greet_if_due(&mut self, other: &mut Self) {
+        self.call(LocalMember::tick);
+        if self.member.contacts.contains_key(&address(&other.member.me)) {
+            self.greet(other, false);
+        }
+    }
+
+    fn hello(&mut self) -> Hello {
+        self.call(|member, context| member.hello(false, context))
+    }
+
     fn asks_to_join(&mut self) -> bool {
         self.member
             .take_effects()
@@ -114,7 +125,7 @@ fn new_server_joins_only_a_cluster_that_it_greeted_or_that_invited_it() {
     asking.greet(&mut leader, false);
 
     assert_eq!(greeted.member.take_effects(), []);
-    let response = greeted.call(|member, context| member.hello(false, context));
+    let response = greeted.hello();
     assert_eq!(response.servers, [], "another new server would greet the leader");
     assert!(invited.asks_to_join() && asking.asks_to_join());
 }
@@ -174,7 +185,7 @@ fn only_a_founder_invites_and_only_until_shortly_after_the_first_response() {
         greetings
             .iter()
             .filter(|(to, _)| to == "dead:1")
-            .map(|(_, hello)| hello.is_invitation)
+            .map(|(_, hello)| hello.is_founder_invitation)
             .next_back()
     };
 
@@ -184,25 +195,44 @@ fn only_a_founder_invites_and_only_until_shortly_after_the_first_response() {
 }
 
 #[test]
-fn younger_of_two_processes_halts_whichever_greets_first() {
-    for does_copy_greet in [true, false] {
-        let (mut original, mut copy) = (member(2, "h2", 3, 60), member(2, "copy", 3, 1));
+fn founder_invites_only_a_server_without_bootstrap_expect() {
+    for (expect, is_invited) in [(0, true), (3, false)] {
+        let settings = JoinSettings {
+            expect,
+            ..JoinSettings::default()
+        };
+        let mut new = new_server(row(9, "h9"), settings);
+        let invitation = Hello {
+            is_founder_invitation: true,
+            ..member(1, "h1", 1, 9).hello()
+        };
+
+        new.call(|member, context| member.handle_hello(&invitation, context));
+
+        assert_eq!(new.asks_to_join(), is_invited);
+    }
+}
+
+/// Lets two processes of server 2 meet, with either address order and either as the first to greet. `prepare` receives the
+/// process that must prevail, and the one that must halt.
+fn assert_prevails(prepare: impl Fn(&mut Server, &mut Server)) {
+    for (host, does_copy_greet) in [("a", true), ("a", false), ("z", true), ("z", false)] {
+        let (mut original, mut copy) = (member(2, "h2", 3, 30), member(2, host, 3, 30));
+        prepare(&mut original, &mut copy);
 
         if does_copy_greet {
             copy.greet(&mut original, false);
         } else {
             original.greet(&mut copy, false);
         }
+        original.greet_if_due(&mut copy);
+        copy.greet_if_due(&mut original);
 
-        assert_eq!(
-            (
-                original.member.original(),
-                original.member.copy_address(original.now)
-            ),
-            (None, Some("copy:1"))
-        );
         assert_eq!(copy.member.original(), Some("h2:1"));
-        assert!(copy.member.take_effects().contains(&MemberEffect::Halt));
+        assert!(copy.member.effects.contains(&MemberEffect::Halt));
+        copy.greet(&mut original, false);
+        assert_eq!(original.member.original(), None);
+        assert_eq!(original.hello().duplicate_address, format!("{host}:1"));
         let mut restarted = member(2, "h2", 3, 0);
         copy.greet(&mut restarted, false);
         assert_eq!(
@@ -214,17 +244,60 @@ fn younger_of_two_processes_halts_whichever_greets_first() {
 }
 
 #[test]
-fn older_process_that_never_had_a_leader_is_the_copy() {
-    let (mut original, mut copy) = (member(2, "h2", 3, 1), member(2, "copy", 3, 60));
-    original.call(LocalMember::tick);
-    (original.leader, copy.leader) = (None, None);
+fn younger_of_two_processes_halts() {
+    assert_prevails(|_, copy| copy.now = Duration::from_secs(1));
+}
 
-    copy.greet(&mut original, false);
+#[test]
+fn older_process_that_never_had_a_leader_halts() {
+    assert_prevails(|original, copy| {
+        original.member.has_had_leader = true;
+        copy.now = Duration::from_secs(60);
+    });
+}
 
-    assert_eq!(
-        (original.member.original(), copy.member.original()),
-        (None, Some("h2:1"))
-    );
+#[test]
+fn older_process_halts_if_the_quorum_has_accepted_the_other() {
+    assert_prevails(|_, former| {
+        (former.now, former.link) = (Duration::from_secs(60), Link::default());
+        former.member.has_had_leader = true;
+    });
+}
+
+#[test]
+fn stalled_process_does_not_decide_on_a_greeting_that_waited_for_it() {
+    let (mut stalled, mut copy) = (member(2, "a", 3, 60), member(2, "b", 3, 1));
+    let link = std::mem::take(&mut copy.link);
+    let greeting = copy.hello();
+    (stalled.link, copy.link) = (Link::default(), link);
+
+    let response = stalled.call(|member, context| member.handle_hello(&greeting, context));
+    stalled.greet_if_due(&mut copy);
+
+    assert_eq!(response.duplicate_address, "");
+    assert_eq!(stalled.member.original(), Some("b:1"));
+}
+
+#[test]
+fn exactly_one_process_halts_if_their_greetings_cross() {
+    let mut twins = [member(2, "a", 3, 9), member(2, "b", 3, 9)];
+    let mut messages = twins.each_mut().map(Server::hello);
+
+    for is_response in [false, true] {
+        messages.reverse();
+        for (twin, message) in twins.iter_mut().zip(&mut messages) {
+            twin.now += Duration::from_millis(5);
+            twin.call(|member, context| {
+                if is_response {
+                    member.handle_hello_result("", Ok(Some(message.clone())), context);
+                } else {
+                    *message = member.handle_hello(message, context);
+                }
+            });
+        }
+    }
+
+    assert_eq!(twins.map(|twin| twin.member.original().is_some()), [false, true]);
 }
 
 #[test]
