@@ -2,17 +2,21 @@
 
 use std::fs;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{
     Cluster, NodeConfig, Server, ServerOptions, free_port, join_address, run_binary, skip, wait_until,
+    wipe_data_dir,
 };
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::bootstrap::await_log_line;
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token};
+use crate::identity::ensure_fails_with;
 use crate::upgrade::baseline_binary;
+use crate::voter_changes::{acquire, ensure_locks_stay_held};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
 const ENCRYPT: &str = "encrypt = \"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=\"\n";
@@ -306,6 +310,33 @@ fn auto_encrypt_survives_renewals_failover_and_restarts() -> Result<()> {
         put_over_https("localhost")?;
         agent.crash_and_restart()?;
         put_over_https("localhost")
+    })
+}
+
+#[test]
+fn auto_encrypt_agent_joins_a_cluster_that_was_rebuilt_from_a_snapshot() -> Result<()> {
+    let servers = format!(
+        "{}{STRONG}auto_encrypt {{ allow_tls = true }}",
+        files("ca", "wildcard")
+    );
+    run(Cluster::new(1, 1)?.with_hcl(&servers), |cluster| {
+        cluster.start()?;
+        cluster.set_hcl(&format!("{}auto_encrypt {{ tls = true }}", files("ca", "")));
+        let agent = cluster.start_client_agent("web-1")?;
+        acquire(&agent, "lock")?;
+        let snapshot = cluster.server(0).get("/v1/snapshot")?.body;
+        let unknown = cluster.start_client_agent("web-2")?;
+
+        let server = cluster.server_mut(0);
+        server.kill()?;
+        wipe_data_dir(server)?;
+        server.relaunch()?;
+        server.await_ready()?;
+        ensure!(server.put("/v1/snapshot", &snapshot)?.status == 200);
+
+        await_write(&agent)?;
+        ensure_locks_stay_held(&agent, "lock", Duration::from_secs(1))?;
+        ensure_fails_with(&unknown, "does not have this agent's node name and ID")
     })
 }
 

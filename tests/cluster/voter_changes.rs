@@ -6,7 +6,8 @@ use anyhow::{Result, ensure};
 use lictor_tests::{Cluster, Network, Rng, Server, ServerOptions, run_binary, skip, wait_until};
 use rustix::process::Signal;
 
-use crate::bootstrap::{await_log_line, await_peers};
+use crate::bootstrap::{await_http, await_log_line, await_peers};
+use crate::identity::await_doctor;
 use crate::partitions::with_network;
 use crate::server_maintenance::{await_voters, voters};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, with_cluster};
@@ -168,6 +169,7 @@ fn replaced_voter_stays_out_while_its_successor_is_down() -> Result<()> {
 
         let line = await_log_line(cluster.server(0), &["rejoin"])?;
         ensure!(line.contains("does not rejoin by itself"), "{line}");
+        await_doctor(cluster.server(0), &["refuses to add this server", "lictor join"])?;
         cluster.server_mut(new).relaunch()?;
         cluster.server_mut(new).await_ready()
     })
@@ -194,7 +196,10 @@ fn follower_that_only_the_leader_cannot_reach_keeps_its_locks() -> Result<()> {
         };
 
         cut(leader)?;
-        ensure_locks_stay_held(cluster.server(leader), "lock", Duration::from_secs(12))?;
+        ensure_locks_stay_held(cluster.server(leader), "lock", Duration::from_secs(6))?;
+        let force_leave = format!("/v1/agent/force-leave/{}", cluster.server(cut_off).node());
+        ensure!(cluster.server(witness).put(&force_leave, "")?.status == 200);
+        ensure_locks_stay_held(cluster.server(leader), "lock", Duration::from_secs(6))?;
 
         cut(witness)?;
         await_release(cluster.server(leader), "lock")
@@ -250,6 +255,59 @@ fn failed_agent_is_deregistered_after_its_advertised_reconnect_timeout() -> Resu
             String::from_utf8_lossy(&output.stderr).contains("can only be used on a client"),
             "{output:?}"
         );
+        Ok(())
+    })
+}
+
+/// The periodic full sync would take a minute.
+#[test]
+fn agent_that_returns_after_its_deregistration_registers_again_at_once() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let mut agent = cluster.launch_client_agent("spot", r#"advertise_reconnect_timeout = "1s""#)?;
+        agent.await_ready()?;
+        ensure!(
+            agent
+                .put("/v1/agent/service/register", r#"{"Name": "web"}"#)?
+                .status
+                == 200
+        );
+        let await_instances = |count: usize, timeout| {
+            wait_until(&format!("{count} instances"), timeout, || {
+                let instances = cluster.server(0).get("/v1/catalog/service/web")?.json()?;
+                Ok((instances.as_array().map(Vec::len) == Some(count)).then_some(()))
+            })
+        };
+        agent.pause()?;
+        await_instances(0, TIMEOUT)?;
+
+        agent.signal(Signal::CONT)?;
+
+        await_instances(1, Duration::from_secs(20))
+    })
+}
+
+/// A proposal without a leader would take seven seconds to fail.
+#[test]
+fn agents_without_a_cluster_stop_without_waiting_for_a_leader() -> Result<()> {
+    Cluster::new(3, 3)?.run_test(|cluster| {
+        cluster.launch(0)?;
+        let mut agent = cluster.launch_client_agent("web-1", "")?;
+        for process in [&mut agent, cluster.server_mut(0)] {
+            await_http(process)?;
+            await_log_line(process, &["WARN", "will retry"])?;
+        }
+        for process in [&mut agent, cluster.server_mut(0)] {
+            let started = Instant::now();
+
+            process.signal(Signal::TERM)?;
+            process.await_exit()?;
+
+            ensure!(
+                started.elapsed() < Duration::from_secs(4),
+                "{:?}",
+                started.elapsed()
+            );
+        }
         Ok(())
     })
 }

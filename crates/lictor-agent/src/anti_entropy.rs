@@ -59,7 +59,18 @@ pub(crate) async fn wait_for_sync(shared: &Shared, check: Option<&str>) {
 
 /// Runs the anti-entropy loop until the agent stops, then releases all requests that wait for it.
 pub(crate) async fn run(shared: &Shared) {
-    sync_until_stopped(shared).await;
+    // A sync in flight must finish, or it could register the node again after the agent has left. Without a leader, it would
+    // only delay the shutdown until its timeout.
+    let is_stopped_without_leader = async {
+        shared.stop.cancelled().await;
+        if shared.node.is_client() || shared.node.leader().is_some() {
+            shared.node.servers_unreachable().await;
+        }
+    };
+    tokio::select! {
+        () = sync_until_stopped(shared) => {}
+        () = is_stopped_without_leader => {}
+    }
     shared
         .sync_progress
         .send_modify(|progress| progress.settled = u64::MAX);

@@ -346,9 +346,13 @@ impl Peers {
     /// the handshake fails or that server has not joined a cluster.
     pub async fn cluster_at(&self, address: &str, deadline: Instant) -> Option<ClusterId> {
         let unjoined = self.unjoined();
-        let dialed = dial_one_shot(&unjoined.0.local, address, StreamKind::OneShotRpc, deadline);
-        let (_, remote, _) = dialed.await.ok()?;
-        remote.cluster
+        let dial = |stream_kind| dial_one_shot(&unjoined.0.local, address, stream_kind, deadline);
+        let mut dialed = dial(StreamKind::OneShotRpc).await;
+        // Another cluster does not accept a certificate that this one has issued.
+        if dialed.is_err() && self.certificates().policy().auto_encrypt {
+            dialed = dial(StreamKind::Enrollment).await;
+        }
+        dialed.ok()?.1.cluster
     }
 
     /// Returns a transport with the same identity and credentials that belongs to no cluster. Every cluster accepts its

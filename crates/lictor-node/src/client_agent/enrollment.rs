@@ -67,7 +67,7 @@ impl Enrollment {
         timeout: Duration,
     ) -> Result<(RemotePeer, Bytes), RpcError> {
         // After a failure, an older certificate or one from the configuration may still be accepted.
-        if let Err(error) = self.request_if_due(address).await
+        if let Err(error) = self.request_if_due(peers, address).await
             && self.peers.certificates().identity().is_none()
         {
             let text = format!("failed to get a certificate (auto_encrypt): {error}");
@@ -95,7 +95,7 @@ impl Enrollment {
         loop {
             tokio::time::sleep(interval).await;
             let Some(address) = upstream() else { continue };
-            interval = match self.request_if_due(&address).await {
+            interval = match self.request_if_due(&self.peers, &address).await {
                 Ok(()) => RENEWAL_INTERVALS.0,
                 Err(error) => {
                     tracing::warn!(
@@ -108,7 +108,7 @@ impl Enrollment {
         }
     }
 
-    async fn request_if_due(&self, address: &str) -> Result<(), String> {
+    async fn request_if_due(&self, peers: &Peers, address: &str) -> Result<(), String> {
         let is_due =
             |schedule: &Option<(Instant, Instant)>| schedule.is_none_or(|(_, due)| due <= Instant::now());
         if !self.peers.certificates().policy().auto_encrypt || !is_due(&self.schedule.lock()) {
@@ -122,9 +122,7 @@ impl Enrollment {
             names: options.names.clone(),
         };
         let (body, sent) = (request.encode_to_vec().into(), Instant::now());
-        let call =
-            self.peers
-                .call_as_enrollee(address, rpc_kind::AGENT_CERTIFICATE, body, sent + REQUEST_TIMEOUT);
+        let call = peers.call_as_enrollee(address, rpc_kind::AGENT_CERTIFICATE, body, sent + REQUEST_TIMEOUT);
         let response = call.await.map_err(|error| error.to_string())?;
         let reply = AgentCertificateReply::decode(response).map_err(|error| error.to_string())?;
         if !reply.refusal.is_empty() {

@@ -15,6 +15,14 @@ pub(super) struct LocalNode {
     pub(super) is_obsolete: bool,
 }
 
+impl LocalNode {
+    /// Makes the next heartbeat request the node's rows, which replace this copy and start a full sync.
+    pub(super) fn invalidate(&mut self) {
+        // No node has this index.
+        (self.is_obsolete, self.node_index) = (true, u64::MAX);
+    }
+}
+
 /// Builds a client agent's local state machine, which contains one node with its services and checks.
 pub(super) fn state_from_rows(rows: NodeRows, applied: LogIndex) -> State {
     let mut state = State::default();

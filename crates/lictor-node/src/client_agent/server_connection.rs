@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
-use lictor_core::{ProposeError, address};
+use lictor_core::{AGENT_ALIVE_WITHIN, ProposeError, address};
 use lictor_peer::{
     AdmitError, BulkStream, ClusterId, Handler, NotSentReason, Peers, RawStream, RemotePeer, RpcError,
     SecurityError,
@@ -603,7 +603,10 @@ impl Upstream {
         self.search.lock().record_contact();
         if reply.leader_notified {
             self.report_duplicate(&reply.duplicate_address);
-            self.leader_contact.send_replace(sent);
+            if sent.duration_since(self.leader_contact.send_replace(sent)) >= AGENT_ALIVE_WITHIN {
+                // Meanwhile, the leader may have deregistered the node, or given it to a copy of this agent.
+                self.local_node.lock().invalidate();
+            }
         }
         self.update_keys(std::mem::take(&mut reply.keys)).await;
         let received = std::mem::take(&mut reply.events);
@@ -676,8 +679,8 @@ impl Upstream {
         }
         drop(local_node);
         if was_replaced {
-            // The servers' whole state was replaced, for example by a snapshot restore, so this agent's
-            // registrations may be missing. Wake anti-entropy to register them again.
+            // This agent's registrations may be missing, for example after a snapshot restore. Wake anti-entropy to
+            // register them again.
             self.replica.watches.wake(&[Dirty::All]);
         }
     }

@@ -234,7 +234,8 @@ impl Upstream {
         match self.probe(address, Some(!is_recovered)).await {
             Ok(found) => (found.cluster == theirs).then_some(Ok(found)),
             Err(Failure::Refused(reason)) => refuse(&reason),
-            Err(_) => None,
+            Err(Failure::Rejected(reason)) => refuse(&format!("the handshake fails ({reason})")),
+            Err(Failure::Unreachable(_)) => None,
         }
     }
 
@@ -258,7 +259,6 @@ impl Upstream {
             former.drain(..former.len().saturating_sub(FORMER_CLUSTERS_MAX - 1));
             former.push_back(previous);
         }
-        let mut local_node = self.local_node.lock();
-        (local_node.is_obsolete, local_node.node_index) = (true, u64::MAX);
+        self.local_node.lock().invalidate();
     }
 }
