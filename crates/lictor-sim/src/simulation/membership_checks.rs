@@ -58,6 +58,13 @@ impl World {
         self.membership.dead_voter_since = None;
     }
 
+    /// Records that a packet of `sender` has arrived. A slow transfer can outlive its sender, whose silence begins only then.
+    pub(super) fn record_delivery(&mut self, sender: u64) {
+        if self.operator.lost == Some(sender) {
+            self.membership.dead_voter_since = None;
+        }
+    }
+
     pub(super) fn record_probe(&mut self, leader: u64) {
         let pairs = self
             .servers

@@ -72,6 +72,7 @@ impl World {
         });
         match (receiver, &packet.body) {
             (Some(to), _) => {
+                self.record_delivery(from.machine);
                 let is_sender_running = self.is_running(from);
                 self.deliver(
                     to.machine,
