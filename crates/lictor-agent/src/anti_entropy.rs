@@ -64,7 +64,11 @@ pub(crate) async fn run(shared: &Shared) {
     let is_stopped_without_leader = async {
         shared.stop.cancelled().await;
         if shared.node.is_client() || shared.node.leader().is_some() {
-            shared.node.servers_unreachable().await;
+            // Neither returns on a server.
+            tokio::select! {
+                () = shared.node.servers_unreachable() => {}
+                () = shared.node.leader_contact_lost() => {}
+            }
         }
     };
     tokio::select! {
