@@ -188,6 +188,7 @@ impl BootstrapSim {
         };
         let member = LocalMember::new(
             member(id, id, CLUSTER_VERSION_MAX),
+            0,
             machine.settings.clone(),
             machine.disk.clone(),
         );

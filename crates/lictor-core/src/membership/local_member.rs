@@ -20,6 +20,7 @@ use lictor_proto::v1::{BootstrapRecord, Hello, Join, JoinReply, ServerRow};
 use super::millis;
 use crate::{ClusterMembership, ProposeError, address};
 pub use peer_processes::{DuplicateProcess, Link, PeerProcesses};
+use twins::KnownCopy;
 
 /// Interval between calls to [`LocalMember::tick`], and between the rounds of a server without a cluster.
 pub const MEMBER_TICK: Duration = Duration::from_millis(200);
@@ -96,6 +97,7 @@ pub enum JoinObstacle {
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct LocalMember {
     me: ServerRow,
+    incarnation: u64,
     settings: JoinSettings,
     /// Absent while the server is new, incomplete while it takes part in a bootstrap, and complete once it has a cluster.
     record: Option<BootstrapRecord>,
@@ -104,8 +106,7 @@ pub struct LocalMember {
     has_had_leader: bool,
     /// The address of the original, if this process is a copy.
     original: Option<String>,
-    /// The address of a copy of this server, and when it was last in contact.
-    copy: Option<(String, Duration)>,
+    copy: Option<KnownCopy>,
     /// The latest obstacle, and when this server last met it.
     obstacle: Option<(JoinObstacle, Duration)>,
     /// The processes of the other members, and their silences.
@@ -147,10 +148,17 @@ enum Outcome {
 }
 
 impl LocalMember {
-    /// Creates the machine of the server `me`, with its saved `record`.
-    pub fn new(me: ServerRow, settings: JoinSettings, record: Option<BootstrapRecord>) -> Self {
+    /// Creates the machine of the server `me`, with its saved `record`. `incarnation` must differ from that of any other
+    /// process with the same Raft ID.
+    pub fn new(
+        me: ServerRow,
+        incarnation: u64,
+        settings: JoinSettings,
+        record: Option<BootstrapRecord>,
+    ) -> Self {
         Self {
             me,
+            incarnation,
             join_addresses: (!settings.has_join_addresses).then(Vec::new),
             settings,
             record,
@@ -171,8 +179,7 @@ impl LocalMember {
 
     /// Returns the address of a running copy of this server.
     pub fn copy_address(&self, now: Duration) -> Option<&str> {
-        let (address, at) = self.copy.as_ref()?;
-        (now < *at + SEEN_FOR).then_some(address)
+        self.running_copy(now).map(|copy| &*copy.address)
     }
 
     /// Returns the obstacle that has recently kept this server from bootstrapping or joining a cluster.
@@ -282,8 +289,9 @@ impl LocalMember {
             uptime_ms: millis(context.now),
             is_duplicate: self.original.is_some(),
             has_had_leader: self.has_had_leader,
-            is_connected_to_quorum: self.is_connected_to_quorum(context),
-            duplicate_address: self.copy_address(context.now).unwrap_or_default().to_owned(),
+            quorum_size: self.quorum_size(context),
+            duplicate_incarnation: self.running_copy(context.now).map(|copy| copy.incarnation),
+            incarnation: self.incarnation,
             is_founder_invitation: false,
         }
     }

@@ -78,7 +78,8 @@ impl Discovery {
         settings: JoinSettings,
         store: Box<dyn BootstrapStore>,
     ) -> io::Result<()> {
-        let member = LocalMember::new(me, settings, store.load()?);
+        let incarnation = uuid::Uuid::new_v4().as_u64_pair().1;
+        let member = LocalMember::new(me, incarnation, settings, store.load()?);
         self.outcome.send_replace(member.cluster().cloned().map(Ok));
         *self.member.lock() = member;
         self.store.get_or_init(|| store);

@@ -37,15 +37,6 @@ impl Members {
                 member.seen_servers().cloned().collect::<Vec<_>>(),
             )
         });
-        if let Some(obstacle) = obstacle {
-            return Some(LeaderlessDiagnosis {
-                advice: describe_obstacle(obstacle).to_owned(),
-                unreachable: Vec::new(),
-            });
-        }
-        if replica.was_removed() {
-            return None;
-        }
         if let Some(original) = original {
             let own = address(&replica.identity.to_member(replica.me));
             return Some(LeaderlessDiagnosis {
@@ -55,6 +46,15 @@ impl Members {
                 ),
                 unreachable: Vec::new(),
             });
+        }
+        if let Some(obstacle) = obstacle {
+            return Some(LeaderlessDiagnosis {
+                advice: describe_obstacle(obstacle).to_owned(),
+                unreachable: Vec::new(),
+            });
+        }
+        if replica.was_removed() {
+            return None;
         }
         let membership = replica.membership();
         let is_unreachable = |server: &&ServerRow| !self.is_reachable(RaftId(server.raft_id));
@@ -84,8 +84,8 @@ fn describe_obstacle(obstacle: JoinObstacle) -> &'static str {
              bootstrap_expect; this server's log names them"
         }
         JoinObstacle::Refused => {
-            "the cluster has a leader, but it refuses to add this server; this server's log gives the reason; a server \
-             that was removed or replaced needs `lictor join` or an empty data directory"
+            "the cluster has a leader, but it refuses to add this server; this server's log gives the reason; a \
+             removed server needs `lictor join`, and a replaced server or a copy needs an empty data directory"
         }
     }
 }

@@ -1778,17 +1778,20 @@ pub struct Hello {
     /// True if the sending process has had a leader.
     #[prost(bool, tag = "9")]
     pub has_had_leader: bool,
-    /// True if the sending process is connected to a quorum of the voters. Of two processes with one Raft ID, such a process is
-    /// the original, or else the one that has had a leader, or else the older.
-    #[prost(bool, tag = "10")]
-    pub is_connected_to_quorum: bool,
-    /// The address of a running copy of the sender, which must serve nothing. Empty if the sender knows none.
-    #[prost(string, tag = "11")]
-    pub duplicate_address: ::prost::alloc::string::String,
+    /// The number of voters that accept the sending process, including itself, or 0 if they are no majority. Of two processes
+    /// with one Raft ID, the one with the higher number is the original, or else the one that has had a leader, or else the older.
+    #[prost(uint32, tag = "10")]
+    pub quorum_size: u32,
+    /// The `incarnation` of a running copy of the sender, which must serve nothing.
+    #[prost(uint64, optional, tag = "11")]
+    pub duplicate_incarnation: ::core::option::Option<u64>,
     /// True if the sender bootstrapped alone, and the receiver is at one of its join addresses. A receiver without
     /// `bootstrap_expect` may then join the sender's cluster.
     #[prost(bool, tag = "12")]
     pub is_founder_invitation: bool,
+    /// A random number that distinguishes the sending process from others with its Raft ID.
+    #[prost(uint64, tag = "13")]
+    pub incarnation: u64,
 }
 /// A member's response to the leader's periodic probe.
 #[derive(Clone, PartialEq, ::prost::Message)]

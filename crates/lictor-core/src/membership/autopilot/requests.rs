@@ -10,7 +10,7 @@ use super::{AutopilotPlan, Change, Run, deregister_command, updated_member};
 use crate::membership::ALIVE_WITHIN;
 use crate::membership::cluster_membership::shared_identity;
 use crate::membership::survey::check_quorum;
-use crate::{ClusterMembership, ProposeError, address};
+use crate::{ClusterMembership, DuplicateProcess, ProposeError, address};
 
 /// Maximum number of waiting requests. Further ones fail as overloaded.
 const REQUESTS_MAX: usize = 64;
@@ -297,10 +297,16 @@ fn decide_join(new: ServerRow, run: &Run<'_>) -> Decision {
             .iter()
             .find(|member| member.raft_id == id.0);
         let is_running = survey.since_contact(id).is_some_and(|ago| ago < ALIVE_WITHIN);
-        let is_elsewhere = is_running && address(accepted.unwrap_or(current)) != address(&new);
-        let update = updated_member(current, &new)
-            .filter(|_| !is_elsewhere)
-            .and_then(|new| run.update(new));
+        let running_at = address(accepted.unwrap_or(current));
+        if is_running && running_at != address(&new) {
+            let duplicate = DuplicateProcess {
+                name: current.name.clone(),
+                original: running_at,
+                duplicate: address(&new),
+            };
+            return Decision::Finish(Err(ProposeError::Refused(duplicate.to_string())));
+        }
+        let update = updated_member(current, &new).and_then(|new| run.update(new));
         return update.map_or(Decision::Finish(Ok(())), Decision::Change);
     }
     let (mut changes, mut commands) = (Vec::new(), Vec::new());

@@ -494,7 +494,8 @@ fn join_request_does_not_move_a_running_member() {
         ..server(3, 3)
     };
 
-    assert_eq!(leader(3, 0, &[]).join(elsewhere()), Ok(Vec::new()));
+    let refusal = leader(3, 0, &[]).join(elsewhere()).unwrap_err();
+    assert!(refusal.contains(":99 is refused as a duplicate"), "{refusal}");
     assert_eq!(
         leader(3, 0, &[(3, 2)]).join(elsewhere()),
         Ok(vec![MemberChange::AddVoter(RaftId(3))])

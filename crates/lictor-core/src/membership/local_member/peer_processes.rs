@@ -26,16 +26,16 @@ impl Link {
     }
 }
 
-/// A connection was refused because another running process has the peer's Raft ID.
+/// A connection or a join request was refused because another running process has the peer's Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "server {name} is already running at {original}, so the process at {duplicate} is refused as a duplicate; unless the \
      server has just moved, its data directory was copied"
 )]
 pub struct DuplicateProcess {
-    name: String,
-    original: String,
-    duplicate: String,
+    pub(crate) name: String,
+    pub(crate) original: String,
+    pub(crate) duplicate: String,
 }
 
 /// The accepted process and the silence of each other server.

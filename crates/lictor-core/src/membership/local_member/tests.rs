@@ -1,6 +1,10 @@
 //! Tests of a server's own membership. The simulator covers bootstrap under faults.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use super::*;
+
+static INCARNATIONS: AtomicU64 = AtomicU64::new(1);
 
 /// A server's machine and its environment.
 struct Server {
@@ -25,7 +29,7 @@ fn row(raft_id: u64, host: &str) -> ServerRow {
 
 fn new_server(me: ServerRow, settings: JoinSettings) -> Server {
     Server {
-        member: LocalMember::new(me, settings, None),
+        member: LocalMember::new(me, 0, settings, None),
         now: Duration::ZERO,
         membership: ClusterMembership::default(),
         leader: None,
@@ -43,7 +47,12 @@ fn member(raft_id: u64, host: &str, size: u64, uptime_secs: u64) -> Server {
         is_complete: true,
     };
     Server {
-        member: LocalMember::new(row(raft_id, host), JoinSettings::default(), Some(record)),
+        member: LocalMember::new(
+            row(raft_id, host),
+            INCARNATIONS.fetch_add(1, Ordering::Relaxed),
+            JoinSettings::default(),
+            Some(record),
+        ),
         now: Duration::from_secs(uptime_secs),
         membership: ClusterMembership::initial(servers),
         leader: Some(RaftId(1)),
@@ -232,7 +241,10 @@ fn assert_prevails(prepare: impl Fn(&mut Server, &mut Server)) {
         assert!(copy.member.effects.contains(&MemberEffect::Halt));
         copy.greet(&mut original, false);
         assert_eq!(original.member.original(), None);
-        assert_eq!(original.hello().duplicate_address, format!("{host}:1"));
+        assert_eq!(
+            original.member.copy_address(original.now),
+            Some(&*format!("{host}:1"))
+        );
         let mut restarted = member(2, "h2", 3, 0);
         copy.greet(&mut restarted, false);
         assert_eq!(
@@ -265,6 +277,32 @@ fn older_process_halts_if_the_quorum_has_accepted_the_other() {
 }
 
 #[test]
+fn older_copy_from_a_single_server_cluster_halts() {
+    assert_prevails(|original, copy| {
+        original.member.has_had_leader = true;
+        *copy = member(2, &copy.member.me.address, 1, 60);
+        copy.membership = ClusterMembership::initial([row(2, "h2")]);
+        copy.member.has_had_leader = true;
+    });
+}
+
+#[test]
+fn decision_does_not_apply_to_a_later_process_at_the_same_address() {
+    for host in ["a", "z"] {
+        let (mut hung, mut refused) = (member(2, "h2", 3, 60), member(2, host, 3, 1));
+        refused.greet(&mut hung, false);
+        refused.greet(&mut hung, false);
+        assert!(hung.member.copy_address(hung.now).is_some());
+        let mut accepted = member(2, host, 3, 1);
+        hung.link = Link::default();
+
+        hung.greet(&mut accepted, false);
+
+        assert!(hung.member.original().is_some() && accepted.member.original().is_none());
+    }
+}
+
+#[test]
 fn stalled_process_does_not_decide_on_a_greeting_that_waited_for_it() {
     let (mut stalled, mut copy) = (member(2, "a", 3, 60), member(2, "b", 3, 1));
     let link = std::mem::take(&mut copy.link);
@@ -274,7 +312,7 @@ fn stalled_process_does_not_decide_on_a_greeting_that_waited_for_it() {
     let response = stalled.call(|member, context| member.handle_hello(&greeting, context));
     stalled.greet_if_due(&mut copy);
 
-    assert_eq!(response.duplicate_address, "");
+    assert_eq!(response.duplicate_incarnation, None);
     assert_eq!(stalled.member.original(), Some("b:1"));
 }
 

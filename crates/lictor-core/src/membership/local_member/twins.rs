@@ -2,13 +2,29 @@
 //!
 //! Only the process with the lower address decides. If both did, each could yield to an outdated greeting of the other.
 
+use std::time::Duration;
+
 use lictor_proto::RaftId;
 use lictor_proto::v1::Hello;
 
-use super::{LocalMember, MemberContext, MemberEffect};
+use super::{LocalMember, MemberContext, MemberEffect, SEEN_FOR};
 use crate::address;
 
+/// Another process that this one has prevailed against.
+#[derive(Debug)]
+pub(super) struct KnownCopy {
+    pub(super) address: String,
+    pub(super) incarnation: u64,
+    last_contact: Duration,
+}
+
 impl LocalMember {
+    pub(super) fn running_copy(&self, now: Duration) -> Option<&KnownCopy> {
+        self.copy
+            .as_ref()
+            .filter(|copy| now < copy.last_contact + SEEN_FOR)
+    }
+
     /// Returns whether `hello` comes from another process with this server's Raft ID. A recovery keeps the Raft ID, but
     /// starts another cluster.
     pub(super) fn is_twin(&self, hello: &Hello) -> bool {
@@ -24,11 +40,14 @@ impl LocalMember {
             && records.is_none_or(|(theirs, ours)| theirs.cluster_id == ours.cluster_id)
     }
 
-    /// Returns whether a majority of the voters accepts this process.
-    pub(super) fn is_connected_to_quorum(&self, context: MemberContext<'_>) -> bool {
-        let voters = || context.membership.members().voters();
+    /// Returns the number of voters that accept this process, or 0 if they are no majority. The number matters, because a
+    /// copy from the time when the cluster had one server is a majority by itself.
+    pub(super) fn quorum_size(&self, context: MemberContext<'_>) -> u32 {
         let is_connected = |id: &RaftId| id.0 == self.me.raft_id || (context.link)(*id).is_alive();
-        2 * voters().filter(is_connected).count() > voters().count()
+        let voters = context.membership.members().voters();
+        let (connected, others): (Vec<_>, Vec<_>) = voters.partition(is_connected);
+        let size = u32::try_from(connected.len()).unwrap_or(u32::MAX);
+        if connected.len() > others.len() { size } else { 0 }
     }
 
     /// Handles a greeting or response of another process with this server's Raft ID.
@@ -37,31 +56,32 @@ impl LocalMember {
             address(&self.me),
             twin.server.as_ref().map(address).unwrap_or_default(),
         );
-        let claim = |hello: &Hello| {
-            (
-                hello.is_connected_to_quorum,
-                hello.has_had_leader,
-                hello.uptime_ms,
-            )
-        };
+        let claim = |hello: &Hello| (hello.quorum_size, hello.has_had_leader, hello.uptime_ms);
+        let ours = self.hello(false, context);
         // A known copy never prevails, so a restart of the original does not cost it its place.
-        let must_yield = if twin.is_duplicate || self.original.is_some() {
+        let must_yield = if twin.is_duplicate || ours.is_duplicate {
             false
-        } else if twin.duplicate_address == own {
+        } else if twin.duplicate_incarnation == Some(self.incarnation) {
             true
-        } else if own > other || !(is_response || self.is_connected_to_quorum(context)) {
+        } else if (&own, self.incarnation) > (&other, twin.incarnation)
+            || !is_response && ours.quorum_size == 0
+        {
             // A process without a quorum may have been stalled, and so may be reading an old greeting.
             return self.add_contacts([other]);
         } else {
             // The other process may already have acted on an earlier decision.
-            self.copy_address(context.now) != Some(&other) && claim(twin) > claim(&self.hello(false, context))
+            ours.duplicate_incarnation != Some(twin.incarnation) && claim(twin) > claim(&ours)
         };
         if must_yield {
             (self.original, self.copy) = (Some(other.clone()), None);
             self.contacts.clear();
             self.effects.push(MemberEffect::Halt);
         } else if self.original.is_none() {
-            self.copy = Some((other.clone(), context.now));
+            self.copy = Some(KnownCopy {
+                address: other.clone(),
+                incarnation: twin.incarnation,
+                last_contact: context.now,
+            });
         }
         if !self.is_log_due("duplicate", context) {
             return;
