@@ -64,7 +64,7 @@ pub(crate) async fn run(shared: &Shared) {
     let is_stopped_without_leader = async {
         shared.stop.cancelled().await;
         if shared.node.is_client() || shared.node.leader().is_some() {
-            // Neither returns on a server.
+            // On a server, both futures stay pending, so its sync finishes.
             tokio::select! {
                 () = shared.node.servers_unreachable() => {}
                 () = shared.node.leader_contact_lost() => {}

@@ -24,7 +24,7 @@ pub struct LeaderlessDiagnosis {
 }
 
 impl Members {
-    /// Diagnoses why this server has no leader. Returns `None` if it has one, or has left the cluster.
+    /// Diagnoses why this server has no leader. Returns `None` if it has one, or has left and is not refused.
     pub(crate) fn diagnose_leaderless(&self) -> Option<LeaderlessDiagnosis> {
         let replica = &self.replica;
         if replica.leader().is_some() || replica.raft_status.is_stopping() {

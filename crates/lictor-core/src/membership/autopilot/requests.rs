@@ -210,7 +210,7 @@ impl Pending {
     fn decide_removal(&mut self, id: RaftId, kind: RemovalKind, run: &Run<'_>) -> Decision {
         let survey = &run.input.survey;
         if kind == RemovalKind::ForceLeave && survey.since_contact(id).is_some_and(|ago| ago < ALIVE_WITHIN) {
-            // Without a response, either the server has just stopped or only the leader cannot reach it. The wait tells which.
+            // A server that misses the probe may have just stopped. If others still hear it at the timeout, it is running.
             let is_running = survey.replies.contains_key(&id) || run.now >= self.since + REQUEST_TIMEOUT;
             return if is_running {
                 Decision::Finish(Ok(()))

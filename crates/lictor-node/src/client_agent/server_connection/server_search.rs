@@ -114,7 +114,7 @@ impl Upstream {
                 Ok(Some((Ok(_), _))) | Err(_) => {}
             }
         }
-        // The first refusal is reported, and those of the join addresses say more.
+        // Report a join address first. Any other address is refused only because it is not a join address.
         failures.sort_by_key(|(at, _)| !join_addresses.contains(at));
         // Leaving a cluster cannot be undone, so do it only if that cluster has no suitable server.
         for (at, failure) in &mut failures {
