@@ -48,8 +48,8 @@ impl PeerHandler {
     fn authorize(&self, from: &RemotePeer, kind: u16, channel: Channel) -> Option<Arc<Subsystems>> {
         let subsystems = self.subsystems.upgrade()?;
         // A copy of this server may only find out that it is one.
-        let is_twin = from.identity.raft_id == subsystems.replica.me;
-        if !rpc_kind::is_allowed(kind, channel, from.role) || is_twin && kind != rpc_kind::HELLO {
+        let has_own_raft_id = from.identity.raft_id == subsystems.replica.me;
+        if !rpc_kind::is_allowed(kind, channel, from.role) || has_own_raft_id && kind != rpc_kind::HELLO {
             tracing::debug!(
                 peer = %from,
                 role = ?from.role,

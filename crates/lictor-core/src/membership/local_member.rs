@@ -8,8 +8,8 @@
 //! and before it sends a response.
 
 mod bootstrap;
+mod duplicates;
 mod peer_processes;
-mod twins;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use lictor_proto::v1::{BootstrapRecord, Hello, Join, JoinReply, ServerRow};
 
 use super::millis;
 use crate::{ClusterMembership, ProposeError, address};
+use duplicates::KnownCopy;
 pub use peer_processes::{DuplicateProcess, Link, PeerProcesses};
-use twins::KnownCopy;
 
 /// Interval between calls to [`LocalMember::tick`], and between the rounds of a server without a cluster.
 pub const MEMBER_TICK: Duration = Duration::from_millis(200);
@@ -298,8 +298,8 @@ impl LocalMember {
 
     /// Handles another server's greeting, and returns the response.
     pub fn handle_hello(&mut self, hello: &Hello, context: MemberContext<'_>) -> Hello {
-        if self.is_twin(hello) {
-            self.meet_twin(hello, false, context);
+        if self.has_own_raft_id(hello) {
+            self.resolve_duplicate(hello, false, context);
         } else {
             // A server with `bootstrap_expect` belongs to a group that forms its own cluster.
             let is_invited = hello.is_invitation || hello.is_founder_invitation && self.settings.expect == 0;
@@ -320,7 +320,7 @@ impl LocalMember {
         let is_join_address = self.join_addresses.iter().flatten().any(|known| known == address);
         self.has_join_response |= result.is_ok() && is_join_address;
         let outcome = match &result {
-            Ok(Some(hello)) if self.is_twin(hello) => Outcome::Failed,
+            Ok(Some(hello)) if self.has_own_raft_id(hello) => Outcome::Failed,
             Ok(Some(hello)) => Outcome::Response(Box::new(hello.clone())),
             Ok(None) => Outcome::Own,
             Err(_) => Outcome::Failed,
@@ -337,7 +337,7 @@ impl LocalMember {
             }
         }
         match result {
-            Ok(Some(hello)) if self.is_twin(&hello) => self.meet_twin(&hello, true, context),
+            Ok(Some(hello)) if self.has_own_raft_id(&hello) => self.resolve_duplicate(&hello, true, context),
             Ok(Some(hello)) => self.learn(&hello, true, context),
             Ok(None) => {}
             Err(error) => self.log_problem(&format!("{address}: {error}"), context),
@@ -499,7 +499,7 @@ impl LocalMember {
             });
             self.add_contacts([address(server)]);
         }
-        // Another address for this server's own Raft ID may lead to a twin. A new server greets no member but the leader:
+        // Another address for this server's own Raft ID may lead to a duplicate. A new server greets no member but the leader:
         // a stranger at a dead member's address would take it for a peer, and follow it into this cluster.
         let (me, is_searching) = (self.me.raft_id, Self::is_searching(context));
         let needs_all = is_same_cluster || theirs.is_none();

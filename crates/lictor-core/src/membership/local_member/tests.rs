@@ -318,14 +318,14 @@ fn stalled_process_does_not_decide_on_a_greeting_that_waited_for_it() {
 
 #[test]
 fn exactly_one_process_halts_if_their_greetings_cross() {
-    let mut twins = [member(2, "a", 3, 9), member(2, "b", 3, 9)];
-    let mut messages = twins.each_mut().map(Server::hello);
+    let mut servers = [member(2, "a", 3, 9), member(2, "b", 3, 9)];
+    let mut messages = servers.each_mut().map(Server::hello);
 
     for is_response in [false, true] {
         messages.reverse();
-        for (twin, message) in twins.iter_mut().zip(&mut messages) {
-            twin.now += Duration::from_millis(5);
-            twin.call(|member, context| {
+        for (server, message) in servers.iter_mut().zip(&mut messages) {
+            server.now += Duration::from_millis(5);
+            server.call(|member, context| {
                 if is_response {
                     member.handle_hello_result("", Ok(Some(message.clone())), context);
                 } else {
@@ -335,7 +335,10 @@ fn exactly_one_process_halts_if_their_greetings_cross() {
         }
     }
 
-    assert_eq!(twins.map(|twin| twin.member.original().is_some()), [false, true]);
+    assert_eq!(
+        servers.map(|server| server.member.original().is_some()),
+        [false, true]
+    );
 }
 
 #[test]

@@ -27,7 +27,7 @@ impl LocalMember {
 
     /// Returns whether `hello` comes from another process with this server's Raft ID. A recovery keeps the Raft ID, but
     /// starts another cluster.
-    pub(super) fn is_twin(&self, hello: &Hello) -> bool {
+    pub(super) fn has_own_raft_id(&self, hello: &Hello) -> bool {
         let records = hello
             .record
             .as_ref()
@@ -51,26 +51,31 @@ impl LocalMember {
     }
 
     /// Handles a greeting or response of another process with this server's Raft ID.
-    pub(super) fn meet_twin(&mut self, twin: &Hello, is_response: bool, context: MemberContext<'_>) {
+    pub(super) fn resolve_duplicate(
+        &mut self,
+        theirs: &Hello,
+        is_response: bool,
+        context: MemberContext<'_>,
+    ) {
         let (own, other) = (
             address(&self.me),
-            twin.server.as_ref().map(address).unwrap_or_default(),
+            theirs.server.as_ref().map(address).unwrap_or_default(),
         );
         let claim = |hello: &Hello| (hello.quorum_size, hello.has_had_leader, hello.uptime_ms);
         let ours = self.hello(false, context);
         // A known copy never prevails, so a restart of the original does not cost it its place.
-        let must_yield = if twin.is_duplicate || ours.is_duplicate {
+        let must_yield = if theirs.is_duplicate || ours.is_duplicate {
             false
-        } else if twin.duplicate_incarnation == Some(self.incarnation) {
+        } else if theirs.duplicate_incarnation == Some(self.incarnation) {
             true
-        } else if (&own, self.incarnation) > (&other, twin.incarnation)
+        } else if (&own, self.incarnation) > (&other, theirs.incarnation)
             || !is_response && ours.quorum_size == 0
         {
             // A process without a quorum may have been stalled, and so may be reading an old greeting.
             return self.add_contacts([other]);
         } else {
             // The other process may already have acted on an earlier decision.
-            ours.duplicate_incarnation != Some(twin.incarnation) && claim(twin) > claim(&ours)
+            ours.duplicate_incarnation != Some(theirs.incarnation) && claim(theirs) > claim(&ours)
         };
         if must_yield {
             (self.original, self.copy) = (Some(other.clone()), None);
@@ -79,7 +84,7 @@ impl LocalMember {
         } else if self.original.is_none() {
             self.copy = Some(KnownCopy {
                 address: other.clone(),
-                incarnation: twin.incarnation,
+                incarnation: theirs.incarnation,
                 last_contact: context.now,
             });
         }
