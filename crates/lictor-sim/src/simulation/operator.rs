@@ -8,6 +8,7 @@ use lictor_proto::{CLUSTER_VERSION_MAX, RaftId};
 use lictor_raft::SplitMix;
 
 use super::faults::FaultKind;
+use super::recovery::RECOVERY_TIMEOUT;
 use super::{Event, SECOND, World};
 use crate::invariants::CheckResult;
 use crate::random::{choose, fork};
@@ -118,7 +119,8 @@ impl World {
     pub(super) fn operate(&mut self) -> CheckResult {
         self.schedule(SECOND / 5, Event::Operate);
         let random = &mut fork(&mut self.random);
-        if random.below(10) == 0 {
+        // From the recovery timeout on, every server must have applied the whole log at every check.
+        if random.below(10) == 0 && self.now + SECOND < self.heals_at + RECOVERY_TIMEOUT {
             self.with_process(self.pick(random), Process::register_negative_port)?;
         }
         let Some((leader, membership)) = self.leader_and_membership() else {

@@ -14,7 +14,7 @@ use crate::server::Micros;
 use crate::server::request_handlers::{read_values, select};
 
 /// Maximum time for the cluster to recover, expire all sessions and reap all ACL tokens that expire.
-const RECOVERY_TIMEOUT: Micros = 30 * SECOND;
+pub(super) const RECOVERY_TIMEOUT: Micros = 30 * SECOND;
 
 impl World {
     pub(super) fn heal(&mut self) {
