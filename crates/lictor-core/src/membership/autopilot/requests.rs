@@ -52,8 +52,8 @@ enum Decision {
     Change(Change),
     /// The request continues after this change.
     Prepare(Change),
-    /// The request is retried, and fails with this error at its timeout.
-    Wait(ProposeError),
+    /// The request is retried, and ends with this result at its timeout.
+    Wait(Result<(), ProposeError>),
     Transfer,
 }
 
@@ -112,7 +112,7 @@ impl Requests {
             if change.is_some() || !pending.is_surveyed {
                 return true;
             }
-            let error = match pending.decide(run) {
+            let at_timeout = match pending.decide(run) {
                 Decision::Finish(result) => {
                     plan.results.push((pending.id, result));
                     return false;
@@ -125,15 +125,15 @@ impl Requests {
                     change = Some(first);
                     return true;
                 }
-                Decision::Wait(error) => error,
+                Decision::Wait(result) => result,
                 Decision::Transfer => {
                     plan.should_transfer = true;
-                    ProposeError::NoLeader
+                    Err(ProposeError::NoLeader)
                 }
             };
             let is_waiting = run.now < pending.since + REQUEST_TIMEOUT;
             plan.results
-                .extend((!is_waiting).then_some((pending.id, Err(error))));
+                .extend((!is_waiting).then_some((pending.id, at_timeout)));
             is_waiting
         });
         if change.is_some() {
@@ -211,11 +211,10 @@ impl Pending {
         let survey = &run.input.survey;
         if kind == RemovalKind::ForceLeave && survey.since_contact(id).is_some_and(|ago| ago < ALIVE_WITHIN) {
             // A server that misses the probe may have just stopped. If others still hear it at the timeout, it is running.
-            let is_running = survey.replies.contains_key(&id) || run.now >= self.since + REQUEST_TIMEOUT;
-            return if is_running {
+            return if survey.replies.contains_key(&id) {
                 Decision::Finish(Ok(()))
             } else {
-                Decision::Wait(ProposeError::Overloaded)
+                Decision::Wait(Ok(()))
             };
         }
         if kind == RemovalKind::Leave
@@ -242,7 +241,7 @@ impl Pending {
                 check_quorum(others, &run.ready).map(|()| match kind {
                     RemovalKind::CheckLeave => Decision::Finish(Ok(())),
                     RemovalKind::Leave if run.now < self.since + LEADER_LEAVE_DELAY => {
-                        Decision::Wait(ProposeError::NoLeader)
+                        Decision::Wait(Err(ProposeError::NoLeader))
                     }
                     _ => Decision::Transfer,
                 })
@@ -349,9 +348,9 @@ fn decide_join(new: ServerRow, run: &Run<'_>) -> Decision {
 
 fn unsafe_removal(operation: &str, missing: &[RaftId], run: &Run<'_>) -> Decision {
     let names: Vec<_> = missing.iter().filter_map(|id| run.membership.name(*id)).collect();
-    Decision::Wait(ProposeError::Refused(format!(
+    Decision::Wait(Err(ProposeError::Refused(format!(
         "{operation} would leave the cluster without a quorum; first restart {0}, or force-leave {0}; a running server \
          counts once it has caught up",
         names.join(", ")
-    )))
+    ))))
 }
