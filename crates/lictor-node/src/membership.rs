@@ -16,9 +16,9 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use lictor_core::{
-    AutopilotConfig, AutopilotInput, ClusterHealth, Event, FAILURE_TIMEOUT_MIN, HealthCallback,
-    LeadershipEpoch, MemberRequest, MonitoredNodes, ProposeError, Survey, deregister_command, former_servers,
-    updated_member,
+    AutopilotConfig, AutopilotInput, ClusterHealth, ClusterMembership, Event, FAILURE_TIMEOUT_MIN,
+    HealthCallback, LeadershipEpoch, MemberRequest, MonitoredNodes, ProposeError, Survey, deregister_command,
+    former_servers, updated_member,
 };
 use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, ProbeReply, Removal, RemovalKind, ServerRow};
@@ -207,11 +207,13 @@ impl Members {
         let members = Arc::clone(self);
         self.transport.spawn(async move {
             let (replica, raft_status) = (&members.replica, &members.replica.raft_status);
-            let survey = members.survey().await;
+            // The core discards the input if the membership changes from here on, so a survey never predates a change.
+            let membership = replica.membership();
+            let survey = members.survey(&membership).await;
             // Wait until all committed entries are applied. Otherwise a health update could re-register a
             // node whose removal is already committed. The wait fails only during shutdown.
             let _ = raft_status.wait_applied(raft_status.commit_index()).await;
-            let (membership, view) = (replica.membership(), replica.view());
+            let view = replica.view();
             let me = ServerRow {
                 max_cluster_version: transport.max_cluster_version(),
                 ..replica.identity.to_member(replica.me)
@@ -248,8 +250,8 @@ impl Members {
     }
 
     /// Probes the members that may be running. The others would only delay the result.
-    async fn survey(&self) -> Survey {
-        let (commit, membership) = (self.replica.raft_status.commit_index(), self.replica.membership());
+    async fn survey(&self, membership: &ClusterMembership) -> Survey {
+        let commit = self.replica.raft_status.commit_index();
         let members = membership.servers().map(|server| RaftId(server.raft_id));
         let probes = members
             .filter(|id| self.transport.link_to(*id).is_alive())

@@ -15,7 +15,7 @@ use lictor_proto::v1::{AutopilotRow, Deregister, MembersContext, ServerRow};
 use lictor_proto::{Command, RaftId};
 use lictor_raft::{DiskStatus, MemberChange, PeerProgress, ProposalId, ReplicationState};
 
-use super::cluster_membership::shared_identity;
+use super::cluster_membership::{max_common_version, shared_identity};
 use super::survey::{CatchUp, SafeChange};
 use super::{ALIVE_WITHIN, STALL_THRESHOLD};
 use crate::{AutopilotInput, ClusterHealth, ClusterMembership, ProposeError, Survey};
@@ -199,7 +199,8 @@ impl Autopilot {
     fn own_change(&self, run: &Run<'_>) -> Option<Change> {
         let (peers, timeout) = (|| run.health.peers.iter(), run.input.failure_timeout);
         let mut updates = run.input.updated_members.iter();
-        if let Some(update) = updates.find_map(|new| run.update(new.clone())) {
+        let update = updates.find_map(|new| run.update(new.clone()));
+        if let Some(update) = update.or_else(|| run.raise_cluster_version()) {
             return Some(update);
         }
         let voters = run.membership.members().voters().count();
@@ -315,6 +316,28 @@ impl<'a> Run<'a> {
         changes.push(MemberChange::Remove(dead));
         let (change, _) = self.change(changes, MembersContext::default(), reason).ok()?;
         Some((change, vec![deregister_command(self.membership.name(dead)?)]))
+    }
+
+    /// Raises the cluster version if every member has responded with a build that supports a higher one. The records are
+    /// not enough: a silent member may be restarting with an older build, which would then be refused.
+    fn raise_cluster_version(&self) -> Option<Change> {
+        let (input, members) = (self.input, || self.membership.servers());
+        let cluster_version = max_common_version(members().chain(&input.updated_members));
+        let has_responded = |member: &ServerRow| input.survey.replies.contains_key(&RaftId(member.raft_id));
+        if cluster_version <= self.membership.cluster_version() || !members().all(has_responded) {
+            return None;
+        }
+        let context = MembersContext {
+            cluster_version,
+            ..MembersContext::default()
+        };
+        let same_voters = vec![MemberChange::AddVoter(self.health.status.leader?)];
+        let change = SafeChange::check(same_voters, context, self.membership, &self.ready).ok()?;
+        tracing::info!(
+            cluster_version,
+            "all servers support a higher cluster version; raising it"
+        );
+        Some((change, Vec::new()))
     }
 
     /// Replaces a member's record. Returns `None` if the member has restarted under another member's name, because the

@@ -48,7 +48,7 @@ impl ClusterMembership {
             .collect();
         Self {
             members: Membership::from_voters(servers.keys().map(|&id| RaftId(id))),
-            version: max_common_version(&servers),
+            version: max_common_version(servers.values()),
             servers,
             ..Self::default()
         }
@@ -163,8 +163,8 @@ impl ClusterMembership {
         self.members.voters().any(|voter| voter == id)
     }
 
-    /// Returns the cluster version, which determines the features that the cluster may use. It increases
-    /// automatically once all members support a higher version, and never decreases.
+    /// Returns the cluster version, which determines the features that the cluster may use. Autopilot raises
+    /// it once all members are running a build that supports a higher version. It never decreases.
     pub fn cluster_version(&self) -> u32 {
         self.version
     }
@@ -215,13 +215,14 @@ impl ClusterMembership {
         let mut servers = self.servers.clone();
         let mut autopilot = self.autopilot;
         let mut removed = self.removed.clone();
-        let mut is_applied = true;
+        let (mut version, mut is_applied) = (self.version, true);
         // Decoding the change's context should not fail: one written by an incompatible build is rejected
         // before this point.
         if let Ok(context) = MembersContext::decode(context) {
             removed.retain(|id| !context.servers.iter().any(|server| server.raft_id == *id));
             servers.extend(context.servers.into_iter().map(|server| (server.raft_id, server)));
             removed.extend(context.removed_by_operator);
+            version = version.max(context.cluster_version);
             if let Some(set) = context.autopilot {
                 is_applied = set_autopilot(&mut autopilot, set, index);
             }
@@ -243,7 +244,7 @@ impl ClusterMembership {
         removed.drain(..removed.len().saturating_sub(REMOVED_MAX));
         let changed = Self {
             members,
-            version: self.version.max(max_common_version(&servers)),
+            version,
             servers,
             autopilot,
             removed,
@@ -254,12 +255,9 @@ impl ClusterMembership {
 }
 
 /// Returns the highest cluster version that all of `servers` support.
-fn max_common_version(servers: &BTreeMap<u64, ServerRow>) -> u32 {
-    servers
-        .values()
-        .map(|server| server.max_cluster_version)
-        .min()
-        .unwrap_or(0)
+pub(crate) fn max_common_version<'a>(servers: impl Iterator<Item = &'a ServerRow>) -> u32 {
+    let versions = servers.map(|server| server.max_cluster_version);
+    versions.min().unwrap_or(0)
 }
 
 fn set_autopilot(autopilot: &mut Option<AutopilotRow>, set: SetAutopilot, index: LogIndex) -> bool {
@@ -395,35 +393,31 @@ mod tests {
     }
 
     #[test]
-    fn cluster_version_rises_when_all_members_support_it_and_never_falls() {
+    fn cluster_version_rises_only_by_an_explicit_change_and_never_falls() {
         let with_version = |raft_id, version| ServerRow {
             max_cluster_version: version,
             ..server(raft_id, "a")
         };
-        let change = |membership: &ClusterMembership, voters: &[u64], servers: Vec<ServerRow>| {
+        let remove_second = |membership: &ClusterMembership, cluster_version| {
             let context = MembersContext {
-                servers,
+                cluster_version,
                 ..MembersContext::default()
             };
-            let members = Membership::from_voters(voters.iter().map(|&id| RaftId(id)));
+            let members = Membership::from_voters([RaftId(1)]);
             let (after, _) = membership.apply_change(members, LogIndex(7), &context.encode_to_vec());
             ClusterMembership::decode(&after.encode()).unwrap()
         };
-        let initial =
-            ClusterMembership::initial([with_version(1, 1), with_version(2, 0), with_version(3, 2)]);
-        assert_eq!(initial.cluster_version(), 0);
+        let initial = ClusterMembership::initial([with_version(1, 2), with_version(2, 1)]);
+        assert_eq!(initial.cluster_version(), 1);
 
-        let upgraded = change(&initial, &[1, 2, 3], vec![with_version(2, 2)]);
-        assert_eq!(upgraded.cluster_version(), 1);
         assert_eq!(
-            change(&initial, &[1, 3], vec![]).cluster_version(),
+            remove_second(&initial, 0).cluster_version(),
             1,
-            "removing the outdated server must raise the cluster version"
+            "the remaining server may have been rolled back since its record was written"
         );
-        assert_eq!(
-            change(&upgraded, &[1, 2, 3], vec![with_version(2, 0)]).cluster_version(),
-            1
-        );
+        let raised = remove_second(&initial, 2);
+        assert_eq!(raised.cluster_version(), 2);
+        assert_eq!(remove_second(&raised, 1).cluster_version(), 2);
     }
 
     #[test]

@@ -1396,6 +1396,9 @@ pub struct MembersContext {
     /// The Raft IDs of servers that an operator is removing.
     #[prost(uint64, repeated, tag = "3")]
     pub removed_by_operator: ::prost::alloc::vec::Vec<u64>,
+    /// If higher than the cluster version, the new cluster version.
+    #[prost(uint32, tag = "4")]
+    pub cluster_version: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetAutopilot {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use lictor_proto::v1::{CheckRow, ClientAgent, Join, NodeRow, ProbeReply, Removal, RemovalKind, Silence};
 use lictor_proto::{LogIndex, MonoTime, Term};
 use lictor_raft::{Membership, Status};
+use prost::Message as _;
 
 use super::*;
 use crate::membership::health::NodeKind;
@@ -574,4 +575,37 @@ fn restored_agents_get_time_to_find_the_cluster() {
     };
 
     assert_eq!([health(80), health(81)], ["stays", "critical"]);
+}
+
+#[test]
+fn cluster_version_rises_only_while_all_members_run_a_build_that_supports_it() {
+    let upgraded = |id| ServerRow {
+        max_cluster_version: 2,
+        ..server(id, id)
+    };
+    let proposed_version = |silences: &[(u64, u64)], updated_members| {
+        let mut leader = leader(3, 0, silences);
+        let context = MembersContext {
+            servers: (1..=3).map(upgraded).collect(),
+            ..MembersContext::default()
+        };
+        let before = &leader.input.membership;
+        let (after, _) = before.apply_change(before.members().clone(), COMMIT, &context.encode_to_vec());
+        (leader.input.membership, leader.input.updated_members) = (Arc::new(after), updated_members);
+        let change = leader.run_at(0).change;
+        change.map_or(0, |change| change.into_parts().1.cluster_version)
+    };
+
+    assert_eq!(proposed_version(&[], vec![]), 2);
+    assert_eq!(proposed_version(&[(3, 1)], vec![]), 0, "server 3 is restarting");
+    assert_eq!(
+        proposed_version(&[], vec![server(3, 3)]),
+        0,
+        "server 3 was rolled back"
+    );
+    assert_eq!(
+        proposed_version(&[], vec![server(3, 2)]),
+        0,
+        "server 3 was rolled back, and a name conflict keeps its record from being updated"
+    );
 }
