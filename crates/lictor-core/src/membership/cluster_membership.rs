@@ -244,11 +244,11 @@ impl ClusterMembership {
         removed.drain(..removed.len().saturating_sub(REMOVED_MAX));
         let changed = Self {
             members,
-            version,
             servers,
             autopilot,
             removed,
             departed,
+            version,
         };
         (changed, is_applied)
     }
