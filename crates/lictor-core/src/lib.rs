@@ -47,8 +47,8 @@ pub use membership::health::{
     AutopilotInput, ClusterHealth, HEALTH_CHECK, MonitoredNodes, client_agents, former_servers,
 };
 pub use membership::local_member::{
-    DuplicateProcess, JoinObstacle, JoinSettings, Link, LocalMember, MEMBER_TICK, MemberContext,
-    MemberEffect, PeerProcesses,
+    DUPLICATE_REMEDY, DuplicateProcess, JoinObstacle, JoinSettings, Link, LocalMember, MEMBER_TICK,
+    MemberContext, MemberEffect, PeerProcesses,
 };
 pub use membership::survey::Survey;
 pub use membership::{ALIVE_WITHIN, FAILURE_TIMEOUT_MIN};

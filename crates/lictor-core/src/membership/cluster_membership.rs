@@ -152,10 +152,12 @@ impl ClusterMembership {
 
     /// Returns whether `id` is the only member, and the cluster has never had another.
     pub(crate) fn has_only_had(&self, id: RaftId) -> bool {
-        self.members.is_sole_voter(id)
-            && self.servers.len() == 1
-            && self.departed.is_empty()
-            && self.removed.is_empty()
+        self.members.is_sole_voter(id) && !self.has_had_several_members()
+    }
+
+    /// Returns whether more than one server is, or has been, a member.
+    pub(crate) fn has_had_several_members(&self) -> bool {
+        self.servers.len() > 1 || !self.departed.is_empty() || !self.removed.is_empty()
     }
 
     /// Returns whether `id` is a voter. During joint consensus, only the new configuration counts.

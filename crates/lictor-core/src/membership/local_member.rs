@@ -19,6 +19,7 @@ use lictor_proto::v1::{BootstrapRecord, Hello, Join, JoinReply, ServerRow};
 
 use super::millis;
 use crate::{ClusterMembership, ProposeError, address};
+pub use duplicates::DUPLICATE_REMEDY;
 use duplicates::KnownCopy;
 pub use peer_processes::{DuplicateProcess, Link, PeerProcesses};
 
@@ -289,7 +290,8 @@ impl LocalMember {
             uptime_ms: millis(context.now),
             is_duplicate: self.original.is_some(),
             has_had_leader: self.has_had_leader,
-            quorum_size: self.quorum_size(context),
+            has_quorum: self.has_quorum(context),
+            has_had_peers: context.membership.has_had_several_members(),
             duplicate_incarnation: self.running_copy(context.now).map(|copy| copy.incarnation),
             incarnation: self.incarnation,
             is_founder_invitation: false,

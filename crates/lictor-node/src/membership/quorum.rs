@@ -3,7 +3,7 @@
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
-use lictor_core::{FAILURE_TIMEOUT_MIN, JoinObstacle, address};
+use lictor_core::{DUPLICATE_REMEDY, FAILURE_TIMEOUT_MIN, JoinObstacle, address};
 use lictor_proto::RaftId;
 use lictor_proto::v1::ServerRow;
 
@@ -41,8 +41,8 @@ impl Members {
             let own = address(&replica.identity.to_member(replica.me));
             return Some(LeaderlessDiagnosis {
                 advice: format!(
-                    "this server at {own} is a duplicate of the running server at {original}, and serves no requests; its \
-                     data directory is a copy, so stop it, and start a new server with an empty data directory"
+                    "this server at {own} is a duplicate of the running server at {original}, and serves no requests; \
+                     {DUPLICATE_REMEDY}"
                 ),
                 unreachable: Vec::new(),
             });
@@ -144,7 +144,8 @@ pub(crate) async fn run_quorum_checks(members: Weak<Members>) {
         // Wait one more interval, so that servers that failed together with the leader count as unreachable.
         if had_leader_at.elapsed() > FAILURE_TIMEOUT_MIN + CHECK_INTERVAL && !is_repeated {
             let names: Vec<_> = diagnosis.unreachable.iter().map(|server| &*server.name).collect();
-            tracing::error!(unreachable = names.join(","), "{}", diagnosis.advice);
+            let unreachable = (!names.is_empty()).then(|| names.join(","));
+            tracing::error!(unreachable, "{}", diagnosis.advice);
             logged = Some((Instant::now(), diagnosis));
         }
     }

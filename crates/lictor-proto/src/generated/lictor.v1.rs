@@ -1781,10 +1781,9 @@ pub struct Hello {
     /// True if the sending process has had a leader.
     #[prost(bool, tag = "9")]
     pub has_had_leader: bool,
-    /// The number of voters that accept the sending process, including itself, or 0 if they are no majority. Of two processes
-    /// with one Raft ID, the one with the higher number is the original, or else the one that has had a leader, or else the older.
-    #[prost(uint32, tag = "10")]
-    pub quorum_size: u32,
+    /// True if a majority of the voters accepts the sending process.
+    #[prost(bool, tag = "10")]
+    pub has_quorum: bool,
     /// The `incarnation` of a running copy of the sender, which must serve nothing.
     #[prost(uint64, optional, tag = "11")]
     pub duplicate_incarnation: ::core::option::Option<u64>,
@@ -1795,6 +1794,9 @@ pub struct Hello {
     /// A random number that distinguishes the sending process from others with its Raft ID.
     #[prost(uint64, tag = "13")]
     pub incarnation: u64,
+    /// True if the sender's cluster has, or has had, another member.
+    #[prost(bool, tag = "14")]
+    pub has_had_peers: bool,
 }
 /// A member's response to the leader's periodic probe.
 #[derive(Clone, PartialEq, ::prost::Message)]

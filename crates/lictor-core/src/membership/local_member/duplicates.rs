@@ -10,6 +10,11 @@ use lictor_proto::v1::Hello;
 use super::{LocalMember, MemberContext, MemberEffect, SEEN_FOR};
 use crate::address;
 
+/// The advice for a server that has halted as a duplicate. The decision can be wrong, so it must not tell the operator to
+/// delete this server's data unchecked.
+pub const DUPLICATE_REMEDY: &str = "one of the two data directories is a copy. Stop the copy, and replace it with a new \
+    server with an empty data directory. If this server is the original, keep its data directory and restart it afterwards";
+
 /// Another process that this one has prevailed against.
 #[derive(Debug)]
 pub(super) struct KnownCopy {
@@ -40,14 +45,12 @@ impl LocalMember {
             && records.is_none_or(|(theirs, ours)| theirs.cluster_id == ours.cluster_id)
     }
 
-    /// Returns the number of voters that accept this process, or 0 if they are no majority. The number matters, because a
-    /// copy from the time when the cluster had one server is a majority by itself.
-    pub(super) fn quorum_size(&self, context: MemberContext<'_>) -> u32 {
+    /// Returns whether a majority of the voters accepts this process.
+    pub(super) fn has_quorum(&self, context: MemberContext<'_>) -> bool {
         let is_connected = |id: &RaftId| id.0 == self.me.raft_id || (context.link)(*id).is_alive();
         let voters = context.membership.members().voters();
         let (connected, others): (Vec<_>, Vec<_>) = voters.partition(is_connected);
-        let size = u32::try_from(connected.len()).unwrap_or(u32::MAX);
-        if connected.len() > others.len() { size } else { 0 }
+        connected.len() > others.len()
     }
 
     /// Handles a greeting or response of another process with this server's Raft ID.
@@ -61,15 +64,13 @@ impl LocalMember {
             address(&self.me),
             theirs.server.as_ref().map(address).unwrap_or_default(),
         );
-        let claim = |hello: &Hello| (hello.quorum_size, hello.has_had_leader, hello.uptime_ms);
         let ours = self.hello(false, context);
         // A known copy never prevails, so a restart of the original does not cost it its place.
         let must_yield = if theirs.is_duplicate || ours.is_duplicate {
             false
         } else if theirs.duplicate_incarnation == Some(self.incarnation) {
             true
-        } else if (&own, self.incarnation) > (&other, theirs.incarnation)
-            || !is_response && ours.quorum_size == 0
+        } else if (&own, self.incarnation) > (&other, theirs.incarnation) || !is_response && !ours.has_quorum
         {
             // A process without a quorum may have been stalled, and so may be reading an old greeting.
             return self.add_contacts([other]);
@@ -96,7 +97,7 @@ impl LocalMember {
                 original,
                 duplicate = own,
                 "this server is a duplicate of a running server with the same Raft ID and node ID, and serves no \
-                 requests; its data directory is a copy. Stop it, and start a new server with an empty data directory"
+                 requests; {DUPLICATE_REMEDY}"
             );
         } else {
             tracing::error!(
@@ -106,4 +107,17 @@ impl LocalMember {
             );
         }
     }
+}
+
+/// Ranks a process. The one with the higher claim prevails.
+///
+/// A copy from the time when the cluster had one server is a quorum by itself, so the history counts first. The size of a
+/// quorum does not count, because copies of all servers would then outrank originals of which one is down.
+fn claim(hello: &Hello) -> (bool, bool, bool, u64) {
+    (
+        hello.has_had_peers,
+        hello.has_quorum,
+        hello.has_had_leader,
+        hello.uptime_ms,
+    )
 }

@@ -2,6 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use lictor_proto::LogIndex;
+use lictor_raft::Membership;
+
 use super::*;
 
 static INCARNATIONS: AtomicU64 = AtomicU64::new(1);
@@ -12,8 +15,9 @@ struct Server {
     now: Duration,
     membership: ClusterMembership,
     leader: Option<RaftId>,
-    /// The state of every connection.
+    /// The state of every connection, except the one to `down`.
     link: Link,
+    down: Option<RaftId>,
 }
 
 fn row(raft_id: u64, host: &str) -> ServerRow {
@@ -34,6 +38,7 @@ fn new_server(me: ServerRow, settings: JoinSettings) -> Server {
         membership: ClusterMembership::default(),
         leader: None,
         link: Link::default(),
+        down: None,
     }
 }
 
@@ -60,6 +65,7 @@ fn member(raft_id: u64, host: &str, size: u64, uptime_secs: u64) -> Server {
             is_connected: true,
             since_contact: Some(Duration::ZERO),
         },
+        down: None,
     }
 }
 
@@ -69,7 +75,13 @@ impl Server {
             now: self.now,
             membership: &self.membership,
             leader: self.leader,
-            link: &|_| self.link,
+            link: &|id| {
+                if Some(id) == self.down {
+                    Link::default()
+                } else {
+                    self.link
+                }
+            },
             new_cluster_id: &|| "new".to_owned(),
         };
         call(&mut self.member, context)
@@ -278,11 +290,30 @@ fn older_process_halts_if_the_quorum_has_accepted_the_other() {
 
 #[test]
 fn older_copy_from_a_single_server_cluster_halts() {
+    for is_original_connected in [true, false] {
+        assert_prevails(|original, copy| {
+            original.link.is_connected = is_original_connected;
+            copy.membership = ClusterMembership::initial([row(2, "h2")]);
+            (copy.now, copy.member.has_had_leader) = (Duration::from_secs(60), true);
+        });
+    }
+}
+
+/// All servers were copied and have found each other, while one of the originals is down.
+#[test]
+fn copy_with_a_larger_quorum_halts() {
     assert_prevails(|original, copy| {
-        original.member.has_had_leader = true;
-        *copy = member(2, &copy.member.me.address, 1, 60);
-        copy.membership = ClusterMembership::initial([row(2, "h2")]);
-        copy.member.has_had_leader = true;
+        original.down = Some(RaftId(3));
+        copy.now = Duration::from_secs(1);
+    });
+}
+
+#[test]
+fn copy_from_before_the_cluster_shrank_to_one_server_halts() {
+    assert_prevails(|original, copy| {
+        let alone = Membership::from_voters([RaftId(2)]);
+        (original.membership, _) = original.membership.apply_change(alone, LogIndex(9), &[]);
+        copy.now = Duration::from_secs(1);
     });
 }
 
