@@ -207,7 +207,7 @@ impl Members {
         let members = Arc::clone(self);
         self.transport.spawn(async move {
             let (replica, raft_status) = (&members.replica, &members.replica.raft_status);
-            // The core discards the input if the membership changes from here on, so a survey never predates a change.
+            // The core discards the input if the members change from here on, so a survey never predates a change.
             let membership = replica.membership();
             let survey = members.survey(&membership).await;
             // Wait until all committed entries are applied. Otherwise a health update could re-register a
