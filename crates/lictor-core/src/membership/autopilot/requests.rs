@@ -303,7 +303,13 @@ fn decide_join(new: ServerRow, run: &Run<'_>) -> Decision {
                 original: running_at,
                 duplicate: address(&new),
             };
-            return Decision::Finish(Err(ProposeError::Refused(duplicate.to_string())));
+            let refusal = Err(ProposeError::Refused(duplicate.to_string()));
+            // A member that misses the probe may have just stopped, to restart at the new address.
+            return if survey.replies.contains_key(&id) {
+                Decision::Finish(refusal)
+            } else {
+                Decision::Wait(refusal)
+            };
         }
         let update = updated_member(current, &new).and_then(|new| run.update(new));
         return update.map_or(Decision::Finish(Ok(())), Decision::Change);

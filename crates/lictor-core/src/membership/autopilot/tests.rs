@@ -504,6 +504,32 @@ fn join_request_does_not_move_a_running_member() {
 }
 
 #[test]
+fn member_that_has_just_restarted_elsewhere_is_not_refused_as_a_duplicate() {
+    let mut leader = leader(3, 0, &[]);
+    leader.input.survey.replies.remove(&RaftId(3));
+    let join = Join {
+        server: Some(ServerRow {
+            port: 99,
+            ..server(3, 3)
+        }),
+        is_operator_request: false,
+    };
+    let (request, membership) = (MemberRequest::Join(join), &leader.input.membership);
+    assert!(
+        leader
+            .requests
+            .push(REQUEST, request, membership, leader.now)
+            .is_none()
+    );
+
+    let plan = leader.run_at(0);
+    assert!(plan.results.is_empty() && plan.change.is_none());
+
+    leader.input.survey = self::leader(3, 0, &[(3, 1)]).input.survey;
+    assert_eq!(leader.run_at(1).requested_by, Some(REQUEST));
+}
+
+#[test]
 fn former_server_fails_after_thirty_seconds_and_a_member_recovers_at_once() {
     let health = |kind, before, last| leader(3, 0, &[]).health(kind, before, 0..=last);
 
