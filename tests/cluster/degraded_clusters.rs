@@ -95,7 +95,7 @@ fn await_output(server: &Server, words: &[&str], fragments: &[&str]) -> Result<(
 }
 
 /// Waits until `agent` lists exactly the `expected` members as failed.
-fn await_failed(agent: &Server, expected: &[&str]) -> Result<()> {
+pub(crate) fn await_failed(agent: &Server, expected: &[&str]) -> Result<()> {
     wait_until("the failed members", TIMEOUT, || {
         let members = agent.get("/v1/agent/members")?.json()?;
         let all = members.as_array().context("the response is not a list")?;

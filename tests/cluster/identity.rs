@@ -13,6 +13,7 @@ use lictor_tests::{
 use rustix::process::Signal;
 
 use crate::bootstrap::{await_http, await_log_line, await_peers};
+use crate::degraded_clusters::await_failed;
 use crate::server_maintenance::await_voters;
 use crate::voter_changes::{acquire, await_release, ensure_locks_stay_held};
 use crate::{TIMEOUT, with_cluster};
@@ -109,6 +110,29 @@ fn copy_of_a_server_is_refused_and_the_original_keeps_its_place() -> Result<()> 
             let peers = cluster.server(other).get("/v1/status/peers")?.text();
             ensure!(!peers.contains("127.0.0.2"), "{peers}");
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn join_command_does_not_admit_a_refused_copy() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2])?;
+        let original = cluster.others(leader)[0];
+        let copy = launch_copy(cluster.server(original), false)?;
+        ensure_fails_with(&copy, "duplicate")?;
+        cluster.server_mut(original).kill()?;
+        await_failed(
+            cluster.server(leader),
+            &[&cluster.server(original).node_config().name],
+        )?;
+
+        let member = join_address(cluster.server(leader).node_config());
+        let response = copy.put(&format!("/v1/agent/join/{member}"), "")?;
+
+        ensure!(response.text().contains("duplicate"), "{}", response.status);
+        let peers = cluster.server(leader).get("/v1/status/peers")?.text();
+        ensure!(!peers.contains("127.0.0.2"), "{peers}");
         Ok(())
     })
 }

@@ -39,7 +39,7 @@ pub enum JoinError {
     /// The leader refused to readmit a server, with this message.
     #[error("{0}")]
     Refused(String),
-    /// The other server has this server's Raft ID.
+    /// The server at this address has this server's Raft ID.
     #[error("{0} is a duplicate of this server, or this server is a duplicate of it; see the logs of both")]
     Duplicate(String),
     /// A server was removed, and no leader responded.
@@ -64,6 +64,12 @@ impl Members {
     /// Joins the servers at all addresses of `contact` (`host:port`). Succeeds if that works for one of them.
     pub(crate) async fn join_server(&self, contact: &str) -> Result<(), JoinError> {
         self.transport.peers().ok_or(JoinError::NoTransport)?;
+        if let Some(original) = self
+            .discovery
+            .step(|member, _| member.original().map(str::to_owned))
+        {
+            return Err(JoinError::Duplicate(original));
+        }
         join_each_address(contact, |address| self.join_address(address)).await
     }
 
