@@ -51,7 +51,7 @@ async fn list_peers(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult
     let leader_index = servers
         .iter()
         .find(|server| server.leader)
-        .map_or(0, |leader| leader.last_index);
+        .map(|leader| leader.last_index);
     let header = [
         "Node",
         "ID",
@@ -64,11 +64,13 @@ async fn list_peers(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult
     ]
     .map(str::to_owned);
     let row = |server: RaftServer| {
-        let (state, behind) = if server.leader {
-            ("leader", "-".to_owned())
-        } else {
-            let behind = leader_index.saturating_sub(server.last_index);
-            ("follower", format!("{behind} commits"))
+        let state = if server.leader { "leader" } else { "follower" };
+        let behind = match leader_index.filter(|_| !server.leader) {
+            None => "-".to_owned(),
+            Some(index) => match index.saturating_sub(server.last_index) {
+                1 => "1 commit".to_owned(),
+                behind => format!("{behind} commits"),
+            },
         };
         [
             server.node,
@@ -144,6 +146,17 @@ mod tests {
                      n1    i-1  127.0.0.1:1  leader    true   3             30            -\n\
                      n2    i-2  127.0.0.1:2  follower  false  3             26            4 commits\n";
         assert_eq!(result.out, table);
+    }
+
+    #[test]
+    fn list_peers_shows_no_lag_without_a_leader() {
+        let response = r#"{"Servers":[
+            {"ID":"i-2","Node":"n2","Address":"127.0.0.1:2","Leader":false,"ProtocolVersion":"3","Voter":true,"LastIndex":0}
+            ],"Index":0}"#;
+
+        let result = run("lictor operator raft list-peers -stale", "", &[(200, response)]);
+
+        assert!(result.out.ends_with("  -\n"), "{}", result.out);
     }
 
     #[test]
