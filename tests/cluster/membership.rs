@@ -1,9 +1,13 @@
 //! Membership changes: servers that leave, are removed, or rejoin with an empty data directory.
 
+use std::net::TcpListener;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Load, binary, skip, wait_until, wipe_data_dir};
+use lictor_tests::{
+    Cluster, Load, NodeConfig, Server, ServerOptions, binary, skip, wait_until, wipe_data_dir,
+};
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
@@ -93,4 +97,60 @@ fn force_leave_removes_dead_server() -> Result<()> {
         ensure!(cluster.server(via).put("/v1/kv/k", "v")?.is_true());
         Ok(())
     })
+}
+
+const AUTOPILOT_CONFIGURATION: &str = "/v1/operator/autopilot/configuration";
+
+/// The settings are replicated in membership changes, of which Raft admits one at a time.
+#[test]
+fn dead_voter_is_removed_while_clients_keep_setting_the_autopilot_configuration() -> Result<()> {
+    with_cluster(4, |cluster| {
+        let leader = cluster.await_leader(&[0, 1, 2, 3])?;
+        let dead = cluster.others(leader)[0];
+        let settings = cluster.server(leader).get(AUTOPILOT_CONFIGURATION)?.body;
+        cluster.server_mut(dead).kill()?;
+        let is_done = AtomicBool::new(false);
+        let keep_setting = || {
+            let (mut client, mut stored) = (cluster.server(leader).client(), 0);
+            while !is_done.load(Ordering::Relaxed) {
+                let response = client.put(AUTOPILOT_CONFIGURATION, &settings);
+                stored += usize::from(response.is_ok_and(|response| response.status == 200));
+            }
+            stored
+        };
+
+        let (removal, stored) = std::thread::scope(|scope| {
+            let clients = [(); 4].map(|()| scope.spawn(keep_setting));
+            let removal = await_peer_count(cluster, leader, 3);
+            is_done.store(true, Ordering::Relaxed);
+            (removal, clients.map(|client| client.join().unwrap_or(0)))
+        });
+
+        removal?;
+        ensure!(!stored.contains(&0), "{stored:?}");
+        let attempts = cluster.server(leader).log().matches("server is dead").count();
+        ensure!(attempts <= 1, "the removal was proposed {attempts} times");
+        Ok(())
+    })
+}
+
+#[test]
+fn development_server_without_peer_ports_stores_the_autopilot_configuration() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("Consul does not start if its ports are in use");
+    }
+    let mut node = NodeConfig::standalone()?;
+    let taken = TcpListener::bind((node.address, 0))?;
+    node.server_port = taken.local_addr()?.port();
+    let server = Server::start_with(ServerOptions {
+        node_config: Some(node),
+        dev: true,
+        ..ServerOptions::default()
+    })?;
+    ensure!(server.log().contains("standalone development server"));
+
+    ensure!(server.put(AUTOPILOT_CONFIGURATION, r#"{"MinQuorum": 5}"#)?.status == 200);
+
+    ensure!(server.get(AUTOPILOT_CONFIGURATION)?.json()?["MinQuorum"] == 5);
+    Ok(())
 }

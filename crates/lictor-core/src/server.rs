@@ -569,7 +569,7 @@ impl<R: LogReader> Server<R> {
         {
             tracing::warn!("disk is nearly full; transferring leadership to a server with more space");
             self.transfer(None);
-        } else if input.membership.has_same_members(&self.membership) {
+        } else if Arc::ptr_eq(&input.membership, &self.membership) {
             let requests = &mut leader_state.member_requests;
             let plan = leader_state.autopilot.run(health, input, requests, self.now);
             self.carry_out(plan);

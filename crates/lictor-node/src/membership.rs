@@ -22,6 +22,7 @@ use lictor_core::{
 };
 use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, ProbeReply, Removal, RemovalKind, ServerRow};
+use lictor_state::Outcome;
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -71,7 +72,7 @@ impl Members {
 
     /// Passes a request to autopilot on this server, which must be the leader. Returns [`ProposeError::NoLeader`] whenever
     /// the caller must retry.
-    async fn request(&self, request: MemberRequest) -> Result<(), ProposeError> {
+    async fn request(&self, request: MemberRequest) -> Result<Outcome, ProposeError> {
         if !self.replica.raft_status.is_serving() {
             return Err(ProposeError::NoLeader);
         }
@@ -82,7 +83,7 @@ impl Members {
             .await
         {
             Err(ProposeError::ChangePending) => Err(ProposeError::NoLeader),
-            result => result.map(drop),
+            result => result,
         }
     }
 
@@ -207,7 +208,7 @@ impl Members {
         let members = Arc::clone(self);
         self.transport.spawn(async move {
             let (replica, raft_status) = (&members.replica, &members.replica.raft_status);
-            // The core discards the input if the members change from here on, so a survey never predates a change.
+            // The core discards the input if the membership changes from here on, so a survey never predates a change.
             let membership = replica.membership();
             let survey = members.survey(&membership).await;
             // Wait until all committed entries are applied. Otherwise a health update could re-register a

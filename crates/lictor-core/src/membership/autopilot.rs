@@ -116,6 +116,8 @@ pub(crate) struct Autopilot {
     /// How long this server has been running autopilot without a stall.
     pub(crate) observed_for: Duration,
     last_run: Option<Duration>,
+    /// Whether the last run made a change for a request.
+    has_served_request: bool,
 }
 
 /// The inputs of one autopilot run.
@@ -152,7 +154,8 @@ impl Autopilot {
         pause > STALL_THRESHOLD
     }
 
-    /// Runs autopilot once and returns the changes to propose. Requests take precedence over its own changes.
+    /// Runs autopilot once and returns the changes to propose. Requests and its own changes take turns, so that a stream
+    /// of requests cannot keep a dead voter in the cluster.
     pub(crate) fn run(
         &mut self,
         mut health: ClusterHealth,
@@ -184,8 +187,13 @@ impl Autopilot {
         if run.membership.members().is_joint() {
             return plan;
         }
-        let mut change = requests.serve(&run, &mut plan);
-        if change.is_none() && !plan.should_transfer {
+        let is_own_turn = std::mem::take(&mut self.has_served_request);
+        let mut change = is_own_turn.then(|| self.own_change(&run)).flatten();
+        if change.is_none() {
+            change = requests.serve(&run, &mut plan);
+            self.has_served_request = change.is_some();
+        }
+        if change.is_none() && !plan.should_transfer && !is_own_turn {
             change = self.own_change(&run);
         }
         if let Some((change, commands)) = change {
@@ -331,12 +339,18 @@ impl<'a> Run<'a> {
             cluster_version,
             ..MembersContext::default()
         };
-        let same_voters = vec![MemberChange::AddVoter(self.health.status.leader?)];
-        let change = SafeChange::check(same_voters, context, self.membership, &self.ready).ok()?;
+        let change = self.change_context(context)?;
         tracing::info!(
             cluster_version,
             "all servers support a higher cluster version; raising it"
         );
+        Some(change)
+    }
+
+    /// Replicates `context` in a change that leaves the members as they are.
+    fn change_context(&self, context: MembersContext) -> Option<Change> {
+        let same_voters = vec![MemberChange::AddVoter(self.health.status.leader?)];
+        let change = SafeChange::check(same_voters, context, self.membership, &self.ready).ok()?;
         Some((change, Vec::new()))
     }
 

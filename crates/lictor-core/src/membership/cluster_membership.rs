@@ -160,12 +160,6 @@ impl ClusterMembership {
         self.servers.len() > 1 || !self.departed.is_empty() || !self.removed.is_empty()
     }
 
-    /// Returns whether `other` differs from this membership in at most its autopilot settings.
-    pub(crate) fn has_same_members(&self, other: &Self) -> bool {
-        (&self.members, &self.servers, &self.removed, self.version)
-            == (&other.members, &other.servers, &other.removed, other.version)
-    }
-
     /// Returns whether `id` is a voter. During joint consensus, only the new configuration counts.
     pub fn is_voter(&self, id: RaftId) -> bool {
         self.members.voters().any(|voter| voter == id)

@@ -1,9 +1,7 @@
 //! Tests of the consensus state machine with a leader and a follower. The actions that it emits are executed
 //! immediately unless a test holds them back.
 
-use lictor_proto::v1::{
-    MembersContext, NodeRow, Register, ServerRow, SessionCreate, SessionRow, SetAutopilot,
-};
+use lictor_proto::v1::{MembersContext, NodeRow, Register, ServerRow, SessionCreate, SessionRow};
 use lictor_proto::{SessionId, Term};
 use lictor_raft::{
     Config, DiskBudget, DiskStatus, LogWriter as _, MemLog, MemReader, MemWriter, StateMetadata,
@@ -448,28 +446,14 @@ fn reads_are_batched_at_in_flight_limit_of_their_policy() {
 }
 
 /// Autopilot must ignore health data collected before a membership change. Otherwise, proposing a member's
-/// new address could add back a member that was just removed. New settings do not count, because a client that kept
-/// setting them would stop autopilot.
+/// new address could add back a member that was just removed.
 #[test]
-fn autopilot_ignores_input_for_outdated_members() {
-    let moved = MembersContext {
-        servers: vec![ServerRow { port: 8, ..row(2) }],
-        ..MembersContext::default()
-    };
-    let configured = MembersContext {
-        autopilot: Some(SetAutopilot {
-            autopilot: Some((&crate::AutopilotConfig::default()).into()),
-            cas: None,
-        }),
-        ..MembersContext::default()
-    };
-    for (context, changes) in [(moved, 0), (configured, 1)] {
-        let mut pair = Pair::elected(0, hold_nothing);
-        let before = Arc::clone(&pair.leader().membership);
-        let (after, _) = before.apply_change(before.members().clone(), LogIndex(9), &context.encode_to_vec());
-        pair.deliver(0, Event::MembershipChanged(Arc::new(after)));
+fn autopilot_ignores_input_for_outdated_membership() {
+    let mut pair = Pair::elected(0, hold_nothing);
+    let membership = Arc::clone(&pair.leader().membership);
 
-        pair.report_health(before, vec![ServerRow { port: 9, ..row(2) }]);
+    for (membership, changes) in [(Arc::new((*membership).clone()), 0), (membership, 1)] {
+        pair.report_health(membership, vec![ServerRow { port: 9, ..row(2) }]);
 
         assert_eq!(pair.count("Raft(ApplyConf"), changes);
     }

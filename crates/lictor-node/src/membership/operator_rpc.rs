@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use lictor_core::{AutopilotConfig, ProposeError};
+use lictor_core::{AutopilotConfig, MemberRequest, ProposeError};
 use lictor_proto::v1::operator_reply::Result as Done;
 use lictor_proto::v1::operator_request::Operation;
 use lictor_proto::v1::{
@@ -179,12 +179,15 @@ impl Members {
     }
 
     async fn set_autopilot_on_leader(&self, set: SetAutopilot) -> Result<bool, ProposeError> {
+        if self.transport.link.get().is_some() {
+            let outcome = self.request(MemberRequest::Configure(set)).await?;
+            return Ok(matches!(outcome, Outcome::Bool(true)));
+        }
+        // A development server whose peer ports are in use runs no autopilot, so it proposes the change itself.
         let context = MembersContext {
             autopilot: Some(set),
             ..MembersContext::default()
         };
-        // Autopilot settings are replicated in a membership change entry, so propose a no-op change: add the
-        // leader, which is already a voter.
         let changes = vec![MemberChange::AddVoter(self.replica.me)];
         let (context, class) = (context.encode_to_vec(), ProposalClass::Internal);
         let event = |id| Input::ChangeMembers { id, changes, context }.into();

@@ -1,9 +1,10 @@
-//! Requests to join and to leave the cluster. Each waits for a survey that began after it arrived.
+//! Requests to join or leave the cluster, and to change the autopilot settings. Each waits for a survey that began after
+//! it arrived.
 
 use std::time::Duration;
 
 use lictor_proto::RaftId;
-use lictor_proto::v1::{Join, MembersContext, Removal, RemovalKind, ServerRow};
+use lictor_proto::v1::{Join, MembersContext, Removal, RemovalKind, ServerRow, SetAutopilot};
 use lictor_raft::{DiskStatus, MemberChange, PeerProgress, ProposalId};
 
 use super::{AutopilotPlan, Change, Run, deregister_command, updated_member};
@@ -28,6 +29,8 @@ pub enum MemberRequest {
     Join(Join),
     /// Removes a member, or checks whether the cluster can do without it.
     Remove(Removal),
+    /// Stores the autopilot settings. They are replicated in a membership change, of which Raft admits one at a time.
+    Configure(SetAutopilot),
 }
 
 /// The requests that wait for an autopilot run, oldest first.
@@ -189,6 +192,7 @@ fn immediate_result(
                 _ => Some(Ok(())),
             }
         }
+        MemberRequest::Configure(_) => None,
     }
 }
 
@@ -203,6 +207,14 @@ impl Pending {
             (None, MemberRequest::Join(join)) => decide_join(join.server.clone().unwrap_or_default(), run),
             (None, MemberRequest::Remove(removal)) => {
                 self.decide_removal(RaftId(removal.raft_id), removal.kind(), run)
+            }
+            (None, MemberRequest::Configure(set)) => {
+                let context = MembersContext {
+                    autopilot: Some(*set),
+                    ..MembersContext::default()
+                };
+                let change = run.change_context(context);
+                change.map_or(Decision::Finish(Err(ProposeError::NoLeader)), Decision::Change)
             }
         }
     }

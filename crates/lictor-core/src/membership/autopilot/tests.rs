@@ -244,6 +244,23 @@ fn learner_is_promoted_only_once_it_has_applied_the_state_and_a_recent_entry() {
 }
 
 #[test]
+fn requests_and_the_removal_of_a_dead_voter_take_turns() {
+    let mut leader = leader(5, 1, &[(5, 60)]);
+    let request = MemberRequest::Remove(Removal {
+        raft_id: 6,
+        kind: RemovalKind::Operator.into(),
+    });
+
+    let removed = (0..4).flat_map(|second| {
+        let (membership, now) = (&leader.input.membership, leader.now);
+        leader.requests.push(REQUEST, request.clone(), membership, now);
+        changes(leader.run_at(second))
+    });
+
+    assert_eq!(removed.collect::<Vec<_>>(), [6, 5, 6, 5].map(removal));
+}
+
+#[test]
 fn member_that_always_trails_a_little_counts_as_caught_up() {
     let mut leader = leader(1, 1, &[]);
 
