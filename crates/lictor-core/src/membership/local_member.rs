@@ -289,7 +289,7 @@ impl LocalMember {
             is_invitation,
             uptime_ms: millis(context.now),
             is_duplicate: self.original.is_some(),
-            has_had_leader: self.has_had_leader,
+            has_had_leader: self.has_had_leader || context.leader.is_some(),
             has_quorum: self.has_quorum(context),
             has_had_peers: context.membership.has_had_several_members(),
             duplicate_incarnation: self.running_copy(context.now).map(|copy| copy.incarnation),

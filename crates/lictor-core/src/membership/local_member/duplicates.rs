@@ -111,13 +111,14 @@ impl LocalMember {
 
 /// Ranks a process. The one with the higher claim prevails.
 ///
-/// A copy from the time when the cluster had one server is a quorum by itself, so the history counts first. The size of a
+/// A copy from the time when the cluster had one server is a quorum by itself, so the history counts first. A server
+/// that restarts accepts the first process that reaches it, so a quorum without a leader proves little. The size of a
 /// quorum does not count, because copies of all servers would then outrank originals of which one is down.
 fn claim(hello: &Hello) -> (bool, bool, bool, u64) {
     (
         hello.has_had_peers,
-        hello.has_quorum,
         hello.has_had_leader,
+        hello.has_quorum,
         hello.uptime_ms,
     )
 }

@@ -275,8 +275,8 @@ fn younger_of_two_processes_halts() {
 #[test]
 fn older_process_that_never_had_a_leader_halts() {
     assert_prevails(|original, copy| {
-        original.member.has_had_leader = true;
-        copy.now = Duration::from_secs(60);
+        (original.leader, original.member.has_had_leader) = (None, true);
+        (copy.leader, copy.now) = (None, Duration::from_secs(60));
     });
 }
 
@@ -286,6 +286,12 @@ fn older_process_halts_if_the_quorum_has_accepted_the_other() {
         (former.now, former.link) = (Duration::from_secs(60), Link::default());
         former.member.has_had_leader = true;
     });
+}
+
+/// One server is down, and the other has restarted and accepted the copy first.
+#[test]
+fn copy_with_a_quorum_but_no_leader_halts() {
+    assert_prevails(|original, copy| (original.link, copy.leader) = (Link::default(), None));
 }
 
 #[test]
