@@ -336,3 +336,21 @@ fn callers_without_a_valid_token_leave_forwarding_capacity_for_backups() -> Resu
         Ok(())
     })
 }
+
+#[test]
+fn refused_agent_gives_the_reason_when_it_cannot_resolve_a_token() -> Result<()> {
+    with_acl_cluster("", |cluster| {
+        let agent = cluster.launch_client_agent(cluster.server(0).node(), "")?;
+
+        wait_until("an error that names the refusal", TIMEOUT, || {
+            let response =
+                request_with_token(&agent, MANAGEMENT_TOKEN, "GET", "/v1/agent/members", &Value::Null)?;
+            let text = response.text();
+            ensure!(
+                response.status == 403 && text.contains("no server accepts this agent: 127.0.0.1:"),
+                "{text}"
+            );
+            Ok(Some(()))
+        })
+    })
+}

@@ -208,7 +208,10 @@ impl TokenResolver {
                     ttl,
                 ))),
                 (DownPolicy::ExtendCache | DownPolicy::AsyncCache, Some(cached)) => Ok(cached),
-                _ => Err(TokenError::NoServer),
+                _ => Err(self
+                    .node
+                    .upstream_refusal()
+                    .map_or(TokenError::NoServer, TokenError::AgentRefused)),
             };
         };
         if !granted.acl_enabled {

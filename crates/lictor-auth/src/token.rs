@@ -28,6 +28,9 @@ pub enum TokenError {
     /// A client agent could not reach a server to resolve the token.
     #[error("Permission denied: no server is reachable to resolve the ACL token")]
     NoServer,
+    /// A client agent could not resolve the token, because the servers refuse the agent for the given reason.
+    #[error("Permission denied: cannot resolve the ACL token, because no server accepts this agent: {0}")]
+    AgentRefused(String),
     /// ACLs are enabled on this client agent but not on the servers.
     #[error(
         "Permission denied: ACLs are enabled on this agent but not on the servers; set acl.enabled \

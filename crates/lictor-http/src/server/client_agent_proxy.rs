@@ -66,9 +66,9 @@ const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 /// Largest request body for which a forwarded write counts as [`RequestClass::Small`]. Such writes use the
 /// pooled connections for small requests.
 const SMALL_MAX_BYTES: u64 = 64 * 1024;
-/// The error of a blocking query that was waiting when its cluster was replaced by a recovered one.
+/// The error of a blocking query that was waiting when its cluster was replaced by a recovered or rebuilt one.
 const RECOVERED_MESSAGE: &str =
-    "the cluster was recovered from quorum loss; repeat the query without its index";
+    "the cluster was recovered from quorum loss or rebuilt; repeat the query without its index";
 
 /// Forwards a client agent's requests to its upstream server.
 #[derive(Debug)]

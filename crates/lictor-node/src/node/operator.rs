@@ -192,14 +192,15 @@ impl Node {
         let advice = "this client agent cannot reach any server that has the cluster's data; start the servers, or \
                       check the network and retry_join";
         self.upstream_server().is_none().then(|| LeaderlessDiagnosis {
-            advice: self
-                .0
-                .upstream
-                .get()
-                .and_then(|upstream| upstream.refusal())
-                .unwrap_or_else(|| advice.to_owned()),
+            advice: self.upstream_refusal().unwrap_or_else(|| advice.to_owned()),
             unreachable: self.known_servers(),
         })
+    }
+
+    /// Returns why this client agent has no upstream server, if servers responded but refused it or belong to another
+    /// cluster.
+    pub fn upstream_refusal(&self) -> Option<String> {
+        self.0.upstream.get()?.refusal()
     }
 
     /// Returns the health of all members as seen by the leader.
