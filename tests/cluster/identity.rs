@@ -53,6 +53,22 @@ fn launch_at_copy_ip(original: &Server, data_dir: PathBuf, client: bool) -> Resu
     })
 }
 
+/// Starts the `number`th copy of a client agent, at an address of its own.
+fn launch_agent_copy(original: &Server, number: u8, retry_join: &[String]) -> Result<Server> {
+    let data_dir = original.temp_dir().join(format!("copy-{number}"));
+    std::fs::rename(clone_data_dir(original)?, &data_dir)?;
+    Server::launch(ServerOptions {
+        node_config: Some(NodeConfig {
+            address: Ipv4Addr::new(127, 0, 0, 2 + number),
+            retry_join: retry_join.to_vec(),
+            ..original.node_config().clone()
+        }),
+        data_dir: Some(data_dir),
+        client: true,
+        ..ServerOptions::default()
+    })
+}
+
 /// Waits until the logs of both processes, and `doctor` at `server`, name both addresses.
 fn await_duplicate_reports(original: &Server, copy: &Server, server: &Server) -> Result<()> {
     let fragments = ["duplicate", "127.0.0.1:", "127.0.0.2:"];
@@ -287,6 +303,69 @@ fn copy_of_a_client_agent_is_refused_and_does_not_keep_its_locks_alive() -> Resu
         wait_until("the copy to take the failed node over", TIMEOUT, || {
             Ok((address()? == "127.0.0.2").then_some(()))
         })
+    })
+}
+
+#[test]
+fn none_of_many_copies_of_a_client_agent_keeps_its_locks_alive() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let mut original = cluster.start_client_agent("web-1")?;
+        acquire(&original, "lock")?;
+        let launch = |number| launch_agent_copy(&original, number, &original.node_config().retry_join);
+        let copies = (0..8).map(launch).collect::<Result<Vec<_>>>()?;
+        for copy in &copies {
+            await_log_line(copy, &["duplicate"])?;
+        }
+        // Two more heartbeats of the original prove that a refused process is not its restart.
+        ensure_locks_stay_held(&original, "lock", Duration::from_secs(5))?;
+
+        original.kill()?;
+
+        await_release(cluster.server(0), "lock")
+    })
+}
+
+#[test]
+fn older_copy_of_a_client_agent_does_not_displace_the_original() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let mut original = cluster.start_client_agent("web-1")?;
+        let copy = launch_agent_copy(&original, 0, &[])?;
+        await_http(&copy)?;
+        original.crash_and_restart()?;
+        acquire(&original, "lock")?;
+
+        let server = join_address(cluster.server(0).node_config());
+        let response = copy.put(&format!("/v1/agent/join/{server}"), "")?;
+
+        ensure!(
+            response.status == 500 && response.text().contains("duplicate"),
+            "{}",
+            response.text()
+        );
+        ensure_locks_stay_held(&original, "lock", Duration::from_secs(2))
+    })
+}
+
+#[test]
+fn copy_of_a_client_agent_does_not_keep_its_locks_alive_in_a_rebuilt_cluster() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let mut original = cluster.start_client_agent("web-1")?;
+        acquire(&original, "lock")?;
+        let mut copy = launch_copy(&original, true)?;
+        await_duplicate_reports(&original, &copy, cluster.server(0))?;
+        let server = cluster.server_mut(0);
+        let snapshot = server.get("/v1/snapshot")?.body;
+        server.kill()?;
+        original.kill()?;
+        wipe_data_dir(server)?;
+        server.relaunch()?;
+        server.await_ready()?;
+        ensure_fails_with(&copy, "does not have this agent's node name and ID")?;
+
+        ensure!(server.put("/v1/snapshot", &snapshot)?.status == 200);
+
+        await_release(server, "lock")?;
+        copy.await_ready()
     })
 }
 

@@ -20,64 +20,61 @@ const FORGET_AFTER: Duration = Duration::from_secs(10 * 60);
 const ADDRESS_MAX_BYTES: usize = 512;
 /// How long a node is reserved against a known copy after the original's last heartbeat. An agent leaves when it restarts.
 const RESERVED_FOR: Duration = Duration::from_secs(10);
-/// The number of heartbeats after a rival's first that prove that both processes run. One may have been in flight.
-const PROOF_HEARTBEATS: u8 = 2;
 
-/// The process that holds each client agent's node, by lowercase node name.
+/// The process that holds each client agent's node.
 #[derive(Debug, Default)]
-pub struct AgentHeartbeats(BTreeMap<Bytes, Holder>);
+pub struct AgentHeartbeats {
+    /// By lowercase node name.
+    holders: BTreeMap<Bytes, Holder>,
+    /// The time of the first report to this leader. A node without a holder has been silent since then.
+    first_report: Option<Duration>,
+}
 
 #[derive(Debug)]
 struct Holder {
     process_id: u64,
     address: String,
-    /// The process's uptime at `last_heartbeat`.
-    uptime: Duration,
+    /// How long the process had held the node at `last_heartbeat`, under any leader.
+    held_for: Duration,
     last_heartbeat: Duration,
+    /// The time of the heartbeat before the last.
+    previous_heartbeat: Option<Duration>,
     has_disconnected: bool,
-    rival: Option<Rival>,
-}
-
-/// Another process that asks for the node.
-#[derive(Debug)]
-struct Rival {
-    process_id: u64,
-    address: String,
-    last_heartbeat: Duration,
-    /// The number of heartbeats that the holder has sent since the rival's first.
-    holder_heartbeats: u8,
+    /// The address of one running copy, and the time of its last heartbeat.
+    duplicate: Option<(String, Duration)>,
 }
 
 impl AgentHeartbeats {
     /// Returns the time since the last accepted heartbeat for the node `name`.
     pub fn since_heartbeat(&self, name: &str, now: Duration) -> Option<Duration> {
-        Some(now.saturating_sub(self.0.get(&fold_name(name))?.last_heartbeat))
+        Some(now.saturating_sub(self.holders.get(&fold_name(name))?.last_heartbeat))
     }
 
     /// Records a heartbeat or a disconnect, and decides whether its process holds the node. Returns `None` if the
     /// leader cannot track another agent.
     pub fn record(&mut self, alive: AgentAlive, now: Duration) -> Option<AgentAliveReply> {
-        let (name, uptime) = (fold_name(&alive.node), Duration::from_millis(alive.uptime_ms));
+        let (name, held_for) = (fold_name(&alive.node), Duration::from_millis(alive.held_for_ms));
         if alive.address.len() > ADDRESS_MAX_BYTES {
             return None;
         }
-        if self.0.len() >= AGENTS_MAX && !self.0.contains_key(&name) {
-            self.0
+        if self.holders.len() >= AGENTS_MAX && !self.holders.contains_key(&name) {
+            self.holders
                 .retain(|_, holder| now < holder.last_heartbeat + FORGET_AFTER);
         }
-        let is_full = self.0.len() >= AGENTS_MAX;
-        match self.0.get_mut(&name) {
+        let is_full = self.holders.len() >= AGENTS_MAX;
+        let observed_for = now.saturating_sub(*self.first_report.get_or_insert(now));
+        match self.holders.get_mut(&name) {
             Some(holder) if holder.process_id == alive.process_id => {
                 holder.has_disconnected = alive.has_disconnected;
                 if !alive.has_disconnected {
-                    return Some(holder.renew(uptime, now));
+                    return Some(holder.renew(held_for, now));
                 }
             }
             _ if alive.has_disconnected || name.is_empty() => {}
             Some(holder) if holder.prevails(&alive, now) => {
                 return Some(holder.refuse(alive, now));
             }
-            None if alive.is_duplicate && !alive.is_node_vacant => {
+            None if alive.is_duplicate && is_reserved(&alive, observed_for) => {
                 return Some(AgentAliveReply {
                     is_refused: true,
                     ..AgentAliveReply::default()
@@ -88,64 +85,66 @@ impl AgentHeartbeats {
                 let holder = Holder {
                     process_id: alive.process_id,
                     address: alive.address,
-                    uptime,
+                    held_for,
                     last_heartbeat: now,
+                    previous_heartbeat: None,
                     has_disconnected: false,
-                    rival: None,
+                    duplicate: None,
                 };
-                self.0.insert(name, holder);
+                self.holders.insert(name, holder);
             }
         }
         Some(AgentAliveReply::default())
     }
 }
 
+/// Returns whether a known copy must stay out of a node whose original has been silent for `silence`.
+fn is_reserved(copy: &AgentAlive, silence: Duration) -> bool {
+    !copy.is_node_vacant || silence < RESERVED_FOR
+}
+
 impl Holder {
     /// Returns whether this process keeps the node against `other`. A copy can be the first to reach a new leader, so the
-    /// older process wins.
+    /// process that was accepted first wins.
     fn prevails(&self, other: &AgentAlive, now: Duration) -> bool {
         let silence = now.saturating_sub(self.last_heartbeat);
         if other.is_duplicate {
-            return !other.is_node_vacant || silence < RESERVED_FOR;
+            return is_reserved(other, silence);
         }
-        let is_older = self.uptime + silence >= Duration::from_millis(other.uptime_ms);
-        !self.has_disconnected && silence < AGENT_ALIVE_WITHIN && is_older
+        let was_first = self.held_for + silence >= Duration::from_millis(other.held_for_ms);
+        !self.has_disconnected && silence < AGENT_ALIVE_WITHIN && was_first
     }
 
-    fn renew(&mut self, uptime: Duration, now: Duration) -> AgentAliveReply {
-        (self.uptime, self.last_heartbeat) = (uptime, now);
-        self.rival
-            .take_if(|rival| now > rival.last_heartbeat + AGENT_ALIVE_WITHIN);
-        let Some(rival) = &mut self.rival else {
-            return AgentAliveReply::default();
-        };
-        rival.holder_heartbeats = rival.holder_heartbeats.saturating_add(1);
+    fn renew(&mut self, held_for: Duration, now: Duration) -> AgentAliveReply {
+        self.previous_heartbeat = Some(std::mem::replace(&mut self.last_heartbeat, now));
+        self.held_for = held_for;
+        self.duplicate.take_if(|(_, at)| now > *at + AGENT_ALIVE_WITHIN);
         AgentAliveReply {
             is_refused: false,
-            has_duplicate: rival.holder_heartbeats >= PROOF_HEARTBEATS,
-            other_address: rival.address.clone(),
+            has_duplicate: self.duplicate.is_some(),
+            other_address: self.duplicate.clone().unwrap_or_default().0,
         }
     }
 
-    fn refuse(&mut self, alive: AgentAlive, now: Duration) -> AgentAliveReply {
-        // A known copy needs no further proof, so it leaves the place to a rival that does.
-        let is_replaceable =
-            |rival: &mut Rival| rival.holder_heartbeats > PROOF_HEARTBEATS && !alive.is_duplicate;
-        self.rival
-            .take_if(|rival| rival.process_id != alive.process_id && is_replaceable(rival));
-        let rival = self.rival.get_or_insert(Rival {
-            process_id: alive.process_id,
-            address: alive.address,
-            last_heartbeat: now,
-            holder_heartbeats: 0,
-        });
-        let is_tracked = rival.process_id == alive.process_id;
-        if is_tracked {
-            rival.last_heartbeat = now;
+    /// Refuses `other`. Two heartbeats of the holder since the first refusal prove that both processes run. One would not,
+    /// because it may have been in flight when the holder stopped.
+    fn refuse(&mut self, other: AgentAlive, now: Duration) -> AgentAliveReply {
+        let refused_for = Duration::from_millis(other.refused_for_ms);
+        let has_duplicate = self
+            .previous_heartbeat
+            .is_some_and(|at| now.saturating_sub(at) < refused_for);
+        // Keep naming the same copy, so that the original does not log each of several in turn.
+        if has_duplicate
+            && self
+                .duplicate
+                .as_ref()
+                .is_none_or(|(address, _)| *address == other.address)
+        {
+            self.duplicate = Some((other.address, now));
         }
         AgentAliveReply {
             is_refused: true,
-            has_duplicate: is_tracked && rival.holder_heartbeats >= PROOF_HEARTBEATS,
+            has_duplicate,
             other_address: self.address.clone(),
         }
     }
@@ -155,14 +154,24 @@ impl Holder {
 mod tests {
     use super::*;
 
-    /// Returns a heartbeat at the second `now` from a process that started at the second `started`, which is its ID.
+    /// Returns a heartbeat at the second `now` from a process that was first accepted at the second `started`, which is
+    /// its ID.
     fn heartbeat(started: u64, now: u64) -> AgentAlive {
         AgentAlive {
             node: "web".to_owned(),
             process_id: started,
             address: format!("host-{started}"),
-            uptime_ms: (now - started) * 1000,
+            held_for_ms: (now - started) * 1000,
             ..AgentAlive::default()
+        }
+    }
+
+    /// Returns a heartbeat from a process that was never accepted, and was first refused at the second 10.
+    fn refused(id: u64, now: u64) -> AgentAlive {
+        AgentAlive {
+            held_for_ms: 0,
+            refused_for_ms: (now - 10) * 1000,
+            ..heartbeat(id, now)
         }
     }
 
@@ -176,38 +185,23 @@ mod tests {
     }
 
     #[test]
-    fn copy_is_refused_and_both_processes_learn_of_each_other() {
+    fn copies_are_refused_and_found_out_after_two_heartbeats_of_the_original() {
         let mut leader = AgentHeartbeats::default();
-        let mut at = |started, now| send(&mut leader, heartbeat(started, now), now);
 
-        assert_eq!(
-            [at(0, 10), at(9, 10), at(0, 11), at(9, 11)],
-            [false, true, false, true].map(|refused| (refused, None))
-        );
-        assert_eq!(at(0, 12), (false, Some("host-9".to_owned())));
-        assert_eq!(at(9, 12), (true, Some("host-0".to_owned())));
-        assert_eq!(
-            leader.since_heartbeat("WEB", Duration::from_secs(14)),
-            Some(Duration::from_secs(2))
-        );
-    }
-
-    #[test]
-    fn each_of_several_copies_is_found_out() {
-        let (mut leader, mut proven) = (AgentHeartbeats::default(), [false; 3]);
-
-        for now in 10..25 {
-            send(&mut leader, heartbeat(0, now), now);
-            for (started, is_duplicate) in (1..).zip(&mut proven) {
-                let alive = AgentAlive {
-                    is_duplicate: *is_duplicate,
-                    ..heartbeat(started, now)
-                };
-                *is_duplicate |= send(&mut leader, alive, now).1.is_some();
+        for now in 10..=13 {
+            let copy = (now == 13).then(|| "host-1".to_owned());
+            assert_eq!(send(&mut leader, heartbeat(0, now), now), (false, copy));
+            for id in 1..10 {
+                let original = (now >= 12).then(|| "host-0".to_owned());
+                assert_eq!(send(&mut leader, refused(id, now), now), (true, original));
             }
         }
 
-        assert_eq!(proven, [true; 3]);
+        assert_eq!(
+            leader.since_heartbeat("WEB", Duration::from_secs(15)),
+            Some(Duration::from_secs(2))
+        );
+        assert_eq!(send(&mut leader, heartbeat(0, 17), 17), (false, None));
     }
 
     #[test]
@@ -231,18 +225,21 @@ mod tests {
 
     #[test]
     fn known_copy_takes_a_vacant_node_only_after_the_time_for_a_restart() {
-        let mut leader = AgentHeartbeats::default();
         let known_copy = |now| AgentAlive {
             is_duplicate: true,
             is_node_vacant: true,
             ..heartbeat(5, now)
         };
-        send(&mut leader, heartbeat(0, 10), 10);
+        // A leader that was elected during the restart has not heard from the original.
+        for first in [heartbeat(0, 10), known_copy(10)] {
+            let mut leader = AgentHeartbeats::default();
+            send(&mut leader, first, 10);
 
-        assert_eq!(
-            [19, 20].map(|now| send(&mut leader, known_copy(now), now).0),
-            [true, false]
-        );
+            assert_eq!(
+                [19, 20].map(|now| send(&mut leader, known_copy(now), now).0),
+                [true, false]
+            );
+        }
     }
 
     #[test]

@@ -546,16 +546,14 @@ impl Upstream {
     fn heartbeat(&self) -> AgentHeartbeat {
         let node = Some(self.me.lock().clone());
         let node_index = self.local_node.lock().node_index;
-        let is_duplicate = self.search.lock().is_duplicate;
+        let claim = self.search.lock().claim();
         AgentHeartbeat {
             node,
             node_index,
             keys_digest: self.peers.keyring_hash().into(),
             events_within_ms: self.events.lock().window_ms(Instant::now()),
-            uptime_ms: self.replica.clock.now().0,
-            is_duplicate,
             settings: self.replica.settings.get(),
-            ..AgentHeartbeat::default()
+            ..claim
         }
     }
 
@@ -602,6 +600,7 @@ impl Upstream {
         }
         self.search.lock().record_contact();
         if reply.leader_notified {
+            self.search.lock().record_acceptance();
             self.report_duplicate(&reply.duplicate_address);
             if sent.duration_since(self.leader_contact.send_replace(sent)) >= AGENT_ALIVE_WITHIN {
                 // Meanwhile, the leader may have deregistered the node, or given it to a copy of this agent.

@@ -1928,15 +1928,18 @@ pub struct AgentHeartbeat {
     /// heartbeats to the upstream server.
     #[prost(string, repeated, tag = "5")]
     pub server_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The time since the agent's process started.
+    /// The time since a leader first accepted this process; 0 if none has.
     #[prost(uint64, tag = "6")]
-    pub uptime_ms: u64,
+    pub held_for_ms: u64,
     /// True if the leader has found that this process is a copy of another running agent.
     #[prost(bool, tag = "7")]
     pub is_duplicate: bool,
     /// True if the agent has lost its cluster. The receiver then refuses it unless the catalog has its name and ID.
     #[prost(bool, tag = "8")]
     pub needs_registration: bool,
+    /// The time since the first refusal after this process was last accepted; 0 if there was none.
+    #[prost(uint64, tag = "9")]
+    pub refused_for_ms: u64,
     /// Absent while the agent is starting.
     #[prost(message, optional, tag = "20")]
     pub settings: ::core::option::Option<MemberSettings>,
@@ -1953,8 +1956,9 @@ pub struct AgentAlive {
     /// The agent's address in the member list, as host:port.
     #[prost(string, tag = "3")]
     pub address: ::prost::alloc::string::String,
+    /// As in `AgentHeartbeat`.
     #[prost(uint64, tag = "4")]
-    pub uptime_ms: u64,
+    pub held_for_ms: u64,
     /// True if the process is a known copy.
     #[prost(bool, tag = "5")]
     pub is_duplicate: bool,
@@ -1964,6 +1968,9 @@ pub struct AgentAlive {
     /// True if the node has failed or is not in the catalog. Only then can a known copy take it over.
     #[prost(bool, tag = "7")]
     pub is_node_vacant: bool,
+    /// As in `AgentHeartbeat`.
+    #[prost(uint64, tag = "8")]
+    pub refused_for_ms: u64,
 }
 /// The leader's decision on a client agent's heartbeat.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -48,7 +48,11 @@ pub(super) struct SearchState {
     /// The clusters that the agent has left, oldest first.
     former_clusters: VecDeque<ClusterId>,
     /// Whether the leader has found that this process is a copy of a running agent.
-    pub(super) is_duplicate: bool,
+    is_duplicate: bool,
+    /// The time at which a leader first accepted this process.
+    accepted_at: Option<Instant>,
+    /// The time of the first refusal since a server last accepted this process.
+    refused_at: Option<Instant>,
     /// Why the servers that responded in the latest search are of no use.
     pub(super) refusal: Option<String>,
 }
@@ -58,10 +62,26 @@ impl SearchState {
         self.last_contact = Some(Instant::now());
     }
 
+    /// Records that a leader has accepted a heartbeat.
+    pub(super) fn record_acceptance(&mut self) {
+        self.accepted_at.get_or_insert_with(Instant::now);
+    }
+
+    /// Returns the fields of a heartbeat by which the leader decides between this process and another with its identity.
+    pub(super) fn claim(&self) -> AgentHeartbeat {
+        let elapsed_ms = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        AgentHeartbeat {
+            held_for_ms: self.accepted_at.map_or(0, elapsed_ms),
+            refused_for_ms: self.refused_at.map_or(0, elapsed_ms),
+            is_duplicate: self.is_duplicate,
+            ..AgentHeartbeat::default()
+        }
+    }
+
     /// Records that a server has accepted the agent.
     pub(super) fn finish(&mut self) {
         self.unjoined.clear();
-        (self.is_duplicate, self.refusal) = (false, None);
+        (self.is_duplicate, self.refused_at, self.refusal) = (false, None, None);
     }
 }
 
@@ -179,7 +199,13 @@ impl Upstream {
             search.record_contact();
         }
         if !reply.refusal.is_empty() {
+            search.refused_at.get_or_insert_with(Instant::now);
             search.is_duplicate |= !reply.duplicate_address.is_empty();
+            // A copy belongs to its original's cluster. Otherwise it would enter a rebuilt one before the original.
+            if let (true, None, Some(cluster)) = (search.is_duplicate, self.peers.cluster(), remote.cluster) {
+                search.record_contact();
+                self.peers.set_cluster(cluster);
+            }
             return Err(Failure::Refused(reply.refusal));
         }
         let Ok(cluster) = Uuid::parse_str(&reply.cluster_id) else {
