@@ -18,7 +18,7 @@ mod stalls;
 mod values;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::fmt;
 use std::pin::pin;
 use std::task::{Context as Task, Waker};
@@ -133,6 +133,8 @@ pub(crate) struct World {
     servers: BTreeMap<u64, SimServer>,
     /// The machines that must stay out of the cluster: copies, replaced servers and servers of other clusters.
     outsiders: BTreeMap<u64, SimServer>,
+    /// The IDs that the replacements of lost machines have had. Each is used once.
+    replacement_ids: BTreeSet<u64>,
     membership: MembershipWatch,
     network: Network,
     clients: Vec<Client>,
@@ -213,6 +215,7 @@ impl World {
             faults: profile.schedule(seed, heals_at),
             servers,
             outsiders: BTreeMap::new(),
+            replacement_ids: BTreeSet::new(),
             membership: MembershipWatch::default(),
             network: Network::default(),
             in_flight: Vec::new(),

@@ -68,7 +68,10 @@ pub(super) const LOST_MACHINE: FaultKind = FaultKind::new("lost machine", |world
         return Ok(());
     }
     let old = world.pick(random);
-    let new = 1 + world.histories.last_value.max(100) * 10 + old;
+    let mut new = 1 + world.histories.last_value.max(100) * 10 + old;
+    while !world.replacement_ids.insert(new % REPAIR_ID_STEP) {
+        new += 1;
+    }
     world.trace(|| format!("replacing lost server {old} with server {new}"));
     world.kill(old, true, random)?;
     world.replace(old, new, (random.below(2) == 0).then_some(new));
