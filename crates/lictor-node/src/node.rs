@@ -90,7 +90,10 @@ impl Node {
     }
 
     pub(crate) fn with_clock(options: NodeOptions, clock: Clock) -> Result<Self, StartError> {
-        let watches = Registry::new(options.limit_watches).map_err(StartError::Thread)?;
+        let watches = match clock {
+            Clock::System(_) => Registry::new(options.limit_watches).map_err(StartError::Thread)?,
+            Clock::Simulated(..) => Registry::without_thread(options.limit_watches),
+        };
         let replica = Replica::new(options.identity, options.raft_id, clock, watches);
         Ok(Self(Arc::new(Inner {
             subsystems: Arc::new(Subsystems::new(replica, options.staging_dir)),

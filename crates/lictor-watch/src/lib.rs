@@ -155,6 +155,13 @@ impl Registry {
     ///
     /// Returns an error if the thread cannot be spawned.
     pub fn new(max_waiters: usize) -> io::Result<Self> {
+        let mut registry = Self::without_thread(max_waiters);
+        registry.notifier.start()?;
+        Ok(registry)
+    }
+
+    /// Creates a registry that wakes all waiters on the calling thread, as a deterministic simulation requires.
+    pub fn without_thread(max_waiters: usize) -> Self {
         let shared = Arc::new(Shared {
             tables: TableId::all().map(|_| Mutex::default()).collect(),
             waiters: AtomicUsize::new(0),
@@ -163,8 +170,8 @@ impl Registry {
             registered: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
         });
-        let notifier = Notifier::start(Arc::clone(&shared))?;
-        Ok(Self { shared, notifier })
+        let notifier = Notifier::new(Arc::clone(&shared));
+        Self { shared, notifier }
     }
 
     /// Registers a waiter for changes to any of `topics`. Read the state after this call, and then wait.

@@ -42,24 +42,25 @@ struct PendingWork {
 }
 
 impl Notifier {
-    pub(super) fn start(shared: Arc<Shared>) -> io::Result<Self> {
-        let queue = Arc::<WorkQueue>::default();
-        let thread = {
-            let (shared, queue) = (Arc::clone(&shared), Arc::clone(&queue));
-            thread::Builder::new()
-                .name("watch".to_owned())
-                .spawn(move || run(&shared, &queue))?
-        };
-        Ok(Self {
+    /// Creates a notifier whose callers scan their spans themselves until [`Self::start`].
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self {
             shared,
-            queue,
-            thread: Some(thread),
-        })
+            queue: Arc::default(),
+            thread: None,
+        }
+    }
+
+    pub(super) fn start(&mut self) -> io::Result<()> {
+        let (shared, queue) = (Arc::clone(&self.shared), Arc::clone(&self.queue));
+        let builder = thread::Builder::new().name("watch".to_owned());
+        self.thread = Some(builder.spawn(move || run(&shared, &queue))?);
+        Ok(())
     }
 
     pub(super) fn enqueue(&self, id: TableId, span: Span) {
         let mut work = self.queue.work.lock();
-        if work.spans.len() < PENDING_SPANS_MAX {
+        if self.thread.is_some() && work.spans.len() < PENDING_SPANS_MAX {
             work.spans.insert((id, span));
             drop(work);
             self.queue.work_available.notify_one();

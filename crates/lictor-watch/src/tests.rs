@@ -307,6 +307,18 @@ fn many_waiters_are_woken_by_the_watch_thread() {
 }
 
 #[test]
+fn registry_without_a_thread_wakes_all_waiters_before_it_returns() {
+    let registry = Registry::without_thread(1000);
+    let mut waiters: Vec<_> = (0..1000)
+        .map(|_| registry.register(&[Topic::Key(b"a")]).unwrap())
+        .collect();
+
+    registry.wake(&[key("a")]);
+
+    assert!(waiters.iter_mut().all(is_woken));
+}
+
+#[test]
 fn spans_beyond_the_queue_limit_are_still_woken() {
     let registry = registry();
     let keys: Vec<_> = (0..20_000).map(|at| format!("k{at}")).collect();
