@@ -194,20 +194,21 @@ fn client_agent_at_capacity_rejects_large_requests_and_serves_small_ones() -> Re
             Ok(stream)
         };
 
-        // Start slightly more uploads than the limit on streamed bodies, because the test's own probe request
-        // may briefly take a slot and get an upload rejected.
-        let uploads = (0..MAX_STREAMED_BODIES + 50)
+        // The uploads hold their slots for 30 s, until their stalled request bodies time out.
+        let uploads = (0..MAX_STREAMED_BODIES)
             .map(start_upload)
             .collect::<Result<Vec<_>>>()?;
-        // The uploads hold their slots for 30 s, until their stalled request bodies time out.
-        wait_until(
-            "the client agent to reject large requests with 429",
-            Duration::from_secs(25),
-            || {
-                let rejected = agent.put("/v1/kv/more", &body)?;
-                Ok((rejected.status == 429 && rejected.text().contains("client agent")).then_some(()))
-            },
-        )?;
+        // An earlier request could take the last slot from an upload, which would leave that slot free.
+        agent.await_gauge(FORWARDED_REQUESTS, |forwarded| forwarded == MAX_STREAMED_BODIES)?;
+
+        let rejected = agent.put("/v1/kv/more", &body)?;
+
+        ensure!(
+            rejected.status == 429 && rejected.text().contains("client agent"),
+            "{} {}",
+            rejected.status,
+            rejected.text()
+        );
         ensure!(agent.put("/v1/kv/small", "1")?.is_true());
         ensure!(agent.get("/v1/kv/small")?.value()? == b"1");
 
