@@ -136,7 +136,7 @@ fn ignored_settings_are_named_once() -> Result<()> {
         "gossip_wan { probe_interval = \"1s\" } disable_remote_exec = false raft_protocol = 3",
     )?;
     let server = Server::start_with(ServerOptions {
-        hcl: "gossip_wan { gossip_nodes = 4 } limits { rpc_rate = 9 }".to_owned(),
+        hcl: "gossip_wan { gossip_nodes = 4 } limits { rpc_max_conns_per_client = 9 }".to_owned(),
         args: vec![
             format!("-config-file={}", file.display()),
             "-raft-protocol=3".to_owned(),
@@ -151,7 +151,7 @@ fn ignored_settings_are_named_once() -> Result<()> {
         "gossip_wan",
         "disable_remote_exec",
         "raft_protocol",
-        "limits.rpc_rate",
+        "limits.rpc_max_conns_per_client",
     ] {
         assert_eq!(log.matches(key).count(), 1, "{key}: {log}");
     }

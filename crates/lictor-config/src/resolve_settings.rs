@@ -321,6 +321,11 @@ fn limits(merged: &MergedConfig) -> Result<Limits> {
             mode: request_mode(merged)?,
             read_rate: merged.rate("limits.request_limits.read_rate"),
             write_rate: merged.rate("limits.request_limits.write_rate"),
+            rpc_rate: merged.rate("limits.rpc_rate").filter(|rate| *rate > 0.0),
+            rpc_max_burst: match merged.int("limits.rpc_max_burst") {
+                Some(burst @ 1..) => u32::try_from(burst).unwrap_or(u32::MAX),
+                _ => 1000,
+            },
         },
         https_handshake_timeout,
         kv_max_value_size,

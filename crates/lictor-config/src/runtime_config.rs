@@ -294,7 +294,7 @@ pub struct LogFileSettings {
     pub files_max: Option<usize>,
 }
 
-/// Request rate limits of this server (`limits.request_limits`).
+/// Request rate limits of this agent (`limits.request_limits` and `limits.rpc_rate`).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RequestLimits {
     /// How requests above the rate limits are handled.
@@ -303,6 +303,10 @@ pub struct RequestLimits {
     pub read_rate: Option<f64>,
     /// Maximum writes per second, or `None` for no limit.
     pub write_rate: Option<f64>,
+    /// Maximum requests for cluster state per second from this agent's HTTP clients, or `None` for no limit.
+    pub rpc_rate: Option<f64>,
+    /// Number of requests in a burst above `rpc_rate`.
+    pub rpc_max_burst: u32,
 }
 
 /// How requests above the rate limits are handled.

@@ -560,6 +560,11 @@ const LIMITS: &[Key] = &[
     key("https_handshake_timeout", Duration, "timeout of a TLS handshake on the HTTPS port; 0 means one minute").default("5s"),
     key("kv_max_value_size", Int, "maximum size of a KV value in bytes, at most 2 MiB").default("524288"),
     key("request_limits", Object(REQUEST_LIMITS), ""),
+    key("rpc_max_burst", Int, "number of requests in a burst above `limits.rpc_rate`; 0 or less means 1000").reloadable().default("1000"),
+    key("rpc_rate", Number,
+        "maximum [requests for cluster state](../operations/cluster.md#rate-limits) per second from this agent's HTTP clients; \
+         0 or less disables the limit")
+        .reloadable().default("-1"),
     key("state_quota_bytes", Int,
         "[memory of the state](../operations/cluster.md#memory) above which the leader rejects new data; 0 or less disables \
          the limit (Lictor extension)")
@@ -574,9 +579,7 @@ const LIMITS: &[Key] = &[
         .reloadable().default("0"),
     ignored("rpc_client_timeout"),
     ignored("rpc_handshake_timeout"),
-    ignored("rpc_max_burst"),
     ignored("rpc_max_conns_per_client"),
-    ignored("rpc_rate"),
 ];
 
 #[rustfmt::skip]
@@ -594,9 +597,9 @@ const REQUEST_LIMITS: &[Key] = &[
     key("mode", Text,
         "handling of requests above the rate limits: `disabled` (no limits), `permissive` (serve and \
          log), or `enforcing` (reject with status 429)")
-        .default("disabled"),
-    key("read_rate", Number, "maximum reads per second; a negative value disables the limit").default("-1"),
-    key("write_rate", Number, "maximum writes per second; a negative value disables the limit").default("-1"),
+        .reloadable().default("disabled"),
+    key("read_rate", Number, "maximum reads per second; a negative value disables the limit").reloadable().default("-1"),
+    key("write_rate", Number, "maximum writes per second; a negative value disables the limit").reloadable().default("-1"),
 ];
 
 #[rustfmt::skip]

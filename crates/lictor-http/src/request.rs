@@ -21,4 +21,5 @@ pub(crate) mod position;
 pub(crate) mod query_string;
 pub(crate) mod rate_limit;
 pub(crate) mod response_cache;
+pub(crate) mod route;
 pub(crate) mod telemetry;

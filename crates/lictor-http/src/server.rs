@@ -4,6 +4,7 @@
 //! all of them. Shutdown has two stages. In `Drain`, no connections are accepted, blocking queries return
 //! immediately and in-flight requests finish. After a timeout, `Kill` closes the remaining connections.
 
+mod admission;
 mod audit;
 mod client_agent_proxy;
 pub(crate) mod conn;
@@ -198,6 +199,11 @@ async fn serve_tunnels(
 }
 
 impl Handle {
+    #[cfg(test)]
+    pub(crate) fn server(&self) -> Arc<Server> {
+        Arc::clone(&self.server)
+    }
+
     /// Replaces the API options. Subsequent requests use the new options.
     pub fn set_options(&self, options: Options) {
         self.server.api.set_options(options);

@@ -16,6 +16,7 @@ mod operator_endpoints;
 mod raft_kv_demo_acl;
 mod raw_http_client;
 mod resource_limits;
+mod route_policies;
 mod snapshots;
 mod streamed_lists;
 mod values_on_disk;

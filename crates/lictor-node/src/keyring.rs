@@ -188,7 +188,7 @@ impl Keyrings {
             if peers.keys().is_none() {
                 return Some(Err(no_keyring_error(operation).into()));
             }
-            if peers.dials_plaintext() {
+            if !peers.authenticates_servers() {
                 return Some(Err(KeyringError::Unsecured.into()));
             }
             let body = KeyringRequest {

@@ -289,9 +289,7 @@ impl Handler for PeerHandler {
             rpc_kind::SNAPSHOT_STAGE | rpc_kind::SNAPSHOT_RESTORE | rpc_kind::SNAPSHOT_FETCH => {
                 Box::pin(Arc::clone(&subsystems.restorer).handle_stream(from, kind, head, stream))
             }
-            rpc_kind::AGENT_TUNNEL => {
-                Box::pin(async move { agents.serve_tunnel(&from.identity, stream).await })
-            }
+            rpc_kind::AGENT_TUNNEL => Box::pin(async move { agents.serve_tunnel(&from, stream).await }),
             rpc_kind::AGENT_ROWS => Box::pin(async move { agents.send_rows(&from.identity, stream).await }),
             rpc_kind::RESOLVE_LARGE_TOKEN => Box::pin(async move { agents.send_token(&head, stream).await }),
             _ => Box::pin(ready(())),

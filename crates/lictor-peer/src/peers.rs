@@ -24,7 +24,6 @@ use crate::inbound::{InboundConnections, listen};
 use crate::outbound::{PERSISTENT_STREAMS, Peer, dial_one_shot, maintain_stream};
 use crate::policy::Weakness;
 use crate::rpc;
-use crate::security::SecurityMode;
 use crate::send_queue::PushError;
 
 /// Outbound traffic statistics for one peer. Each queue is reported as `(length, maximum length)`.
@@ -180,9 +179,11 @@ impl Peers {
         self.0.local.security.is_enabled()
     }
 
-    /// Returns `true` if outbound connections may be unencrypted, so that cluster keys must not cross them.
-    pub fn dials_plaintext(&self) -> bool {
-        self.0.local.security.outgoing_mode() == SecurityMode::Plaintext
+    /// Returns `true` if every server that this agent dials must prove a cluster key or a server certificate. Otherwise
+    /// cluster keys must not cross those connections, in either direction.
+    pub fn authenticates_servers(&self) -> bool {
+        let security = &self.0.local.security;
+        security.requires_key_of_servers() || security.certificates.policy().verify_server_hostname
     }
 
     /// Returns the peers that this server trusts more than an operator may expect.

@@ -226,6 +226,11 @@ impl State {
         self.fair_locks.entries.entry_at(name, index)
     }
 
+    /// Returns the entry with this value in the queue of a fair lock (etcd-style FIFO lock).
+    pub fn fair_lock_entry_with_value(&self, name: &[u8], value: &[u8]) -> Option<&Arc<FairLockEntryRow>> {
+        self.fair_locks.by_value(name, value)
+    }
+
     /// Returns whether a fair lock (etcd-style FIFO lock) is held, or was held so recently that it has not
     /// been garbage collected yet.
     pub fn is_fair_lock_known(&self, name: &[u8]) -> bool {

@@ -13,7 +13,7 @@ use tracing::level_filters::LevelFilter;
 
 use super::cors::Cors;
 use super::origin_check::AllowedHosts;
-use super::query_string::Query;
+use super::rate_limit::RequestLimits;
 use super::telemetry::Telemetry;
 
 /// Settings that control the API's behaviour.
@@ -34,6 +34,8 @@ pub struct Options {
     /// Networks from which writes are allowed (Consul's `http_config.allow_write_http_from`). An empty list
     /// allows all clients. Unix socket clients belong to no network.
     pub allow_write_from: Vec<IpNet>,
+    /// Request rate limits across all clients.
+    pub request_limits: RequestLimits,
     /// Origins that may read responses (CORS).
     pub cors: Cors,
     /// Host names that loopback clients may use in the `Host` header.
@@ -58,16 +60,6 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns `true` if `http_config.block_endpoints` blocks the path, or if the request could reach keys
-    /// under a blocked KV prefix.
-    pub(crate) fn is_blocked(&self, path: &[u8], query: Query<'_>) -> bool {
-        let is_blocked = |prefix: &String| {
-            let prefix = prefix.as_bytes();
-            path.starts_with(prefix) || overlaps_kv(prefix) && can_reach_blocked_keys(path, query, prefix)
-        };
-        self.blocked_prefixes.iter().any(is_blocked)
-    }
-
     /// Returns `true` if writes are allowed from `client`. `None` denotes a Unix socket client.
     pub(crate) fn may_write(&self, client: Option<IpAddr>) -> bool {
         let is_allowed = |client| {
@@ -77,29 +69,6 @@ impl Options {
         };
         self.allow_write_from.is_empty() || client.is_some_and(is_allowed)
     }
-}
-
-const KV_PREFIX: &[u8] = b"/v1/kv/";
-
-fn overlaps_kv(prefix: &[u8]) -> bool {
-    prefix.starts_with(KV_PREFIX) || KV_PREFIX.starts_with(prefix)
-}
-
-/// Returns `true` if a request could read or modify keys under the `blocked` KV prefix through another path.
-/// Endpoints that can address any key are blocked entirely; a transaction, for example, names its keys in the
-/// body, which a client agent does not parse.
-fn can_reach_blocked_keys(path: &[u8], query: Query<'_>, blocked: &[u8]) -> bool {
-    const ANY_KEY_ENDPOINTS: [&[u8]; 5] = [
-        b"/key",
-        b"/v1/kv-watch",
-        b"/v1/locks",
-        b"/v1/snapshot",
-        b"/v1/txn",
-    ];
-    const MULTI_KEY_PARAMS: [&str; 5] = ["recurse", "keys", "export", "import", "deleted"];
-    let is_ancestor = path.starts_with(KV_PREFIX) && blocked.starts_with(path);
-    is_ancestor && MULTI_KEY_PARAMS.iter().any(|name| query.has(name))
-        || ANY_KEY_ENDPOINTS.iter().any(|other| path.starts_with(other))
 }
 
 /// A source of live log output, for `/v1/agent/monitor`.

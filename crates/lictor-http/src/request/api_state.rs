@@ -20,9 +20,9 @@ use super::api_options::Options;
 use super::audit::Audit;
 use super::effects::{GuardedAgent, GuardedNode};
 use super::limits::Limits;
-use super::metrics::Metrics;
+use super::metrics::{Metrics, RouteLabel};
 use super::network_coordinates::Coordinates;
-use super::rate_limit::RateLimiter;
+use super::rate_limit::{RateClass, RateLimiter};
 use super::response_cache::ResponseCache;
 use crate::response::encoder_thread_pool::WriterPool;
 use crate::response::error::ApiError;
@@ -80,9 +80,8 @@ impl ApiState {
         options: Options,
         audit: Option<Audit>,
         limits: Limits,
-        routes: Vec<&'static str>,
+        routes: Vec<RouteLabel>,
     ) -> io::Result<Self> {
-        let rate_limiter = RateLimiter::new(limits.requests);
         let acl = Acl::new(&node, agent.tokens(), options.acl.clone());
         agent.set_alias_authorizer(acl.alias_authorizer());
         Ok(Self {
@@ -102,7 +101,7 @@ impl ApiState {
             metrics: Arc::new(Metrics::new(routes)),
             metric_sources: Mutex::default(),
             writer_pool: WriterPool::start()?,
-            rate_limiter,
+            rate_limiter: RateLimiter::default(),
             stopping: AtomicBool::new(false),
         })
     }
@@ -117,7 +116,28 @@ impl ApiState {
     }
 
     pub(crate) fn set_options(&self, options: Options) {
-        self.options.store(Arc::new(options));
+        let limits = options.request_limits;
+        if self.options.swap(Arc::new(options)).request_limits != limits {
+            self.rate_limiter.reset();
+        }
+    }
+
+    /// Applies `rpc_rate` unless a client agent has forwarded the request. On a server, also applies the limit for `class`.
+    ///
+    /// # Errors
+    ///
+    /// Returns 429 or 503 if a limit is exceeded.
+    pub(crate) fn admit_rate(&self, is_forwarded: bool, class: Option<RateClass>) -> Result<(), ApiError> {
+        let limits = &self.options().request_limits;
+        if !is_forwarded {
+            self.rate_limiter.admit_rpc(limits)?;
+        }
+        match class.filter(|_| !self.node.is_client()) {
+            Some(class) => self
+                .rate_limiter
+                .admit(limits, class, || self.node.status().is_leader),
+            None => Ok(()),
+        }
     }
 
     /// Marks the server as shutting down, so that blocking queries return immediately.

@@ -15,24 +15,24 @@ use lictor_telemetry::request_trace;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::route::BodyKind;
 use crate::response::error::ApiError;
 
 /// Time by which each received byte extends the deadline for reading a request body. This sets a minimum
 /// upload rate of 500 bytes per second.
 const TIME_PER_BYTE: Duration = Duration::from_millis(2);
 
-/// Returns the error that Consul sends on `route` when the request body ends prematurely.
-pub(crate) fn unexpected_eof(route: &str) -> ApiError {
+/// Returns the error that Consul sends when a request body ends prematurely.
+pub(crate) fn unexpected_eof(kind: BodyKind) -> ApiError {
     const MESSAGE: &str = "unexpected EOF";
-    match route {
-        // These routes read the body as raw bytes, so the error has no JSON decoding prefix.
-        "/v1/kv/" | "/v1/event/fire/" => ApiError::internal(MESSAGE),
-        "/v1/snapshot" => ApiError::internal(format!("failed to decompress snapshot: {MESSAGE}")),
-        "/v1/txn" => ApiError::bad_request(format!("Failed to parse body: {MESSAGE}")),
-        "/v1/operator/autopilot/configuration" => {
+    match kind {
+        BodyKind::Raw => ApiError::internal(MESSAGE),
+        BodyKind::Snapshot => ApiError::internal(format!("failed to decompress snapshot: {MESSAGE}")),
+        BodyKind::Transaction => ApiError::bad_request(format!("Failed to parse body: {MESSAGE}")),
+        BodyKind::AutopilotConfig => {
             ApiError::bad_request(format!("Error parsing autopilot config: {MESSAGE}"))
         }
-        _ => ApiError::decode(MESSAGE),
+        BodyKind::Json => ApiError::decode(MESSAGE),
     }
 }
 
@@ -148,7 +148,7 @@ pub(crate) async fn read<B>(
     mut body: B,
     limit_bytes: usize,
     grace: Duration,
-    route: &str,
+    kind: BodyKind,
 ) -> Result<Bytes, ApiError>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -167,7 +167,7 @@ where
         .await
         .map_err(|_| timed_out())?
     {
-        let Ok(data) = frame.map_err(|_| unexpected_eof(route))?.into_data() else {
+        let Ok(data) = frame.map_err(|_| unexpected_eof(kind))?.into_data() else {
             continue;
         };
         deadline += TIME_PER_BYTE * u32::try_from(data.len()).unwrap_or(u32::MAX);
@@ -198,7 +198,7 @@ where
 pub(crate) async fn stream_to<B>(
     mut body: B,
     grace: Duration,
-    route: &str,
+    kind: BodyKind,
     sender: mpsc::Sender<Bytes>,
 ) -> Result<(), ApiError>
 where
@@ -209,7 +209,7 @@ where
         .await
         .map_err(|_| timed_out())?
     {
-        let frame = frame.map_err(|_| unexpected_eof(route))?;
+        let frame = frame.map_err(|_| unexpected_eof(kind))?;
         let Ok(data) = frame.into_data() else { continue };
         let earned = TIME_PER_BYTE * u32::try_from(data.len()).unwrap_or(u32::MAX);
         // Time spent waiting for the consumer, such as a slow disk, does not count against the client.
@@ -285,7 +285,7 @@ mod tests {
             chunks: chunks.collect(),
             pause: None,
         };
-        let read = read(body, 1 << 20, GRACE, "/v1/kv/").await;
+        let read = read(body, 1 << 20, GRACE, BodyKind::Raw).await;
         read.map(|bytes| bytes.len())
             .map_err(|error| error.text().to_owned())
     }

@@ -23,7 +23,9 @@ use crate::request::kv_extensions::invalid_param;
 use crate::request::limits::Limits;
 use crate::request::position::{Cursor, Position};
 use crate::request::query_string::Query;
+use crate::request::rate_limit::RateClass;
 use crate::request::response_cache::ResponseCacheKey;
+use crate::request::route::{Leader, Route};
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, Indent};
 use lictor_proto::v1::Author;
@@ -74,15 +76,6 @@ const ACL_INITIALIZATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum time that a query has at the end of its wait to confirm a known leader, so that a slow ReadIndex
 /// request is not reported as the lack of a leader.
 const CONFIRMATION_MIN: Duration = Duration::from_millis(500);
-/// Path prefixes that a server handles locally, even when the cluster has no leader.
-const LOCAL_PATH_PREFIXES: [&str; 6] = [
-    "/v1/agent/",
-    "/v1/status/",
-    "/v1/event/list",
-    "/v1/catalog/datacenters",
-    "/v1/coordinate/datacenters",
-    "/v1/acl/replication",
-];
 
 /// The parts of the request headers that handlers need.
 #[derive(Debug, Clone, Copy, Default)]
@@ -150,12 +143,11 @@ pub(crate) struct StreamRead {
 /// The context of one request, passed to its handler.
 pub(crate) struct RequestContext {
     pub(crate) api: Arc<ApiState>,
-    /// Path of the matched route.
-    pub(crate) route: &'static str,
+    pub(crate) route: &'static Route,
     pub(crate) verb: Verb,
     /// Whether the response to a write should explain its outcome (`?explain`).
     pub(crate) explain: bool,
-    /// Whether this is a request for the metrics whose `Accept` header asks for the Prometheus format.
+    /// Whether the `Accept` header asks for the Prometheus format.
     pub(crate) accepts_prometheus: bool,
     /// The time at which the request arrived, from which `?wait` is counted.
     pub(crate) arrived: Instant,
@@ -182,7 +174,7 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     pub(crate) fn new(
         api: Arc<ApiState>,
-        route: &'static str,
+        route: &'static Route,
         verb: Verb,
         param: &[u8],
         query: &[u8],
@@ -200,7 +192,7 @@ impl RequestContext {
             route,
             verb,
             explain: verb != Verb::Get && is_explain_requested(Query::new(query), headers),
-            accepts_prometheus: route == "/v1/agent/metrics" && super::telemetry::accepts_prometheus(headers),
+            accepts_prometheus: verb == Verb::Get && super::telemetry::accepts_prometheus(headers),
             arrived: Instant::now(),
             stream_read: None,
             parsed_headers: ParsedHeaders::parse(headers),
@@ -284,7 +276,7 @@ impl RequestContext {
     /// Requests with equal keys get identical responses.
     pub(crate) fn cache_key(&self, state: &State, index: u64, since: u64) -> ResponseCacheKey {
         ResponseCacheKey {
-            route: self.route,
+            route: self.route.path,
             target: self.shared_target(),
             format: self.body_format(),
             permissions: self.api.acl.is_enabled().then(|| format!("{:?}", self.authz)),
@@ -322,12 +314,9 @@ impl RequestContext {
         let requested = self
             .read_options()
             .map_or(Consistency::Stale, |options| options.consistency);
+        let leader = self.route.policy.leader;
         match (requested, self.verb) {
-            _ if LOCAL_PATH_PREFIXES
-                .iter()
-                .any(|path| self.route.starts_with(path)) => {}
-            // The leader authorizes a renewal, which must not wait for this server's apply stage.
-            _ if self.route == "/v1/session/renew/" => {}
+            _ if matches!(leader, Leader::Optional | Leader::Authorizes) => {}
             (Consistency::Stale, Verb::Get) => {}
             (Consistency::Stale, _) => {
                 self.read_meta = Some(Box::new(self.read_barrier(Consistency::Default).await?));
@@ -342,7 +331,7 @@ impl RequestContext {
         for _ in 0..ACL_INITIALIZATION_POLLS {
             let acl = &self.api.acl;
             let is_pending = acl.is_initial_token_pending()
-                || (self.route.starts_with("/v1/acl/") && acl.is_management_policy_pending());
+                || (leader == Leader::Initialized && acl.is_management_policy_pending());
             if !is_pending || self.api.node.leader().is_none() {
                 break;
             }
@@ -394,6 +383,30 @@ impl RequestContext {
                 .leader()
                 .map_or(Duration::ZERO, |_| CONFIRMATION_MIN),
         )
+    }
+
+    /// Applies the rate limits to a request that its route leaves to the handler to classify.
+    ///
+    /// # Errors
+    ///
+    /// Returns 429 or 503 if a limit is exceeded.
+    pub(crate) fn admit(&self, class: RateClass) -> Result<(), ApiError> {
+        self.api.admit_rate(self.agent.is_some(), Some(class))
+    }
+
+    /// Applies the rate limits for writes, unless the request renews or releases something that `is_held` finds.
+    /// Other traffic thus cannot cost a client its lock, and a write cannot evade the limits by posing as a release.
+    ///
+    /// # Errors
+    ///
+    /// Returns 429 or 503 if a limit is exceeded.
+    pub(crate) async fn admit_unless_held(&self, is_held: impl Fn(&State) -> bool) -> Result<(), ApiError> {
+        let is_exempt = || !self.api.options().request_limits.is_enabled() || is_held(&self.api.node.view());
+        // The lock may have been acquired through another server, and this one may lag.
+        if is_exempt() || self.read_barrier(Consistency::Default).await.is_ok() && is_exempt() {
+            return Ok(());
+        }
+        self.admit(RateClass::Write)
     }
 
     /// Returns the secret of this write's token, even if this client agent does not check tokens itself.
@@ -482,7 +495,9 @@ impl RequestContext {
     ///
     /// Returns 400 with Consul's message if one of them is set.
     pub(crate) fn reject_enterprise_params(&self) -> Result<(), ApiError> {
-        EnterpriseCheck::for_route(self.route).reject(self.query(), self.parsed_headers.enterprise)
+        self.route
+            .enterprise
+            .reject(self.query(), self.parsed_headers.enterprise)
     }
 
     /// Checks that the request targets the local datacenter.
@@ -526,7 +541,7 @@ impl RequestContext {
         match self.take_body() {
             Some(body) => {
                 let grace = self.api.limits.body_grace;
-                body::read(body, limit_bytes, grace, self.route).await
+                body::read(body, limit_bytes, grace, self.route.body).await
             }
             None => Ok(Bytes::new()),
         }

@@ -36,33 +36,6 @@ pub(crate) enum EnterpriseCheck {
 }
 
 impl EnterpriseCheck {
-    pub(crate) fn for_route(route: &str) -> Self {
-        match route {
-            "/v1/txn"
-            | "/v1/snapshot"
-            | "/v1/query"
-            | "/v1/query/"
-            | "/v1/event/fire/"
-            | "/v1/event/list"
-            | "/v1/operator/raft/configuration"
-            | "/v1/operator/raft/peer"
-            | "/v1/operator/autopilot/configuration"
-            | "/v1/operator/autopilot/health"
-            | "/v1/operator/autopilot/state"
-            | "/v1/operator/keyring"
-            | "/v1/status/leader"
-            | "/v1/status/peers" => Self::Skip,
-            "/v1/operator/raft/transfer-leader"
-            | "/v1/catalog/nodes"
-            | "/v1/coordinate/nodes"
-            | "/v1/coordinate/node/"
-            | "/v1/agent/members"
-            | "/v1/agent/join/"
-            | "/v1/agent/force-leave/" => Self::Partitions,
-            _ => Self::All,
-        }
-    }
-
     /// Rejects the namespace or partition parameters and headers that this route checks for.
     ///
     /// # Errors
@@ -137,7 +110,11 @@ mod tests {
             ("partition=a", "b", "", ".pN"),
             ("ns=a", "", "b", ".Pn"),
         ] {
-            let checks = ["/v1/txn", "/v1/catalog/nodes", "/v1/kv/"].map(EnterpriseCheck::for_route);
+            let checks = [
+                EnterpriseCheck::Skip,
+                EnterpriseCheck::Partitions,
+                EnterpriseCheck::All,
+            ];
             let found = checks.map(|check| rejection(check, query, namespace, partition));
             assert_eq!(
                 found.iter().collect::<String>(),

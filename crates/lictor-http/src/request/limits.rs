@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use super::rate_limit::RequestLimits;
-
 /// Limits on the resources that clients can use.
 #[derive(Debug, Clone)]
 pub struct Limits {
@@ -12,8 +10,6 @@ pub struct Limits {
     /// Maximum total connections. Always capped at about seven eighths of the open file limit; 0 selects that
     /// cap.
     pub connections_max: u32,
-    /// Request rate limits across all clients.
-    pub requests: RequestLimits,
     /// Maximum number of large responses that are streamed concurrently. Further requests for one get 429.
     pub streamed_responses_max: usize,
     /// Maximum bytes of streamed responses buffered for slow clients. Above it, new streamed responses
@@ -50,7 +46,6 @@ impl Default for Limits {
         Self {
             connections_per_client: 200,
             connections_max: 0,
-            requests: RequestLimits::default(),
             streamed_responses_max: 4096,
             unsent_max_bytes: 256 * 1024 * 1024,
             header_timeout: Duration::from_secs(10),

@@ -36,7 +36,7 @@ const LOG_RATE_WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct Metrics {
     /// Route labels, indexed by route number.
-    routes: Vec<&'static str>,
+    routes: Vec<RouteLabel>,
     /// Request metrics, indexed by route and method.
     endpoints: Box<[OnceLock<Box<EndpointMetrics>>]>,
     received: [CounterShard; SHARDS],
@@ -61,6 +61,26 @@ pub(crate) struct Metrics {
     pub(crate) error_log_limiter: LogLimiter,
     /// `None` during the first interval after startup.
     pub(crate) last_interval: ArcSwapOption<CompletedInterval>,
+}
+
+/// The properties of a route that its metrics depend on.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RouteLabel {
+    /// The value of the `route` label.
+    pub(crate) path: &'static str,
+    /// The name of Consul's summary that includes the route's writes, or empty.
+    pub(crate) write_summary: &'static str,
+    /// Whether Consul would make an RPC for a request.
+    pub(crate) is_rpc: bool,
+}
+
+impl RouteLabel {
+    /// The label of requests that match no route.
+    pub(crate) const UNMATCHED: Self = Self {
+        path: "other",
+        write_summary: "",
+        is_rpc: false,
+    };
 }
 
 /// Counts a request as waiting until it is dropped; see [`Metrics::start_waiting`].
@@ -139,7 +159,7 @@ pub(crate) fn start_timer(is_sampled: bool) -> Option<Instant> {
 
 impl Metrics {
     /// Creates the metrics. `routes` holds the route labels, indexed by route number.
-    pub(crate) fn new(routes: Vec<&'static str>) -> Self {
+    pub(crate) fn new(routes: Vec<RouteLabel>) -> Self {
         Self {
             endpoints: (0..routes.len() * METHODS.len())
                 .map(|_| OnceLock::new())
@@ -228,7 +248,7 @@ impl Metrics {
     pub(crate) fn export(&self, encoder: &mut MetricsEncoder) {
         let help = "Total number of completed HTTP requests, by method, route and status class.";
         let requests = encoder.family(MetricKind::Counter, "lictor.http.requests_total", help);
-        for (labels, endpoint) in self.endpoints() {
+        for (labels, _, endpoint) in self.endpoints() {
             for (class, name) in CLASSES.iter().enumerate() {
                 let count = endpoint
                     .0
@@ -247,13 +267,13 @@ impl Metrics {
             "lictor.http.request_duration_seconds",
             help,
         );
-        for (labels, endpoint) in self.endpoints() {
+        for (labels, _, endpoint) in self.endpoints() {
             durations.distribution(&labels, endpoint.durations());
         }
         let help = "HTTP request latency in milliseconds, excluding the time that blocking queries wait for a \
          change.";
         let consul = encoder.family(MetricKind::Summary, "consul.api.http", help);
-        for ([(_, method), (_, route)], endpoint) in self.endpoints() {
+        for ([(_, method), (_, route)], _, endpoint) in self.endpoints() {
             let path = route.trim_start_matches('/').replace('/', "_");
             consul.distribution(&[("method", method), ("path", &path)], endpoint.durations());
         }
@@ -298,53 +318,43 @@ impl Metrics {
 
     /// Exports Consul's latency summaries for write endpoints.
     fn export_write_summaries(&self, encoder: &mut MetricsEncoder) {
-        let merged = |routes: &[&str], methods: &[&str]| {
-            let mut all = DurationHistogram::default().snapshot();
-            for ([(_, method), (_, route)], endpoint) in self.endpoints() {
-                if routes.contains(&route) && methods.contains(&method) {
-                    all.merge(&endpoint.durations());
-                }
-            }
-            all
-        };
         let summaries = [
             (
                 "consul.kvs.apply",
                 "Latency of KV write and delete requests, in milliseconds.",
-                merged(&["/v1/kv/"], &["PUT", "DELETE"]),
             ),
             (
                 "consul.txn.apply",
                 "Latency of transaction requests, in milliseconds.",
-                merged(&["/v1/txn"], &["PUT"]),
             ),
             (
                 "consul.session.apply",
                 "Latency of session create and destroy requests, in milliseconds.",
-                merged(&["/v1/session/create", "/v1/session/destroy/"], &["PUT"]),
             ),
             (
                 "consul.session.renew",
                 "Latency of session renewal requests, in milliseconds.",
-                merged(&["/v1/session/renew/"], &["PUT"]),
             ),
             (
                 "consul.catalog.register",
                 "Latency of catalog register requests, in milliseconds.",
-                merged(&["/v1/catalog/register"], &["PUT"]),
             ),
             (
                 "consul.catalog.deregister",
                 "Latency of catalog deregister requests, in milliseconds.",
-                merged(&["/v1/catalog/deregister"], &["PUT"]),
             ),
             (
                 "consul.prepared-query.apply",
                 "Latency of requests that create, update or delete a prepared query, in milliseconds.",
-                merged(&["/v1/query", "/v1/query/"], &["POST", "PUT", "DELETE"]),
             ),
         ];
-        for (name, help, values) in summaries {
+        for (name, help) in summaries {
+            let mut values = DurationHistogram::default().snapshot();
+            for ([(_, method), _], route, endpoint) in self.endpoints() {
+                if route.write_summary == name && matches!(method, "PUT" | "POST" | "DELETE") {
+                    values.merge(&endpoint.durations());
+                }
+            }
             encoder
                 .family(MetricKind::Summary, name, help)
                 .distribution(&[], values);
@@ -355,10 +365,7 @@ impl Metrics {
     /// except those that the agent handles alone.
     pub(crate) fn export_rpcs(&self, encoder: &mut MetricsEncoder, is_server: bool, rate_limited: u64) {
         let (mut requests, mut reads, mut failed) = (0, 0, 0);
-        for ([(_, method), (_, route)], endpoint) in self.endpoints() {
-            if route == self.routes[usize::from(UNMATCHED_ROUTE)] || route.starts_with("/v1/agent/") {
-                continue;
-            }
+        for ([(_, method), _], _, endpoint) in self.endpoints().filter(|(_, route, _)| route.is_rpc) {
             for [other_classes @ .., server_errors] in endpoint.0.iter().map(|slot| &slot.by_class) {
                 let count = other_classes.iter().map(Counter::get).sum::<u64>() + server_errors.get();
                 requests += count;
@@ -404,11 +411,13 @@ impl Metrics {
     }
 
     /// Returns the metrics of each route and method that has received a request, with its labels.
-    fn endpoints(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &EndpointMetrics)> {
+    fn endpoints(
+        &self,
+    ) -> impl Iterator<Item = ([(&'static str, &'static str); 2], RouteLabel, &EndpointMetrics)> {
         self.endpoints.iter().enumerate().filter_map(|(at, endpoint)| {
             let (route, method) = (at / METHODS.len(), at % METHODS.len());
-            let labels = [("method", METHODS[method]), ("route", self.routes[route])];
-            Some((labels, &**endpoint.get()?))
+            let labels = [("method", METHODS[method]), ("route", self.routes[route].path)];
+            Some((labels, self.routes[route], &**endpoint.get()?))
         })
     }
 }
@@ -429,7 +438,13 @@ mod tests {
 
     #[test]
     fn sampled_requests_are_all_counted_but_not_all_timed() {
-        let metrics = Metrics::new(vec!["other", "/v1/kv/"]);
+        let metrics = Metrics::new(vec![
+            RouteLabel::UNMATCHED,
+            RouteLabel {
+                path: "/v1/kv/",
+                ..RouteLabel::UNMATCHED
+            },
+        ]);
         let mut request = RequestLabels::for_method(&Method::GET);
         request.route = 1;
 

@@ -1,4 +1,4 @@
-//! Server-wide request rate limits (Consul's `limits.request_limits`).
+//! Request rate limits: Consul's `limits.rpc_rate` for each agent, and `limits.request_limits` for each server.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -6,22 +6,24 @@ use std::time::{Duration, Instant};
 use hyper::StatusCode;
 use lictor_telemetry::Counter;
 
-use super::context::Verb;
 use crate::response::error::ApiError;
 
-/// Burst capacity, expressed as time at the configured rate. As in Consul, the burst is ten times the
-/// per-second rate.
-const BURST_WINDOW: Duration = Duration::from_secs(10);
+/// Burst capacity of `request_limits`, in seconds at the configured rate, as in Consul.
+const BURST_SECONDS: f64 = 10.0;
 
-/// Request rate limits for this server.
+/// Request rate limits for this agent. The default has none.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct RequestLimits {
-    /// How requests above the limits are treated.
+    /// How requests above `read_rate` or `write_rate` are treated.
     pub mode: RequestMode,
-    /// Maximum reads per second. `None` means unlimited.
+    /// Maximum reads per second that a server executes. `None` means unlimited.
     pub read_rate: Option<f64>,
-    /// Maximum writes per second. `None` means unlimited.
+    /// Maximum writes per second that a server executes. `None` means unlimited.
     pub write_rate: Option<f64>,
+    /// Maximum requests for cluster state per second from this agent's own API clients. `None` means unlimited.
+    pub rpc_rate: Option<f64>,
+    /// Number of requests by which a burst may exceed `rpc_rate`.
+    pub rpc_max_burst: u32,
 }
 
 /// How requests above a rate limit are treated.
@@ -36,69 +38,55 @@ pub enum RequestMode {
     Enforcing,
 }
 
-/// The rate limiter for reads and writes.
-#[derive(Debug)]
+/// The limit of `request_limits` that a request counts against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RateClass {
+    Read,
+    Write,
+}
+
+/// The state of the rate limits. Their values are passed to each call, because a reload can change them.
+#[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
-    mode: RequestMode,
-    reads: Option<TokenBucket>,
-    writes: Option<TokenBucket>,
+    rpcs: TokenBucket,
+    reads: TokenBucket,
+    writes: TokenBucket,
 }
 
 #[derive(Debug)]
 struct TokenBucket {
     started: Instant,
-    /// Time that the token bucket needs to refill one request's token, in nanoseconds.
-    cost_ns: u64,
     /// Time at which the bucket will be full again, in nanoseconds since `started`.
     full_at_ns: AtomicU64,
     exceeded: Counter,
 }
 
-impl TokenBucket {
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "the cast saturates, so a rate of zero gives an infinite cost per request"
-    )]
-    fn new(per_second: f64) -> Self {
-        Self {
-            started: Instant::now(),
-            cost_ns: (1e9 / per_second.max(0.0)) as u64,
-            full_at_ns: AtomicU64::new(0),
-            exceeded: Counter::new(),
-        }
-    }
-
-    fn try_acquire(&self) -> bool {
-        let ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let now = ns(self.started.elapsed());
-        let acquired = self
-            .full_at_ns
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full| {
-                let full = full.max(now).saturating_add(self.cost_ns);
-                (full <= now.saturating_add(ns(BURST_WINDOW))).then_some(full)
-            });
-        if acquired.is_err() {
-            self.exceeded.inc();
-        }
-        acquired.is_ok()
+impl RequestLimits {
+    /// Returns whether any limit applies.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.mode != RequestMode::Disabled || self.rpc_rate.is_some()
     }
 }
 
 impl RateLimiter {
-    pub(crate) fn new(limits: RequestLimits) -> Self {
-        let rate = |rate: Option<f64>| {
-            let rate = rate.filter(|_| limits.mode != RequestMode::Disabled);
-            rate.map(TokenBucket::new)
-        };
-        Self {
-            mode: limits.mode,
-            reads: rate(limits.read_rate),
-            writes: rate(limits.write_rate),
+    /// Applies `rpc_rate` to a request from one of this agent's API clients.
+    ///
+    /// # Errors
+    ///
+    /// Returns 429 without a body, as Consul does.
+    pub(crate) fn admit_rpc(&self, limits: &RequestLimits) -> Result<(), ApiError> {
+        let burst = limits.rpc_max_burst.into();
+        if limits
+            .rpc_rate
+            .is_none_or(|rate| self.rpcs.try_acquire(rate, burst))
+        {
+            return Ok(());
         }
+        tracing::debug!("request rate exceeds limits.rpc_rate");
+        Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, ""))
     }
 
-    /// Applies the rate limit to a request.
+    /// Applies `request_limits` to a request that this server executes.
     ///
     /// # Errors
     ///
@@ -106,30 +94,23 @@ impl RateLimiter {
     /// because no other server could handle it.
     pub(crate) fn admit(
         &self,
-        route: &str,
-        verb: Verb,
+        limits: &RequestLimits,
+        class: RateClass,
         is_leader: impl FnOnce() -> bool,
     ) -> Result<(), ApiError> {
-        let is_read = verb == Verb::Get;
-        let rate = if is_read { &self.reads } else { &self.writes };
-        let Some(rate) = rate else { return Ok(()) };
-        // Agent-local endpoints are exempt, as in Consul, where they need no server RPC.
-        let is_local = ["/v1/agent/", "/v1/status/"]
-            .iter()
-            .any(|prefix| route.starts_with(prefix));
-        if is_local || rate.try_acquire() {
+        let (bucket, rate) = match class {
+            RateClass::Read => (&self.reads, limits.read_rate),
+            RateClass::Write => (&self.writes, limits.write_rate),
+        };
+        let rate = rate.filter(|_| limits.mode != RequestMode::Disabled);
+        if rate.is_none_or(|rate| bucket.try_acquire(rate, rate * BURST_SECONDS)) {
             return Ok(());
         }
-        let is_enforced = self.mode == RequestMode::Enforcing;
-        tracing::debug!(
-            route,
-            is_read,
-            is_enforced,
-            "request rate exceeds limits.request_limits"
-        );
+        let is_enforced = limits.mode == RequestMode::Enforcing;
+        tracing::debug!(?class, is_enforced, "request rate exceeds limits.request_limits");
         if !is_enforced {
             Ok(())
-        } else if !is_read && is_leader() {
+        } else if class == RateClass::Write && is_leader() {
             let text =
                 "rate limit exceeded for operation that can only be performed by the leader, try again later";
             Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text))
@@ -139,51 +120,109 @@ impl RateLimiter {
         }
     }
 
-    /// Returns the number of requests that exceeded each limit, with Consul's `limit_type` label.
-    pub(crate) fn exceeded(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let rates = [("global/read", &self.reads), ("global/write", &self.writes)];
-        let counted = |rate: &Option<TokenBucket>| rate.as_ref().map_or(0, |rate| rate.exceeded.get());
-        rates.into_iter().map(move |(name, rate)| (name, counted(rate)))
+    /// Fills the buckets. Call it when the limits change, because the debt at a low rate would outlast a higher one.
+    pub(crate) fn reset(&self) {
+        for bucket in [&self.rpcs, &self.reads, &self.writes] {
+            bucket.full_at_ns.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the number of requests that exceeded each of `request_limits`, with Consul's `limit_type` label.
+    pub(crate) fn exceeded(&self) -> [(&'static str, u64); 2] {
+        [
+            ("global/read", self.reads.exceeded.get()),
+            ("global/write", self.writes.exceeded.get()),
+        ]
+    }
+
+    /// Returns the number of requests that exceeded any limit.
+    pub(crate) fn exceeded_total(&self) -> u64 {
+        self.rpcs.exceeded.get() + self.reads.exceeded.get() + self.writes.exceeded.get()
+    }
+}
+
+impl Default for TokenBucket {
+    fn default() -> Self {
+        Self {
+            started: Instant::now(),
+            full_at_ns: AtomicU64::new(0),
+            exceeded: Counter::new(),
+        }
+    }
+}
+
+impl TokenBucket {
+    /// Takes a token from a bucket that holds `burst` tokens and gains `per_second`.
+    fn try_acquire(&self, per_second: f64, burst: f64) -> bool {
+        let ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        let refill_ns = |tokens: f64| Duration::try_from_secs_f64(tokens / per_second).map_or(u64::MAX, ns);
+        // The cost of a token is rounded to nanoseconds, so leave a margin for a burst of exactly `burst`.
+        let (cost_ns, capacity_ns) = (refill_ns(1.0), refill_ns(burst + 0.01));
+        let now = ns(self.started.elapsed());
+        let take = |full: u64| {
+            let full = full.max(now).checked_add(cost_ns)?;
+            (full - now <= capacity_ns).then_some(full)
+        };
+        let is_acquired = per_second > 0.0
+            && (self.full_at_ns)
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
+                .is_ok();
+        if !is_acquired {
+            self.exceeded.inc();
+        }
+        is_acquired
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::RateClass::{Read, Write};
     use super::*;
 
-    fn rates(mode: RequestMode) -> RateLimiter {
-        RateLimiter::new(RequestLimits {
+    fn limits(mode: RequestMode) -> RequestLimits {
+        RequestLimits {
             mode,
             read_rate: Some(0.5),
             write_rate: Some(0.0),
-        })
+            ..RequestLimits::default()
+        }
     }
 
     #[test]
     fn burst_is_allowed_then_rejected_with_consul_errors() {
-        let rates = rates(RequestMode::Enforcing);
-        let read = || rates.admit("/v1/kv/", Verb::Get, || true);
+        let (limiter, limits) = (RateLimiter::default(), limits(RequestMode::Enforcing));
+        let read = || limiter.admit(&limits, Read, || true);
 
         assert!((0..5).all(|_| read().is_ok()));
         assert!(read().unwrap_err().text().ends_with("against a different server"));
-        let write = |is_leader| rates.admit("/v1/kv/", Verb::Put, move || is_leader).unwrap_err();
+        let write = |is_leader| limiter.admit(&limits, Write, move || is_leader).unwrap_err();
         assert!(write(true).text().contains("only be performed by the leader"));
         assert!(write(false).text().ends_with("against a different server"));
-        assert!(rates.admit("/v1/agent/self", Verb::Put, || true).is_ok());
-        assert_eq!(
-            rates.exceeded().collect::<Vec<_>>(),
-            [("global/read", 1), ("global/write", 2)]
-        );
+        assert_eq!(limiter.exceeded(), [("global/read", 1), ("global/write", 2)]);
     }
 
     #[test]
     fn permissive_mode_counts_and_disabled_mode_does_not() {
-        let permissive = rates(RequestMode::Permissive);
-        assert!((0..9).all(|_| permissive.admit("/v1/kv/", Verb::Get, || true).is_ok()));
-        assert_eq!(permissive.exceeded().next(), Some(("global/read", 4)));
+        for (mode, expected) in [(RequestMode::Permissive, 4), (RequestMode::Disabled, 0)] {
+            let limiter = RateLimiter::default();
 
-        let disabled = rates(RequestMode::Disabled);
-        assert!((0..9).all(|_| disabled.admit("/v1/kv/", Verb::Put, || true).is_ok()));
-        assert!(disabled.exceeded().all(|(_, count)| count == 0));
+            assert!((0..9).all(|_| limiter.admit(&limits(mode), Read, || true).is_ok()));
+            assert_eq!(limiter.exceeded_total(), expected);
+        }
+    }
+
+    #[test]
+    fn rpc_rate_allows_exactly_its_burst_until_it_is_reset() {
+        let limiter = RateLimiter::default();
+        let limits = RequestLimits {
+            rpc_rate: Some(0.003),
+            rpc_max_burst: 7,
+            ..RequestLimits::default()
+        };
+
+        for _ in 0..2 {
+            assert_eq!((0..20).filter(|_| limiter.admit_rpc(&limits).is_ok()).count(), 7);
+            limiter.reset();
+        }
     }
 }

@@ -459,11 +459,9 @@ impl ListParams {
             "_agent" => ctx.agent_node().to_owned(),
             near => near.to_owned(),
         });
-        // `/v1/health/node/` ignores `?node-meta`.
-        let has_meta = ctx.route != "/v1/health/node/";
         let selector = CatalogFilter {
             filter,
-            meta: meta.filter(|_| has_meta).collect(),
+            meta: meta.collect(),
             tags: query.all("tag").map(text).collect(),
             near,
             reader: ctx.authz().clone(),
@@ -473,6 +471,14 @@ impl ListParams {
             selector: Arc::new(selector),
             depends_on_nodes: false,
         })
+    }
+
+    /// Makes the list ignore `?node-meta`.
+    pub(super) fn ignoring_node_meta(mut self) -> Self {
+        if let Some(selector) = Arc::get_mut(&mut self.selector) {
+            selector.meta.clear();
+        }
+        self
     }
 
     /// Makes a list of services or checks watch the nodes too, if `?node-meta` selects its rows. The list

@@ -28,7 +28,6 @@ use crate::response::error::ApiError;
 use crate::response::quota::Charge;
 use crate::response::reply::{BodyFormat, JsonBody, Reply};
 use crate::routes::kv::changes_since_index;
-use crate::routes::route_table::Route;
 
 /// Maximum number of body chunks queued for the connection.
 const CHUNKS_MAX: usize = 2;
@@ -72,18 +71,17 @@ pub(crate) fn last_id(headers: &HeaderMap) -> Option<HeaderValue> {
 
 /// Serves a read as an event stream. If the endpoint does not support blocking queries, or the first read
 /// fails, returns the ordinary response instead.
-pub(crate) async fn serve(
-    ctx: RequestContext,
-    route: Route,
-    last_id: Option<HeaderValue>,
-) -> Result<Reply, ApiError> {
+pub(crate) async fn serve(ctx: RequestContext, last_id: Option<HeaderValue>) -> Result<Reply, ApiError> {
     // Without `Last-Event-ID`, the stream starts after `?position` or `?index`, like a blocking query.
     let cursor = match last_id.as_ref().map(HeaderValue::as_bytes) {
         Some(id) if !id.is_empty() => parse_id(id)?,
         _ => ctx.read_options()?.cursor,
     };
     let wait = Duration::ZERO;
-    let first = route.handle(ctx.for_stream(StreamRead { cursor, wait })).await?;
+    let first = ctx
+        .route
+        .handle(ctx.for_stream(StreamRead { cursor, wait }))
+        .await?;
     let (Some(meta), Some(position)) = (first.meta(), position_of(&first)) else {
         return Ok(first);
     };
@@ -94,7 +92,6 @@ pub(crate) async fn serve(
     let (chunks, body) = mpsc::channel(CHUNKS_MAX);
     let stream = EventStream {
         ctx,
-        route,
         chunks,
         _slot: slot,
     };
@@ -155,7 +152,6 @@ impl Update {
 /// An open event stream to one client.
 struct EventStream {
     ctx: RequestContext,
-    route: Route,
     chunks: mpsc::Sender<io::Result<Bytes>>,
     _slot: Charge,
 }
@@ -185,6 +181,7 @@ impl EventStream {
             }
             let wait = HEARTBEAT_INTERVAL;
             let read = self
+                .ctx
                 .route
                 .handle(self.ctx.for_stream(StreamRead { cursor, wait }));
             let result = tokio::select! {

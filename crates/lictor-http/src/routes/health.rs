@@ -20,7 +20,7 @@ use crate::wire::json;
 /// Handles `GET /v1/health/node/:node`.
 pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
-    let params = ListParams::new(&ctx, catalog::CHECK)?;
+    let params = ListParams::new(&ctx, catalog::CHECK)?.ignoring_node_meta();
     let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {

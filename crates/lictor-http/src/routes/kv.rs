@@ -18,11 +18,11 @@ use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
 use crate::request::kv_extensions::{self, HistoryRead, KvExtensions};
 use crate::request::query_string::Query;
+use crate::request::route::HandlerFuture;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::blocking_query::{self, View, ViewKind};
 use crate::routes::lock_queue;
-use crate::routes::route_table::HandlerFuture;
 use crate::wire::kv_json::{push_row, row_len_bound};
 use lictor_proto::go_compat;
 
@@ -32,9 +32,6 @@ mod history;
 mod import;
 mod list;
 mod write_diagnostics;
-
-/// Path prefix of the KV endpoints.
-pub(crate) const PATH: &str = "/v1/kv/";
 
 /// Number of bytes by which a chunked body may exceed the value size limit. As in Consul, the exact limit is
 /// checked only against `Content-Length`.
@@ -427,6 +424,10 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = PutOptions::read(query)?;
     ctx.check_datacenter()?;
     let permit = ctx.permit(Resource::Key(ctx.param()))?;
+    if let Some(session) = &options.release {
+        ctx.admit_unless_held(|state| is_holder(state, ctx.param(), session))
+            .await?;
+    }
     let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
     let key = Bytes::copy_from_slice(ctx.param());
     let is_queued = options.is_queued;
@@ -436,6 +437,16 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         Command::KvLock(lock) if is_queued => Box::pin(acquire_queued(&ctx, &permit, lock, wait)).await,
         command => write(&ctx, &permit, command).await,
     }
+}
+
+/// Returns whether a request asks to release a lock.
+pub(crate) fn is_release(verb: Verb, query: Query<'_>) -> bool {
+    verb == Verb::Put && query.has("release")
+}
+
+/// Returns whether the session with this ID holds the lock on `key`.
+pub(crate) fn is_holder(state: &State, key: &[u8], session: &str) -> bool {
+    state.kv_get(key).and_then(KvRow::session) == Some(session)
 }
 
 /// The query parameters of a KV write.

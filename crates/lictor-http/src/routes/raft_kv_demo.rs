@@ -26,9 +26,9 @@ use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post};
 use crate::request::query_string::Query;
+use crate::request::route::{HandlerFuture, Route};
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
-use crate::routes::route_table::{FIRST_DEMO_NUMBER, HandlerFuture, Route};
 
 /// Timeout for finding a leader, and separately for the read or write itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,57 +46,18 @@ const JSON_ESCAPE_BYTES: usize = 6;
 /// Response header that gives the reason for a failure.
 const X_REASON: HeaderName = HeaderName::from_static("x-lictor-reason");
 
-/// The routes of the Raft-KV-Demo compatibility API. Unlike in `/v1`, a path with a trailing slash does not
-/// match a subtree. `/join` and `/remove` accept any method, regardless of their `verbs`.
-static ROUTES: [Route; ROUTES_LEN] = [
-    route(0, "/key", key),
-    route(1, "/key/", key),
-    route(2, JOIN, |ctx| Box::pin(join(ctx))),
-    route(3, REMOVE, |ctx| Box::pin(remove(ctx))),
-];
-
-/// Number of routes in the Raft-KV-Demo compatibility API.
-pub(crate) const ROUTES_LEN: usize = 4;
-
-const JOIN: &str = "/join";
-const REMOVE: &str = "/remove";
-
-const fn route(number: u16, path: &'static str, run: fn(RequestContext) -> HandlerFuture) -> Route {
-    Route {
-        number: FIRST_DEMO_NUMBER + number,
-        path,
-        verbs: &[Get, Post, Delete],
-        is_filtered: false,
-        run,
-    }
-}
-
-/// Returns the route for a percent-decoded path.
-pub(crate) fn find(path: &[u8]) -> Option<&'static Route> {
-    ROUTES.iter().find(|route| route.path.as_bytes() == path)
-}
-
-/// Returns the path of the route with this number, for use as a metric label.
-pub(crate) fn label(number: usize) -> &'static str {
-    ROUTES.get(number).map_or("other", |route| route.path)
-}
-
 /// Converts an HTTP method to the router's `Verb` enum. Returns `None` if the route does not support the
-/// method.
+/// method. `/join` and `/remove` accept any method.
 pub(crate) fn verb(route: &Route, method: &Method) -> Option<Verb> {
-    let accepts_any_method = [JOIN, REMOVE].contains(&route.path) && *method != Method::OPTIONS;
+    let accepts_any_method = route.always_writes && *method != Method::OPTIONS;
     if accepts_any_method || *method == Method::HEAD {
         return Some(Get);
     }
     Verb::parse(method).filter(|verb| route.verbs.contains(verb))
 }
 
-/// Returns whether a request modifies state. `/join` and `/remove` do so with any method.
-pub(crate) fn writes(route: &Route, verb: Verb) -> bool {
-    verb != Get || [JOIN, REMOVE].contains(&route.path)
-}
-
-fn key(ctx: RequestContext) -> HandlerFuture {
+/// Handles `/key`.
+pub(crate) fn key(ctx: RequestContext) -> HandlerFuture {
     match ctx.verb {
         Post => Box::pin(post(ctx)),
         Delete => Box::pin(delete(ctx)),
@@ -222,7 +183,7 @@ async fn write(ctx: &RequestContext, permit: &Permit, command: Command) -> Resul
     })
 }
 
-async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
+pub(crate) async fn join(ctx: RequestContext) -> Result<Reply, ApiError> {
     let query = ctx.query();
     let new_member = match parse_new_member(query) {
         Ok(new_member) => new_member,
@@ -268,7 +229,7 @@ fn parse_new_member(query: Query<'_>) -> Result<NewMember, &'static str> {
     })
 }
 
-async fn remove(ctx: RequestContext) -> Result<Reply, ApiError> {
+pub(crate) async fn remove(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = match name(ctx.query()) {
         Ok(name) => name,
         Err(cause) => return Ok(error_response(StatusCode::BAD_REQUEST, cause)),
@@ -389,7 +350,7 @@ fn http_address(node: &Node, id: RaftId) -> Option<String> {
 /// Builds a 307 redirect, so that the client repeats the request at the leader with the same method, body,
 /// path and query.
 fn redirect(ctx: &RequestContext, to: &str) -> Reply {
-    let mut target = format!("http://{to}{}", ctx.route).into_bytes();
+    let mut target = format!("http://{to}{}", ctx.route.path).into_bytes();
     // These routes have no path parameter, so the stored part of the request URL is only the query string.
     let (query, _) = ctx.shared_target();
     if !query.is_empty() {
@@ -459,16 +420,27 @@ mod tests {
     #[test]
     fn only_exact_paths_match() {
         for path in ["/key", "/key/", "/join", "/remove"] {
-            assert_eq!(find(path.as_bytes()).map(|route| route.path), Some(path));
+            assert_eq!(
+                crate::routes::route_table::find_demo(path.as_bytes()).map(|route| route.path),
+                Some(path)
+            );
         }
         for path in ["/", "/keys", "/key/a", "/join/", "/v1/key"] {
-            assert!(find(path.as_bytes()).is_none(), "{path}");
+            assert!(
+                crate::routes::route_table::find_demo(path.as_bytes()).is_none(),
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn membership_routes_accept_any_method() {
-        let verb = |path: &str, method: Method| verb(find(path.as_bytes()).unwrap(), &method);
+        let verb = |path: &str, method: Method| {
+            verb(
+                crate::routes::route_table::find_demo(path.as_bytes()).unwrap(),
+                &method,
+            )
+        };
 
         assert_eq!(verb("/key", Method::HEAD), Some(Get));
         assert_eq!(verb("/key/", Method::DELETE), Some(Delete));

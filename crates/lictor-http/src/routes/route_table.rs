@@ -1,18 +1,20 @@
-//! The route table: every path and method of Consul's core API, and Lictor's extensions.
+//! The route table: every path and method of Consul's core API and of Lictor's extensions, and the policy of each.
 //!
 //! Matching follows Go's `ServeMux`. A path that ends in a slash matches its whole subtree, and the longest
 //! match wins. A request for such a path without the trailing slash is redirected.
 
 use std::collections::HashMap;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::LazyLock;
 
 use hyper::StatusCode;
 
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
-use crate::request::metrics::UNMATCHED_ROUTE;
+use crate::request::enterprise_params::EnterpriseCheck::{self, Partitions, Skip};
+use crate::request::metrics::{RouteLabel, UNMATCHED_ROUTE};
+use crate::request::route::{
+    Audited, BodyKind, HandlerFuture, Keys, Leader, Policy, Rate, Redaction, Route, RunsOn,
+};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::{
@@ -20,48 +22,234 @@ use crate::routes::{
     operator, operator_usage, prepared_query, raft_kv_demo, session, snapshot, status, txn,
 };
 
-/// The future that a handler returns. Each is boxed separately, so a waiting request uses only as much memory
-/// as its own handler needs.
-pub(crate) type HandlerFuture = Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send>>;
-
-/// An endpoint: its path, methods and handler.
-#[derive(Clone, Copy)]
-pub(crate) struct Route {
-    /// The URL path. A trailing slash matches the whole subtree.
-    pub(crate) path: &'static str,
-    /// The supported methods, in the order of the `Allow` header.
-    pub(crate) verbs: &'static [Verb],
-    /// Whether the endpoint omits the results that the token may not read, instead of denying the request.
-    pub(crate) is_filtered: bool,
-    pub(crate) run: fn(RequestContext) -> HandlerFuture,
-    /// The route's index in the per-route metrics; see [`label`].
-    pub(crate) number: u16,
+/// Defines named policies. Each row has a value for every field.
+macro_rules! policies {
+    ($($name:ident: $runs_on:ident $leader:ident $keys:ident $audit:ident $redaction:ident
+       $rate:ident $(($locks:expr))?;)*) => {$(
+        const $name: Policy = Policy {
+            runs_on: RunsOn::$runs_on,
+            leader: Leader::$leader,
+            keys: Keys::$keys,
+            audit: Audited::$audit,
+            redaction: Redaction::$redaction,
+            rate: Rate::$rate $(($locks))?,
+        };
+    )*};
 }
 
-impl Route {
-    /// Resolves the request's token, then runs the handler.
-    pub(crate) async fn handle(self, mut ctx: RequestContext) -> Result<Reply, ApiError> {
-        ctx.sync_for_acl().await?;
-        // List endpoints that filter their results by ACL check the token only for each result. Reject an
-        // unknown token here, because an empty list would never check it.
-        if self.is_filtered {
-            ctx.authz()
-                .check_token()
-                .map_err(ApiError::with_failed_read_headers)?;
-        }
-        (self.run)(ctx).await
-    }
-
-    /// Returns the value of the `Allow` header.
-    pub(crate) fn allow(&self) -> String {
-        let mut allow = String::from("OPTIONS");
-        for verb in self.verbs {
-            allow.push(',');
-            allow.push_str(verb.name());
-        }
-        allow
-    }
+macro_rules! to {
+    ($handler:path) => {
+        |ctx| Box::pin($handler(ctx))
+    };
 }
+
+policies! {
+    //            runs on        leader       keys       audit   redaction  rate
+    LOCAL:        Local          Optional     Zero       Writes  Plain      Exempt;
+    MEMBERS:      ServerOrLocal  Optional     Zero       Writes  Plain      Exempt;
+    VIA_SERVER:   Server         Optional     Zero       Writes  Plain      Exempt;
+    STATUS:       Server         Optional     Zero       Writes  Plain      RpcOnly;
+    ONE_SERVER:   Server         Optional     Zero       Writes  Plain      ByMethod;
+    CLUSTER:      Server         Required     Zero       Writes  Plain      ByMethod;
+    KV:           Server         Required     InPath     Writes  Plain      ExceptLocks(kv::is_release);
+    RETENTION:    Server         Required     UnderPath  Writes  Plain      ByMethod;
+    ANY_KEY:      Server         Required     Any        Writes  Plain      ByMethod;
+    TRANSACTION:  Server         Required     Any        Writes  Plain      ByBody;
+    SNAPSHOT:     Server         Required     Any        All     Plain      ByMethod;
+    RENEWAL:      Server         Authorizes   Zero       Writes  Plain      Exempt;
+    DESTROY:      Server         Required     Zero       Writes  Plain      ExceptLocks(|_, _| true);
+    FAIR_LOCK:    Server         Required     Zero       Writes  Plain      ExceptLocks(|verb, _| matches!(verb, Put | Delete));
+    ACL:          Server         Initialized  Zero       Writes  AclId      ByMethod;
+    TOKEN:        Server         Initialized  Zero       All     TokenId    ByMethod;
+    KEYRING:      KeyHolder      Required     Zero       All     Plain      ByMethod;
+    DEMO_KEY:     Local          Required     Any        Writes  Plain      ByMethod;
+    DEMO_MEMBER:  Local          Required     Zero       All     Plain      ByMethod;
+}
+
+/// The path of the KV route, which is the first in the table.
+pub(crate) const KV_PATH: &str = "/v1/kv/";
+
+#[rustfmt::skip]
+const LISTED: &[Route] = &[
+    route(KV_PATH, &[Get, Put, Delete], KV, kv::serve).one_row().body(BodyKind::Raw).summary("consul.kvs.apply"),
+    // Transactions, sessions, status.
+    route("/v1/txn", &[Put], TRANSACTION, to!(txn::apply))
+        .enterprise(Skip).body(BodyKind::Transaction).summary("consul.txn.apply"),
+    route("/v1/session/create", &[Put], CLUSTER, to!(session::create)).summary("consul.session.apply"),
+    route("/v1/session/destroy/", &[Put], DESTROY, to!(session::destroy)).summary("consul.session.apply"),
+    route("/v1/session/renew/", &[Put], RENEWAL, to!(session::renew)).summary("consul.session.renew"),
+    route("/v1/session/info/", &[Get], CLUSTER, to!(session::info)).filtered().one_row(),
+    route("/v1/session/node/", &[Get], CLUSTER, to!(session::list_by_node)).filtered(),
+    route("/v1/session/list", &[Get], CLUSTER, to!(session::list)).filtered(),
+    route("/v1/locks", &[Get], ANY_KEY, to!(locks::list)).filtered(),
+    route("/v1/locks/times", &[Get], ANY_KEY, to!(locks::remaining_time::get)).filtered(),
+    route("/v1/status/leader", &[Get], STATUS, to!(status::leader)).one_row().enterprise(Skip),
+    route("/v1/status/peers", &[Get], STATUS, to!(status::peers)).one_row().enterprise(Skip),
+    route("/v1/snapshot", &[Get, Put], SNAPSHOT, to!(snapshot::serve)).enterprise(Skip).body(BodyKind::Snapshot),
+    // etcd-compatible FIFO locks and leader election.
+    route("/mod/v2/lock/", &[Get, Put, Post, Delete], FAIR_LOCK, etcd_modules::lock::serve).waiting(),
+    route("/mod/v2/leader/", &[Get, Put, Delete], FAIR_LOCK, etcd_modules::leader_election::serve).waiting(),
+    route("/v1/fair-locks", &[Get], CLUSTER, to!(etcd_modules::list_fair_locks::list)).filtered(),
+    // Lictor extension: one blocking query on several keys and prefixes.
+    route("/v1/kv-watch", &[Get], ANY_KEY, to!(kv_watch::get)),
+    // Lictor extension: the rules that keep the history of keys.
+    route("/v1/kv-retention/", &[Get, Put, Delete], RETENTION, to!(kv_retention::serve)).filtered(),
+    // Agent.
+    route("/v1/agent/token/", &[Put], LOCAL, to!(agent::set_token)),
+    route("/v1/agent/self", &[Get], LOCAL, to!(agent::agent_self)),
+    route("/v1/agent/host", &[Get], LOCAL, to!(agent::host)),
+    route("/v1/agent/version", &[Get], LOCAL, to!(agent::version)),
+    route("/v1/agent/maintenance", &[Put], LOCAL, to!(agent::node_maintenance)),
+    route("/v1/agent/reload", &[Put], LOCAL, to!(agent::reload)),
+    route("/v1/agent/monitor", &[Get], LOCAL, to!(agent::monitor)),
+    route("/v1/agent/metrics", &[Get], LOCAL, to!(agent::metrics)),
+    unsupported("/v1/agent/metrics/stream", &[Get]),
+    route("/v1/agent/services", &[Get], LOCAL, to!(agent::services)).filtered(),
+    route("/v1/agent/service/", &[Get], LOCAL, to!(agent::service)),
+    route("/v1/agent/checks", &[Get], LOCAL, to!(agent::checks)).filtered(),
+    route("/v1/agent/members", &[Get], MEMBERS, to!(agent::members)).filtered().enterprise(Partitions),
+    route("/v1/agent/join/", &[Put], LOCAL, to!(agent::join)).enterprise(Partitions),
+    route("/v1/agent/leave", &[Put], LOCAL, to!(agent::leave)),
+    route("/v1/agent/force-leave/", &[Put], VIA_SERVER, to!(agent::force_leave)).enterprise(Partitions),
+    route("/v1/agent/health/service/id/", &[Get], LOCAL, to!(agent::by_id)),
+    route("/v1/agent/health/service/name/", &[Get], LOCAL, to!(agent::by_name)),
+    route("/v1/agent/check/register", &[Put], LOCAL, to!(agent::register_check)),
+    route("/v1/agent/check/deregister/", &[Put], LOCAL, to!(agent::deregister_check)),
+    route("/v1/agent/check/pass/", &[Put], LOCAL, to!(agent::pass)),
+    route("/v1/agent/check/warn/", &[Put], LOCAL, to!(agent::warn)),
+    route("/v1/agent/check/fail/", &[Put], LOCAL, to!(agent::fail)),
+    route("/v1/agent/check/update/", &[Put], LOCAL, to!(agent::update)),
+    unsupported("/v1/agent/connect/authorize", &[Post]),
+    route("/v1/agent/connect/ca/roots", &[Get], VIA_SERVER, to!(agent::ca_roots)),
+    unsupported("/v1/agent/connect/ca/leaf/", &[Get]),
+    route("/v1/agent/service/register", &[Put], LOCAL, to!(agent::register_service)),
+    route("/v1/agent/service/deregister/", &[Put], LOCAL, to!(agent::deregister_service)),
+    route("/v1/agent/service/maintenance/", &[Put], LOCAL, to!(agent::maintenance_service)),
+    // Catalog and health.
+    route("/v1/catalog/register", &[Put], CLUSTER, to!(catalog::register)).summary("consul.catalog.register"),
+    route("/v1/catalog/deregister", &[Put], CLUSTER, to!(catalog::deregister)).summary("consul.catalog.deregister"),
+    route("/v1/catalog/connect/", &[Get], CLUSTER, to!(catalog::connect_service)).filtered(),
+    route("/v1/catalog/datacenters", &[Get], ONE_SERVER, to!(catalog::datacenters)),
+    route("/v1/catalog/nodes", &[Get], CLUSTER, to!(catalog::nodes)).filtered().enterprise(Partitions),
+    route("/v1/catalog/services", &[Get], CLUSTER, to!(catalog::services)).filtered(),
+    route("/v1/catalog/service/", &[Get], CLUSTER, to!(catalog::service)).filtered(),
+    route("/v1/catalog/node/", &[Get], CLUSTER, to!(catalog::node)).filtered(),
+    route("/v1/catalog/node-services/", &[Get], CLUSTER, to!(catalog::node_services)).filtered(),
+    unsupported("/v1/catalog/gateway-services/", &[Get]),
+    route("/v1/health/node/", &[Get], CLUSTER, to!(health::node)).filtered(),
+    route("/v1/health/checks/", &[Get], CLUSTER, to!(health::service_checks)).filtered(),
+    route("/v1/health/state/", &[Get], CLUSTER, to!(health::state)).filtered(),
+    route("/v1/health/service/", &[Get], CLUSTER, to!(health::service)).filtered(),
+    route("/v1/health/connect/", &[Get], CLUSTER, to!(health::connect_service)).filtered(),
+    route("/v1/health/ingress/", &[Get], CLUSTER, to!(health::connect_service)).filtered(),
+    // Events and coordinates.
+    route("/v1/event/fire/", &[Put], CLUSTER, to!(event::fire)).enterprise(Skip).body(BodyKind::Raw),
+    route("/v1/event/list", &[Get], LOCAL, to!(event::list)).filtered().enterprise(Skip),
+    route("/v1/coordinate/datacenters", &[Get], ONE_SERVER, to!(coordinate::datacenters)),
+    route("/v1/coordinate/nodes", &[Get], CLUSTER, to!(coordinate::nodes)).filtered().enterprise(Partitions),
+    route("/v1/coordinate/node/", &[Get], CLUSTER, to!(coordinate::node)).filtered().enterprise(Partitions),
+    route("/v1/coordinate/update", &[Put], CLUSTER, to!(coordinate::update)),
+    // ACLs.
+    route("/v1/acl/bootstrap", &[Put], ACL, to!(acl::bootstrap)),
+    route("/v1/acl/explain", &[Get], ACL, to!(acl::explain)),
+    route("/v1/acl/replication", &[Get], ONE_SERVER, to!(acl::replication)),
+    route("/v1/acl/policies", &[Get], ACL, to!(acl::policies)),
+    route("/v1/acl/policy", &[Put], ACL, to!(acl::create_policy)),
+    route("/v1/acl/policy/", &[Get, Put, Delete], ACL, to!(acl::policy)),
+    route("/v1/acl/policy/name/", &[Get], ACL, to!(acl::policy_by_name)),
+    route("/v1/acl/roles", &[Get], ACL, to!(acl::roles)),
+    route("/v1/acl/role", &[Put], ACL, to!(acl::create_role)),
+    route("/v1/acl/role/", &[Get, Put, Delete], ACL, to!(acl::role)),
+    route("/v1/acl/role/name/", &[Get], ACL, to!(acl::role_by_name)),
+    route("/v1/acl/binding-rules", &[Get], ACL, to!(acl::list_binding_rules)),
+    route("/v1/acl/binding-rule", &[Put], ACL, to!(acl::create_binding_rule)),
+    route("/v1/acl/binding-rule/", &[Get, Put, Delete], ACL, to!(acl::binding_rule)),
+    route("/v1/acl/auth-methods", &[Get], ACL, to!(acl::list_auth_methods)),
+    route("/v1/acl/auth-method", &[Put], ACL, to!(acl::create_auth_method)),
+    route("/v1/acl/auth-method/", &[Get, Put, Delete], ACL, to!(acl::auth_method)),
+    route("/v1/acl/login", &[Post], ACL, to!(acl::login)),
+    route("/v1/acl/logout", &[Post], ACL, to!(acl::logout)),
+    route("/v1/acl/oidc/auth-url", &[Post], ACL, to!(acl::oidc_auth_url)),
+    route("/v1/acl/oidc/callback", &[Post], ACL, to!(acl::oidc_callback)),
+    route("/v1/acl/tokens", &[Get], TOKEN, to!(acl::tokens)),
+    route("/v1/acl/token", &[Put], TOKEN, to!(acl::create_token)),
+    route("/v1/acl/token/self", &[Get], TOKEN, to!(acl::token_self)),
+    route("/v1/acl/token/", &[Get, Put, Delete], TOKEN, to!(acl::token)),
+    route("/v1/acl/templated-policies", &[Get], ACL, to!(acl::templates)),
+    route("/v1/acl/templated-policy/name/", &[Get], ACL, to!(acl::template)),
+    route("/v1/acl/templated-policy/preview/", &[Post], ACL, to!(acl::preview)),
+    // Operator endpoints.
+    route("/v1/operator/raft/configuration", &[Get], CLUSTER, to!(operator::configuration)).enterprise(Skip),
+    route("/v1/operator/raft/transfer-leader", &[Post], CLUSTER, to!(operator::transfer_leader)).enterprise(Partitions),
+    route("/v1/operator/raft/peer", &[Delete], CLUSTER, to!(operator::remove_peer)).enterprise(Skip),
+    route("/v1/operator/keyring", &[Get, Post, Put, Delete], KEYRING, to!(operator::keyring::keyring)).enterprise(Skip),
+    route("/v1/operator/autopilot/configuration", &[Get, Put], CLUSTER, to!(operator::autopilot_configuration))
+        .enterprise(Skip).body(BodyKind::AutopilotConfig),
+    route("/v1/operator/autopilot/health", &[Get], CLUSTER, to!(operator::health)).enterprise(Skip),
+    route("/v1/operator/autopilot/state", &[Get], CLUSTER, to!(operator::state)).enterprise(Skip),
+    route("/v1/operator/security", &[Get], CLUSTER, to!(operator::security)),
+    route("/v1/operator/usage", &[Get], CLUSTER, to!(operator_usage::usage)),
+    route("/v1/operator/version", &[Get], CLUSTER, to!(operator::version)),
+    route("/v1/operator/adopt", &[Put], ANY_KEY, to!(session::adopt)),
+    // Prepared queries.
+    route("/v1/query", &[Get, Post], CLUSTER, to!(prepared_query::collection))
+        .filtered().enterprise(Skip).summary("consul.prepared-query.apply"),
+    route("/v1/query/", &[Get, Put, Delete], CLUSTER, to!(prepared_query::item))
+        .filtered().enterprise(Skip).summary("consul.prepared-query.apply"),
+    // Service mesh, peering, and Consul's internal endpoints.
+    unsupported("/v1/config", &[Put]),
+    unsupported("/v1/config/", &[Get, Delete]),
+    unsupported("/v1/connect/ca/configuration", &[Get, Put]),
+    route("/v1/connect/ca/roots", &[Get], CLUSTER, to!(agent::ca_roots)),
+    unsupported("/v1/connect/intentions", &[Get, Post]),
+    unsupported("/v1/connect/intentions/match", &[Get]),
+    unsupported("/v1/connect/intentions/check", &[Get]),
+    unsupported("/v1/connect/intentions/exact", &[Get, Put, Delete]),
+    unsupported("/v1/connect/intentions/", &[Get, Put, Delete]),
+    unsupported("/v1/discovery-chain/", &[Get, Post]),
+    unsupported("/v1/exported-services", &[Get]),
+    unsupported("/v1/imported-services", &[Get]),
+    unsupported("/v1/peering/token", &[Post]),
+    unsupported("/v1/peering/establish", &[Post]),
+    unsupported("/v1/peering/", &[Get, Delete]),
+    unsupported("/v1/peerings", &[Get]),
+    route("/v1/internal/acl/authorize", &[Post], CLUSTER, to!(acl::authorize)),
+    unsupported("/v1/internal/federation-states", &[Get]),
+    unsupported("/v1/internal/federation-states/mesh-gateways", &[Get]),
+    unsupported("/v1/internal/federation-state/", &[Get]),
+    unsupported("/v1/internal/service-virtual-ip", &[Put]),
+    unsupported("/v1/internal/ui/nodes", &[Get]),
+    unsupported("/v1/internal/ui/node/", &[Get]),
+    unsupported("/v1/internal/ui/services", &[Get]),
+    unsupported("/v1/internal/ui/exported-services", &[Get]),
+    unsupported("/v1/internal/ui/catalog-overview", &[Get]),
+    unsupported("/v1/internal/ui/gateway-services-nodes/", &[Get]),
+    unsupported("/v1/internal/ui/gateway-intentions/", &[Get]),
+    unsupported("/v1/internal/ui/service-topology/", &[Get]),
+    unsupported("/v1/internal/ui/metrics-proxy/", &[Get]),
+];
+
+/// The routes of the Raft-KV-Demo compatibility API. A path with a trailing slash does not match a subtree here.
+#[rustfmt::skip]
+const DEMO_LISTED: &[Route] = &[
+    route("/key", &[Get, Post, Delete], DEMO_KEY, raft_kv_demo::key),
+    route("/key/", &[Get, Post, Delete], DEMO_KEY, raft_kv_demo::key),
+    route("/join", &[Get, Post, Delete], DEMO_MEMBER, to!(raft_kv_demo::join)).always_writing(),
+    route("/remove", &[Get, Post, Delete], DEMO_MEMBER, to!(raft_kv_demo::remove)).always_writing(),
+];
+
+pub(crate) static ROUTES: [Route; LISTED.len()] = numbered(LISTED, 1);
+pub(crate) static DEMO_ROUTES: [Route; DEMO_LISTED.len()] = numbered(DEMO_LISTED, 1 + LISTED.len());
+
+/// An upper bound on the length of a route's path.
+const LONGEST_PREFIX: usize = 64;
+
+static TABLE: LazyLock<HashMap<&'static [u8], &'static Route>> = LazyLock::new(|| {
+    ROUTES
+        .iter()
+        .map(|route| (route.path.as_bytes(), route))
+        .collect()
+});
 
 /// The result of looking up a path in the route table.
 pub(crate) enum RouteMatch {
@@ -72,19 +260,11 @@ pub(crate) enum RouteMatch {
     NotFound,
 }
 
-static TABLE: LazyLock<HashMap<&'static [u8], &'static Route>> = LazyLock::new(|| {
-    ROUTES
-        .iter()
-        .chain([&KV])
-        .map(|route| (route.path.as_bytes(), route))
-        .collect()
-});
-
 /// Looks up the route for a percent-decoded path.
 pub(crate) fn find(path: &[u8]) -> RouteMatch {
     // Fast path: most requests are KV requests, and no other route has this prefix.
-    if path.starts_with(KV.path.as_bytes()) {
-        return RouteMatch::Route(&KV, KV.path.len());
+    if path.starts_with(KV_PATH.as_bytes()) {
+        return RouteMatch::Route(&ROUTES[0], KV_PATH.len());
     }
     if let Some(route) = TABLE.get(path) {
         return RouteMatch::Route(route, path.len());
@@ -108,297 +288,136 @@ pub(crate) fn find(path: &[u8]) -> RouteMatch {
     }
 }
 
-/// An upper bound on the length of a route's path.
-const LONGEST_PREFIX: usize = 64;
+/// Looks up the route of the Raft-KV-Demo compatibility API for a percent-decoded path.
+pub(crate) fn find_demo(path: &[u8]) -> Option<&'static Route> {
+    DEMO_ROUTES.iter().find(|route| route.path.as_bytes() == path)
+}
 
-macro_rules! to {
-    ($handler:path) => {
-        |ctx| Box::pin($handler(ctx))
+/// Returns whether this is the KV route, whose single-key reads are served without a handler.
+pub(crate) fn is_kv(route: &Route) -> bool {
+    route.number == ROUTES[0].number
+}
+
+/// For a path without a route, returns the length of the part that may be logged, if the rest may be a secret.
+/// Consul's legacy ACL endpoints had secrets in their paths.
+pub(crate) fn loggable_len_of_unknown(path: &[u8]) -> Option<usize> {
+    let kind_at = memchr::memmem::find(path, b"/acl/")? + "/acl/".len();
+    let kind_len = memchr::memchr(b'/', &path[kind_at..]).map_or(0, |at| at + 1);
+    Some(kind_at + kind_len)
+}
+
+/// Returns the route with this number, or `None` for [`UNMATCHED_ROUTE`].
+pub(crate) fn by_number(number: u16) -> Option<&'static Route> {
+    ROUTES
+        .iter()
+        .chain(&DEMO_ROUTES)
+        .nth(usize::from(number).checked_sub(1)?)
+}
+
+/// Returns the metric labels of all routes, indexed by route number.
+pub(crate) fn labels() -> Vec<RouteLabel> {
+    let label = |route: &Route| RouteLabel {
+        path: route.path,
+        write_summary: route.write_summary,
+        is_rpc: route.policy.leader != Leader::Optional || !matches!(route.policy.rate, Rate::Exempt),
     };
+    let routes = ROUTES.iter().chain(&DEMO_ROUTES).map(label);
+    std::iter::once(RouteLabel::UNMATCHED).chain(routes).collect()
 }
 
-const KV_NUMBER: u16 = 1;
-const FIRST_LISTED_NUMBER: u16 = 2;
-/// Route number (the index into the per-route metrics) of the first route of the Raft-KV-Demo compatibility
-/// API.
+/// Returns `listed` with consecutive numbers from `first`.
 #[expect(
     clippy::cast_possible_truncation,
     reason = "there are only a few hundred routes"
 )]
-pub(crate) const FIRST_DEMO_NUMBER: u16 = FIRST_LISTED_NUMBER + LISTED.len() as u16;
-/// Total number of routes, including those of the Raft-KV-Demo compatibility API.
-const ROUTE_COUNT: usize = FIRST_DEMO_NUMBER as usize + raft_kv_demo::ROUTES_LEN;
-
-/// Returns the metric label of every route, indexed by route number.
-pub(crate) fn labels() -> Vec<&'static str> {
-    (0..ROUTE_COUNT).map(label).collect()
-}
-
-/// Returns the metric label of a route number, which is the route's path.
-pub(crate) fn label(number: usize) -> &'static str {
-    let listed = number
-        .checked_sub(FIRST_LISTED_NUMBER.into())
-        .and_then(|at| ROUTES.get(at));
-    match (number, listed) {
-        (0, _) => "other",
-        (1, _) => KV.path,
-        (_, Some(route)) => route.path,
-        (_, None) => raft_kv_demo::label(number - usize::from(FIRST_DEMO_NUMBER)),
-    }
-}
-
-/// Returns the routes of the table, each with its number, which indexes the per-route metrics.
-#[expect(
-    clippy::cast_possible_truncation,
-    reason = "there are only a few hundred routes"
-)]
-const fn numbered() -> [Route; LISTED.len()] {
-    let mut routes = [LISTED[0]; LISTED.len()];
+const fn numbered<const LEN: usize>(listed: &[Route], first: usize) -> [Route; LEN] {
+    let mut routes = [listed[0]; LEN];
     let mut at = 0;
-    while at < LISTED.len() {
-        routes[at] = LISTED[at];
-        routes[at].number = FIRST_LISTED_NUMBER + at as u16;
+    while at < LEN {
+        routes[at] = listed[at];
+        routes[at].number = (first + at) as u16;
         at += 1;
     }
     routes
 }
 
-/// Responds with 501. Unsupported endpoints are in the table so that method checks and redirects match
-/// Consul's.
-async fn not_implemented(ctx: RequestContext) -> Result<Reply, ApiError> {
-    let text = format!("{} is not supported by this version of Lictor\n", ctx.route);
-    Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
-}
-
 const fn route(
     path: &'static str,
     verbs: &'static [Verb],
+    policy: Policy,
     run: fn(RequestContext) -> HandlerFuture,
 ) -> Route {
     Route {
         path,
         verbs,
-        is_filtered: false,
         run,
+        policy,
         number: UNMATCHED_ROUTE,
+        is_filtered: false,
+        always_writes: false,
+        may_wait: false,
+        reads_one_row: false,
+        enterprise: EnterpriseCheck::All,
+        body: BodyKind::Json,
+        write_summary: "",
     }
 }
 
-const fn filtered(
-    path: &'static str,
-    verbs: &'static [Verb],
-    run: fn(RequestContext) -> HandlerFuture,
-) -> Route {
-    Route {
-        is_filtered: true,
-        ..route(path, verbs, run)
-    }
-}
-
+/// Unsupported endpoints respond with 501. They are in the table so that method checks and redirects match Consul's.
 const fn unsupported(path: &'static str, verbs: &'static [Verb]) -> Route {
-    route(path, verbs, to!(not_implemented))
+    route(path, verbs, LOCAL, to!(not_implemented))
 }
 
-pub(crate) static KV: Route = Route {
-    number: KV_NUMBER,
-    ..route("/v1/kv/", &[Get, Put, Delete], kv::serve)
-};
+async fn not_implemented(ctx: RequestContext) -> Result<Reply, ApiError> {
+    let text = format!("{} is not supported by this version of Lictor\n", ctx.route.path);
+    Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, text))
+}
 
-pub(crate) static ROUTES: [Route; LISTED.len()] = numbered();
+/// Each method sets the field of a similar name.
+impl Route {
+    const fn filtered(self) -> Self {
+        Self {
+            is_filtered: true,
+            ..self
+        }
+    }
 
-const LISTED: &[Route] = &[
-    // Transactions, sessions, status.
-    route("/v1/txn", &[Put], to!(txn::apply)),
-    route("/v1/session/create", &[Put], to!(session::create)),
-    route("/v1/session/destroy/", &[Put], to!(session::destroy)),
-    route("/v1/session/renew/", &[Put], to!(session::renew)),
-    filtered("/v1/session/info/", &[Get], to!(session::info)),
-    filtered("/v1/session/node/", &[Get], to!(session::list_by_node)),
-    filtered("/v1/session/list", &[Get], to!(session::list)),
-    filtered("/v1/locks", &[Get], to!(locks::list)),
-    filtered("/v1/locks/times", &[Get], to!(locks::remaining_time::get)),
-    route("/v1/status/leader", &[Get], to!(status::leader)),
-    route("/v1/status/peers", &[Get], to!(status::peers)),
-    route("/v1/snapshot", &[Get, Put], to!(snapshot::serve)),
-    // etcd-compatible FIFO locks and leader election.
-    route(
-        "/mod/v2/lock/",
-        &[Get, Put, Post, Delete],
-        etcd_modules::lock::serve,
-    ),
-    route(
-        "/mod/v2/leader/",
-        &[Get, Put, Delete],
-        etcd_modules::leader_election::serve,
-    ),
-    filtered("/v1/fair-locks", &[Get], to!(etcd_modules::list_fair_locks::list)),
-    // Lictor extension: one blocking query on several keys and prefixes.
-    route("/v1/kv-watch", &[Get], to!(kv_watch::get)),
-    // Lictor extension: the rules that keep the history of keys.
-    filtered("/v1/kv-retention/", &[Get, Put, Delete], to!(kv_retention::serve)),
-    // Agent.
-    route("/v1/agent/token/", &[Put], to!(agent::set_token)),
-    route("/v1/agent/self", &[Get], to!(agent::agent_self)),
-    route("/v1/agent/host", &[Get], to!(agent::host)),
-    route("/v1/agent/version", &[Get], to!(agent::version)),
-    route("/v1/agent/maintenance", &[Put], to!(agent::node_maintenance)),
-    route("/v1/agent/reload", &[Put], to!(agent::reload)),
-    route("/v1/agent/monitor", &[Get], to!(agent::monitor)),
-    route("/v1/agent/metrics", &[Get], to!(agent::metrics)),
-    unsupported("/v1/agent/metrics/stream", &[Get]),
-    filtered("/v1/agent/services", &[Get], to!(agent::services)),
-    route("/v1/agent/service/", &[Get], to!(agent::service)),
-    filtered("/v1/agent/checks", &[Get], to!(agent::checks)),
-    filtered("/v1/agent/members", &[Get], to!(agent::members)),
-    route("/v1/agent/join/", &[Put], to!(agent::join)),
-    route("/v1/agent/leave", &[Put], to!(agent::leave)),
-    route("/v1/agent/force-leave/", &[Put], to!(agent::force_leave)),
-    route("/v1/agent/health/service/id/", &[Get], to!(agent::by_id)),
-    route("/v1/agent/health/service/name/", &[Get], to!(agent::by_name)),
-    route("/v1/agent/check/register", &[Put], to!(agent::register_check)),
-    route(
-        "/v1/agent/check/deregister/",
-        &[Put],
-        to!(agent::deregister_check),
-    ),
-    route("/v1/agent/check/pass/", &[Put], to!(agent::pass)),
-    route("/v1/agent/check/warn/", &[Put], to!(agent::warn)),
-    route("/v1/agent/check/fail/", &[Put], to!(agent::fail)),
-    route("/v1/agent/check/update/", &[Put], to!(agent::update)),
-    unsupported("/v1/agent/connect/authorize", &[Post]),
-    route("/v1/agent/connect/ca/roots", &[Get], to!(agent::ca_roots)),
-    unsupported("/v1/agent/connect/ca/leaf/", &[Get]),
-    route("/v1/agent/service/register", &[Put], to!(agent::register_service)),
-    route(
-        "/v1/agent/service/deregister/",
-        &[Put],
-        to!(agent::deregister_service),
-    ),
-    route(
-        "/v1/agent/service/maintenance/",
-        &[Put],
-        to!(agent::maintenance_service),
-    ),
-    // Catalog and health.
-    route("/v1/catalog/register", &[Put], to!(catalog::register)),
-    route("/v1/catalog/deregister", &[Put], to!(catalog::deregister)),
-    filtered("/v1/catalog/connect/", &[Get], to!(catalog::connect_service)),
-    route("/v1/catalog/datacenters", &[Get], to!(catalog::datacenters)),
-    filtered("/v1/catalog/nodes", &[Get], to!(catalog::nodes)),
-    filtered("/v1/catalog/services", &[Get], to!(catalog::services)),
-    filtered("/v1/catalog/service/", &[Get], to!(catalog::service)),
-    filtered("/v1/catalog/node/", &[Get], to!(catalog::node)),
-    filtered("/v1/catalog/node-services/", &[Get], to!(catalog::node_services)),
-    unsupported("/v1/catalog/gateway-services/", &[Get]),
-    filtered("/v1/health/node/", &[Get], to!(health::node)),
-    filtered("/v1/health/checks/", &[Get], to!(health::service_checks)),
-    filtered("/v1/health/state/", &[Get], to!(health::state)),
-    filtered("/v1/health/service/", &[Get], to!(health::service)),
-    filtered("/v1/health/connect/", &[Get], to!(health::connect_service)),
-    filtered("/v1/health/ingress/", &[Get], to!(health::connect_service)),
-    // Events and coordinates.
-    route("/v1/event/fire/", &[Put], to!(event::fire)),
-    filtered("/v1/event/list", &[Get], to!(event::list)),
-    route("/v1/coordinate/datacenters", &[Get], to!(coordinate::datacenters)),
-    filtered("/v1/coordinate/nodes", &[Get], to!(coordinate::nodes)),
-    filtered("/v1/coordinate/node/", &[Get], to!(coordinate::node)),
-    route("/v1/coordinate/update", &[Put], to!(coordinate::update)),
-    // ACLs.
-    route("/v1/acl/bootstrap", &[Put], to!(acl::bootstrap)),
-    route("/v1/acl/explain", &[Get], to!(acl::explain)),
-    route("/v1/acl/replication", &[Get], to!(acl::replication)),
-    route("/v1/acl/policies", &[Get], to!(acl::policies)),
-    route("/v1/acl/policy", &[Put], to!(acl::create_policy)),
-    route("/v1/acl/policy/", &[Get, Put, Delete], to!(acl::policy)),
-    route("/v1/acl/policy/name/", &[Get], to!(acl::policy_by_name)),
-    route("/v1/acl/roles", &[Get], to!(acl::roles)),
-    route("/v1/acl/role", &[Put], to!(acl::create_role)),
-    route("/v1/acl/role/", &[Get, Put, Delete], to!(acl::role)),
-    route("/v1/acl/role/name/", &[Get], to!(acl::role_by_name)),
-    route("/v1/acl/binding-rules", &[Get], to!(acl::list_binding_rules)),
-    route("/v1/acl/binding-rule", &[Put], to!(acl::create_binding_rule)),
-    route(
-        "/v1/acl/binding-rule/",
-        &[Get, Put, Delete],
-        to!(acl::binding_rule),
-    ),
-    route("/v1/acl/auth-methods", &[Get], to!(acl::list_auth_methods)),
-    route("/v1/acl/auth-method", &[Put], to!(acl::create_auth_method)),
-    route("/v1/acl/auth-method/", &[Get, Put, Delete], to!(acl::auth_method)),
-    route("/v1/acl/login", &[Post], to!(acl::login)),
-    route("/v1/acl/logout", &[Post], to!(acl::logout)),
-    route("/v1/acl/oidc/auth-url", &[Post], to!(acl::oidc_auth_url)),
-    route("/v1/acl/oidc/callback", &[Post], to!(acl::oidc_callback)),
-    route("/v1/acl/tokens", &[Get], to!(acl::tokens)),
-    route("/v1/acl/token", &[Put], to!(acl::create_token)),
-    route("/v1/acl/token/self", &[Get], to!(acl::token_self)),
-    route("/v1/acl/token/", &[Get, Put, Delete], to!(acl::token)),
-    route("/v1/acl/templated-policies", &[Get], to!(acl::templates)),
-    route("/v1/acl/templated-policy/name/", &[Get], to!(acl::template)),
-    route("/v1/acl/templated-policy/preview/", &[Post], to!(acl::preview)),
-    // Operator endpoints.
-    route(
-        "/v1/operator/raft/configuration",
-        &[Get],
-        to!(operator::configuration),
-    ),
-    route(
-        "/v1/operator/raft/transfer-leader",
-        &[Post],
-        to!(operator::transfer_leader),
-    ),
-    route("/v1/operator/raft/peer", &[Delete], to!(operator::remove_peer)),
-    route(
-        operator::keyring::PATH,
-        &[Get, Post, Put, Delete],
-        to!(operator::keyring::keyring),
-    ),
-    route(
-        "/v1/operator/autopilot/configuration",
-        &[Get, Put],
-        to!(operator::autopilot_configuration),
-    ),
-    route("/v1/operator/autopilot/health", &[Get], to!(operator::health)),
-    route("/v1/operator/autopilot/state", &[Get], to!(operator::state)),
-    route("/v1/operator/security", &[Get], to!(operator::security)),
-    route("/v1/operator/usage", &[Get], to!(operator_usage::usage)),
-    route("/v1/operator/version", &[Get], to!(operator::version)),
-    route("/v1/operator/adopt", &[Put], to!(session::adopt)),
-    // Prepared queries.
-    filtered("/v1/query", &[Get, Post], to!(prepared_query::collection)),
-    filtered("/v1/query/", &[Get, Put, Delete], to!(prepared_query::item)),
-    // Service mesh, peering, and Consul's internal endpoints.
-    unsupported("/v1/config", &[Put]),
-    unsupported("/v1/config/", &[Get, Delete]),
-    unsupported("/v1/connect/ca/configuration", &[Get, Put]),
-    route("/v1/connect/ca/roots", &[Get], to!(agent::ca_roots)),
-    unsupported("/v1/connect/intentions", &[Get, Post]),
-    unsupported("/v1/connect/intentions/match", &[Get]),
-    unsupported("/v1/connect/intentions/check", &[Get]),
-    unsupported("/v1/connect/intentions/exact", &[Get, Put, Delete]),
-    unsupported("/v1/connect/intentions/", &[Get, Put, Delete]),
-    unsupported("/v1/discovery-chain/", &[Get, Post]),
-    unsupported("/v1/exported-services", &[Get]),
-    unsupported("/v1/imported-services", &[Get]),
-    unsupported("/v1/peering/token", &[Post]),
-    unsupported("/v1/peering/establish", &[Post]),
-    unsupported("/v1/peering/", &[Get, Delete]),
-    unsupported("/v1/peerings", &[Get]),
-    route("/v1/internal/acl/authorize", &[Post], to!(acl::authorize)),
-    unsupported("/v1/internal/federation-states", &[Get]),
-    unsupported("/v1/internal/federation-states/mesh-gateways", &[Get]),
-    unsupported("/v1/internal/federation-state/", &[Get]),
-    unsupported("/v1/internal/service-virtual-ip", &[Put]),
-    unsupported("/v1/internal/ui/nodes", &[Get]),
-    unsupported("/v1/internal/ui/node/", &[Get]),
-    unsupported("/v1/internal/ui/services", &[Get]),
-    unsupported("/v1/internal/ui/exported-services", &[Get]),
-    unsupported("/v1/internal/ui/catalog-overview", &[Get]),
-    unsupported("/v1/internal/ui/gateway-services-nodes/", &[Get]),
-    unsupported("/v1/internal/ui/gateway-intentions/", &[Get]),
-    unsupported("/v1/internal/ui/service-topology/", &[Get]),
-    unsupported("/v1/internal/ui/metrics-proxy/", &[Get]),
-];
+    const fn always_writing(self) -> Self {
+        Self {
+            always_writes: true,
+            ..self
+        }
+    }
+
+    const fn waiting(self) -> Self {
+        Self {
+            may_wait: true,
+            ..self
+        }
+    }
+
+    const fn one_row(self) -> Self {
+        Self {
+            reads_one_row: true,
+            ..self
+        }
+    }
+
+    const fn enterprise(self, enterprise: EnterpriseCheck) -> Self {
+        Self { enterprise, ..self }
+    }
+
+    const fn body(self, body: BodyKind) -> Self {
+        Self { body, ..self }
+    }
+
+    const fn summary(self, write_summary: &'static str) -> Self {
+        Self {
+            write_summary,
+            ..self
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -465,23 +484,13 @@ mod tests {
     }
 
     #[test]
-    fn route_labels_are_unique() {
-        let mut labels = labels();
-        labels.sort_unstable();
-        labels.dedup();
+    fn route_numbers_index_the_labels() {
+        let labels = labels();
 
-        assert_eq!(labels.len(), ROUTE_COUNT);
-        assert!(labels.contains(&"/v1/kv/") && labels.contains(&"other"));
-    }
-
-    #[test]
-    fn enterprise_parameter_rules_name_existing_routes() {
-        let source = include_str!("../request/enterprise_params.rs");
-        let named = source
-            .split('"')
-            .filter(|text| text.starts_with("/v1/") && text.len() > 4);
-        for path in named {
-            assert_eq!(found(path), Some((path, path.len())));
+        for route in ROUTES.iter().chain(&DEMO_ROUTES) {
+            assert_eq!(labels[usize::from(route.number)].path, route.path);
+            assert_eq!(by_number(route.number).map(|found| found.path), Some(route.path));
         }
+        assert!(by_number(UNMATCHED_ROUTE).is_none());
     }
 }

@@ -61,6 +61,7 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
         ctx.authz().check_token()?;
         return Ok(Reply::bool(true));
     };
+    ctx.admit_unless_held(|state| state.session(id).is_some()).await?;
     // The required permission depends on the session's node. This server may lag, so it must catch up before it
     // concludes that the session does not exist.
     let find = || ctx.api.node.view().session(id).cloned();

@@ -65,7 +65,7 @@ async fn restore(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let writing = tokio::task::spawn_blocking(move || write(upload, receiver));
     let received = match ctx.take_body() {
-        Some(body) => body::stream_to(body, ctx.api.limits.body_grace, ctx.route, sender).await,
+        Some(body) => body::stream_to(body, ctx.api.limits.body_grace, ctx.route.body, sender).await,
         None => Ok(()),
     };
     let upload = writing

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use lictor_node::{ProposeError, ReadMeta};
 use lictor_proto::limits::TXN_OPS_MAX;
 use lictor_proto::{Command, v1};
-use lictor_state::{ApplyError, CachePolicy, Outcome, TxnError, TxnOutcome, TxnResult};
+use lictor_state::{ApplyError, CachePolicy, Outcome, State, TxnError, TxnOutcome, TxnResult};
 
 use crate::request::acl::{Access, Permit, Resource};
 use crate::request::body;
 use crate::request::context::RequestContext;
+use crate::request::rate_limit::RateClass;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::{QueryHeaders, Reply};
@@ -40,10 +41,24 @@ pub(crate) async fn apply(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         return Err(too_many_ops(request.count, ops_max));
     }
     if request.writes {
+        ctx.admit_unless_held(|state| only_releases(state, &request.txn))
+            .await?;
         write(&ctx, request).await
     } else {
+        ctx.admit(RateClass::Read)?;
         read(&ctx, request).await
     }
+}
+
+/// Returns whether every operation releases a lock that its session holds, or only checks a condition.
+fn only_releases(state: &State, txn: &v1::Txn) -> bool {
+    use v1::KvVerb::{CheckIndex, CheckSession, Unlock};
+
+    txn.ops.iter().all(|op| match &op.op {
+        Some(v1::txn_op::Op::Kv(op)) if op.verb() == Unlock => kv::is_holder(state, &op.key, &op.session),
+        Some(v1::txn_op::Op::Kv(op)) => matches!(op.verb(), CheckIndex | CheckSession),
+        _ => false,
+    })
 }
 
 /// Builds Consul's error for a transaction with too many operations. Names the Lictor setting for the limit

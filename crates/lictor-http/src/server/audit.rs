@@ -30,9 +30,10 @@ use crate::request::audit::Audit;
 use crate::request::context;
 use crate::request::path;
 use crate::request::query_string::Query;
+use crate::request::route::{Audited, Redaction, Route};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
-use crate::routes::raft_kv_demo;
+use crate::routes::route_table::{self, RouteMatch};
 use crate::wire::audit_log_json as wire;
 
 /// Status logged when the client disconnects before the response, following the convention of proxies such as
@@ -88,14 +89,6 @@ const LOGGED_PARAMS: [&str; 24] = [
     "release",
     "ttl",
 ];
-/// Resource types under `/v1/acl` whose IDs cannot be token secrets.
-const NON_TOKEN_RESOURCES: [&[u8]; 5] = [
-    b"auth-method",
-    b"binding-rule",
-    b"policy",
-    b"role",
-    b"templated-policy",
-];
 
 /// Handles a request and records it in the audit log.
 pub(super) fn call(
@@ -138,13 +131,16 @@ pub(super) fn call(
 
 /// Returns `true` if a request may change the state, or its response may contain token secrets or cluster keys.
 fn is_sensitive(method: &Method, path: &[u8]) -> bool {
-    let is_demo_write =
-        |route| raft_kv_demo::verb(route, method).is_some_and(|verb| raft_kv_demo::writes(route, verb));
     matches!(*method, Method::PUT | Method::POST | Method::DELETE)
-        || path.starts_with(b"/v1/acl/token")
-        || path.starts_with(b"/v1/snapshot")
-        || path.starts_with(b"/v1/operator/keyring")
-        || raft_kv_demo::find(path).is_some_and(is_demo_write)
+        || find_route(path).is_some_and(|(route, _)| route.policy.audit == Audited::All)
+}
+
+/// Returns the route of a path, and the offset of its parameter.
+fn find_route(path: &[u8]) -> Option<(&'static Route, usize)> {
+    match route_table::find(path) {
+        RouteMatch::Route(route, at) => Some((route, at)),
+        RouteMatch::Redirect | RouteMatch::NotFound => Some((route_table::find_demo(path)?, path.len())),
+    }
 }
 
 /// Returns the path by which the request is routed: cleaned and percent-decoded.
@@ -204,7 +200,7 @@ impl AuditRecord {
         must_log: bool,
     ) -> Self {
         // A forwarded request without a token is anonymous; this server's default token does not apply.
-        let anonymous = || matches!(caller, Caller::Agent(_)).then(String::new);
+        let anonymous = || caller.is_agent().then(String::new);
         let sent = summary.secret.clone().or_else(anonymous);
         let authz = RequestAuthorizer::new(&api.acl, || sent.clone());
         let token = authz.token();
@@ -223,7 +219,7 @@ impl AuditRecord {
             source: match caller {
                 Caller::Tcp(client) => client.to_string(),
                 Caller::Unix => "unix socket".to_owned(),
-                Caller::Agent(agent) => format!(
+                Caller::Agent { node: agent, .. } => format!(
                     "agent {}",
                     encode(agent.as_bytes(), PATH_ESCAPES, VALUE_MAX_BYTES)
                 ),
@@ -388,21 +384,24 @@ fn encode(bytes: &[u8], escapes: &'static AsciiSet, max_bytes: usize) -> String 
     text
 }
 
-/// Redacts IDs under `/v1/acl`, where users sometimes pass a token's secret ID in place of its accessor ID.
+/// Hides the end of a path that may be a token's secret ID.
 fn redact_path<'a>(path: &'a [u8], state: &State) -> Cow<'a, [u8]> {
-    let Some(rest) = path.strip_prefix(b"/v1/acl/") else {
-        return path.into();
-    };
-    let mut parts = rest.split(|byte| *byte == b'/');
-    let (kind, id) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-    let is_accessor = || {
+    let is_accessor = |param: &[u8]| {
+        let id = param.split(|byte| *byte == b'/').next().unwrap_or_default();
         let id = std::str::from_utf8(id).ok().and_then(SessionId::parse);
         id.is_some_and(|id| state.acl_token(&id.0).is_some())
     };
-    if NON_TOKEN_RESOURCES.contains(&kind) || matches!(id, b"" | b"self") || is_accessor() {
-        return path.into();
+    let hidden_from = match find_route(path) {
+        Some((route, at)) if route.policy.redaction == Redaction::TokenId && !is_accessor(&path[at..]) => {
+            Some(at)
+        }
+        Some(_) => None,
+        None => route_table::loggable_len_of_unknown(path),
+    };
+    match hidden_from.filter(|at| *at < path.len()) {
+        Some(at) => [&path[..at], b"(hidden)"].concat().into(),
+        None => path.into(),
     }
-    [&b"/v1/acl/"[..], kind, b"/(hidden)"].concat().into()
 }
 
 #[cfg(test)]

@@ -43,13 +43,14 @@ use self::event_stream_body::EventStreamBody;
 use self::forwarded_request::ForwardedRead;
 use self::http2_exchange::{UpstreamBody, WriteError};
 use self::read_deadline::ReadDeadline;
-use super::conn;
+use super::request_dispatch;
 use super::timeouts::RequestProgress;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
 use crate::request::body::{self, ForwardedRequestBody, UnreadBody};
 use crate::request::context::{self, Verb};
 use crate::request::query_string::Query;
+use crate::request::route::{BodyKind, LIST_PARAMS, Route, RunsOn};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::quota::Charge;
@@ -132,16 +133,13 @@ impl Upstream {
         self.pool.stop();
     }
 
-    /// Returns `true` if requests for `route` are forwarded. Agent-local endpoints and the event list are
-    /// not. The member list is forwarded only once an upstream server is known.
-    pub(crate) fn should_forward(&self, route: &str) -> bool {
-        if route == "/v1/event/list" {
-            return false;
-        }
-        match route.strip_prefix("/v1/agent/") {
-            None => true,
-            Some("members") => self.node.upstream_server().is_some(),
-            Some(route) => route.starts_with("force-leave") || route.starts_with("connect/"),
+    /// Returns `true` if requests for `route` are forwarded now.
+    pub(crate) fn should_forward(&self, route: &Route) -> bool {
+        match route.policy.runs_on {
+            RunsOn::Local => false,
+            RunsOn::ServerOrLocal => self.node.upstream_server().is_some(),
+            RunsOn::KeyHolder => self.node.authenticates_servers(),
+            RunsOn::Server => true,
         }
     }
 
@@ -151,7 +149,7 @@ impl Upstream {
     pub(crate) fn forward(
         self: &Arc<Self>,
         api: &Arc<ApiState>,
-        route: &'static str,
+        route: &'static Route,
         verb: Verb,
         parts: Parts,
         body: Incoming,
@@ -165,7 +163,7 @@ impl Upstream {
             return Box::pin(async move {
                 let response = match this.admission.admit(&api, class, caller).await {
                     Ok(charge) => {
-                        let response = this.forward_write(class, route, parts, body).await;
+                        let response = this.forward_write(class, route.body, parts, body).await;
                         response.map(|response| box_body(response, charge))
                     }
                     Err(error) => Err(error.into()),
@@ -188,7 +186,7 @@ impl Upstream {
     async fn forward_write(
         &self,
         class: RequestClass,
-        route: &'static str,
+        kind: BodyKind,
         mut parts: Parts,
         body: UnreadBody,
     ) -> Result<Response<UpstreamBody>, ApiError> {
@@ -212,7 +210,7 @@ impl Upstream {
         };
         response.map_err(|error| {
             if aborted.load(Ordering::Acquire) {
-                body::unexpected_eof(route)
+                body::unexpected_eof(kind)
             } else {
                 error.into()
             }
@@ -375,16 +373,15 @@ fn box_body(response: Response<UpstreamBody>, charge: Option<Charge>) -> Respons
 }
 
 /// Classifies a request as small, large or blocking. Each class is forwarded on its own pooled connections.
-fn classify(route: &str, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
-    if conn::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
+fn classify(route: &Route, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
+    if request_dispatch::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
         return RequestClass::Blocking;
     }
     let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-    let is_small = match (verb, route) {
-        (Verb::Get, "/v1/kv/") => !["recurse", "keys", "export", "history", "deleted"]
-            .iter()
-            .any(|name| query.has(name)),
-        (Verb::Get, _) => route.starts_with("/v1/session/info/") || route.starts_with("/v1/status/"),
+    let is_small = match verb {
+        Verb::Get => {
+            route.reads_one_row && !query.has("history") && !LIST_PARAMS.iter().any(|name| query.has(name))
+        }
         _ => body_len.is_some_and(|len| len <= SMALL_MAX_BYTES),
     };
     if is_small {

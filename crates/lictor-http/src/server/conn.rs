@@ -10,7 +10,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::{http1, http2};
 use hyper::service::{Service, service_fn};
-use hyper::{Method, Request, Response, Uri};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use lictor_node::Tunnel;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -92,6 +92,7 @@ pub(crate) async fn serve_h2<S>(
 pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: watch::Receiver<ShutdownStage>) {
     let Tunnel {
         agent,
+        may_exchange_keys,
         mut stream,
         open,
     } = tunnel;
@@ -107,7 +108,11 @@ pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: wat
         // for the others.
         .max_pending_accept_reset_streams(TUNNEL_STREAMS_MAX as usize)
         .max_local_error_reset_streams(None);
-    h2(stream, server, stage, Caller::Agent(agent), http2).await;
+    let caller = Caller::Agent {
+        node: agent,
+        may_exchange_keys,
+    };
+    h2(stream, server, stage, caller, http2).await;
     drop(open);
 }
 
@@ -127,7 +132,7 @@ async fn h2<S>(
     // Backpressure is not applied to client agents: they multiplex many clients, and one stalled client must
     // not block the rest.
     let backpressure = Arc::<Backpressure>::default();
-    let is_agent = matches!(caller, Caller::Agent(_));
+    let is_agent = caller.is_agent();
     let stall_timeout = limits.write_timeout;
     let (tracker, metrics) = (Arc::clone(&backpressure), Arc::clone(&server.api.metrics));
     let caller = Arc::new(caller);
@@ -242,7 +247,7 @@ impl Service<Request<Incoming>> for H1Service {
 
     fn call(&self, mut request: Request<Incoming>) -> H1ResponseFuture {
         let body_len = request.body().size_hint().exact();
-        let may_block = is_potentially_blocking(request.uri());
+        let may_block = request_dispatch::is_potentially_blocking(request.uri());
         self.progress
             .start(body_len.map_or(BodyLength::Chunked, BodyLength::Exact), may_block);
         if self.server.upstream.is_some() && request.method() != Method::GET {
@@ -300,13 +305,6 @@ fn poll_batched(
             Pin::new(future).poll(&mut Context::from_waker(waker.as_ref().unwrap_or(cx.waker())))
         }
     }
-}
-
-/// Returns `true` if the request might be a blocking query or might wait in a queue for a lock.
-pub(crate) fn is_potentially_blocking(uri: &Uri) -> bool {
-    const NAMES: [&str; 5] = ["index=", "position=", "wait=", "hash=", "queue"];
-    let mut fields = uri.query().unwrap_or_default().split('&');
-    uri.path().starts_with("/mod/") || fields.any(|field| NAMES.iter().any(|name| field.starts_with(name)))
 }
 
 /// Returns `true` if the response body is an open-ended stream that lasts until the client disconnects.

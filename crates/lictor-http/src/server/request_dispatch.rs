@@ -14,12 +14,12 @@ use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode, Uri};
 use lictor_telemetry::request_trace;
 
 use super::Server;
+use super::admission;
 use super::audit;
-use super::conn;
 use super::request_log;
 use super::request_timing::{self, Trace};
 use crate::request::api_state::ApiState;
@@ -31,12 +31,12 @@ use crate::request::metrics::{self, RequestLabels};
 use crate::request::origin_check;
 use crate::request::path::{self, BadPath};
 use crate::request::query_string::Query;
+use crate::request::route::{HandlerFuture, Route};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::reply::{AclPolicyHeader, BodyFormat, Reply};
 use crate::routes::event_stream;
-use crate::routes::operator::keyring;
-use crate::routes::route_table::{self, HandlerFuture, Route, RouteMatch};
+use crate::routes::route_table::{self, RouteMatch};
 use crate::routes::web_ui;
 use crate::routes::{kv, raft_kv_demo};
 
@@ -117,16 +117,23 @@ pub(crate) enum Caller {
     Tcp(IpAddr),
     /// A client on a Unix socket.
     Unix,
-    /// A request forwarded by the client agent with this node name. That agent has already applied its own
-    /// HTTP configuration.
-    Agent(Arc<str>),
+    /// A client agent that forwards the request. It has already applied its own HTTP configuration.
+    Agent {
+        node: Arc<str>,
+        /// Whether the agent may learn or change the cluster keys.
+        may_exchange_keys: bool,
+    },
 }
 
 impl Caller {
+    pub(crate) fn is_agent(&self) -> bool {
+        matches!(self, Self::Agent { .. })
+    }
+
     /// Returns the node name of the client agent that forwarded the request, if any.
     fn agent(&self) -> Option<Arc<str>> {
         match self {
-            Self::Agent(agent) => Some(Arc::clone(agent)),
+            Self::Agent { node, .. } => Some(Arc::clone(node)),
             Self::Tcp(_) | Self::Unix => None,
         }
     }
@@ -188,7 +195,7 @@ fn dispatch_with_cors(
         return api_response(&server.api, rejection, request.into_parts().0.headers);
     }
     // For forwarded requests, the client agent applies its own CORS configuration.
-    if cors.is_disabled() || matches!(caller, Caller::Agent(_)) {
+    if cors.is_disabled() || caller.is_agent() {
         return dispatch(server, request, caller, timing);
     }
     let cors_headers = cors.headers_for(request.headers());
@@ -227,7 +234,7 @@ fn dispatch(
 ) -> ResponseFuture {
     let api = &server.api;
     let (mut parts, body) = request.into_parts();
-    context::apply_agent_default_token(&api.acl, matches!(caller, Caller::Agent(_)), &mut parts);
+    context::apply_agent_default_token(&api.acl, caller.is_agent(), &mut parts);
     let mut body = UnreadBody::new(body, &parts.headers);
     let path = parts.uri.path();
     if let Some(reply) = unclean_path_reply(&parts) {
@@ -241,7 +248,7 @@ fn dispatch(
         Err(bad) => return non_api_response(bad_path(&bad), parts.headers),
     };
     if api.options().raft_kv_demo
-        && let Some(route) = raft_kv_demo::find(&decoded)
+        && let Some(route) = route_table::find_demo(&decoded)
     {
         timing.labels.route = route.number;
         return dispatch_demo(api, route, &parts, body, caller, timing);
@@ -253,7 +260,7 @@ fn dispatch(
             return non_api_response(reply, parts.headers);
         }
         RouteMatch::NotFound => {
-            let reply = no_route(api, &parts, &decoded);
+            let reply = no_route(api, &parts, &decoded, caller);
             let configured = &api.options().response_headers;
             let response = reply.into_response(parts.headers, AclPolicyHeader::Omit, configured);
             return ResponseFuture::Ready(Some(response));
@@ -265,26 +272,24 @@ fn dispatch(
         let empty_error = Reply::text(StatusCode::INTERNAL_SERVER_ERROR, "");
         return api_response(api, empty_error, parts.headers);
     }
-    let verb = match admit(api, route, &decoded, query, &parts, caller) {
-        Ok(verb) => verb,
-        Err(rejection) => return api_response(api, *rejection, parts.headers),
+    let verb = Verb::parse(&parts.method).filter(|verb| route.verbs.contains(verb));
+    let verb = match admission::admit(api, route, &decoded, query, verb, caller) {
+        Ok(Some(verb)) => verb,
+        Ok(None) => return api_response(api, wrong_method(route, &parts), parts.headers),
+        Err(rejection) => return api_response(api, rejection.into_reply(), parts.headers),
     };
     if let Some(upstream) = &server.upstream
-        && upstream.should_forward(route.path)
+        && upstream.should_forward(route)
         && let Some(body) = body.take()
     {
-        let may_block = conn::is_potentially_blocking(&parts.uri);
+        let may_block = is_potentially_blocking(&parts.uri);
         let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
-        let forwarded = upstream.forward(api, route.path, verb, parts, body);
+        let forwarded = upstream.forward(api, route, verb, parts, body);
         return ResponseFuture::Forwarded(forwarded, None, trace);
-    }
-    let is_leader = || api.node.status().is_leader;
-    if let Err(rejection) = api.rate_limiter.admit(route.path, verb, is_leader) {
-        return api_response(api, rejection.into_reply(), parts.headers);
     }
     let param = &decoded[param_at..];
     let is_stream = verb == Verb::Get && event_stream::is_requested(&parts.headers) && !query.has("raw");
-    if route.path == kv::PATH
+    if route_table::is_kv(route)
         && verb == Verb::Get
         && !is_stream
         && let Some(reply) = kv::read_now(api, param, query, &parts.headers)
@@ -294,7 +299,7 @@ fn dispatch(
     }
     let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent());
     // The handler must not retain `parts`, because they keep hyper's read buffer allocated.
-    start_handler(route, ctx, is_stream.then_some(&parts.headers), timing)
+    start_handler(ctx, is_stream.then_some(&parts.headers), timing)
 }
 
 /// Redirects a path that has empty or dot segments to its clean form. A recursive delete is rejected instead: cleaning
@@ -314,21 +319,16 @@ fn unclean_path_reply(parts: &Parts) -> Option<Reply> {
 
 /// Starts the route's handler. If `stream` holds the headers of an event stream request, serves the route as
 /// an event stream.
-fn start_handler(
-    route: &Route,
-    ctx: RequestContext,
-    stream: Option<&HeaderMap>,
-    timing: &RequestTiming,
-) -> ResponseFuture {
+fn start_handler(ctx: RequestContext, stream: Option<&HeaderMap>, timing: &RequestTiming) -> ResponseFuture {
     if let Some(headers) = stream {
-        return start_event_stream(route, ctx, headers, timing);
+        return start_event_stream(ctx, headers, timing);
     }
     let api = Arc::clone(&ctx.api);
     let format = ctx.body_format();
     let configured = Arc::clone(&api.options().response_headers);
     let trace = Trace::local(&api, timing.labels, timing.started, ctx.shared_target());
     let is_expensive = ctx.verb == Verb::Get && kv_extensions::is_expensive_read(ctx.query());
-    let mut future = run(route, ctx);
+    let mut future = run(ctx);
     if is_expensive {
         future = Box::pin(offload(Arc::clone(&api), future));
     }
@@ -336,11 +336,12 @@ fn start_handler(
 }
 
 /// Runs the route's handler, wrapped in ACL enforcement if ACLs are enabled.
-fn run(route: &Route, ctx: RequestContext) -> HandlerFuture {
+fn run(ctx: RequestContext) -> HandlerFuture {
+    let route = ctx.route;
     if !ctx.api.acl.is_enabled() {
         return (route.run)(ctx);
     }
-    let (route, reader) = (*route, ctx.authz().clone());
+    let reader = ctx.authz().clone();
     Box::pin(async move {
         let reply = route.handle(ctx).await?;
         reader.finish(reply)
@@ -375,7 +376,7 @@ fn log_if_slow(api: &ApiState, timing: &mut RequestTiming, key: &[u8], reply: &R
 
 fn context(
     api: &Arc<ApiState>,
-    route: &Route,
+    route: &'static Route,
     verb: Verb,
     param: &[u8],
     parts: &Parts,
@@ -383,50 +384,34 @@ fn context(
 ) -> RequestContext {
     let query = parts.uri.query().unwrap_or_default().as_bytes();
     let api = Arc::clone(api);
-    RequestContext::new(api, route.path, verb, param, query, &parts.headers, body)
+    RequestContext::new(api, route, verb, param, query, &parts.headers, body)
 }
 
 /// Handles a path that matches no API route: serves the web UI if the path belongs to it, and the fallback
 /// response otherwise.
-fn no_route(api: &ApiState, parts: &Parts, path: &[u8]) -> Reply {
+fn no_route(api: &ApiState, parts: &Parts, path: &[u8], caller: &Caller) -> Reply {
     let options = api.options();
     let home = options.ui_content_path.as_deref();
-    let page = (options.ui_enabled)
+    let page = (options.ui_enabled && !caller.is_agent())
         .then(|| web_ui::serve(home, &parts.method, path, parts.uri.query(), &parts.headers))
         .flatten();
     page.unwrap_or_else(|| fallback_reply(path))
 }
 
-/// Checks the blocked endpoints, the method and the write restrictions. Returns the parsed method, or the
-/// error reply.
-fn admit(
-    api: &ApiState,
-    route: &Route,
-    path: &[u8],
-    query: Query<'_>,
-    parts: &Parts,
-    caller: &Caller,
-) -> Result<Verb, Box<Reply>> {
-    check_not_blocked(api, path, query, caller)?;
-    let verb = Verb::parse(&parts.method).filter(|verb| route.verbs.contains(verb));
-    let verb = verb.ok_or_else(|| Box::new(wrong_method(route, parts)))?;
-    // Reading the keyring is restricted like a write, because the cluster's encryption keys give more power
-    // than write access does.
-    check_write_allowed(api, verb != Verb::Get || route.path == keyring::PATH, caller)?;
-    Ok(verb)
+/// Returns `true` if the request might be a blocking query or might wait in a queue for a lock.
+pub(crate) fn is_potentially_blocking(uri: &Uri) -> bool {
+    const NAMES: [&str; 5] = ["index=", "position=", "wait=", "hash=", "queue"];
+    let mut fields = uri.query().unwrap_or_default().split('&');
+    fields.any(|field| NAMES.iter().any(|name| field.starts_with(name)))
+        || matches!(route_table::find(uri.path().as_bytes()), RouteMatch::Route(route, _) if route.may_wait)
 }
 
 /// Serves a read as a stream of server-sent events.
-fn start_event_stream(
-    route: &Route,
-    ctx: RequestContext,
-    headers: &HeaderMap,
-    timing: &RequestTiming,
-) -> ResponseFuture {
+fn start_event_stream(ctx: RequestContext, headers: &HeaderMap, timing: &RequestTiming) -> ResponseFuture {
     let (format, policy) = (ctx.body_format(), ctx.api.policy_header());
     let configured = Arc::clone(&ctx.api.options().response_headers);
     let trace = Trace::local(&ctx.api, timing.labels, timing.started, ctx.shared_target());
-    let future = Box::pin(event_stream::serve(ctx, *route, event_stream::last_id(headers)));
+    let future = Box::pin(event_stream::serve(ctx, event_stream::last_id(headers)));
     ResponseFuture::Handler(future, format, policy, configured, None, trace)
 }
 
@@ -439,57 +424,17 @@ fn dispatch_demo(
     caller: &Caller,
     timing: &RequestTiming,
 ) -> ResponseFuture {
-    let Some(verb) = raft_kv_demo::verb(route, &parts.method) else {
-        return non_api_response(wrong_method(route, parts), HeaderMap::new());
+    let (path, verb) = (route.path.as_bytes(), raft_kv_demo::verb(route, &parts.method));
+    let verb = match admission::admit(api, route, path, Query::new(b""), verb, caller) {
+        Ok(Some(verb)) => verb,
+        Ok(None) => return non_api_response(wrong_method(route, parts), HeaderMap::new()),
+        Err(rejection) => return non_api_response(rejection.into_reply(), HeaderMap::new()),
     };
-    let (path, query) = (route.path.as_bytes(), Query::new(b""));
-    let allowed = check_not_blocked(api, path, query, caller)
-        .and_then(|()| check_write_allowed(api, raft_kv_demo::writes(route, verb), caller));
-    if let Err(rejection) = allowed {
-        return non_api_response(*rejection, HeaderMap::new());
-    }
     let ctx = context(api, route, verb, b"", parts, body);
     let format = ctx.body_format();
     let configured = Arc::clone(&api.options().response_headers);
     let trace = Trace::local(api, timing.labels, timing.started, ctx.shared_target());
-    ResponseFuture::Handler(
-        run(route, ctx),
-        format,
-        AclPolicyHeader::Omit,
-        configured,
-        None,
-        trace,
-    )
-}
-
-/// Rejects a path that `http_config.block_endpoints` blocks.
-fn check_not_blocked(
-    api: &ApiState,
-    path: &[u8],
-    query: Query<'_>,
-    caller: &Caller,
-) -> Result<(), Box<Reply>> {
-    if api.options().is_blocked(path, query) && !matches!(caller, Caller::Agent(_)) {
-        let text = "Endpoint is blocked by agent configuration";
-        return Err(Box::new(Reply::text(StatusCode::FORBIDDEN, text)));
-    }
-    Ok(())
-}
-
-/// Rejects a write from a network that `http_config.allow_write_http_from` does not list.
-fn check_write_allowed(api: &ApiState, is_write: bool, caller: &Caller) -> Result<(), Box<Reply>> {
-    let may_write = || match caller {
-        Caller::Tcp(client) => api.options().may_write(Some(*client)),
-        Caller::Unix => api.options().may_write(None),
-        Caller::Agent(_) => true,
-    };
-    if is_write && !may_write() {
-        return Err(Box::new(Reply::text(
-            StatusCode::FORBIDDEN,
-            "Access is restricted",
-        )));
-    }
-    Ok(())
+    ResponseFuture::Handler(run(ctx), format, AclPolicyHeader::Omit, configured, None, trace)
 }
 
 fn api_response(api: &ApiState, reply: Reply, reuse: HeaderMap) -> ResponseFuture {

@@ -8,6 +8,7 @@ use hyper::{Request, Uri};
 
 use super::request_dispatch::{Caller, ResponseFuture};
 use crate::request::query_string::Query;
+use crate::request::route::Redaction;
 use crate::routes::route_table::{self, RouteMatch};
 
 /// Replaces text that may be a secret.
@@ -28,7 +29,7 @@ pub(super) fn call(
     let from = match caller {
         Caller::Tcp(address) => address.to_string(),
         Caller::Unix => "unix".to_owned(),
-        Caller::Agent(node) => format!("agent:{node}"),
+        Caller::Agent { node, .. } => format!("agent:{node}"),
     };
     let response = handle(request);
     ResponseFuture::Logged(Box::pin(async move {
@@ -42,12 +43,13 @@ pub(super) fn call(
 /// Returns the request target without the values that may be token secrets.
 fn redact(uri: &Uri) -> String {
     let path = Cow::from(percent_encoding::percent_decode_str(uri.path()));
-    // Users sometimes pass a token's secret ID in place of its accessor ID, so only the route is logged.
     match route_table::find(&path) {
-        RouteMatch::Route(route, at) if route.path.starts_with("/v1/acl/") => {
+        RouteMatch::Route(route, at) if route.policy.redaction != Redaction::Plain => {
             return format!("{}{}", route.path, if at < path.len() { HIDDEN } else { "" });
         }
-        RouteMatch::NotFound if path.windows(5).any(|part| part == b"/acl/") => return HIDDEN.to_owned(),
+        RouteMatch::NotFound if route_table::loggable_len_of_unknown(&path).is_some() => {
+            return HIDDEN.to_owned();
+        }
         _ => {}
     }
     let Some(query) = uri.query() else {

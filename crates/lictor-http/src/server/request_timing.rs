@@ -14,7 +14,8 @@ use lictor_telemetry::request_trace::{self, Stage};
 use tracing::Span;
 
 use crate::request::api_state::ApiState;
-use crate::request::metrics::RequestLabels;
+use crate::request::metrics::{RequestLabels, RouteLabel};
+use crate::request::route::Redaction;
 use crate::response::body::Body;
 use crate::response::reply::Reply;
 use crate::routes::route_table;
@@ -51,10 +52,7 @@ impl Trace {
         target: (Arc<[u8]>, u32),
     ) -> Self {
         let span = tracing::enabled!(tracing::Level::TRACE).then(|| {
-            let (route, key) = (
-                route_table::label(labels.route.into()),
-                loggable_param(labels, &target),
-            );
+            let (route, key) = (route_label(labels), loggable_param(labels, &target));
             Box::new(tracing::trace_span!("request", method = labels.method(), route, %key))
         });
         Self {
@@ -123,14 +121,14 @@ impl Trace {
         if status.is_server_error()
             && let Some(suppressed) = metrics.error_log_limiter.try_acquire(now)
         {
-            let (method, route) = (self.labels.method(), route_table::label(self.labels.route.into()));
+            let (method, route) = (self.labels.method(), route_label(self.labels));
             let key = self.key();
             tracing::error!(
                 method,
                 route,
                 key,
                 status = status.as_u16(),
-                error = loggable_error(route, response.body()),
+                error = loggable_error(self.labels, response.body()),
                 suppressed,
                 "Request error"
             );
@@ -207,7 +205,7 @@ fn log_slow_request(
     if let Some(suppressed) = api.metrics.slow_log_limiter.try_acquire(now) {
         tracing::warn!(
             method = labels.method(),
-            route = route_table::label(labels.route.into()),
+            route = route_label(labels),
             key,
             status = status.as_u16(),
             duration_ms = took.as_secs_f64() * 1000.0,
@@ -218,9 +216,16 @@ fn log_slow_request(
     }
 }
 
+fn route_label(labels: RequestLabels) -> &'static str {
+    route_table::by_number(labels.route).map_or(RouteLabel::UNMATCHED.path, |route| route.path)
+}
+
+fn is_redacted(labels: RequestLabels) -> bool {
+    route_table::by_number(labels.route).is_some_and(|route| route.policy.redaction != Redaction::Plain)
+}
+
 fn loggable_param(labels: RequestLabels, (target, len): &(Arc<[u8]>, u32)) -> String {
-    // Users sometimes pass a token's secret ID in place of its accessor ID, so ACL paths are never logged.
-    if route_table::label(labels.route.into()).starts_with("/v1/acl/") {
+    if is_redacted(labels) {
         return String::new();
     }
     let key = target.get(..*len as usize).unwrap_or_default();
@@ -228,9 +233,9 @@ fn loggable_param(labels: RequestLabels, (target, len): &(Arc<[u8]>, u32)) -> St
 }
 
 /// Returns the message of an error response that this agent produced. A server logs the errors of forwarded requests.
-fn loggable_error(route: &str, body: &Body) -> Option<String> {
+fn loggable_error(labels: RequestLabels, body: &Body) -> Option<String> {
     // The errors of ACL endpoints may quote an ID from the request, which may be a secret.
-    if route.starts_with("/v1/acl/") {
+    if is_redacted(labels) {
         return None;
     }
     let Body::Buffered(body) = body else { return None };

@@ -1,7 +1,8 @@
 //! Checks that `docs/reference/compatibility.md` lists every endpoint with its actual support status.
 
 use super::TestServer;
-use crate::routes::route_table::{KV, ROUTES, Route};
+use crate::request::route::Route;
+use crate::routes::route_table::ROUTES;
 
 /// Determines an endpoint's support status from its responses to empty requests.
 async fn support(server: &TestServer, route: &Route) -> &'static str {
@@ -23,7 +24,7 @@ async fn support(server: &TestServer, route: &Route) -> &'static str {
 async fn compatibility_page_lists_every_endpoint() {
     let server = TestServer::start().await;
     let mut expected = Vec::new();
-    for route in [&KV].into_iter().chain(&ROUTES) {
+    for route in &ROUTES {
         let verbs: Vec<_> = route.verbs.iter().map(|verb| verb.name()).collect();
         let support = support(&server, route).await;
         expected.push(format!("| `{}` | {} | {support} |", route.path, verbs.join(", ")));

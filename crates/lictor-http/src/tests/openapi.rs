@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::routes::route_table::{KV, ROUTES};
+use crate::routes::route_table::ROUTES;
 
 /// Path prefixes of the Consul endpoints that `docs/openapi.yaml` does not describe. A new route must be
 /// described there or match one of these.
@@ -80,7 +80,7 @@ fn described() -> BTreeSet<String> {
 /// Returns the operations in the route table that `docs/openapi.yaml` must describe, as `METHOD PATH`.
 fn in_scope() -> BTreeSet<String> {
     let mut operations = BTreeSet::new();
-    for route in [&KV].into_iter().chain(&ROUTES) {
+    for route in &ROUTES {
         let is_out_of_scope = OUT_OF_SCOPE.iter().any(|prefix| route.path.starts_with(prefix));
         for verb in route.verbs {
             let operation = format!("{} {}", verb.name(), route.path);

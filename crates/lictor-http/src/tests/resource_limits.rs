@@ -240,16 +240,17 @@ async fn connections_per_client_are_limited() {
 
 #[tokio::test]
 async fn requests_above_rate_limit_are_rejected() {
-    let requests = RequestLimits {
+    let request_limits = RequestLimits {
         mode: RequestMode::Enforcing,
         read_rate: Some(0.3),
         write_rate: Some(0.0),
+        ..RequestLimits::default()
     };
-    let server = TestServer::with_limits(Limits {
-        requests,
-        ..Limits::default()
-    })
-    .await;
+    let options = crate::Options {
+        request_limits,
+        ..crate::Options::default()
+    };
+    let server = TestServer::with(Limits::default(), options).await;
     let mut client = server.connect().await;
 
     let mut statuses = Vec::new();

@@ -574,7 +574,7 @@ impl Upstream {
 
     /// Replaces the local keyring with the server's keys, which this agent needs to stay connected.
     async fn update_keys(&self, keys: Vec<Bytes>) {
-        if keys.is_empty() || self.peers.dials_plaintext() {
+        if keys.is_empty() || !self.peers.authenticates_servers() {
             return;
         }
         let peers = self.peers.clone();

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_core::{AgentHeartbeats, HEALTH_CHECK, ProposeError, client_agents, deregister_command};
-use lictor_peer::{BulkStream, Identity, RawStream, RemotePeer};
+use lictor_peer::{BulkStream, Identity, Peers, RawStream, RemotePeer};
 use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
     AgentProposal, CheckRow, DnsLookup, NodeRow, NodeRows, ResolveTokenReply, ServiceRow,
@@ -79,6 +79,8 @@ pub(crate) struct AgentRegistry {
 pub struct Tunnel {
     /// Node name of the client agent.
     pub agent: Arc<str>,
+    /// Whether the agent has proved a cluster key, or this server has none to protect.
+    pub may_exchange_keys: bool,
     /// The HTTP/2 connection, on which the agent is the client.
     pub stream: RawStream,
     /// Must be held while the stream is served, so that the stream counts against the agent's stream limit.
@@ -131,10 +133,11 @@ impl AgentRegistry {
 
     /// Passes a client agent's tunnel, which carries its HTTP API requests, to the HTTP server and waits
     /// until the tunnel is closed.
-    async fn serve_tunnel(&self, agent: &str, stream: RawStream) {
+    async fn serve_tunnel(&self, agent: &str, may_exchange_keys: bool, stream: RawStream) {
         let (open, closed) = oneshot::channel::<()>();
         let tunnel = Tunnel {
             agent: agent.into(),
+            may_exchange_keys,
             stream,
             open,
         };
@@ -251,9 +254,14 @@ impl AgentService {
 
     /// Handles [`rpc_kind::AGENT_TUNNEL`]. The agent's name appears in the audit log and is the default node
     /// of new sessions, so the tunnel is refused if the name belongs to another node.
-    pub(crate) async fn serve_tunnel(&self, agent: &Identity, stream: BulkStream) {
+    pub(crate) async fn serve_tunnel(&self, remote: &RemotePeer, stream: BulkStream) {
+        let agent = &remote.identity;
+        let may_exchange_keys =
+            remote.has_cluster_key || self.transport.peers().and_then(Peers::keys).is_none();
         if self.ownership(agent).is_ok() {
-            self.registry.serve_tunnel(&agent.name, stream.into_raw()).await;
+            self.registry
+                .serve_tunnel(&agent.name, may_exchange_keys, stream.into_raw())
+                .await;
         }
     }
 

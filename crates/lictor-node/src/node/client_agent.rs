@@ -232,8 +232,23 @@ impl Node {
 impl Node {
     /// Returns the certificates of this server or client agent, or `None` if it has no peer transport.
     pub fn certificates(&self) -> Option<&Certificates> {
+        self.transport().map(Peers::certificates)
+    }
+
+    /// Returns whether this server or client agent has a cluster key.
+    pub fn has_cluster_key(&self) -> bool {
+        self.transport().and_then(Peers::keys).is_some()
+    }
+
+    /// Returns whether the servers that this agent dials must prove a cluster key or a server certificate.
+    pub fn authenticates_servers(&self) -> bool {
+        self.transport().is_some_and(Peers::authenticates_servers)
+    }
+
+    /// Returns the peer transport of this server or client agent.
+    fn transport(&self) -> Option<&Peers> {
         let upstream = self.0.upstream.get().map(|upstream| &upstream.peers);
-        upstream.or(self.peers()).map(Peers::certificates)
+        upstream.or(self.peers())
     }
 
     /// Lets a client agent whose policy has `auto_encrypt` request its certificate. It connects to no server until

@@ -418,6 +418,7 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
         response_headers: Arc::new(config.response_headers.clone()),
         blocked_prefixes: config.block_endpoints.clone(),
         allow_write_from: config.allow_write_http_from.clone(),
+        request_limits: request_limits(config.limits.request_limits),
         cors: Cors::new(config.cors.iter().cloned()),
         allowed_hosts: listeners::hosts(config),
         record_authors: config.record_modified_by,
@@ -466,7 +467,6 @@ fn limits(config: &RuntimeConfig) -> Limits {
         wait_max: config.limits.max_query_time,
         handshake_timeout: config.limits.https_handshake_timeout,
         drain_timeout: config.limits.leave_drain_time,
-        requests: request_limits(config.limits.request_limits),
         ..defaults
     }
 }
@@ -482,5 +482,7 @@ fn request_limits(limits: config::RequestLimits) -> lictor_http::RequestLimits {
         },
         read_rate: limits.read_rate,
         write_rate: limits.write_rate,
+        rpc_rate: limits.rpc_rate,
+        rpc_max_burst: limits.rpc_max_burst,
     }
 }

@@ -303,7 +303,7 @@ fn add_watches(encoder: &mut MetricsEncoder, api: &ApiState) {
 
 /// Adds Consul's counters of RPCs, and of the requests that exceeded `limits.request_limits`.
 fn add_rates(encoder: &mut MetricsEncoder, api: &ApiState) {
-    let rate_limited = api.rate_limiter.exceeded().map(|(_, count)| count).sum();
+    let rate_limited = api.rate_limiter.exceeded_total();
     api.metrics
         .export_rpcs(encoder, !api.node.is_client(), rate_limited);
     encoder.counters(

@@ -5,8 +5,8 @@ use bytes::Bytes;
 
 use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, lock};
 use crate::request::context::{RequestContext, Verb};
+use crate::request::route::HandlerFuture;
 use crate::response::reply::Reply;
-use crate::routes::route_table::HandlerFuture;
 
 /// Dispatches a `/mod/v2/leader` request by HTTP method.
 pub(crate) fn serve(ctx: RequestContext) -> HandlerFuture {
@@ -25,6 +25,8 @@ async fn set(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
     };
     let candidate = candidate(&params, "Set")?;
     let (name, permit) = lock::writable_name(&ctx, "Set")?;
+    // A candidate renews its entry by repeating this request.
+    lock::admit_unless_queued(&ctx, &name, None, Some(&candidate)).await?;
     lock::enqueue(&ctx, &permit, name, Some(candidate), &params).await
 }
 

@@ -15,9 +15,10 @@ use tokio::time::Instant;
 use super::{EtcdError, EtcdErrorCode, ModuleError, Params, form, into_api_result, plain_text};
 use crate::request::acl::{Access, Permit, Resource};
 use crate::request::context::{RequestContext, Verb};
+use crate::request::route::HandlerFuture;
+use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::lock_queue::{self, X_FENCING_TOKEN};
-use crate::routes::route_table::HandlerFuture;
 
 /// A lock acquisition timeout of this many seconds or more is treated as infinite and needs no timer.
 const TIMEOUT_MAX_SECONDS: u64 = 10 * 365 * 24 * 60 * 60;
@@ -58,6 +59,7 @@ async fn renew(mut ctx: RequestContext) -> Result<Reply, ModuleError> {
     if index.is_none() && value.is_none() {
         return Err(EtcdError::new(EtcdErrorCode::IndexOrValueIsRequired, CAUSE).into());
     }
+    admit_unless_queued(&ctx, &name, index, value.as_ref()).await?;
     let command = Command::FairLockRenew(FairLockRenew {
         name: name.clone(),
         index,
@@ -122,6 +124,20 @@ fn index(params: &Params<'_>) -> Option<u64> {
     )
 }
 
+/// Applies the rate limits, unless `index` or else `value` identifies the lock's holder or one of its waiters.
+pub(super) async fn admit_unless_queued(
+    ctx: &RequestContext,
+    name: &[u8],
+    index: Option<u64>,
+    value: Option<&Bytes>,
+) -> Result<(), ApiError> {
+    ctx.admit_unless_held(|state| match (index, value) {
+        (Some(index), _) => state.fair_lock_entry(name, index).is_some(),
+        (None, value) => value.is_some_and(|value| state.fair_lock_entry_with_value(name, value).is_some()),
+    })
+    .await
+}
+
 /// Joins the lock's queue and waits until the lock is granted or the client's timeout expires.
 pub(super) async fn enqueue(
     ctx: &RequestContext,
@@ -169,6 +185,7 @@ pub(super) async fn remove_entry(
     index: Option<u64>,
     value: Option<Bytes>,
 ) -> Result<Reply, ModuleError> {
+    admit_unless_queued(ctx, &name, index, value.as_ref()).await?;
     let command = Command::FairLockRelease(FairLockRelease {
         name: name.clone(),
         index,

@@ -57,7 +57,7 @@ pub(super) async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         batch_bytes: 0,
         imported_count: 0,
     };
-    let receiving = body::stream_to(body, ctx.api.limits.body_grace, ctx.route, sender);
+    let receiving = body::stream_to(body, ctx.api.limits.body_grace, ctx.route.body, sender);
     let (received, written) = tokio::join!(receiving, import.write_all(chunks));
     // If the client disconnects, both receiving the body and parsing the truncated JSON array fail. Report
     // the receive error, which is the root cause.

@@ -37,8 +37,6 @@ struct KeyringSummary<'a> {
     num_nodes: u64,
 }
 
-pub(crate) const PATH: &str = "/v1/operator/keyring";
-
 /// Handles `/v1/operator/keyring`. `GET` lists the keys and the number of nodes that have each. `POST`
 /// installs a key, `PUT` makes it the primary key and `DELETE` removes it. Changes go to all servers, and
 /// client agents take their keys from the servers.

@@ -1,0 +1,187 @@
+//! [`Route`], the declaration of an endpoint, and [`Policy`], the rules that apply to it outside its handler.
+//!
+//! Dispatch, forwarding, logging and the limits read these declarations. They never compare paths.
+
+use std::future::Future;
+use std::pin::Pin;
+
+use super::context::{RequestContext, Verb};
+use super::enterprise_params::EnterpriseCheck;
+use super::query_string::Query;
+use crate::response::error::ApiError;
+use crate::response::reply::Reply;
+
+/// The future that a handler returns. Each is boxed separately, so a waiting request uses only as much memory
+/// as its own handler needs.
+pub(crate) type HandlerFuture = Pin<Box<dyn Future<Output = Result<Reply, ApiError>> + Send>>;
+
+/// An endpoint: its path, methods, handler and policy.
+#[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent property")]
+pub(crate) struct Route {
+    /// The URL path. A trailing slash matches the whole subtree.
+    pub(crate) path: &'static str,
+    /// The supported methods, in the order of the `Allow` header.
+    pub(crate) verbs: &'static [Verb],
+    pub(crate) run: fn(RequestContext) -> HandlerFuture,
+    pub(crate) policy: Policy,
+    /// The route's index in the per-route metrics.
+    pub(crate) number: u16,
+    /// Whether the endpoint omits the results that the token may not read, instead of denying the request.
+    pub(crate) is_filtered: bool,
+    /// Whether every method changes the state, including GET.
+    pub(crate) always_writes: bool,
+    /// Whether a request may wait although it has no parameter of a blocking query.
+    pub(crate) may_wait: bool,
+    /// Whether a read returns a single row, unless it has one of [`LIST_PARAMS`].
+    pub(crate) reads_one_row: bool,
+    pub(crate) enterprise: EnterpriseCheck,
+    pub(crate) body: BodyKind,
+    /// The name of Consul's metric for the latency of this route's writes, or empty.
+    pub(crate) write_summary: &'static str,
+}
+
+/// The decisions that every route must make. There is no default.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Policy {
+    pub(crate) runs_on: RunsOn,
+    pub(crate) leader: Leader,
+    pub(crate) keys: Keys,
+    pub(crate) audit: Audited,
+    pub(crate) redaction: Redaction,
+    pub(crate) rate: Rate,
+}
+
+/// The agent that executes a request. A server refuses a [`RunsOn::Local`] route on a client agent's tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RunsOn {
+    /// The agent that the API client contacted.
+    Local,
+    /// A server. A client agent forwards the request.
+    Server,
+    /// A server, or a client agent that has no upstream server.
+    ServerOrLocal,
+    /// A server, and the request or its response contains cluster keys. It is forwarded only between agents that
+    /// may exchange them. `allow_write_http_from` also restricts its reads, because a key gives full access.
+    KeyHolder,
+}
+
+/// The leader's part in authorizing a request on a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leader {
+    /// The route works without a leader. The token is resolved from the local state.
+    Optional,
+    /// The server catches up with the leader before it resolves the token, unless the request is a stale read.
+    Required,
+    /// Like `Required`, and the request also waits for a new leader to create the built-in policies.
+    Initialized,
+    /// The leader authorizes the request, which must not wait for this server's apply stage.
+    Authorizes,
+}
+
+/// The KV keys that a request can read or change, including their history. `block_endpoints` uses it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Keys {
+    /// No key.
+    Zero,
+    /// The key in the path, or with one of [`LIST_PARAMS`], all keys with that prefix.
+    InPath,
+    /// All keys whose prefix is in the path.
+    UnderPath,
+    /// Any key. A transaction, for example, names its keys in the body, which a client agent does not parse.
+    Any,
+}
+
+/// The requests that the audit log records even if they succeed and `reads` is off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Audited {
+    /// Those with the method PUT, POST or DELETE.
+    Writes,
+    /// All, because a read can return token secrets or cluster keys, or has an effect.
+    All,
+}
+
+/// The parts of a request that logs omit. Users sometimes pass a token's secret ID in place of another ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Redaction {
+    /// Only the token in the query.
+    Plain,
+    /// The agent's log omits the path parameter, the query and the error.
+    AclId,
+    /// Like `AclId`, and the audit log also omits a path parameter that is not an accessor ID.
+    TokenId,
+}
+
+/// The rate limits that apply to a route.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Rate {
+    Exempt,
+    /// Only `limits.rpc_rate`.
+    RpcOnly,
+    /// A GET is a read, and any other request is a write.
+    ByMethod,
+    /// The handler classifies the request from its body, with [`RequestContext::admit`].
+    ByBody,
+    /// Like `ByMethod`, except for the requests that the function selects. Those may renew or release a lock, and
+    /// the handler calls [`RequestContext::admit_unless_held`].
+    ExceptLocks(fn(Verb, Query<'_>) -> bool),
+}
+
+/// The way in which Consul reads a route's body, which determines its error for a truncated one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BodyKind {
+    Json,
+    Raw,
+    Snapshot,
+    Transaction,
+    AutopilotConfig,
+}
+
+/// The parameters with which a KV request addresses all keys that have a prefix.
+pub(crate) const LIST_PARAMS: [&str; 5] = ["recurse", "keys", "export", "import", "deleted"];
+
+impl Route {
+    /// Resolves the request's token, then runs the handler.
+    pub(crate) async fn handle(&self, mut ctx: RequestContext) -> Result<Reply, ApiError> {
+        ctx.sync_for_acl().await?;
+        // List endpoints that filter their results by ACL check the token only for each result. Reject an
+        // unknown token here, because an empty list would never check it.
+        if self.is_filtered {
+            ctx.authz()
+                .check_token()
+                .map_err(ApiError::with_failed_read_headers)?;
+        }
+        (self.run)(ctx).await
+    }
+
+    /// Returns the value of the `Allow` header.
+    pub(crate) fn allow(&self) -> String {
+        let mut allow = String::from("OPTIONS");
+        for verb in self.verbs {
+            allow.push(',');
+            allow.push_str(verb.name());
+        }
+        allow
+    }
+
+    /// Returns whether a request with this method may change the state.
+    pub(crate) fn writes(&self, verb: Verb) -> bool {
+        verb != Verb::Get || self.always_writes
+    }
+}
+
+impl Keys {
+    /// Returns whether a request with this path parameter and query can reach a key that starts with `prefix`.
+    pub(crate) fn reach(self, prefix: &[u8], param: &[u8], query: Query<'_>) -> bool {
+        let is_list = || self == Self::UnderPath || LIST_PARAMS.iter().any(|name| query.has(name));
+        match self {
+            Self::Zero => false,
+            Self::Any => true,
+            // Such a delete may purge a retention rule, which can cover more keys than the delete.
+            Self::InPath if query.has("nohistory") => true,
+            Self::InPath | Self::UnderPath => {
+                param.starts_with(prefix) || prefix.starts_with(param) && is_list()
+            }
+        }
+    }
+}
