@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -40,7 +41,7 @@ use crate::service_definition::{
 };
 use crate::state_files::{Store, StoredCheck};
 use crate::tokens::{Secret, TokenKind, TokenMap, Tokens};
-use crate::user_events::Events;
+use crate::user_events::{Event, Events};
 use crate::{anti_entropy, check_runner, check_status_saver};
 
 /// An error returned by an agent operation.
@@ -153,8 +154,21 @@ pub struct Config {
 
 /// Handle to the local agent. Clones share the same state.
 #[derive(Clone)]
-pub struct Agent {
+pub struct Agent(AgentReader);
+
+/// A read-only handle to the local agent. An [`Agent`] dereferences to one. HTTP handlers use it without a permit, so
+/// its methods must have no effects.
+#[derive(Clone)]
+pub struct AgentReader {
     pub(crate) shared: Arc<Shared>,
+}
+
+impl Deref for Agent {
+    type Target = AgentReader;
+
+    fn deref(&self) -> &AgentReader {
+        &self.0
+    }
 }
 
 /// State shared by the agent's tasks.
@@ -262,7 +276,7 @@ impl Agent {
             drop(spawn(&shared, task));
         }
         shared.tasks.close();
-        Ok(Self { shared })
+        Ok(Self(AgentReader { shared }))
     }
 
     /// Registers this node, its `serfHealth` check and (on a server) the `consul` service in the catalog.
@@ -278,13 +292,6 @@ impl Agent {
     /// Starts a full sync of the local services and checks to the catalog, without waiting for it.
     pub fn request_full_sync(&self) {
         self.shared.wake_full.notify_one();
-    }
-
-    /// Waits until the catalog has the current state of `check`, or of all local services and checks if
-    /// `check` is `None`. As in Consul, a failure is not reported: without a leader, this returns after about
-    /// seven seconds, and anti-entropy syncs the state later.
-    pub async fn wait_for_sync(&self, check: Option<&str>) {
-        anti_entropy::wait_for_sync(&self.shared, check).await;
     }
 
     /// Stops the agent's tasks and waits for them to persist any pending state.
@@ -522,6 +529,57 @@ impl Agent {
         tokio::spawn(async move { agent.register_self().await });
     }
 
+    /// Delivers a user event to this agent.
+    pub fn receive_event(&self, event: Event) {
+        self.shared.events.receive(event);
+    }
+
+    /// Returns the agent's own ACL tokens.
+    pub fn tokens(&self) -> &Arc<Tokens> {
+        &self.shared.tokens
+    }
+
+    /// Sets one of the agent's tokens and triggers a full anti-entropy sync with it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Disk`] if the token cannot be persisted. The token then stays in effect until the
+    /// agent stops or reloads.
+    pub async fn set_token(&self, kind: TokenKind, secret: Secret) -> Result<(), Error> {
+        let tokens = Arc::clone(&self.shared.tokens);
+        let result = tokio::task::spawn_blocking(move || tokens.set(kind, secret)).await;
+        self.shared.wake_full.notify_one();
+        Ok(result.map_err(io::Error::other)??)
+    }
+
+    /// Asks the process to reload its configuration and apply the reloadable settings.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the process rejects the new configuration.
+    pub async fn request_reload(&self) -> Result<(), ReloadError> {
+        match &self.shared.request_reload {
+            Some(request) => request().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Starts a graceful shutdown of the process.
+    pub fn leave(&self) {
+        if let Some(leave) = &self.shared.leave {
+            leave();
+        }
+    }
+}
+
+impl AgentReader {
+    /// Waits until the catalog has the current state of `check`, or of all local services and checks if
+    /// `check` is `None`. As in Consul, a failure is not reported: without a leader, this returns after about
+    /// seven seconds, and anti-entropy syncs the state later.
+    pub async fn wait_for_sync(&self, check: Option<&str>) {
+        anti_entropy::wait_for_sync(&self.shared, check).await;
+    }
+
     /// Returns the local service with the given ID.
     pub fn service(&self, id: &str) -> Option<Arc<ServiceRow>> {
         self.shared
@@ -569,32 +627,9 @@ impl Agent {
         self.shared.services_changed.subscribe()
     }
 
-    /// Returns the buffer of user events that this agent has received.
-    pub fn events(&self) -> &Events {
-        &self.shared.events
-    }
-
     /// Returns this server's Connect certificate authority.
     pub fn certificate_authority(&self) -> &CertificateAuthority {
         &self.shared.ca
-    }
-
-    /// Returns the agent's own ACL tokens.
-    pub fn tokens(&self) -> &Arc<Tokens> {
-        &self.shared.tokens
-    }
-
-    /// Sets one of the agent's tokens and triggers a full anti-entropy sync with it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Disk`] if the token cannot be persisted. The token then stays in effect until the
-    /// agent stops or reloads.
-    pub async fn set_token(&self, kind: TokenKind, secret: Secret) -> Result<(), Error> {
-        let tokens = Arc::clone(&self.shared.tokens);
-        let result = tokio::task::spawn_blocking(move || tokens.set(kind, secret)).await;
-        self.shared.wake_full.notify_one();
-        Ok(result.map_err(io::Error::other)??)
     }
 
     /// Returns the version that this agent reports.
@@ -607,28 +642,14 @@ impl Agent {
         self.shared.serf_lan_port
     }
 
-    /// Asks the process to reload its configuration and apply the reloadable settings.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the process rejects the new configuration.
-    pub async fn request_reload(&self) -> Result<(), ReloadError> {
-        match &self.shared.request_reload {
-            Some(request) => request().await,
-            None => Ok(()),
-        }
-    }
-
-    /// Starts a graceful shutdown of the process.
-    pub fn leave(&self) {
-        if let Some(leave) = &self.shared.leave {
-            leave();
-        }
-    }
-
     /// Returns the catalog row of this agent's node.
     pub fn own_node(&self) -> NodeRow {
         self.shared.self_entries().node.clone()
+    }
+
+    /// Returns the buffer of user events that this agent has received.
+    pub fn events(&self) -> &Events {
+        &self.shared.events
     }
 }
 

@@ -7,7 +7,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use lictor_node::Node;
+use lictor_node::NodeReader;
 use lictor_peer::certs::CaSummary;
 use lictor_proto::Sha256;
 use rcgen::{
@@ -73,11 +73,11 @@ impl CertificateAuthority {
 
     /// Returns this CA, unless `node` issues certificates through `auto_encrypt`. In that case, describes the CA that
     /// the servers share, without its key, or returns `None` while they have none.
-    pub fn or_shared(&self, node: &Node) -> Option<Self> {
-        let Some(certificates) = node.certificates().filter(|own| own.policy().auto_encrypt) else {
+    pub fn or_shared(&self, node: &NodeReader) -> Option<Self> {
+        if !node.uses_auto_encrypt() {
             return Some(self.clone());
-        };
-        let certificate = certificates.agent_ca()?;
+        }
+        let certificate = node.agent_ca()?;
         let summary = CaSummary::parse(&certificate)?;
         Some(Self {
             id: colon_hex(&summary.fingerprint[..20]),

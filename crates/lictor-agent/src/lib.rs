@@ -37,8 +37,8 @@ pub mod umask;
 mod user_events;
 
 pub use agent::{
-    Agent, Config, DefinitionListError, Definitions, Error, LeaveCallback, ReloadCallback, ReloadError,
-    rfc3339, timestamp,
+    Agent, AgentReader, Config, DefinitionListError, Definitions, Error, LeaveCallback, ReloadCallback,
+    ReloadError, rfc3339, timestamp,
 };
 pub use alias_check::{AliasAuthorizer, AliasPermissions, AliasTarget};
 pub use connect_ca::CertificateAuthority;

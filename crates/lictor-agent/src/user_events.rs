@@ -54,7 +54,7 @@ impl Default for Events {
 
 impl Events {
     /// Appends an event, evicts the oldest one if the buffer is full, and notifies watchers.
-    pub fn receive(&self, mut event: Event) {
+    pub(crate) fn receive(&self, mut event: Event) {
         let ltime = {
             let mut buffer = self.buffer.lock();
             buffer.ltime += 1;

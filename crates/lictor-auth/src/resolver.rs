@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind};
 use lictor_agent::TokenKind;
-use lictor_node::Node;
+use lictor_node::NodeReader;
 use lictor_proto::builtin_acl::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID};
 use lictor_proto::go_compat;
 use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
@@ -26,7 +26,7 @@ const CACHE_MAX_ENTRIES: usize = 64 * 1024;
 
 /// Resolves the tokens of all requests to one agent. It is shared by all threads.
 pub struct TokenResolver {
-    node: Node,
+    node: NodeReader,
     settings: AclSettings,
     /// The ACL tokens configured for this agent itself, such as its default token and its recovery token.
     agent_tokens: Arc<lictor_agent::Tokens>,
@@ -39,9 +39,9 @@ pub struct TokenResolver {
 
 impl TokenResolver {
     /// Creates a resolver with empty caches. `agent_tokens` provides the default and recovery tokens.
-    pub fn new(node: Node, agent_tokens: Arc<lictor_agent::Tokens>, settings: AclSettings) -> Self {
+    pub fn new(node: &NodeReader, agent_tokens: Arc<lictor_agent::Tokens>, settings: AclSettings) -> Self {
         Self {
-            node,
+            node: node.clone(),
             settings,
             agent_tokens,
             token_cache: RwLock::default(),
@@ -51,7 +51,7 @@ impl TokenResolver {
 
     /// Returns the local Lictor node, which supplies the ACL state for resolving tokens.
     #[inline]
-    pub fn node(&self) -> &Node {
+    pub fn node(&self) -> &NodeReader {
         &self.node
     }
 

@@ -20,7 +20,7 @@ async fn initialization_is_pending_until_the_management_policy_exists() {
     })
     .unwrap();
     let agent = Agent::start(node.clone(), Config::default()).unwrap();
-    let resolver = TokenResolver::new(node.clone(), Arc::clone(agent.tokens()), AclSettings::default());
+    let resolver = TokenResolver::new(&node, Arc::clone(agent.tokens()), AclSettings::default());
     assert!(resolver.is_management_policy_pending());
 
     node.enable_acl_tasks(AclConfig::default());

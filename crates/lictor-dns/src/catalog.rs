@@ -107,10 +107,7 @@ impl Catalog {
     /// Creates the catalog. On a server, it also serves the lookups of client agents until it is dropped.
     pub(crate) fn new(node: Node, acl: Option<Acl>) -> Arc<Self> {
         let acl = acl.map(|Acl { tokens, settings }| {
-            (
-                Arc::clone(&tokens),
-                TokenResolver::new(node.clone(), tokens, settings),
-            )
+            (Arc::clone(&tokens), TokenResolver::new(&node, tokens, settings))
         });
         let catalog = Arc::new(Self {
             node,

@@ -111,8 +111,8 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         audit,
     } = api;
     let api = Arc::new(ApiState::new(
-        node,
-        agent,
+        node.clone(),
+        agent.clone(),
         options,
         audit,
         limits,
@@ -120,7 +120,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     )?);
     let upstream = api.node.is_client().then(|| {
         let _runtime = workers.enter();
-        Upstream::new(&api)
+        Upstream::new(&api, &node)
     });
     let server = Arc::new(Server {
         api: Arc::clone(&api),
@@ -143,7 +143,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
             Listener::Unix(listener) => tasks.spawn(accept_loop.unix(listener)),
         };
     }
-    if let Some(tunnels) = api.node.take_tunnels() {
+    if let Some(tunnels) = node.take_tunnels() {
         tasks.spawn(serve_tunnels(
             tunnels,
             Arc::clone(&server),
@@ -154,10 +154,9 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     }
     if let Some(access) = &api.options().acl {
         let initial_management = access.initial_management.clone();
-        api.node
-            .enable_acl_tasks(lictor_node::AclConfig { initial_management });
+        node.enable_acl_tasks(lictor_node::AclConfig { initial_management });
     }
-    tasks.spawn(run_background_tasks(api, stage.subscribe()));
+    tasks.spawn(run_background_tasks(api, agent, stage.subscribe()));
     Ok(Handle {
         server,
         conn_limiter,
@@ -168,9 +167,9 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
 }
 
 /// Receives user events, watches for the loss of the leader and samples the metrics, until the server shuts down.
-async fn run_background_tasks(api: Arc<ApiState>, mut stage: watch::Receiver<ShutdownStage>) {
+async fn run_background_tasks(api: Arc<ApiState>, agent: Agent, mut stage: watch::Receiver<ShutdownStage>) {
     tokio::select! {
-        _ = async { tokio::join!(event::receive_events(&api), blocking_query::wake_on_leader_loss(&api)) } => {}
+        _ = async { tokio::join!(event::receive_events(&api, &agent), blocking_query::wake_on_leader_loss(&api)) } => {}
         () = metrics::run_sampler(&api) => {}
         // `wait_for` fails only if the server's `Handle` was dropped, in which case the task must also end.
         _ = stage.wait_for(|stage| *stage != ShutdownStage::Serve) => {}

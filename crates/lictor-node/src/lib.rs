@@ -72,7 +72,7 @@ pub use membership::join_command::JoinError;
 pub use membership::quorum::LeaderlessDiagnosis;
 pub use metrics::entry_timings::EntryTimings;
 pub use metrics_export::QueueStats;
-pub use node::{Node, NodeOptions};
+pub use node::{Node, NodeOptions, NodeReader};
 pub use node_identity::Identity;
 pub use peer_handler::PeerHandler;
 pub use pipeline::mem_checkpoint::MemCheckpoint;

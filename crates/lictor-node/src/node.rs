@@ -4,7 +4,9 @@
 
 mod client_agent;
 mod operator;
+mod reader;
 
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
@@ -12,17 +14,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lictor_core::{
-    AclConfig, BootstrapStore, CheckpointStore, ClusterMembership, Event, JoinSettings, ProposeError, Role,
-    deregister_command,
+    AclConfig, BootstrapStore, CheckpointStore, Event, JoinSettings, ProposeError, Role, deregister_command,
 };
 use lictor_peer::Peers;
-use lictor_proto::v1::{BootstrapRecord, RemainingTtlRequest, RemainingTtlsMessage, SessionRow};
+use lictor_proto::v1::{BootstrapRecord, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
 use lictor_raft::{Config, LogStore, MemLog};
-use lictor_state::{Outcome, State};
+use lictor_state::Outcome;
 use lictor_watch::Registry;
 use parking_lot::Mutex;
-use tokio::sync::broadcast;
 use uuid::Uuid;
 
 use crate::client_agent::server_connection::Upstream;
@@ -38,17 +38,27 @@ use crate::peer_handler::PeerHandler;
 use crate::pipeline::mem_checkpoint::MemCheckpoint;
 use crate::pipeline::standby_raft_thread::Standby;
 use crate::pipeline::{InitialState, Pipeline, StageBacklogs, StartError};
-use crate::published_state::{Replica, Status};
-use crate::read::{Consistency, ReadError, ReadMeta};
+use crate::published_state::Replica;
 use crate::session::RenewalAuthorizer;
 use crate::state_hash_check::run_consistency_checks;
 use crate::subsystem_wiring::Subsystems;
 use crate::write::Precondition;
 use crate::write::pending_proposals::ResultDetail;
 
-/// A handle to a running server or client agent. Clones refer to the same node.
+pub use self::reader::NodeReader;
+
+/// A handle to a running server or client agent. Clones refer to the same node. The methods without effects are
+/// those of [`NodeReader`].
 #[derive(Clone, Debug)]
-pub struct Node(Arc<Inner>);
+pub struct Node(NodeReader);
+
+impl Deref for Node {
+    type Target = NodeReader;
+
+    fn deref(&self) -> &NodeReader {
+        &self.0
+    }
+}
 
 #[derive(Debug)]
 struct Inner {
@@ -77,7 +87,7 @@ pub struct NodeOptions {
     pub staging_dir: PathBuf,
 }
 
-/// Lifecycle and status.
+/// Lifecycle.
 impl Node {
     /// Creates a node that is not part of a cluster yet. Requests that need a leader wait until
     /// [`Self::start`] has been called and a leader is known.
@@ -95,14 +105,15 @@ impl Node {
             Clock::Simulated(..) => Registry::without_thread(options.limit_watches),
         };
         let replica = Replica::new(options.identity, options.raft_id, clock, watches);
-        Ok(Self(Arc::new(Inner {
+        let inner = Arc::new(Inner {
             subsystems: Arc::new(Subsystems::new(replica, options.staging_dir)),
             standby: Arc::default(),
             backlogs: OnceLock::new(),
             threads: Mutex::default(),
             upstream: OnceLock::new(),
             cluster_id: OnceLock::new(),
-        })))
+        });
+        Ok(Self(NodeReader { inner }))
     }
 
     /// Starts a single-server cluster with the full pipeline and an in-memory log. Only uploaded snapshot
@@ -188,12 +199,12 @@ impl Node {
     pub(crate) fn peer_handler(&self) -> PeerHandler {
         PeerHandler {
             subsystems: Arc::downgrade(self.subsystems()),
-            standby: Arc::clone(&self.0.standby),
+            standby: Arc::clone(&self.inner.standby),
         }
     }
 
     /// Starts the pipeline threads on an open Raft log and checkpoint store. A sole voter becomes leader
-    /// immediately, without an election timeout; use [`Self::read`] to wait for that.
+    /// immediately, without an election timeout; use [`NodeReader::read`] to wait for that.
     ///
     /// # Errors
     ///
@@ -206,7 +217,7 @@ impl Node {
         checkpoint: C,
     ) -> Result<(), StartError> {
         let threads = self.build_pipeline(initial, log, checkpoint)?.spawn()?;
-        self.0.threads.lock().extend(threads);
+        self.inner.threads.lock().extend(threads);
         Ok(())
     }
 
@@ -217,9 +228,9 @@ impl Node {
         log: S,
         checkpoint: C,
     ) -> Result<Pipeline<S, C>, StartError> {
-        let pipeline = Pipeline::new(self.subsystems(), &self.0.standby, initial, log, checkpoint)?;
+        let pipeline = Pipeline::new(self.subsystems(), &self.inner.standby, initial, log, checkpoint)?;
         // Setting the backlog handles cannot fail, because the pipeline starts only once.
-        let _ = self.0.backlogs.set(pipeline.backlogs());
+        let _ = self.inner.backlogs.set(pipeline.backlogs());
         Ok(pipeline)
     }
 
@@ -239,7 +250,7 @@ impl Node {
         } = &**self.subsystems();
         replica.raft_status.set_role(Role::Stopping);
         replica.notify(Event::Stop);
-        let threads = std::mem::take(&mut *self.0.threads.lock());
+        let threads = std::mem::take(&mut *self.inner.threads.lock());
         for thread in threads {
             if thread.join().is_err() {
                 tracing::error!("a pipeline thread panicked; this is a bug");
@@ -249,69 +260,9 @@ impl Node {
         proposer.pending.fail_remaining(&ProposeError::OutcomeUnknown);
     }
 
-    pub(crate) fn subsystems(&self) -> &Arc<Subsystems> {
-        &self.0.subsystems
-    }
-
-    pub(crate) fn replica(&self) -> &Replica {
-        &self.0.subsystems.replica
-    }
-
-    /// Returns the Raft ID of this server.
-    pub fn raft_id(&self) -> RaftId {
-        self.replica().me
-    }
-
-    /// Returns the name, node ID and addresses of this server.
-    pub fn identity(&self) -> &Identity {
-        &self.replica().identity
-    }
-
     /// Records the ID of this server's cluster. Call it once, before [`Self::start`].
     pub fn set_cluster_id(&self, id: Uuid) {
-        self.0.cluster_id.get_or_init(|| id);
-    }
-
-    /// Returns the ID of this server's cluster, or the nil UUID if it is not known.
-    pub fn cluster_id(&self) -> Uuid {
-        self.0.cluster_id.get().copied().unwrap_or_default()
-    }
-
-    /// Returns the registry in which blocking queries wait.
-    pub fn watches(&self) -> &Registry {
-        &self.replica().watches
-    }
-
-    /// Returns the latest applied state: a consistent, immutable view that later writes do not affect.
-    pub fn view(&self) -> arc_swap::Guard<Arc<State>> {
-        self.replica().view()
-    }
-
-    /// Returns the membership as of the last applied change. It is empty until this server is part of a
-    /// cluster.
-    pub fn membership(&self) -> Arc<ClusterMembership> {
-        self.replica().membership()
-    }
-
-    /// Returns whether this server has applied its own removal from the cluster. A removed server receives no
-    /// more messages from the leader.
-    pub fn was_removed(&self) -> bool {
-        self.replica().was_removed()
-    }
-
-    /// Returns the current leader, if this server knows one.
-    pub fn leader(&self) -> Option<RaftId> {
-        self.replica().leader()
-    }
-
-    /// Waits until [`Self::leader`] differs from `known`.
-    pub async fn leader_changed(&self, known: Option<RaftId>) {
-        self.replica().leader_changed(known).await;
-    }
-
-    /// Returns the current Raft status of this server.
-    pub fn status(&self) -> Status {
-        self.replica().status()
+        self.inner.cluster_id.get_or_init(|| id);
     }
 
     /// Returns the peer transport, if one is attached.
@@ -320,32 +271,8 @@ impl Node {
     }
 }
 
-/// Reads, writes, sessions, locks and broadcasts.
+/// Writes, sessions, locks and broadcasts.
 impl Node {
-    /// Returns the read metadata if the locally applied state already satisfies `consistency`, which is the
-    /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
-    pub fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
-        self.subsystems().reads.try_read(consistency)
-    }
-
-    /// Returns whether a leader is known and the time since the last contact with it, without waiting.
-    pub fn leader_contact(&self) -> ReadMeta {
-        self.subsystems().reads.leader_contact()
-    }
-
-    /// Waits until the locally applied state satisfies `consistency`. Call [`Self::view`] afterwards to read
-    /// it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
-    /// during shutdown. Returns [`ReadError::Resyncing`] if this server failed the consistency check and has
-    /// not replaced its state machine before that timeout, and [`ReadError::Diverged`] if its log has diverged.
-    pub fn read(&self, consistency: Consistency) -> impl Future<Output = Result<ReadMeta, ReadError>> {
-        // An `async fn` would add its own state to the future of every blocking query.
-        self.subsystems().reads.read(consistency)
-    }
-
     /// Proposes a command, forwarding it to the leader if necessary, and waits until it is committed and
     /// applied on this server. The leader first checks lock-delays. Cancelling the future does not cancel a
     /// command that was already submitted.
@@ -373,7 +300,7 @@ impl Node {
         } else {
             ResultDetail::Plain
         };
-        match self.0.upstream.get() {
+        match self.inner.upstream.get() {
             Some(upstream) => upstream.propose(&command, "").await,
             None => {
                 self.subsystems()
@@ -391,7 +318,7 @@ impl Node {
     ///
     /// Returns the same errors as [`Self::propose`].
     pub async fn propose_with_token(&self, token: &str, command: Command) -> Result<Outcome, ProposeError> {
-        match self.0.upstream.get() {
+        match self.inner.upstream.get() {
             Some(upstream) => upstream.propose(&command, token).await,
             None => self.propose(command).await,
         }
@@ -462,26 +389,6 @@ impl Node {
         self.subsystems().sessions.set_authorizer(authorizer);
     }
 
-    /// Waits until all locks of a destroyed session are released, which takes several Raft log entries if
-    /// there are many. Returns `false` if the release stalls, for example because there is no leader.
-    pub async fn wait_for_lock_release(&self, id: SessionId) -> bool {
-        self.subsystems().sessions.wait_for_lock_release(id).await
-    }
-
-    /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
-    /// by the leader. Only the first `TTL_QUERY_MAX` are looked up.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout, and
-    /// [`ProposeError::Stopping`] during shutdown.
-    pub async fn remaining_ttls(
-        &self,
-        request: RemainingTtlRequest,
-    ) -> Result<RemainingTtlsMessage, ProposeError> {
-        self.subsystems().sessions.remaining_ttls(request).await
-    }
-
     /// Acquires a lock or joins its queue. The queue entry is kept as long as the returned [`LockAttempt`]
     /// exists. Cancelling this future also gives up the entry.
     ///
@@ -509,22 +416,16 @@ impl Node {
     }
 
     /// Sends `body` to all other servers and client agents, which receive it through
-    /// [`Self::subscribe_broadcasts`]. Delivery is best effort, and the call does not wait.
+    /// [`NodeReader::subscribe_broadcasts`]. Delivery is best effort, and the call does not wait.
     pub fn broadcast(&self, body: &Bytes) {
         self.subsystems().broadcasts.broadcast(body);
-    }
-
-    /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all
-    /// servers.
-    pub fn subscribe_broadcasts(&self) -> broadcast::Receiver<Bytes> {
-        self.subsystems().broadcasts.subscribe_broadcasts()
     }
 
     /// Removes a node from the catalog, which also invalidates its sessions.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Node::propose_if`].
+    /// Returns the same errors as [`Self::propose_if`].
     pub async fn deregister(
         &self,
         precondition: Option<&Precondition<'_>>,
@@ -539,7 +440,9 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::read::Consistency;
     use crate::session::remaining_ttl::TTL_QUERY_MAX;
+    use lictor_proto::v1::RemainingTtlRequest;
 
     #[tokio::test]
     async fn write_that_waited_for_a_leader_checks_its_precondition_again() {

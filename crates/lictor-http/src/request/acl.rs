@@ -99,13 +99,8 @@ impl Acl {
         agent_tokens: &Arc<lictor_agent::Tokens>,
         settings: Option<AclSettings>,
     ) -> Self {
-        let resolver = settings.map(|settings| {
-            Arc::new(TokenResolver::new(
-                node.clone(),
-                Arc::clone(agent_tokens),
-                settings,
-            ))
-        });
+        let resolver =
+            settings.map(|settings| Arc::new(TokenResolver::new(node, Arc::clone(agent_tokens), settings)));
         if let Some(resolver) = &resolver {
             // Use a weak reference to avoid a cycle: the resolver holds the node.
             let resolver = Arc::downgrade(resolver);

@@ -1,23 +1,21 @@
 //! The effects that handlers can have. Each requires a [`Permit`] and confirms it just before it acts.
 //!
-//! Handlers see the node and the agent only through the wrappers in this module. A wrapper dereferences to the
-//! inner type for reads, and hides each method that has an effect behind one of the same name that takes a
-//! permit. This crate's `clippy.toml` forbids calling the inner methods anywhere else.
+//! Handlers see the node and the agent only through the wrappers in this module. A wrapper dereferences to a
+//! read-only handle. A method with an effect is unreachable until this module wraps it.
 //!
 //! The outer `Result` of a method is the confirmation of the permit. If it is an error, there was no effect.
-#![expect(clippy::disallowed_methods, reason = "each call here requires a permit")]
 
 use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use lictor_agent::{
-    Agent, CheckDefinition, Error, Event, Health, LocalError, ReloadError, Secret, ServiceDefinition,
-    TokenKind,
+    Agent, AgentReader, CheckDefinition, Error, Event, Health, LocalError, ReloadError, Secret,
+    ServiceDefinition, TokenKind,
 };
 use lictor_node::{
     AddMemberError, AutopilotConfig, JoinError, KeyringChange, KeyringResponse, LockAttempt, LockRequest,
-    NewMember, Node, Precondition, ProposeError, RestoreError, SnapshotUpload, UpstreamError,
+    NewMember, Node, NodeReader, Precondition, ProposeError, RestoreError, SnapshotUpload, UpstreamError,
 };
 use lictor_proto::v1::{NodeRow, SessionRow};
 use lictor_proto::{Command, RaftId, SessionId};
@@ -34,17 +32,17 @@ pub(crate) struct GuardedNode(Node);
 pub(crate) struct GuardedAgent(Agent);
 
 impl Deref for GuardedNode {
-    type Target = Node;
+    type Target = NodeReader;
 
-    fn deref(&self) -> &Node {
+    fn deref(&self) -> &NodeReader {
         &self.0
     }
 }
 
 impl Deref for GuardedAgent {
-    type Target = Agent;
+    type Target = AgentReader;
 
-    fn deref(&self) -> &Agent {
+    fn deref(&self) -> &AgentReader {
         &self.0
     }
 }
@@ -139,6 +137,11 @@ impl GuardedNode {
         Ok(result)
     }
 
+    /// Starts the upload of a snapshot file. [`Self::restore`] confirms the permit.
+    pub(crate) fn upload(&self, _permit: &Permit) -> std::io::Result<SnapshotUpload> {
+        self.0.upload()
+    }
+
     /// Restores a snapshot. If this server forwards the restore, the leader authorizes the token again.
     pub(crate) async fn restore(
         &self,
@@ -217,6 +220,6 @@ impl GuardedAgent {
 
     /// Delivers a user event to this agent. Its broadcast to the other agents has confirmed the permit.
     pub(crate) fn receive_event(&self, _confirmed: &Permit, event: Event) {
-        self.0.events().receive(event);
+        self.0.receive_event(event);
     }
 }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::num::NonZeroU64;
 
 use hyper::header::HeaderName;
-use lictor_node::Node;
+use lictor_node::NodeReader;
 use lictor_state::State;
 
 /// Response header with the position of the state from which the response was rendered.
@@ -40,7 +40,7 @@ pub(crate) struct Cursor {
 
 impl Position {
     /// Returns the position of a state that `node` has published.
-    pub(crate) fn of(node: &Node, state: &State) -> Self {
+    pub(crate) fn of(node: &NodeReader, state: &State) -> Self {
         // Cluster IDs are random, so the sums of two clusters are practically never equal.
         let (high, low) = node.cluster_id().as_u64_pair();
         let history = (high ^ low).wrapping_add(state.restored_at());

@@ -3,7 +3,7 @@
 use base64_simd::STANDARD;
 use bytes::Bytes;
 use hyper::header::{HeaderName, HeaderValue};
-use lictor_agent::Event;
+use lictor_agent::{Agent, Event};
 use lictor_proto::v1::UserEvent;
 use prost::Message as _;
 use regex::Regex;
@@ -107,12 +107,12 @@ fn to_message(event: &Event) -> UserEvent {
     }
 }
 
-/// Receives the user events fired on other servers. Runs until it is cancelled.
-pub(crate) async fn receive_events(api: &ApiState) {
+/// Receives the user events fired on other servers, which have authorized them. Runs until it is cancelled.
+pub(crate) async fn receive_events(api: &ApiState, agent: &Agent) {
     let mut broadcasts = api.node.subscribe_broadcasts();
     loop {
         match broadcasts.recv().await {
-            Ok(message) => handle_message(api, message),
+            Ok(message) => handle_message(api, agent, message),
             // Delivery is best effort, as with Consul's gossip.
             Err(RecvError::Lagged(count)) => {
                 tracing::warn!(
@@ -125,15 +125,11 @@ pub(crate) async fn receive_events(api: &ApiState) {
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the server that sent the event has authorized it"
-)]
-fn handle_message(api: &ApiState, message: Bytes) {
+fn handle_message(api: &ApiState, agent: &Agent, message: Bytes) {
     if let Some((event, filters)) = from_message(message)
         && filters.match_this_agent(api)
     {
-        api.agent.events().receive(event);
+        agent.receive_event(event);
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
-use lictor_node::{AddMemberError, Consistency, NewMember, Node, ProposeError, ReadMeta};
+use lictor_node::{AddMemberError, Consistency, NewMember, NodeReader, ProposeError, ReadMeta};
 use lictor_proto::{Command, HostPort, RaftId, v1};
 use lictor_state::Outcome;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -331,7 +331,7 @@ fn no_leader() -> Reply {
 
 /// Returns another server's HTTP address, or `None` if the server is unknown or the address is this server's
 /// own.
-fn http_address(node: &Node, id: RaftId) -> Option<String> {
+fn http_address(node: &NodeReader, id: RaftId) -> Option<String> {
     let membership = node.membership();
     let server = membership.get(id)?;
     let address = if server.http_address.is_empty() {

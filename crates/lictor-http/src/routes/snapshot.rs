@@ -61,7 +61,11 @@ async fn save(ctx: &RequestContext, read: lictor_node::ReadMeta) -> Result<Reply
 /// leaves the state unchanged.
 async fn restore(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = ctx.permit(Resource::Acl)?;
-    let upload = ctx.api.node.upload().map_err(|error| staging_error(&error))?;
+    let upload = ctx
+        .api
+        .node
+        .upload(&permit)
+        .map_err(|error| staging_error(&error))?;
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     let writing = tokio::task::spawn_blocking(move || write(upload, receiver));
     let received = match ctx.take_body() {

@@ -120,10 +120,10 @@ struct ConnectionError {
 
 impl Upstream {
     /// Creates the forwarder. Must be called within the runtime that will drive the upstream connections.
-    pub(crate) fn new(api: &ApiState) -> Self {
+    pub(crate) fn new(api: &ApiState, node: &Node) -> Self {
         Self {
-            pool: Arc::new(ConnPool::new(Node::clone(&api.node), Arc::clone(&api.metrics))),
-            node: Node::clone(&api.node),
+            pool: Arc::new(ConnPool::new(node.clone(), Arc::clone(&api.metrics))),
+            node: node.clone(),
             admission: Admission::default(),
         }
     }

@@ -247,7 +247,6 @@ async fn change_stream_needs_no_full_resync_after_unrelated_tombstone_gc() {
     heartbeat(&mut changes).await;
     let index = server.node.view().newest_tombstone().unwrap().0;
     let reap = Command::ReapTombstones(ReapTombstones { index });
-    #[expect(clippy::disallowed_methods, reason = "the test acts as the leader")]
     let reaped = server.node.propose(reap).await;
     reaped.unwrap();
     assert_eq!(server.node.view().tombstone_horizon().0, index);

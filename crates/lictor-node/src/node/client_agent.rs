@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lictor_core::ProposeError;
 use lictor_peer::{Certificates, Handler, NotSentReason, Peers, RawStream};
-use lictor_proto::v1::{DnsLookup, DnsLookupReply, NodeRow, ResolveTokenReply, ServerRow};
+use lictor_proto::v1::{DnsLookup, DnsLookupReply, NodeRow};
 use lictor_proto::{LogIndex, RaftId};
 use tokio::sync::mpsc;
 
@@ -23,7 +23,7 @@ use crate::write::Precondition;
 
 /// Methods for a node that runs as a client agent.
 impl Node {
-    /// Runs this node as a client agent; [`Node::start`] must not be called on it. `me` is the agent's own
+    /// Runs this node as a client agent; [`Self::start`] must not be called on it. `me` is the agent's own
     /// catalog registration. The agent registers through the first server that responds at an address in
     /// `contacts`. The function `peers` builds the transport.
     pub fn start_client_agent(
@@ -40,33 +40,15 @@ impl Node {
         // The local state holds only the agent's own registrations, so stale reads are allowed immediately.
         replica.raft_status.allow_stale_reads_from(LogIndex(0));
         // If this method is called twice, the node keeps the first upstream connection.
-        let _ = self.0.upstream.set(Arc::clone(&upstream));
+        let _ = self.inner.upstream.set(Arc::clone(&upstream));
         tokio::spawn(upstream.run_until_left());
         peers
-    }
-
-    /// Returns whether this node is a client agent.
-    pub fn is_client(&self) -> bool {
-        self.0.upstream.get().is_some()
-    }
-
-    /// Returns this client agent's upstream server, or `None` while it has none.
-    pub fn upstream_server(&self) -> Option<RaftId> {
-        self.0.upstream.get()?.current_server()
-    }
-
-    /// Returns the servers that this client agent knows.
-    pub fn known_servers(&self) -> Vec<ServerRow> {
-        self.0
-            .upstream
-            .get()
-            .map_or_else(Vec::new, |upstream| upstream.known_servers())
     }
 
     /// Returns a counter that increases whenever this client agent's primary key or certificate changes. A
     /// connection opened at an earlier value was authenticated with the old one.
     pub fn key_generation(&self) -> u64 {
-        self.0
+        self.inner
             .upstream
             .get()
             .map_or(0, |upstream| upstream.key_generation())
@@ -75,7 +57,7 @@ impl Node {
     /// Waits until this client agent disconnects from the server whose Raft ID is passed as `known`. Returns
     /// immediately if that server is not the current upstream server.
     pub async fn upstream_changed(&self, known: RaftId) {
-        match self.0.upstream.get() {
+        match self.inner.upstream.get() {
             Some(upstream) => upstream.server_changed(known).await,
             None => std::future::pending().await,
         }
@@ -84,13 +66,13 @@ impl Node {
     /// Returns the ID of the cluster that this client agent has joined. It changes when the agent follows a
     /// recovery from quorum loss. Returns `None` on a server.
     pub fn upstream_cluster(&self) -> Option<uuid::Uuid> {
-        Some(self.0.upstream.get()?.cluster()?.0)
+        Some(self.inner.upstream.get()?.cluster()?.0)
     }
 
     /// Waits until this client agent has tried all known servers without success. Returns immediately if that
     /// was the result of its last attempt to connect. Never returns on a server.
     pub async fn servers_unreachable(&self) {
-        match self.0.upstream.get() {
+        match self.inner.upstream.get() {
             Some(upstream) => upstream.isolated().await,
             None => std::future::pending().await,
         }
@@ -98,7 +80,7 @@ impl Node {
 
     /// Returns the error text for a request that this client agent cannot forward for lack of an upstream server.
     pub fn explain_missing_server(&self) -> String {
-        self.0
+        self.inner
             .upstream
             .get()
             .map(|upstream| upstream.explain_missing_server())
@@ -108,7 +90,7 @@ impl Node {
     /// Waits until this client agent's heartbeats have not reached the leader for about seven seconds, whether
     /// for lack of a leader or of a server. Returns immediately while that is so. Never returns on a server.
     pub async fn leader_contact_lost(&self) {
-        match self.0.upstream.get() {
+        match self.inner.upstream.get() {
             Some(upstream) => upstream.leader_contact_lost().await,
             None => std::future::pending().await,
         }
@@ -122,7 +104,7 @@ impl Node {
     ///
     /// Returns an error if no server is available before the timeout or the stream cannot be opened.
     pub async fn open_tunnel(&self) -> Result<(RaftId, RawStream), NotSentReason> {
-        self.0
+        self.inner
             .upstream
             .get()
             .ok_or(NotSentReason::UnknownPeer)?
@@ -132,7 +114,7 @@ impl Node {
 
     /// Reports a failure of `server`. If it is still the upstream server, the agent looks for another one.
     pub fn report_server_failure(&self, server: RaftId) {
-        if let Some(upstream) = self.0.upstream.get() {
+        if let Some(upstream) = self.inner.upstream.get() {
             upstream.report_server_failure(server);
         }
     }
@@ -145,7 +127,7 @@ impl Node {
     /// Returns an error if no server responds at that address, the address list is full, or the wait times
     /// out.
     pub async fn join_at(&self, contact: &str) -> Result<(), UpstreamError> {
-        self.0
+        self.inner
             .upstream
             .get()
             .ok_or(UpstreamError::NotClientAgent)?
@@ -153,16 +135,10 @@ impl Node {
             .await
     }
 
-    /// Asks the upstream server for the ACL token with this secret and its policies. Returns `None` if no
-    /// server responds.
-    pub async fn resolve_token(&self, secret: &str) -> Option<ResolveTokenReply> {
-        self.0.upstream.get()?.resolve_token(secret).await
-    }
-
     /// Sends a DNS lookup to the upstream server, and repeats it if the agent switches servers. Returns `None` if
     /// no server responds, and does so immediately while all known servers are unreachable.
     pub async fn forward_dns_lookup(&self, lookup: &DnsLookup) -> Option<DnsLookupReply> {
-        dns_lookup::forward(self.0.upstream.get()?, lookup).await
+        dns_lookup::forward(self.inner.upstream.get()?, lookup).await
     }
 
     /// Leaves the cluster gracefully: deregisters this client agent's node with its services and checks, and
@@ -173,7 +149,7 @@ impl Node {
     /// Returns an error if the deregistration fails. The leader then marks the agent as failed once its
     /// heartbeats time out.
     pub async fn leave_as_client_agent(&self) -> Result<(), UpstreamError> {
-        match self.0.upstream.get() {
+        match self.inner.upstream.get() {
             Some(upstream) => upstream.leave().await,
             None => Ok(()),
         }
@@ -202,21 +178,11 @@ impl Node {
         self.subsystems().agents.take_tunnels()
     }
 
-    /// Returns the last registration of each client agent that left gracefully and has not rejoined.
-    pub fn left_agents(&self) -> Vec<NodeRow> {
-        self.subsystems().agents.left_agents()
-    }
-
-    /// Returns the catalog nodes that are client agents.
-    pub fn client_agents(&self) -> Vec<Arc<NodeRow>> {
-        self.subsystems().agents.client_agents()
-    }
-
     /// Removes a client agent's node from the catalog and records on all servers that the agent left.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Node::propose_if`].
+    /// Returns the same errors as [`Self::propose_if`].
     pub async fn remove_agent(
         &self,
         precondition: Option<&Precondition<'_>>,
@@ -235,26 +201,10 @@ impl Node {
         self.transport().map(Peers::certificates)
     }
 
-    /// Returns whether this server or client agent has a cluster key.
-    pub fn has_cluster_key(&self) -> bool {
-        self.transport().and_then(Peers::keys).is_some()
-    }
-
-    /// Returns whether the servers that this agent dials must prove a cluster key or a server certificate.
-    pub fn authenticates_servers(&self) -> bool {
-        self.transport().is_some_and(Peers::authenticates_servers)
-    }
-
-    /// Returns the peer transport of this server or client agent.
-    fn transport(&self) -> Option<&Peers> {
-        let upstream = self.0.upstream.get().map(|upstream| &upstream.peers);
-        upstream.or(self.peers())
-    }
-
     /// Lets a client agent whose policy has `auto_encrypt` request its certificate. It connects to no server until
     /// then. Only the first call has an effect.
     pub fn enroll(&self, options: EnrollmentOptions) {
-        if let Some(upstream) = self.0.upstream.get() {
+        if let Some(upstream) = self.inner.upstream.get() {
             let _ = upstream.enrollment.options.set(options);
         }
     }

@@ -1,24 +1,16 @@
 //! The part of the [`Node`] API that operators use: membership, keyrings, snapshots and metrics.
 
 use std::io;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use lictor_archive::SnapshotWriter;
 use lictor_core::{AutopilotConfig, ClusterHealth, ProposeError};
-use lictor_proto::v1::{ClusterHealthReport, Join, MemberSettings, RemovalKind, ServerRow};
-use lictor_proto::{LogIndex, RaftId};
-use lictor_telemetry::MetricsEncoder;
+use lictor_proto::RaftId;
+use lictor_proto::v1::{Join, MemberSettings, RemovalKind, ServerRow};
 
 use crate::keyring::{KeyringChange, KeyringResponse};
-use crate::member_settings::MemberReport;
 use crate::membership::add_member::{AddMemberError, NewMember};
 use crate::membership::join_command::JoinError;
-use crate::membership::quorum::LeaderlessDiagnosis;
-use crate::metrics::entry_timings::EntryTimings;
-use crate::metrics_export::{self, QueueStats};
 use crate::node::Node;
-use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
 use crate::snapshot::restore::RestoreAuthorizer;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::SnapshotUpload;
@@ -34,7 +26,7 @@ impl Node {
     /// # Errors
     ///
     /// Returns [`ProposeError::Refused`] with the remedy if the remaining voters would have no quorum, and otherwise
-    /// the errors of [`Node::propose`].
+    /// the errors of [`Self::propose`].
     pub async fn remove_member(
         &self,
         precondition: Option<&Precondition<'_>>,
@@ -84,15 +76,6 @@ impl Node {
         self.subsystems().members.join_server(contact).await
     }
 
-    /// Checks that the cluster would accept [`Self::leave_as_server`].
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::remove_member`].
-    pub async fn check_leave(&self) -> Result<(), ProposeError> {
-        self.subsystems().members.check_leave().await
-    }
-
     /// Checks that the other voters would have a quorum while this server is down.
     ///
     /// # Errors
@@ -103,18 +86,6 @@ impl Node {
             .members
             .request_removal(None, self.raft_id(), RemovalKind::CheckOutage)
             .await
-    }
-
-    /// Returns the names of the servers in the catalog that are not members, because they were replaced or
-    /// were restored from a snapshot.
-    pub fn former_servers(&self) -> Vec<String> {
-        self.subsystems().members.former_servers()
-    }
-
-    /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
-    /// configuration.
-    pub fn autopilot_config(&self) -> Arc<AutopilotConfig> {
-        self.subsystems().members.autopilot_config()
     }
 
     /// Sets this server's local autopilot settings. They apply until [`Self::set_autopilot`] stores
@@ -179,39 +150,6 @@ impl Node {
         self.subsystems().members.has_other_leader(contacts).await
     }
 
-    /// Explains why this server has no leader, or why this client agent has no upstream server. Returns `None` if
-    /// it has one.
-    pub fn diagnose_leaderless(&self) -> Option<LeaderlessDiagnosis> {
-        if !self.is_client() {
-            return self
-                .subsystems()
-                .members
-                .diagnose_leaderless()
-                .filter(|_| self.peers().is_some());
-        }
-        let advice = "this client agent cannot reach any server that has the cluster's data; start the servers, or \
-                      check the network and retry_join";
-        self.upstream_server().is_none().then(|| LeaderlessDiagnosis {
-            advice: self.upstream_refusal().unwrap_or_else(|| advice.to_owned()),
-            unreachable: self.known_servers(),
-        })
-    }
-
-    /// Returns why this client agent has no upstream server, if servers responded but refused it or belong to another
-    /// cluster.
-    pub fn upstream_refusal(&self) -> Option<String> {
-        self.0.upstream.get()?.refusal()
-    }
-
-    /// Returns the health of all members as seen by the leader.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout.
-    pub async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
-        self.subsystems().members.server_health().await
-    }
-
     /// Asks the leader to transfer leadership, and waits until the leader has stepped down. The target is the
     /// server in `to`, or the most up-to-date voter if `to` is `None`.
     ///
@@ -253,21 +191,6 @@ impl Node {
         self.replica().settings.set(Box::new(source));
     }
 
-    /// Returns the security settings of all servers and client agents. Waits up to 3 seconds for each server.
-    pub async fn member_settings(&self) -> Vec<MemberReport> {
-        let agents = self
-            .client_agents()
-            .iter()
-            .map(|agent| agent.node.clone())
-            .collect();
-        self.subsystems().settings.collect(agents).await
-    }
-
-    /// Lists the keyring of every server that is not marked as failed, starting with this server.
-    pub async fn cluster_keys(&self) -> Vec<KeyringResponse> {
-        self.subsystems().keyrings.cluster_keys().await
-    }
-
     /// Applies `change` on every server that is not marked as failed. Returns each server's result, starting
     /// with this server. The change is not atomic: a server that rejects it or is unreachable keeps its old
     /// keyring.
@@ -282,13 +205,13 @@ impl Node {
     /// # Errors
     ///
     /// Returns [`ProposeError::NoLeader`] if this server is not the leader, [`ProposeError::Overloaded`] if
-    /// it is still computing an earlier hash, and otherwise the same errors as [`Node::propose`].
+    /// it is still computing an earlier hash, and otherwise the same errors as [`Self::propose`].
     pub async fn check_consistency(&self) -> Result<ConsistencyReport, ProposeError> {
         self.subsystems().consistency.check_consistency().await
     }
 }
 
-/// Methods for saving and restoring snapshots, and for streaming the Raft log.
+/// Methods for restoring snapshots.
 impl Node {
     /// Starts the upload of a snapshot file for [`Self::restore`].
     ///
@@ -334,68 +257,12 @@ impl Node {
     pub fn set_restore_authorizer(&self, authorizer: RestoreAuthorizer) {
         self.subsystems().restorer.set_authorizer(authorizer);
     }
-
-    /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass
-    /// over all rows.
-    ///
-    /// # Errors
-    ///
-    /// Returns an error if the state is too large for the snapshot format.
-    pub fn save(&self) -> io::Result<SnapshotWriter> {
-        self.subsystems().restorer.save()
-    }
-
-    /// Starts streaming Raft log entries for continuous backup, after log index `from`, or after the last
-    /// applied entry if `None`. Blocks briefly on disk I/O.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`LogUnavailable`] if the log cannot be resumed from that entry.
-    pub fn tail_log(&self, from: Option<LogIndex>) -> Result<LogTail, LogUnavailable> {
-        self.subsystems().log_tails.tail_log(from)
-    }
 }
 
-/// Methods for metrics and for the logging of slow operations.
+/// The logging of slow operations.
 impl Node {
     /// Sets the duration at which an operation is logged as slow. Zero disables slow logging.
     pub fn set_slow_threshold(&self, threshold: Duration) {
         self.replica().metrics.slow.set_threshold(threshold);
-    }
-
-    /// Returns whether `duration` reaches the slow threshold.
-    pub fn is_slow(&self, duration: Duration) -> bool {
-        self.replica().metrics.slow.is_slow(duration)
-    }
-
-    /// Returns the stage timings of the local write at log `index` that completed at `end`, or `None` if they
-    /// are no longer buffered.
-    pub fn entry_timings(&self, index: u64, end: Instant) -> Option<EntryTimings> {
-        self.replica().metrics.entry_timings.get(index, end)
-    }
-
-    /// Returns the number of slow operations since startup, by type.
-    pub fn slow_counts(&self) -> [(&'static str, u64); 2] {
-        self.replica().metrics.slow.counts()
-    }
-
-    /// Returns the current usage of all pipeline queues.
-    pub fn queues(&self) -> impl IntoIterator<Item = QueueStats> {
-        metrics_export::queues(self.subsystems(), self.0.backlogs.get())
-    }
-
-    /// Samples the leader's contact with its followers, for the metrics. Call it once a second. Cancel safe.
-    pub async fn sample_followers(&self) {
-        metrics_export::sample_followers(self.subsystems()).await;
-    }
-
-    /// Returns the number of servers that this server has heard from recently, including itself.
-    pub fn reachable_servers(&self) -> usize {
-        metrics_export::reachable_servers(self.subsystems())
-    }
-
-    /// Encodes all pipeline metrics except [`Self::queues`] and [`Self::slow_counts`]. Cancel safe.
-    pub async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
-        metrics_export::encode(self.subsystems(), encoder).await;
     }
 }

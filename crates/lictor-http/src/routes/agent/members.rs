@@ -127,7 +127,7 @@ pub(super) fn lan_stats(ctx: &RequestContext) -> serde_json::Value {
             .count()
             .to_string()
     };
-    let is_encrypted = matches!(ctx.api.node.peers(), Some(peers) if peers.is_authenticated());
+    let is_encrypted = ctx.api.node.is_authenticated();
     serde_json::json!({
         "encrypted": is_encrypted.to_string(),
         "members": members.len().to_string(),

@@ -1,0 +1,353 @@
+//! [`NodeReader`], the part of the node's API that has no effects.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use lictor_archive::SnapshotWriter;
+use lictor_core::{AutopilotConfig, ClusterMembership, ProposeError};
+use lictor_peer::Peers;
+use lictor_proto::v1::{
+    ClusterHealthReport, NodeRow, RemainingTtlRequest, RemainingTtlsMessage, ResolveTokenReply, ServerRow,
+};
+use lictor_proto::{LogIndex, RaftId, SessionId};
+use lictor_state::State;
+use lictor_telemetry::MetricsEncoder;
+use lictor_watch::Registry;
+use tokio::sync::broadcast;
+use uuid::Uuid;
+
+use super::Inner;
+use crate::keyring::KeyringResponse;
+use crate::member_settings::MemberReport;
+use crate::membership::quorum::LeaderlessDiagnosis;
+use crate::metrics::entry_timings::EntryTimings;
+use crate::metrics_export::{self, QueueStats};
+use crate::node_identity::Identity;
+use crate::published_state::{Replica, Status};
+use crate::read::{Consistency, ReadError, ReadMeta};
+use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
+use crate::subsystem_wiring::Subsystems;
+
+/// A read-only handle to a running server or client agent. A [`Node`](crate::Node) dereferences to one.
+///
+/// HTTP handlers use this handle without a permit. Its methods must not change the state, the membership or the
+/// credentials, and must not return a value through which the caller could.
+#[derive(Clone, Debug)]
+pub struct NodeReader {
+    pub(super) inner: Arc<Inner>,
+}
+
+/// Status and reads.
+impl NodeReader {
+    pub(crate) fn subsystems(&self) -> &Arc<Subsystems> {
+        &self.inner.subsystems
+    }
+
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.inner.subsystems.replica
+    }
+
+    /// Returns the Raft ID of this server.
+    pub fn raft_id(&self) -> RaftId {
+        self.replica().me
+    }
+
+    /// Returns the name, node ID and addresses of this server.
+    pub fn identity(&self) -> &Identity {
+        &self.replica().identity
+    }
+
+    /// Returns the ID of this server's cluster, or the nil UUID if it is not known.
+    pub fn cluster_id(&self) -> Uuid {
+        self.inner.cluster_id.get().copied().unwrap_or_default()
+    }
+
+    /// Returns the registry in which blocking queries wait.
+    pub fn watches(&self) -> &Registry {
+        &self.replica().watches
+    }
+
+    /// Returns the latest applied state: a consistent, immutable view that later writes do not affect.
+    pub fn view(&self) -> arc_swap::Guard<Arc<State>> {
+        self.replica().view()
+    }
+
+    /// Returns the membership as of the last applied change. It is empty until this server is part of a
+    /// cluster.
+    pub fn membership(&self) -> Arc<ClusterMembership> {
+        self.replica().membership()
+    }
+
+    /// Returns whether this server has applied its own removal from the cluster. A removed server receives no
+    /// more messages from the leader.
+    pub fn was_removed(&self) -> bool {
+        self.replica().was_removed()
+    }
+
+    /// Returns the current leader, if this server knows one.
+    pub fn leader(&self) -> Option<RaftId> {
+        self.replica().leader()
+    }
+
+    /// Waits until [`Self::leader`] differs from `known`.
+    pub async fn leader_changed(&self, known: Option<RaftId>) {
+        self.replica().leader_changed(known).await;
+    }
+
+    /// Returns the current Raft status of this server.
+    pub fn status(&self) -> Status {
+        self.replica().status()
+    }
+
+    /// Returns the read metadata if the locally applied state already satisfies `consistency`, which is the
+    /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
+    pub fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
+        self.subsystems().reads.try_read(consistency)
+    }
+
+    /// Returns whether a leader is known and the time since the last contact with it, without waiting.
+    pub fn leader_contact(&self) -> ReadMeta {
+        self.subsystems().reads.leader_contact()
+    }
+
+    /// Waits until the locally applied state satisfies `consistency`. Call [`Self::view`] afterwards to read
+    /// it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
+    /// during shutdown. Returns [`ReadError::Resyncing`] if this server failed the consistency check and has
+    /// not replaced its state machine before that timeout, and [`ReadError::Diverged`] if its log has diverged.
+    pub fn read(&self, consistency: Consistency) -> impl Future<Output = Result<ReadMeta, ReadError>> {
+        // An `async fn` would add its own state to the future of every blocking query.
+        self.subsystems().reads.read(consistency)
+    }
+
+    /// Waits until all locks of a destroyed session are released, which takes several Raft log entries if
+    /// there are many. Returns `false` if the release stalls, for example because there is no leader.
+    pub async fn wait_for_lock_release(&self, id: SessionId) -> bool {
+        self.subsystems().sessions.wait_for_lock_release(id).await
+    }
+
+    /// Returns the remaining TTL of the sessions, lock-delays and fair (FIFO) locks in `request`, as reported
+    /// by the leader. Only the first `TTL_QUERY_MAX` are looked up.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout, and
+    /// [`ProposeError::Stopping`] during shutdown.
+    pub async fn remaining_ttls(
+        &self,
+        request: RemainingTtlRequest,
+    ) -> Result<RemainingTtlsMessage, ProposeError> {
+        self.subsystems().sessions.remaining_ttls(request).await
+    }
+
+    /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all
+    /// servers.
+    pub fn subscribe_broadcasts(&self) -> broadcast::Receiver<Bytes> {
+        self.subsystems().broadcasts.subscribe_broadcasts()
+    }
+}
+
+/// Membership, backups and metrics.
+impl NodeReader {
+    /// Checks that the cluster would accept [`Node::leave_as_server`](crate::Node::leave_as_server).
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Node::remove_member`](crate::Node::remove_member).
+    pub async fn check_leave(&self) -> Result<(), ProposeError> {
+        self.subsystems().members.check_leave().await
+    }
+
+    /// Returns the names of the servers in the catalog that are not members, because they were replaced or
+    /// were restored from a snapshot.
+    pub fn former_servers(&self) -> Vec<String> {
+        self.subsystems().members.former_servers()
+    }
+
+    /// Returns the effective autopilot settings: the replicated ones if set, otherwise the local
+    /// configuration.
+    pub fn autopilot_config(&self) -> Arc<AutopilotConfig> {
+        self.subsystems().members.autopilot_config()
+    }
+
+    /// Explains why this server has no leader, or why this client agent has no upstream server. Returns `None` if
+    /// it has one.
+    pub fn diagnose_leaderless(&self) -> Option<LeaderlessDiagnosis> {
+        if !self.is_client() {
+            return self
+                .subsystems()
+                .members
+                .diagnose_leaderless()
+                .filter(|_| self.subsystems().transport.peers().is_some());
+        }
+        let advice = "this client agent cannot reach any server that has the cluster's data; start the servers, or \
+                      check the network and retry_join";
+        self.upstream_server().is_none().then(|| LeaderlessDiagnosis {
+            advice: self.upstream_refusal().unwrap_or_else(|| advice.to_owned()),
+            unreachable: self.known_servers(),
+        })
+    }
+
+    /// Returns why this client agent has no upstream server, if servers responded but refused it or belong to another
+    /// cluster.
+    pub fn upstream_refusal(&self) -> Option<String> {
+        self.inner.upstream.get()?.refusal()
+    }
+
+    /// Returns the health of all members as seen by the leader.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::NoLeader`] if no leader responds before the timeout.
+    pub async fn server_health(&self) -> Result<ClusterHealthReport, ProposeError> {
+        self.subsystems().members.server_health().await
+    }
+
+    /// Returns the security settings of all servers and client agents. Waits up to 3 seconds for each server.
+    pub async fn member_settings(&self) -> Vec<MemberReport> {
+        let agents = self
+            .client_agents()
+            .iter()
+            .map(|agent| agent.node.clone())
+            .collect();
+        self.subsystems().settings.collect(agents).await
+    }
+
+    /// Lists the keyring of every server that is not marked as failed, starting with this server.
+    pub async fn cluster_keys(&self) -> Vec<KeyringResponse> {
+        self.subsystems().keyrings.cluster_keys().await
+    }
+
+    /// Creates a snapshot of the current state without blocking writes. Blocks the calling thread for a pass
+    /// over all rows.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the state is too large for the snapshot format.
+    pub fn save(&self) -> io::Result<SnapshotWriter> {
+        self.subsystems().restorer.save()
+    }
+
+    /// Starts streaming Raft log entries for continuous backup, after log index `from`, or after the last
+    /// applied entry if `None`. Blocks briefly on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LogUnavailable`] if the log cannot be resumed from that entry.
+    pub fn tail_log(&self, from: Option<LogIndex>) -> Result<LogTail, LogUnavailable> {
+        self.subsystems().log_tails.tail_log(from)
+    }
+
+    /// Returns whether `duration` reaches the slow threshold.
+    pub fn is_slow(&self, duration: Duration) -> bool {
+        self.replica().metrics.slow.is_slow(duration)
+    }
+
+    /// Returns the stage timings of the local write at log `index` that completed at `end`, or `None` if they
+    /// are no longer buffered.
+    pub fn entry_timings(&self, index: u64, end: Instant) -> Option<EntryTimings> {
+        self.replica().metrics.entry_timings.get(index, end)
+    }
+
+    /// Returns the number of slow operations since startup, by type.
+    pub fn slow_counts(&self) -> [(&'static str, u64); 2] {
+        self.replica().metrics.slow.counts()
+    }
+
+    /// Returns the current usage of all pipeline queues.
+    pub fn queues(&self) -> impl IntoIterator<Item = QueueStats> {
+        metrics_export::queues(self.subsystems(), self.inner.backlogs.get())
+    }
+
+    /// Samples the leader's contact with its followers, for the metrics. Call it once a second. Cancel safe.
+    pub async fn sample_followers(&self) {
+        metrics_export::sample_followers(self.subsystems()).await;
+    }
+
+    /// Returns the number of servers that this server has heard from recently, including itself.
+    pub fn reachable_servers(&self) -> usize {
+        metrics_export::reachable_servers(self.subsystems())
+    }
+
+    /// Encodes all pipeline metrics except [`Self::queues`] and [`Self::slow_counts`]. Cancel safe.
+    pub async fn encode_metrics(&self, encoder: &mut MetricsEncoder) {
+        metrics_export::encode(self.subsystems(), encoder).await;
+    }
+}
+
+/// Client agents and credentials.
+impl NodeReader {
+    /// Returns whether this node is a client agent.
+    pub fn is_client(&self) -> bool {
+        self.inner.upstream.get().is_some()
+    }
+
+    /// Returns this client agent's upstream server, or `None` while it has none.
+    pub fn upstream_server(&self) -> Option<RaftId> {
+        self.inner.upstream.get()?.current_server()
+    }
+
+    /// Returns the servers that this client agent knows.
+    pub fn known_servers(&self) -> Vec<ServerRow> {
+        self.inner
+            .upstream
+            .get()
+            .map_or_else(Vec::new, |upstream| upstream.known_servers())
+    }
+
+    /// Asks the upstream server for the ACL token with this secret and its policies. Returns `None` if no
+    /// server responds.
+    pub async fn resolve_token(&self, secret: &str) -> Option<ResolveTokenReply> {
+        self.inner.upstream.get()?.resolve_token(secret).await
+    }
+
+    /// Returns the last registration of each client agent that left gracefully and has not rejoined.
+    pub fn left_agents(&self) -> Vec<NodeRow> {
+        self.subsystems().agents.left_agents()
+    }
+
+    /// Returns the catalog nodes that are client agents.
+    pub fn client_agents(&self) -> Vec<Arc<NodeRow>> {
+        self.subsystems().agents.client_agents()
+    }
+
+    /// Returns whether this server has a cluster key, or uses certificates between agents.
+    pub fn is_authenticated(&self) -> bool {
+        self.subsystems()
+            .transport
+            .peers()
+            .is_some_and(Peers::is_authenticated)
+    }
+
+    /// Returns whether `auto_encrypt` is configured.
+    pub fn uses_auto_encrypt(&self) -> bool {
+        self.transport()
+            .is_some_and(|peers| peers.certificates().policy().auto_encrypt)
+    }
+
+    /// Returns the certificate of the CA of `auto_encrypt` as PEM, once this agent knows it.
+    pub fn agent_ca(&self) -> Option<String> {
+        self.transport()?.certificates().agent_ca()
+    }
+
+    /// Returns whether this server or client agent has a cluster key.
+    pub fn has_cluster_key(&self) -> bool {
+        self.transport().and_then(Peers::keys).is_some()
+    }
+
+    /// Returns whether the servers that this agent dials must prove a cluster key or a server certificate.
+    pub fn authenticates_servers(&self) -> bool {
+        self.transport().is_some_and(Peers::authenticates_servers)
+    }
+
+    /// Returns the peer transport of this server or client agent.
+    pub(super) fn transport(&self) -> Option<&Peers> {
+        let upstream = self.inner.upstream.get().map(|upstream| &upstream.peers);
+        upstream.or(self.subsystems().transport.peers())
+    }
+}
