@@ -1,6 +1,7 @@
 //! HTTP responses: handler replies, API errors, and bodies that are streamed at the client's pace.
 
 pub(crate) mod body;
+pub(crate) mod cache_key;
 pub(crate) mod compress;
 pub(crate) mod encoder_thread_pool;
 pub(crate) mod error;

@@ -277,7 +277,7 @@ fn expand_template(template: &AclTemplate) -> Option<AclPolicyRow> {
         datacenters,
     } = template;
     let rules = Template::from_name(template)?.policy(name).to_string();
-    let digest = Sha256::digest(format!("{template}\n{name}\n{datacenters:?}"));
+    let digest = Sha256::digest(format!("{template}\n{name}\n{}", datacenters.join("\n")));
     let id = Bytes::copy_from_slice(&digest[..16]);
     Some(AclPolicyRow {
         name: format!("{}-{}", template.replace('/', "-"), hex::encode(&id[..4])),

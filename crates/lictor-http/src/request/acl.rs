@@ -4,7 +4,6 @@
 //! When ACLs are disabled, no token is resolved and the request's token is not even parsed.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -266,29 +265,6 @@ impl<'a> Permission<'a> {
                 ),
             },
         )
-    }
-}
-
-impl fmt::Debug for RequestAuthorizer {
-    /// Formats a cache key, which differs between tokens that may read different results. The response caches
-    /// rely on it to keep such tokens' responses apart. Never includes the token's secret.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(inner) = &self.0 else {
-            return f.write_str("unrestricted");
-        };
-        match inner.resolve() {
-            Ok(resolved) => {
-                let token = resolved.token();
-                let token = token.map(|token| (&token.accessor, token.modify_index));
-                write!(
-                    f,
-                    "{token:?} {} {}",
-                    resolved.policies_index(),
-                    resolved.replaced_at().0
-                )
-            }
-            Err(_) => f.write_str("unresolved"),
-        }
     }
 }
 

@@ -279,7 +279,7 @@ impl RequestContext {
             route: self.route.path,
             target: self.shared_target(),
             format: self.body_format(),
-            permissions: self.api.acl.is_enabled().then(|| format!("{:?}", self.authz)),
+            visibility: self.authz.visibility(),
             since,
             replaced_at: state.replaced_at(),
             history_floor: state

@@ -9,6 +9,7 @@ use lictor_proto::LogIndex;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::response::cache_key::Visibility;
 use crate::response::error::ApiError;
 use crate::response::reply::{BodyFormat, Reply};
 
@@ -34,9 +35,7 @@ pub(crate) struct ResponseCacheKey {
     /// The path parameter and raw query, and the length of the parameter.
     pub(crate) target: (Arc<[u8]>, u32),
     pub(crate) format: BodyFormat,
-    /// Identifies the ACL token and its policies, so that tokens with different permissions do not share a
-    /// response. `None` when ACLs are disabled.
-    pub(crate) permissions: Option<String>,
+    pub(crate) visibility: Visibility,
     /// For a list of changes, the index after which they start. Otherwise 0.
     pub(crate) since: u64,
     /// Changes with every new history, in which `index` can repeat with another result, and when this server
@@ -135,7 +134,7 @@ mod tests {
             route: "/",
             target: (Arc::default(), 0),
             format: BodyFormat::default(),
-            permissions: None,
+            visibility: Visibility::Unrestricted,
             since: 0,
             replaced_at: LogIndex(0),
             history_floor: None,

@@ -6,12 +6,12 @@
 
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use flate2::{Compress, Compression, Crc, FlushCompress};
 use parking_lot::Mutex;
 
+use super::cache_key::ListKey;
 use super::reply::{BodyFormat, Indent};
 use crate::wire::json::Indenter;
 
@@ -128,7 +128,7 @@ pub(crate) struct ChunkCache {
 }
 
 /// Identifies a chunk by the list's cache key, the body format and the chunk number.
-type ChunkKey = (Arc<str>, BodyFormat, usize);
+type ChunkKey = (ListKey, BodyFormat, usize);
 
 #[derive(Debug, Clone)]
 pub(crate) struct CachedChunk {
@@ -253,8 +253,8 @@ mod tests {
 
     #[test]
     fn chunk_cache_is_bounded_and_can_be_cleared() {
-        let (cache, name) = (ChunkCache::default(), Arc::<str>::from("list"));
-        let key = |at| (Arc::clone(&name), BodyFormat::default(), at);
+        let (cache, name) = (ChunkCache::default(), ListKey::Shared(std::num::NonZeroU64::MIN));
+        let key = |at| (name.clone(), BodyFormat::default(), at);
         for at in 0..500 {
             let bytes = Bytes::from(vec![0; 100_000]);
             cache.get_or_insert(

@@ -346,7 +346,9 @@ mod tests {
             writer
         });
         let mut list = reply.into_list().unwrap();
-        list.cache_key = Some("list".into());
+        list.cache_key = Some(crate::response::cache_key::ListKey::Shared(
+            std::num::NonZeroU64::MIN,
+        ));
         ListStreamTask {
             list,
             values: Arc::new(ValueReader::new(Handle::current())),

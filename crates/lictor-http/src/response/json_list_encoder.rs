@@ -25,6 +25,7 @@ use bytes::Bytes;
 use lictor_state::{CachePolicy, LargeValue, Value, ValueError};
 use parking_lot::Mutex;
 
+use super::cache_key::ListKey;
 use super::quota::CallerId;
 use super::reply::Reply;
 use super::value_reader::{LoadedValue, ValueReader};
@@ -183,7 +184,7 @@ pub(crate) struct ListEncoder {
     exchange: Arc<Mutex<Exchange>>,
     /// Key under which this list's encoded chunks are cached and shared with concurrent responses. Lists with
     /// the same key must encode to the same bytes.
-    pub(super) cache_key: Option<Arc<str>>,
+    pub(super) cache_key: Option<ListKey>,
     /// The caller whose share of the limits on streamed responses this list uses.
     pub(crate) caller: Option<CallerId>,
     /// Whether the list holds the results of a committed transaction.

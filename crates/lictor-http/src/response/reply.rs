@@ -15,6 +15,7 @@ use lictor_state::{CachePolicy, KvRow, LargeValue, Value, ValueBytes, ValueError
 use parking_lot::Mutex;
 
 use super::body::{Body, ChunkReceiver};
+use super::cache_key::ListKey;
 use super::compress;
 use super::json_list_encoder::ListEncoder;
 use super::quota::CallerId;
@@ -249,11 +250,11 @@ impl Reply {
 
     /// Sets the key under which the encoded chunks of a streamed list are cached, so that concurrent
     /// responses with the same key share them.
-    pub(crate) fn with_cache_key(self, key: impl FnOnce() -> String) -> Self {
+    pub(crate) fn with_cache_key(self, key: impl FnOnce() -> ListKey) -> Self {
         if let Payload::List(list, _) = &self.payload
             && let Some(list) = &mut *list.lock()
         {
-            list.cache_key = Some(key().into());
+            list.cache_key = Some(key());
         }
         self
     }
@@ -547,7 +548,7 @@ fn compress_while_streaming(body: Bytes, shared_id: Option<NonZeroU64>) -> Body 
         gzip: true,
     };
     let mut list = ListEncoder::from_bytes(body);
-    list.cache_key = shared_id.map(|id| id.to_string().into());
+    list.cache_key = shared_id.map(ListKey::Shared);
     Body::PendingList(Box::new(list), format)
 }
 

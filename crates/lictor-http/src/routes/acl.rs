@@ -403,10 +403,10 @@ fn to_templated_policies(templated_policies: &[AclTemplate]) -> Vec<TemplatedPol
 
 /// Computes the `Hash` field of an ACL object. Clients only compare it with an earlier value to detect
 /// changes.
-fn hash(parts: &impl std::fmt::Debug) -> String {
+fn hash(row: &impl prost::Message) -> String {
     use base64::Engine as _;
 
-    let digest = lictor_proto::Sha256::digest(format!("{parts:?}"));
+    let digest = lictor_proto::Sha256::digest(row.encode_to_vec());
     base64::engine::general_purpose::STANDARD.encode(digest)
 }
 

@@ -19,6 +19,7 @@ use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
 use crate::request::kv_extensions::{self, HistoryRead, KvExtensions};
 use crate::request::query_string::Query;
 use crate::request::route::HandlerFuture;
+use crate::response::cache_key::{KvListKey, ListKey};
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
 use crate::routes::blocking_query::{self, View, ViewKind};
@@ -121,6 +122,7 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
 /// A KV read: the keys to select and the response format.
 struct KvView<'a> {
     key: &'a [u8],
+    query: Query<'a>,
     mode: ReadMode<'a>,
     /// Lictor's extensions to the KV API. Boxed because they are rarely used.
     extensions: Option<Box<KvExtensions<'a>>>,
@@ -155,6 +157,7 @@ fn plan<'a>(key: &'a [u8], query: Query<'a>, reader: RequestAuthorizer) -> Resul
     }
     Ok(KvView {
         key,
+        query,
         mode,
         extensions,
         reader,
@@ -275,14 +278,36 @@ impl View for KvView<'_> {
             },
             None => self.render_plain(state),
         };
-        reply.with_cache_key(|| {
-            let query = (self.key, &self.mode, &self.extensions, since, &self.reader);
-            format!("{query:?} {:?} {:?}", state.applied(), state.replaced_at())
-        })
+        reply.with_cache_key(|| self.cache_key(state, since))
     }
 }
 
 impl KvView<'_> {
+    fn cache_key(&self, state: &State, since: u64) -> ListKey {
+        /// The parameters that only select the token, or the state that is read.
+        const IGNORED: [&[u8]; 8] = [
+            b"token",
+            b"index",
+            b"position",
+            b"wait",
+            b"stale",
+            b"max_stale",
+            b"consistent",
+            b"dc",
+        ];
+        let params = self.query.pairs().filter(|(name, _)| !IGNORED.contains(&&**name));
+        ListKey::Kv(Arc::new(KvListKey {
+            prefix: self.key.to_vec(),
+            params: params
+                .map(|(name, value)| (name.into_owned(), value.into_owned()))
+                .collect(),
+            since,
+            visibility: self.reader.visibility(),
+            applied: state.applied(),
+            replaced_at: state.replaced_at(),
+        }))
+    }
+
     /// Returns the row of a single-key read.
     fn row<'s>(&self, state: &'s State) -> Option<&'s KvRow> {
         match self.history_read() {

@@ -17,6 +17,7 @@ use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
 use lictor_state::{KeyMask, State};
 
 use super::{Access, Acl, Permission, RequestAuthorizer, Resource};
+use crate::response::cache_key::Visibility;
 use crate::response::error::ApiError;
 use crate::response::quota::CallerId;
 
@@ -42,6 +43,22 @@ impl KeyFilter {
 }
 
 impl RequestAuthorizer {
+    /// Returns a value that differs between tokens that may read different results. Every cache key must include it.
+    pub(crate) fn visibility(&self) -> Visibility {
+        let Some(inner) = &self.0 else {
+            return Visibility::Unrestricted;
+        };
+        inner
+            .resolve()
+            .map_or(Visibility::Nothing, |resolved| Visibility::Token {
+                token: resolved
+                    .token()
+                    .map(|token| (token.accessor.clone(), token.modify_index)),
+                policies_index: resolved.policies_index(),
+                replaced_at: resolved.replaced_at(),
+            })
+    }
+
     /// Returns the filter for the keys that the token may read.
     pub(crate) fn key_filter(&self) -> KeyFilter {
         let Some(inner) = &self.0 else {

@@ -46,7 +46,13 @@ pub(super) fn to_response(row: &AclPolicyRow, with_rules: bool) -> Policy {
         description: row.description.clone(),
         rules: with_rules.then(|| row.rules.clone()),
         datacenters: datacenters.or((!with_rules).then_some(Value::Null)),
-        hash: hash(&(&row.name, &row.description, &row.rules, &row.datacenters)),
+        hash: hash(&AclPolicyRow {
+            name: row.name.clone(),
+            description: row.description.clone(),
+            rules: row.rules.clone(),
+            datacenters: row.datacenters.clone(),
+            ..AclPolicyRow::default()
+        }),
         create_index: row.create_index,
         modify_index: row.modify_index,
     }

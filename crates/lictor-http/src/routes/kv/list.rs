@@ -31,7 +31,7 @@ pub(super) enum Source {
 }
 
 /// The range, filters and output options of a KV list.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct KvList {
     pub(super) source: Source,
     pub(super) prefix: Vec<u8>,
