@@ -559,12 +559,12 @@ async fn delete(ctx: RequestContext) -> Result<Reply, ApiError> {
     ctx.check_datacenter()?;
     let key = Bytes::copy_from_slice(ctx.param());
     let (permit, command) = if recurse {
-        let permit = ctx.permit(Resource::KeyPrefix(&key))?;
+        let (permit, no_history) = permit_nohistory(&ctx, ctx.permit(Resource::KeyPrefix(&key))?)?;
         (
             permit,
             Command::KvDeleteTree(v1::KvDeleteTree {
                 prefix: key,
-                no_history: is_nohistory(&ctx),
+                no_history,
             }),
         )
     } else {
@@ -587,10 +587,19 @@ fn reject_history_params(query: Query<'_>) -> Result<(), ApiError> {
     }
 }
 
-/// Returns whether a recursive delete may discard the history that it does not fit in (`?nohistory`).
-pub(crate) fn is_nohistory(ctx: &RequestContext) -> bool {
+/// Returns whether a recursive delete may discard the history that it does not fit in (`?nohistory`), and extends
+/// its permit accordingly. That purges a whole retention rule, so it requires the same permission as `?purge`.
+///
+/// # Errors
+///
+/// Returns 403 if the parameter is present and the token lacks `operator:write`.
+pub(crate) fn permit_nohistory(ctx: &RequestContext, permit: Permit) -> Result<(Permit, bool), ApiError> {
+    if !ctx.query().has("nohistory") {
+        return Ok((permit, false));
+    }
     // A cluster with a lower version has no history, and would refuse the command.
-    ctx.query().has("nohistory") && ctx.api.node.membership().cluster_version() >= HISTORY_CLUSTER_VERSION
+    let has_history = ctx.api.node.membership().cluster_version() >= HISTORY_CLUSTER_VERSION;
+    Ok((permit.and(ctx.permit(Resource::Operator)?), has_history))
 }
 
 async fn write(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<Reply, ApiError> {

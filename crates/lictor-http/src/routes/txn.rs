@@ -124,7 +124,8 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
         }
         return Ok(write_reply(failed_outcome(request.errors)));
     };
-    request.txn.no_history = kv::is_nohistory(ctx);
+    let (permit, no_history) = kv::permit_nohistory(ctx, permit)?;
+    request.txn.no_history = no_history;
     let command = ctx.with_author(Command::Txn(hidden_keys::restrict_write(ctx, request.txn)?));
     ctx.api.node.view().check_copy_limit(&command)?;
     match ctx.api.node.propose(&permit, command).await? {
