@@ -453,6 +453,19 @@ impl RequestAuthorizer {
         self.0.as_ref()?.resolve().ok()?.token().cloned()
     }
 
+    /// Returns the token with which this request was last checked, if it has been checked.
+    pub(crate) fn checked_token(&self) -> Option<Arc<AclTokenRow>> {
+        self.0
+            .as_ref()?
+            .resolved
+            .read()
+            .as_ref()?
+            .as_ref()
+            .ok()?
+            .token()
+            .cloned()
+    }
+
     /// Returns the permissions of the token with this accessor ID, or of the request's token if `accessor` is
     /// `None`.
     ///

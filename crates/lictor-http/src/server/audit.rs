@@ -6,7 +6,7 @@
 //! second is written.
 
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper::body::Incoming;
@@ -90,14 +90,20 @@ const LOGGED_PARAMS: [&str; 24] = [
     "ttl",
 ];
 
+/// A request extension through which the audit record learns the handler's authorizer. The handler may resolve the
+/// token much later than the record does, for example after a slow upload.
+#[derive(Clone, Default)]
+pub(super) struct HandlerAuthorizer(pub(super) Arc<OnceLock<RequestAuthorizer>>);
+
 /// Handles a request and records it in the audit log.
 pub(super) fn call(
     audit: &Arc<Audit>,
     server: &Arc<Server>,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
     caller: &Caller,
 ) -> ResponseFuture {
     let summary = RequestSummary::of(&request);
+    request.extensions_mut().insert(summary.handler.clone());
     let must_log = audit.log_reads || is_sensitive(&summary.method, &routed_path(&summary.uri));
     let record = |must_log| AuditRecord::new(audit, &server.api, &summary, caller, must_log);
     // Look up the ACL token for the audit entry before executing the request, which might modify or delete
@@ -161,6 +167,7 @@ struct RequestSummary {
     method: Method,
     uri: Uri,
     secret: Option<String>,
+    handler: HandlerAuthorizer,
 }
 
 impl RequestSummary {
@@ -170,6 +177,7 @@ impl RequestSummary {
             method: request.method().clone(),
             uri: request.uri().clone(),
             secret: context::token(query, request.headers()),
+            handler: HandlerAuthorizer::default(),
         }
     }
 }
@@ -185,8 +193,11 @@ struct AuditRecord {
     endpoint: String,
     source: String,
     token: Option<Arc<AclTokenRow>>,
-    /// The secret of a token that this agent does not know, until [`Self::look_up_token`] has run.
+    /// The secret of a token that this agent does not know.
     unknown_secret: Option<String>,
+    /// Whether [`Self::look_up_token`] has run.
+    has_looked_up: bool,
+    handler: HandlerAuthorizer,
     /// Whether the request must be logged regardless of its response.
     must_log: bool,
 }
@@ -226,17 +237,26 @@ impl AuditRecord {
             },
             token,
             unknown_secret: secret,
+            has_looked_up: false,
+            handler: summary.handler.clone(),
             api: Arc::clone(api),
             must_log,
         }
     }
 
+    /// Returns the token that the handler checked, or else the one that was found before or after the request.
+    fn token(&self) -> Option<Arc<AclTokenRow>> {
+        let checked = self.handler.0.get().and_then(RequestAuthorizer::checked_token);
+        checked.or_else(|| self.token.clone())
+    }
+
     /// Finds a token that this agent did not know when the request arrived. A client agent asks a server, and a
     /// server catches up with the leader.
     async fn look_up_token(&mut self) {
-        let Some(secret) = self.unknown_secret.take() else {
+        let Some(secret) = self.unknown_secret.clone().filter(|_| self.token().is_none()) else {
             return;
         };
+        self.has_looked_up = true;
         let (acl, node) = (&self.api.acl, &self.api.node);
         let lookup = async {
             if !node.is_client() {
@@ -275,7 +295,10 @@ impl AuditRecord {
         if !self.must_log {
             return response;
         }
-        self.look_up_token().await;
+        // A request that was not denied may have been authorized elsewhere, by a token that was created meanwhile.
+        if !(self.has_looked_up && is_denied(status)) {
+            self.look_up_token().await;
+        }
         self.must_log = false;
         let line = self.completion_line(status.as_str(), write_index);
         if !self.audit.is_enforced {
@@ -302,11 +325,11 @@ impl AuditRecord {
 
     fn line(&self, stage: &'static str, response: Option<wire::Response<'_>>) -> Vec<u8> {
         let format_time = |time: OffsetDateTime| time.format(&Rfc3339).unwrap_or_default();
-        let accessor = self
-            .token
+        let token = self.token();
+        let accessor = token
             .as_ref()
             .and_then(|token| SessionId::from_slice(&token.accessor));
-        let description = self.token.iter().flat_map(|token| token.description.chars());
+        let description = token.iter().flat_map(|token| token.description.chars());
         let description: String = description.take(DESCRIPTION_MAX_CHARS).collect();
         wire::Event {
             created_at: &format_time(OffsetDateTime::now_utc()),

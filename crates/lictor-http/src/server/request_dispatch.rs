@@ -383,8 +383,11 @@ fn context(
     body: UnreadBody,
 ) -> RequestContext {
     let query = parts.uri.query().unwrap_or_default().as_bytes();
-    let api = Arc::clone(api);
-    RequestContext::new(api, route, verb, param, query, &parts.headers, body)
+    let ctx = RequestContext::new(Arc::clone(api), route, verb, param, query, &parts.headers, body);
+    if let Some(audit::HandlerAuthorizer(slot)) = parts.extensions.get() {
+        slot.get_or_init(|| ctx.authz().clone());
+    }
+    ctx
 }
 
 /// Handles a path that matches no API route: serves the web UI if the path belongs to it, and the fallback
