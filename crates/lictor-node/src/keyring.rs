@@ -295,7 +295,7 @@ impl Keyrings {
 
     /// Returns the cluster keys to send to an agent, or an empty list if the agent's keyring `digest` is
     /// already current.
-    pub(crate) fn keys_for(&self, agent: &str, digest: Bytes) -> Vec<Bytes> {
+    pub(crate) fn keys_for(&self, agent: &str, digest: &[u8]) -> Vec<Bytes> {
         let Some((keys, ours)) = self
             .transport
             .peers()
@@ -303,8 +303,12 @@ impl Keyrings {
         else {
             return Vec::new();
         };
-        let is_current = digest == ours;
-        self.agent_keys.record(agent, digest);
+        let is_current = *digest == *ours;
+        // Keep neither the RPC's buffer, of which `digest` is a slice, nor a digest of arbitrary length.
+        self.agent_keys.record(
+            agent,
+            Bytes::copy_from_slice(&digest[..digest.len().min(ours.len() + 1)]),
+        );
         if is_current {
             return Vec::new();
         }

@@ -51,10 +51,9 @@ mod transport;
 mod write;
 
 pub use busy_poll::BusyPoll;
-pub use client_agent::certificate_issuer::CertificateAuthorizer;
 pub use client_agent::enrollment::EnrollmentOptions;
 pub use client_agent::server_connection::UpstreamError;
-pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, DnsLookupHandler, Tunnel};
+pub use client_agent::server_side::{AgentAuthorizer, AgentDenied, DnsLookupHandler, NodeAuthorizer, Tunnel};
 pub use keyring::{KeyringChange, KeyringRefusal, KeyringResponse, KeyringStatus};
 pub use lictor_core::{
     AclCheckInputs, AclConfig, AutopilotConfig, BootstrapStore, CheckpointError, CheckpointStore,

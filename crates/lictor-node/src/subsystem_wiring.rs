@@ -68,7 +68,7 @@ impl Subsystems {
             &settings,
             &broadcasts,
         );
-        let issuer = CertificateIssuer::new(&replica, &transport, &reads);
+        let issuer = CertificateIssuer::new(&replica, &transport, &reads, &agents);
         Self {
             replica,
             transport,

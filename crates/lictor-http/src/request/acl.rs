@@ -141,7 +141,7 @@ impl Acl {
             };
             checked.map_err(ApiError::into_text)
         }));
-        node.set_certificate_authorizer(certificate_authorizer(resolver.as_ref()));
+        node.set_node_authorizer(node_authorizer(resolver.as_ref()));
         Self(resolver)
     }
 
@@ -383,7 +383,7 @@ impl RequestAuthorizer {
         }
     }
 
-    /// Checks that the token permits a registration that a client agent proposes. The node row and its
+    /// Checks that the token permits a registration that a client agent proposes. The node's identity and its
     /// `serfHealth` check need no permission, because they describe the agent itself, unless the agent takes the
     /// node over from another one.
     fn authorize_registration(&self, command: &Command) -> Result<(), ApiError> {
@@ -612,8 +612,8 @@ impl RequestAuthorizer {
     }
 }
 
-/// Returns the check of a client agent's request for a certificate, which requires `node:write` as in Consul.
-fn certificate_authorizer(resolver: Option<&Arc<TokenResolver>>) -> lictor_node::CertificateAuthorizer {
+/// Returns the check of `node:write`, which a client agent needs for its node's metadata and for a certificate.
+fn node_authorizer(resolver: Option<&Arc<TokenResolver>>) -> lictor_node::NodeAuthorizer {
     let weak = resolver.map(Arc::downgrade);
     Box::new(move |secret, node| {
         let Some(weak) = &weak else { return Ok(()) };

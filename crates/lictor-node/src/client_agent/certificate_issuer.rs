@@ -19,6 +19,7 @@ use lictor_proto::v1::{AgentCa, AgentCertificateReply, AgentCertificateRequest};
 use parking_lot::Mutex;
 use prost::Message as _;
 
+use crate::client_agent::server_side::AgentService;
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::{Transport, rpc_kind};
@@ -33,19 +34,14 @@ const CA_DAYS: u32 = 3650;
 const NAMES_MAX: usize = 128;
 const NAME_MAX_BYTES: usize = 253;
 
-/// Checks that the ACL token with the given secret may write the node with the given name. The error is sent to the
-/// client agent.
-pub type CertificateAuthorizer = Box<dyn Fn(&str, &str) -> Result<(), String> + Send + Sync>;
-
 /// Issues certificates to client agents.
 pub(crate) struct CertificateIssuer {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     reads: Arc<Reads>,
+    agents: Arc<AgentService>,
     /// The validity period of the certificates. Set only if this server issues any.
     ttl: OnceLock<Duration>,
-    /// No certificate is issued until this is set, whether or not ACLs are enabled.
-    pub(crate) authorizer: OnceLock<CertificateAuthorizer>,
     /// The CA that this server uses, or proposes. Only the polling task changes it.
     ca: Mutex<AgentCa>,
 }
@@ -66,13 +62,18 @@ enum Choice<'a> {
 }
 
 impl CertificateIssuer {
-    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>, reads: &Arc<Reads>) -> Arc<Self> {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        transport: &Arc<Transport>,
+        reads: &Arc<Reads>,
+        agents: &Arc<AgentService>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
             reads: Arc::clone(reads),
             ttl: OnceLock::new(),
-            authorizer: OnceLock::new(),
+            agents: Arc::clone(agents),
             ca: Mutex::default(),
         })
     }
@@ -144,7 +145,7 @@ impl CertificateIssuer {
         let (true, Some(&ttl), Some(authorize), Some(peers)) = (
             ca.is_agreed,
             self.ttl.get(),
-            self.authorizer.get(),
+            self.agents.registry.node_authorizer.get(),
             self.transport.peers(),
         ) else {
             return Err(

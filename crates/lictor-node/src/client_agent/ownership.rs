@@ -5,8 +5,18 @@
 
 use lictor_core::{ClusterMembership, HEALTH_CHECK};
 use lictor_proto::Command;
-use lictor_proto::v1::{NodeRow, Register};
+use lictor_proto::v1::{CheckRow, NodeRow, Register};
 use lictor_state::{State, fold_name};
+use prost::Message as _;
+
+/// Limits on a node's metadata: Consul's, and room for the pairs that the agent adds.
+const META_PAIRS_MAX: usize = 64 + 2;
+const META_KEY_MAX_BYTES: usize = 128;
+/// Maximum length of a metadata value, and of each other text in a client agent's node.
+const TEXT_MAX_BYTES: usize = 512;
+const TAGGED_ADDRESSES_MAX: usize = 8;
+/// Maximum encoded size of an agent's `serfHealth` check, which needs no permission.
+const HEALTH_CHECK_MAX_BYTES: usize = 1024;
 
 /// The relation of a client agent to the node that has its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,12 +111,13 @@ impl<'a> AgentId<'a> {
         }
     }
 
-    /// Returns whether `node` has this agent's name and ID, and marks the node as a client agent's.
+    /// Returns whether `node` has this agent's name and ID, marks the node as a client agent's, and is within the
+    /// size limits.
     pub(super) fn is_own_row(&self, node: &NodeRow) -> bool {
-        self.has_name(&node.node) && node.id.eq_ignore_ascii_case(&self.id) && node.client.is_some()
+        self.has_name(&node.node) && node.id.eq_ignore_ascii_case(&self.id) && is_bounded(node)
     }
 
-    /// Returns the command to propose for the agent, or `None` if `command` affects another node.
+    /// Returns the command to propose for the agent, or `None` if `command` affects another node or exceeds a limit.
     pub(super) fn restrict(&self, mut command: Command, ownership: Ownership) -> Option<Command> {
         let is_allowed = match &mut command {
             Command::Register(Register {
@@ -120,7 +131,10 @@ impl<'a> AgentId<'a> {
                 *skip_node_update &= ownership == Ownership::Owner;
                 let services = service.iter().map(|row| &row.node);
                 let mut names = services.chain(checks.iter().map(|row| &row.node));
-                self.is_own_row(node) && names.all(|name| self.has_name(name))
+                let mut health = checks.iter().filter(|check| is_health_check(check));
+                self.is_own_row(node)
+                    && names.all(|name| self.has_name(name))
+                    && health.all(|check| check.encoded_len() <= HEALTH_CHECK_MAX_BYTES)
             }
             Command::Deregister(deregister) => {
                 self.has_name(&deregister.node) && ownership != Ownership::Claimable
@@ -133,6 +147,43 @@ impl<'a> AgentId<'a> {
     fn has_name(&self, name: &str) -> bool {
         is_same_name(self.name, name)
     }
+}
+
+/// Returns `node` as an agent may register it without `node:write`: with its name, ID, address and member list entry.
+/// As in Consul, the metadata and the tagged addresses keep their values in the catalog.
+pub(super) fn without_details(node: &NodeRow, state: &State, datacenter: &str) -> NodeRow {
+    let empty = NodeRow {
+        meta_null: true,
+        tagged_addresses_null: true,
+        ..NodeRow::default()
+    };
+    NodeRow {
+        node: node.node.clone(),
+        id: node.id.clone(),
+        address: node.address.clone(),
+        datacenter: datacenter.to_owned(),
+        client: node.client.clone(),
+        ..state
+            .node(&node.node)
+            .map_or(empty, |existing| (**existing).clone())
+    }
+}
+
+/// Returns whether `node` is a client agent's, and each of its fields is within its limit.
+fn is_bounded(node: &NodeRow) -> bool {
+    let Some(client) = &node.client else { return false };
+    let pairs = || node.meta.iter().chain(&node.tagged_addresses);
+    let mut texts = [&node.address, &node.datacenter, &client.version]
+        .into_iter()
+        .chain(pairs().map(|(_, value)| value));
+    node.meta.len() <= META_PAIRS_MAX
+        && node.tagged_addresses.len() <= TAGGED_ADDRESSES_MAX
+        && pairs().all(|(key, _)| key.len() <= META_KEY_MAX_BYTES)
+        && texts.all(|text| text.len() <= TEXT_MAX_BYTES)
+}
+
+fn is_health_check(check: &CheckRow) -> bool {
+    check.check_id == HEALTH_CHECK && check.service_id.is_empty()
 }
 
 /// Compares names as the catalog does, which also folds letters outside ASCII.
@@ -151,7 +202,7 @@ fn is_alive(state: &State, node: &NodeRow) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use lictor_proto::v1::{CheckRow, ClientAgent, Deregister, KvDelete};
+    use lictor_proto::v1::{ClientAgent, Deregister, KvDelete};
     use lictor_proto::{LogIndex, Term};
     use lictor_state::Effects;
 
@@ -212,6 +263,47 @@ mod tests {
 
             assert_eq!(agent().ownership(&state, &membership), expected, "{command:?}");
         }
+    }
+
+    #[test]
+    fn every_field_of_a_registration_is_bounded() {
+        fn pairs(
+            count: usize,
+            key_len: usize,
+            value_len: usize,
+        ) -> std::collections::BTreeMap<String, String> {
+            (0..count)
+                .map(|at| (format!("{at:0key_len$}"), "v".repeat(value_len)))
+                .collect()
+        }
+        // Each case sets a field to its limit plus the second argument.
+        let cases: [fn(&mut NodeRow, usize); 8] = [
+            |node, excess| node.address = "a".repeat(512 + excess),
+            |node, excess| node.datacenter = "a".repeat(512 + excess),
+            |node, excess| node.client.as_mut().unwrap().version = "a".repeat(512 + excess),
+            |node, excess| node.meta = pairs(66 + excess, 128, 512),
+            |node, excess| node.meta = pairs(1, 128 + excess, 1),
+            |node, excess| node.meta = pairs(1, 1, 512 + excess),
+            |node, excess| node.tagged_addresses = pairs(8 + excess, 128, 512),
+            |node, excess| node.tagged_addresses = pairs(1, 1, 512 + excess),
+        ];
+        let own = || registration("web-1", OWN_ID, true, Some("passing"));
+        let is_allowed = |register| {
+            agent()
+                .restrict(Command::Register(register), Ownership::Owner)
+                .is_some()
+        };
+
+        for (at, change) in cases.into_iter().enumerate() {
+            for excess in [0, 1] {
+                let mut register = own();
+                change(register.node.as_mut().unwrap(), excess);
+                assert_eq!(is_allowed(register), excess == 0, "case {at}");
+            }
+        }
+        let mut register = own();
+        register.checks[0].output = "a".repeat(HEALTH_CHECK_MAX_BYTES);
+        assert!(!is_allowed(register));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use lictor_core::{AgentHeartbeats, HEALTH_CHECK, ProposeError, client_agents, de
 use lictor_peer::{BulkStream, Identity, Peers, RawStream, RemotePeer};
 use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
-    AgentProposal, CheckRow, DnsLookup, NodeRow, NodeRows, ResolveTokenReply, ServiceRow,
+    AgentProposal, CheckRow, DnsLookup, NodeRow, NodeRows, Register, ResolveTokenReply, ServiceRow,
 };
 use lictor_proto::{Command, HostPort};
 use lictor_state::{Outcome, State};
@@ -27,7 +27,7 @@ use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::client_agent::large_reply;
-use crate::client_agent::ownership::{AgentId, Conflict, Ownership};
+use crate::client_agent::ownership::{self, AgentId, Conflict, Ownership};
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
 use crate::member_settings::SettingsCollector;
@@ -41,15 +41,16 @@ use crate::write::Proposer;
 const HEARTBEAT_RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of departed client agents that are kept for the member list.
 const LEFT_MAX: usize = 256;
-/// Maximum size of a leave request, whose node row is kept for the member list. It is well above the size of
-/// a row with the largest permitted metadata.
-const LEAVE_MAX_BYTES: usize = 128 * 1024;
 /// Maximum number of tunnels (streams that carry a client agent's HTTP API requests) waiting to be accepted
 /// by the HTTP server.
 const TUNNEL_BACKLOG: usize = 64;
 
 /// Checks that the ACL token with the given secret permits a client agent's command.
 pub type AgentAuthorizer = Box<dyn Fn(&str, &Command) -> Result<(), AgentDenied> + Send + Sync>;
+
+/// Checks that the ACL token with the given secret may write the node with the given name. The error is sent to the
+/// client agent.
+pub type NodeAuthorizer = Box<dyn Fn(&str, &str) -> Result<(), String> + Send + Sync>;
 
 /// Executes a DNS lookup for the client agent with the given node name. Returns an encoded `DnsLookupReply`.
 pub type DnsLookupHandler = Box<dyn Fn(&str, DnsLookup) -> BoxFuture<'static, Bytes> + Send + Sync>;
@@ -68,6 +69,8 @@ pub(crate) struct AgentRegistry {
 
     /// Checks the ACL permissions of client agents' commands. Set only if ACLs are enabled.
     authorizer: OnceLock<AgentAuthorizer>,
+    /// Set whether or not ACLs are enabled, and after `authorizer`. Until then, agents can change nothing.
+    pub(crate) node_authorizer: OnceLock<NodeAuthorizer>,
     pub(crate) dns_handler: OnceLock<DnsLookupHandler>,
     tunnels: mpsc::Sender<Tunnel>,
     /// Receiving end of `tunnels`, until the HTTP server takes it.
@@ -103,6 +106,7 @@ impl Default for AgentRegistry {
             left: Mutex::default(),
 
             authorizer: OnceLock::new(),
+            node_authorizer: OnceLock::new(),
             dns_handler: OnceLock::new(),
             tunnels,
             tunnel_receiver: Mutex::new(Some(tunnel_receiver)),
@@ -315,8 +319,9 @@ impl AgentService {
     }
 
     async fn leave(&self, agent: &Identity, body: Bytes) -> Result<(), ProposeError> {
-        let node = (body.len() <= LEAVE_MAX_BYTES).then(|| NodeRow::decode(body).ok());
-        let node = node.flatten().filter(|node| AgentId::new(agent).is_own_row(node));
+        let node = NodeRow::decode(body)
+            .ok()
+            .filter(|node| AgentId::new(agent).is_own_row(node));
         let node = node.ok_or_else(|| {
             ProposeError::Refused("leave request is malformed or names a different node".to_owned())
         })?;
@@ -476,7 +481,7 @@ impl AgentService {
         } = heartbeat;
         self.settings.record(&agent.node, settings);
         let keys = if remote.has_cluster_key {
-            self.keyrings.keys_for(&agent.node, keys_digest)
+            self.keyrings.keys_for(&agent.node, &keys_digest)
         } else {
             Vec::new()
         };
@@ -530,16 +535,46 @@ impl AgentService {
             .await
     }
 
+    /// Returns the part of a client agent's command that the token with this secret permits.
+    fn authorize(&self, token: &str, mut command: Command) -> Result<Command, ProposeError> {
+        // This server is still starting, and the agent retries.
+        let authorize_node = self
+            .registry
+            .node_authorizer
+            .get()
+            .ok_or(ProposeError::Overloaded)?;
+        let authorized = self.registry.authorize(token, &command);
+        authorized.map_err(|denied| ProposeError::Refused(denied.0))?;
+        if let Command::Register(Register {
+            node: Some(node),
+            service,
+            checks,
+            ..
+        }) = &mut command
+            && let Err(denied) = authorize_node(token, &node.node)
+        {
+            let view = self.replica.view();
+            *node = ownership::without_details(node, &view, &self.replica.identity.datacenter);
+            let is_unchanged = view.node(&node.node).is_some_and(|existing| **existing == *node);
+            if is_unchanged && service.is_none() && checks.is_empty() {
+                return Err(ProposeError::Refused(denied));
+            }
+        }
+        Ok(command)
+    }
+
     async fn propose(&self, remote: &RemotePeer, proposal: AgentProposal) -> Result<Outcome, ProposeError> {
         let agent = &remote.identity;
         // This also brings the ACL tokens up to date.
         let ownership = self.current_ownership(agent).await?;
         let command = Command::from_entry_bytes(proposal.entry).ok().flatten();
         let command = command.and_then(|command| AgentId::new(agent).restrict(command, ownership));
-        let command = command
-            .ok_or_else(|| ProposeError::Refused("a client agent can modify only its own node".to_owned()))?;
-        let authorized = self.registry.authorize(&proposal.token, &command);
-        authorized.map_err(|denied| ProposeError::Refused(denied.0))?;
+        let command = command.ok_or_else(|| {
+            ProposeError::Refused(
+                "a client agent can modify only its own node, within the size limits".to_owned(),
+            )
+        })?;
+        let command = self.authorize(&proposal.token, command)?;
         let outcome = self.proposer.propose(command).await?;
         if ownership == Ownership::Claimable && self.ownership(agent) == Ok(Ownership::Owner) {
             // The leader's last heartbeat for this name is from the failed agent.

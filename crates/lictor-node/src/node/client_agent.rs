@@ -11,11 +11,10 @@ use lictor_proto::v1::{DnsLookup, DnsLookupReply, NodeRow};
 use lictor_proto::{LogIndex, RaftId};
 use tokio::sync::mpsc;
 
-use crate::client_agent::certificate_issuer::CertificateAuthorizer;
 use crate::client_agent::dns_lookup;
 use crate::client_agent::enrollment::EnrollmentOptions;
 use crate::client_agent::server_connection::{RejectAllHandler, Upstream, UpstreamError};
-use crate::client_agent::server_side::{AgentAuthorizer, DnsLookupHandler, Tunnel};
+use crate::client_agent::server_side::{AgentAuthorizer, DnsLookupHandler, NodeAuthorizer, Tunnel};
 use crate::membership::join_addresses::JoinAddresses;
 use crate::node::Node;
 use crate::subsystem_wiring::Subsystems;
@@ -163,6 +162,16 @@ impl Node {
         self.subsystems().agents.set_agent_authorizer(authorizer);
     }
 
+    /// Installs the check of `node:write`, without which no client agent can register or get a certificate. Call it
+    /// after [`Self::set_agent_authorizer`]. Only the first call has an effect.
+    pub fn set_node_authorizer(&self, authorizer: NodeAuthorizer) {
+        self.subsystems()
+            .agents
+            .registry
+            .node_authorizer
+            .get_or_init(|| authorizer);
+    }
+
     /// Installs the handler for the DNS lookups of client agents. Only the first call has an effect.
     pub fn set_dns_lookup_handler(&self, handler: DnsLookupHandler) {
         self.subsystems()
@@ -217,11 +226,5 @@ impl Node {
     /// Returns an error if `ca_file` exists, but is unreadable or corrupt.
     pub fn issue_agent_certificates(&self, ca_file: PathBuf, ttl: Duration) -> io::Result<()> {
         self.subsystems().issuer.start(ca_file, ttl)
-    }
-
-    /// Installs the ACL check for [`Self::issue_agent_certificates`], without which no certificate is issued. Only
-    /// the first call has an effect.
-    pub fn set_certificate_authorizer(&self, authorizer: CertificateAuthorizer) {
-        let _ = self.subsystems().issuer.authorizer.set(authorizer);
     }
 }
