@@ -32,6 +32,7 @@
 # make deployments   run common Consul deployments, or only those in PATTERNS, with Lictor and Consul 1.14, or only with
 #                    WITH=lictor or WITH=consul; needs root, and Go for Consul
 # make hcl           compare the HCL parser with the Go library on generated input and on FILES; needs Go
+# make x509          compare the verification of certificates with Go's on generated chains; needs Go
 # make sockaddr      compare address templates with the Go library on generated input; needs Go and root
 # make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
 #
@@ -83,7 +84,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades robustness large-state fuzz coverage openapi differential differential-fixed clients \
-    deployments hcl sockaddr bench
+    deployments hcl x509 sockaddr bench
 .DEFAULT_GOAL := build
 
 deps:
@@ -218,6 +219,11 @@ hcl:
 	mkdir -p $(TARGET_DIR)
 	go run -C crates/lictor-hcl/tests/go-reference . $(abspath $(FILES)) >$(TARGET_DIR)/hcl.json
 	HCL_RECORDS=$(TARGET_DIR)/hcl.json cargo test --test matches_go_parser
+
+x509:
+	mkdir -p $(TARGET_DIR)
+	go run -C crates/lictor-peer/tests/go-reference . 50000 >$(TARGET_DIR)/x509.tsv
+	X509_RECORDS=$(TARGET_DIR)/x509.tsv cargo test --test matches_go_x509
 
 SOCKADDR := crates/lictor-discovery/tests/go-reference
 sockaddr:

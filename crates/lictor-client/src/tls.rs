@@ -57,7 +57,7 @@ fn roots(settings: &TlsSettings) -> Result<Trust, ClientError> {
         }
     }
     if files.is_empty() {
-        return Ok(Trust::new(rustls_native_certs::load_native_certs().certs));
+        return Ok(Trust::system(rustls_native_certs::load_native_certs().certs));
     }
     let found: Result<Vec<_>, _> = files.iter().map(|file| certificates(file)).collect();
     Ok(Trust::new(found?.concat()))

@@ -145,5 +145,5 @@ fn load_system_roots() -> Trust {
     }
     found.sort_unstable_by(|a, b| a[..].cmp(&b[..]));
     found.dedup();
-    Trust::new(found)
+    Trust::system(found)
 }

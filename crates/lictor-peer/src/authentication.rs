@@ -281,6 +281,7 @@ impl<'a> Authentication<'a> {
                 | AlertDescription::UnsupportedCertificate
                 | AlertDescription::DecryptError,
             ) => format!("the peer rejected this server's {credential} ({error})"),
+            rustls::Error::General(text) => text.clone(),
             other => other.to_string(),
         }
     }
