@@ -108,7 +108,7 @@ impl PeerHandler {
             rpc_kind::AGENT_CERTIFICATE => {
                 let agent = Arc::clone(from);
                 respond(body, |request| async move {
-                    subsystems.issuer.handle_request(&agent.identity, request).await
+                    subsystems.issuer.handle_request(&agent, request).await
                 })
             }
             rpc_kind::RESOLVE_TOKEN => Box::pin(ready(subsystems.agents.handle_resolve_token(&body))),

@@ -262,7 +262,7 @@ impl Certificates {
         };
         let name = ServerName::try_from(self.policy.server_name.as_str());
         // An operator may have added the CA of `auto_encrypt` to the CA file, so check the certificate as well.
-        let kind = if certs::is_agent_certificate(leaf) {
+        let kind = if certs::agent_node(leaf).is_some() {
             CertificateKind::Issued
         } else if name.is_ok_and(|name| tls::verify_name(leaf, &name).is_ok()) {
             CertificateKind::Server

@@ -17,6 +17,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::agent_certificates::{CertificateKind, CertificateSet};
+use crate::certs;
 use crate::config::Role;
 use crate::error::HandshakeError;
 use crate::keyring::KeySet;
@@ -135,11 +136,12 @@ impl<'a> Authentication<'a> {
         self.finish(stream, Role::Server, ca, key, requires_key)
     }
 
-    /// Checks the credentials of a peer that has dialed this server, and returns its role.
+    /// Checks the credentials of a peer that has dialed this server under the node name `name`, and returns its role.
     pub(crate) fn authenticate_client(
         &self,
         stream: &mut Stream,
         proof: &[u8],
+        name: &str,
     ) -> Result<Authenticated, String> {
         let (certificates, key) = (&self.security.certificates, self.proven_key(stream, proof));
         let (policy, requires_key) = (certificates.policy(), self.security.requires_key_of_clients());
@@ -157,6 +159,17 @@ impl<'a> Authentication<'a> {
             Err(_) => certificates.identify(chain, Usage::Server).ok(),
         }
         .unzip();
+        if kind == Some(CertificateKind::Issued) {
+            // Every request of a client agent is attributed to the name in its handshake.
+            let node = chain
+                .and_then(|chain| certs::agent_node(chain.first()?))
+                .unwrap_or_default();
+            if node != name {
+                return Err(format!(
+                    "the peer's certificate was issued to node {node:?}, not to {name:?}"
+                ));
+            }
+        }
         let role = match kind {
             Some(CertificateKind::Issued) => Role::Agent,
             Some(CertificateKind::Other) | None if policy.verify_server_hostname => Role::Agent,

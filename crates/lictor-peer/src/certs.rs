@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use lictor_proto::Sha256;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SubjectPublicKeyInfo,
@@ -16,6 +17,8 @@ use x509_parser::prelude::{GeneralName, ParsedExtension};
 
 /// The part of a SPIFFE ID that marks the certificates from `auto_encrypt`, as in Consul.
 const AGENT_ID_PATH: &str = "/agent/client/";
+/// The bytes of a node name that are escaped in a SPIFFE ID, so that different names have different IDs.
+const NODE_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// An error from creating a CA or issuing a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -209,8 +212,10 @@ pub fn issue_to_agent(ca: &CertKeyPair, request: &AgentCertRequest<'_>) -> Resul
     params.distinguished_name.push(DnType::CommonName, node.as_str());
     params.subject_alt_names = CertificateParams::new(request.names)?.subject_alt_names;
     let id = format!(
-        "spiffe://{}{AGENT_ID_PATH}dc/{}/id/{node}",
-        summary.trust_domain, request.datacenter
+        "spiffe://{}{AGENT_ID_PATH}dc/{}/id/{}",
+        summary.trust_domain,
+        request.datacenter,
+        utf8_percent_encode(request.node, NODE_ESCAPES)
     );
     params.subject_alt_names.push(SanType::URI(id.try_into()?));
     sign(
@@ -221,16 +226,22 @@ pub fn issue_to_agent(ca: &CertKeyPair, request: &AgentCertRequest<'_>) -> Resul
     )
 }
 
-/// Returns whether a DER certificate comes from [`issue_to_agent`]. One that cannot be parsed counts as such.
-pub(crate) fn is_agent_certificate(certificate: &[u8]) -> bool {
-    let is_agent_id = |name: &GeneralName<'_>| matches!(name, GeneralName::URI(id) if id.starts_with("spiffe://") && id.contains(AGENT_ID_PATH));
-    let Ok(certificate) = crate::tls::parse(certificate) else {
-        return true;
+/// Returns the node name in a DER certificate from [`issue_to_agent`], or `None` for any other certificate. One that
+/// cannot be parsed gets the empty name, which no node has.
+pub(crate) fn agent_node(certificate: &[u8]) -> Option<String> {
+    let certificate = crate::tls::parse(certificate).ok();
+    let Some(Ok(names)) = certificate
+        .as_ref()
+        .map(|parsed| parsed.subject_alternative_name())
+    else {
+        return Some(String::new());
     };
-    match certificate.subject_alternative_name() {
-        Ok(names) => names.is_some_and(|names| names.value.general_names.iter().any(is_agent_id)),
-        Err(_) => true,
-    }
+    let id = names?.value.general_names.iter().find_map(|name| match name {
+        GeneralName::URI(id) if id.starts_with("spiffe://") && id.contains(AGENT_ID_PATH) => Some(*id),
+        _ => None,
+    })?;
+    let (_, node) = id.rsplit_once("/id/").unwrap_or_default();
+    Some(percent_decode_str(node).decode_utf8_lossy().into_owned())
 }
 
 /// Adds the key usages of a leaf certificate to `params`, and returns the signed certificate as PEM.

@@ -65,7 +65,8 @@ pub struct Identity {
 /// The identity, cluster and role of the node at the other end of a connection, as established by the
 /// handshake.
 ///
-/// The peer chooses its identity itself. Only its role follows from its credentials.
+/// The peer chooses its identity itself. Its role follows from its credentials, and a certificate from `auto_encrypt`
+/// also fixes its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemotePeer {
     /// The identity that the peer presented.

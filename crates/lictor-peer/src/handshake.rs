@@ -280,7 +280,7 @@ pub(crate) async fn accept(
             "the handshake preamble was modified in transit".to_owned(),
         ));
     }
-    let verdict = match authentication.authenticate_client(&mut stream, &hello.key_proof) {
+    let verdict = match authentication.authenticate_client(&mut stream, &hello.key_proof, &hello.name) {
         Ok(client) => {
             let remote = parse_hello(hello, client, from).ok_or(HandshakeError::UnknownProtocol)?;
             if remote.process_id == local.process_id {

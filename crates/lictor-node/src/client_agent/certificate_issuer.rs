@@ -5,6 +5,7 @@
 //! and uses a CA only once a quorum has held it. Should the servers still disagree after a partition, the CA of the
 //! quorum wins, and the client agents of the other one request new certificates.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -13,9 +14,10 @@ use std::{fmt, fs, io};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use lictor_peer::certs::{self, AgentCertRequest, CaParams, CertKeyPair};
-use lictor_peer::{Identity, Peers};
+use lictor_peer::{Peers, RemotePeer};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{AgentCa, AgentCertificateReply, AgentCertificateRequest};
+use lictor_state::fold_name;
 use parking_lot::Mutex;
 use prost::Message as _;
 
@@ -33,6 +35,13 @@ const CA_DAYS: u32 = 3650;
 /// Maximum number of names in one certificate, and the maximum length of each.
 const NAMES_MAX: usize = 128;
 const NAME_MAX_BYTES: usize = 253;
+/// Maximum number of certificates for one node per [`ISSUE_WINDOW`]. There is no limit across nodes, which would
+/// delay a mass restart.
+const ISSUES_PER_NODE_MAX: u32 = 10;
+/// The window is shorter if the certificates are, so that it never limits renewals.
+const ISSUE_WINDOW: Duration = Duration::from_secs(60);
+/// Maximum number of nodes whose certificates are counted. Further nodes are not limited.
+const COUNTED_NODES_MAX: usize = 16 * 1024;
 
 /// Issues certificates to client agents.
 pub(crate) struct CertificateIssuer {
@@ -44,6 +53,33 @@ pub(crate) struct CertificateIssuer {
     ttl: OnceLock<Duration>,
     /// The CA that this server uses, or proposes. Only the polling task changes it.
     ca: Mutex<AgentCa>,
+    recent: Mutex<RecentIssues>,
+}
+
+/// The number of certificates that each node has received in the current window.
+#[derive(Default)]
+struct RecentIssues {
+    window_start: Duration,
+    counts: HashMap<Bytes, u32>,
+}
+
+impl RecentIssues {
+    /// Counts a certificate for `node`, unless it has reached its limit.
+    fn try_add(&mut self, node: &str, now: Duration, window: Duration) -> bool {
+        if now.saturating_sub(self.window_start) >= window {
+            *self = Self {
+                window_start: now,
+                counts: HashMap::new(),
+            };
+        }
+        let name = fold_name(node);
+        if self.counts.len() >= COUNTED_NODES_MAX && !self.counts.contains_key(&name) {
+            return true;
+        }
+        let count = self.counts.entry(name).or_default();
+        *count = count.saturating_add(1);
+        *count <= ISSUES_PER_NODE_MAX
+    }
 }
 
 impl fmt::Debug for CertificateIssuer {
@@ -75,6 +111,7 @@ impl CertificateIssuer {
             ttl: OnceLock::new(),
             agents: Arc::clone(agents),
             ca: Mutex::default(),
+            recent: Mutex::default(),
         })
     }
 
@@ -127,8 +164,12 @@ impl CertificateIssuer {
     }
 
     /// Handles [`rpc_kind::AGENT_CERTIFICATE`].
-    pub(crate) async fn handle_request(&self, agent: &Identity, request: AgentCertificateRequest) -> Bytes {
-        let reply = self.issue(agent, request).await;
+    pub(crate) async fn handle_request(
+        &self,
+        remote: &RemotePeer,
+        request: AgentCertificateRequest,
+    ) -> Bytes {
+        let reply = self.issue(remote, request).await;
         let reply = reply.unwrap_or_else(|refusal| AgentCertificateReply {
             refusal,
             ..AgentCertificateReply::default()
@@ -138,10 +179,10 @@ impl CertificateIssuer {
 
     async fn issue(
         &self,
-        agent: &Identity,
+        remote: &RemotePeer,
         request: AgentCertificateRequest,
     ) -> Result<AgentCertificateReply, String> {
-        let ca = self.ca.lock().clone();
+        let (agent, ca) = (&remote.identity, self.ca.lock().clone());
         let (true, Some(&ttl), Some(authorize), Some(peers)) = (
             ca.is_agreed,
             self.ttl.get(),
@@ -165,6 +206,14 @@ impl CertificateIssuer {
         let read = self.reads.read(Consistency::Default).await;
         read.map_err(|error| error.to_string())?;
         authorize(&request.token, &agent.name)?;
+        // Count only authorized requests, or any host could use up a node's share.
+        let (now, window) = (self.replica.clock.elapsed(), ISSUE_WINDOW.min(ttl));
+        if !self.recent.lock().try_add(&agent.name, now, window) {
+            return Err(format!(
+                "node {} has requested more than {ISSUES_PER_NODE_MAX} certificates within {window:?}; try again later",
+                agent.name
+            ));
+        }
         let params = AgentCertRequest {
             node: &agent.name,
             datacenter: &self.replica.identity.datacenter,
@@ -177,7 +226,7 @@ impl CertificateIssuer {
             key: ca.key,
         };
         let certificate = certs::issue_to_agent(&pair, &params).map_err(|error| error.to_string())?;
-        tracing::debug!(node = agent.name, "issued a certificate to a client agent");
+        tracing::info!(node = agent.name, address = %remote.socket, valid_for = ?ttl, "issued a certificate to a client agent");
         let trust = peers.certificates().trust();
         Ok(AgentCertificateReply {
             refusal: String::new(),
@@ -286,6 +335,28 @@ mod tests {
             certificate: letter.to_lowercase().filter(|letter| *letter != '-').collect(),
             key: String::new(),
         }
+    }
+
+    #[test]
+    fn certificates_are_limited_per_node_and_window() {
+        let mut recent = RecentIssues::default();
+        let mut issued = |node: &str, now| {
+            (0..20)
+                .filter(|_| recent.try_add(node, now, ISSUE_WINDOW))
+                .count()
+        };
+
+        assert_eq!(
+            ["web", "WEB", "db"].map(|node| issued(node, Duration::ZERO)),
+            [10, 0, 10]
+        );
+        assert_eq!(issued("web", ISSUE_WINDOW), 10);
+        assert!((0..2 * COUNTED_NODES_MAX).all(|node| recent.try_add(
+            &node.to_string(),
+            ISSUE_WINDOW,
+            ISSUE_WINDOW
+        )));
+        assert_eq!(recent.counts.len(), COUNTED_NODES_MAX);
     }
 
     #[test]
