@@ -445,11 +445,9 @@ fn removing_a_ca_closes_the_connections_that_relied_on_it() -> Result<()> {
         );
 
         // The dialing side also closes its connections when it no longer trusts the server's CA.
-        ensure!(
-            new.peers
-                .certificates()
-                .reload(&certificates(&old_ca, ca, "client")?)
-        );
+        new.peers
+            .certificates()
+            .reload(&certificates(&old_ca, ca, "client")?);
         ensure!(!new.is_open(&mut new_tunnel)?);
         wait_until("the outbound RPC connection to be closed", TIMEOUT, || {
             Ok(new.call(AGENT_HEARTBEAT, Bytes::new()).err().map(drop))

@@ -110,7 +110,7 @@ pub struct ReloadError(pub Box<dyn std::error::Error + Send + Sync>);
 /// Callback that makes the process reload its configuration, for `/v1/agent/reload`. The process passes the
 /// new definitions to [`Agent::reload`] before the future resolves.
 pub type ReloadCallback =
-    Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<(), ReloadError>> + Send>> + Send + Sync>;
+    Arc<dyn Fn() -> Pin<Box<dyn Future<Output = Result<Vec<String>, ReloadError>> + Send>> + Send + Sync>;
 /// Callback that starts a graceful shutdown, for `/v1/agent/leave`.
 pub type LeaveCallback = Arc<dyn Fn() + Send + Sync>;
 
@@ -552,15 +552,16 @@ impl Agent {
         Ok(result.map_err(io::Error::other)??)
     }
 
-    /// Asks the process to reload its configuration and apply the reloadable settings.
+    /// Asks the process to reload its configuration and apply the reloadable settings. Returns the changed keys
+    /// that require a restart.
     ///
     /// # Errors
     ///
     /// Returns an error if the process rejects the new configuration.
-    pub async fn request_reload(&self) -> Result<(), ReloadError> {
+    pub async fn request_reload(&self) -> Result<Vec<String>, ReloadError> {
         match &self.shared.request_reload {
             Some(request) => request().await,
-            None => Ok(()),
+            None => Ok(Vec::new()),
         }
     }
 

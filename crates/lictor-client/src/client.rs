@@ -49,6 +49,8 @@ pub struct ApiResponse {
     pub is_default_allow: bool,
     /// Value of `X-Lictor-No-Leader`, in which the member list explains why the agent knows no leader.
     pub no_leader_advice: Option<String>,
+    /// Value of `X-Lictor-Needs-Restart`: the changed configuration keys that a reload did not apply.
+    pub needs_restart: Option<String>,
     /// The complete response body.
     pub body: Bytes,
 }
@@ -285,8 +287,8 @@ impl Client {
         let is_filtered = is_filtered(&response);
         let default_policy = response.headers().get("X-Consul-Default-ACL-Policy");
         let is_default_allow = default_policy.is_some_and(|policy| policy == "allow");
-        let advice = response.headers().get("X-Lictor-No-Leader");
-        let no_leader_advice = advice.and_then(|advice| advice.to_str().ok()).map(str::to_owned);
+        let text = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
+        let (no_leader_advice, needs_restart) = (text("X-Lictor-No-Leader"), text("X-Lictor-Needs-Restart"));
         let body = response.into_body().collect().await;
         let body = body
             .map_err(|error| self.transport_error(&api_request, &target, &error))?
@@ -308,6 +310,7 @@ impl Client {
             is_filtered,
             is_default_allow,
             no_leader_advice,
+            needs_restart,
             body,
         })
     }

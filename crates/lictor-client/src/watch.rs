@@ -169,6 +169,7 @@ mod tests {
             history_floor: None,
             is_filtered: false,
             no_leader_advice: None,
+            needs_restart: None,
             is_default_allow: true,
             body: bytes::Bytes::from_static(body.as_bytes()),
         }

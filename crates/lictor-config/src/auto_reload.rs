@@ -16,7 +16,16 @@ impl RuntimeConfig {
     /// Returns the configured certificate and private key files. CA files are not included, because a new CA that is
     /// loaded before the certificates that it issued would break connections.
     pub fn certificate_files(&self) -> Vec<PathBuf> {
-        let names = schema::leaves().filter(|(_, key)| ["cert_file", "key_file"].contains(&key.name));
+        self.paths_of(["cert_file", "key_file"])
+    }
+
+    /// Returns the configured CA files and directories.
+    pub fn ca_files(&self) -> Vec<PathBuf> {
+        self.paths_of(["ca_file", "ca_path"])
+    }
+
+    fn paths_of(&self, keys: [&str; 2]) -> Vec<PathBuf> {
+        let names = schema::leaves().filter(|(_, key)| keys.contains(&key.name));
         names.filter_map(|(name, _)| self.merged.path(&name)).collect()
     }
 }

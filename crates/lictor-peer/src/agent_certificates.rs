@@ -134,14 +134,71 @@ impl Certificates {
         })
     }
 
-    /// Switches to the certificate and CAs of `newer`. If the certificate changes, connections reconnect
-    /// gracefully. Connections whose peer authenticated through a removed CA are closed.
+    /// Checks that peers with the same policy and CAs would accept this agent's certificate now. The issuer of a
+    /// client agent's certificate is not checked, because only the servers need to trust it.
     ///
-    /// Returns `false` and changes nothing if `newer` has another policy.
-    pub fn reload(&self, newer: &Self) -> bool {
-        if self.policy != newer.policy {
-            return false;
+    /// # Errors
+    ///
+    /// Returns [`SecurityError::Unusable`] with the reason.
+    pub fn check_accepted_by_peers(&self) -> Result<(), SecurityError> {
+        let current = self.current();
+        let Some(own) = current.configured.as_ref().filter(|_| self.policy.is_enabled()) else {
+            return Ok(());
+        };
+        tls::check_not_expired(own)?;
+        if !self.policy.is_server || !current.has_cas() {
+            return Ok(());
         }
+        let as_client = self.policy.verify_incoming.then_some(Usage::Client);
+        for usage in [Usage::Server].into_iter().chain(as_client) {
+            let reason = match self.identify(Some(&own.cert), usage) {
+                Ok((CertificateKind::Server | CertificateKind::Other, _)) => continue,
+                Ok((CertificateKind::Issued, _)) => {
+                    "it is a client agent certificate from auto_encrypt".to_owned()
+                }
+                Err(Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                )) => "no CA in ca_file has issued it; add its CA to ca_file on all agents first".to_owned(),
+                Err(Error::InvalidCertificate(CertificateError::InvalidPurpose)) => {
+                    "its extended key usage must include serverAuth, and with verify_incoming also clientAuth"
+                        .to_owned()
+                }
+                Err(Error::General(reason)) => reason,
+                Err(error) => error.to_string(),
+            };
+            return Err(SecurityError::Unusable(format!(
+                "other agents would reject the certificate: {reason}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that [`Self::reload`] would not cut this agent off. `newer` must have the same policy.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SecurityError::Unusable`] if `newer` lacks a file that is in use, or if peers would reject it. A
+    /// certificate that is already being rejected does not prevent a reload that keeps it.
+    pub fn check_reload(&self, newer: &Self) -> Result<(), SecurityError> {
+        let (old, new) = (self.current(), newer.current());
+        let has_lost_file =
+            old.configured.is_some() && new.configured.is_none() || old.has_cas() && !new.has_cas();
+        let enrolls = self.policy.auto_encrypt && !self.policy.is_server;
+        if self.policy.is_enabled() && !enrolls && has_lost_file {
+            let text =
+                "ca_file or cert_file was removed, but the verify_ settings stay in force until a restart";
+            return Err(SecurityError::Unusable(text.to_owned()));
+        }
+        let [old_chain, new_chain] = [&old, &new].map(|set| set.configured.as_ref().map(|pair| &pair.cert));
+        if old_chain == new_chain && self.check_accepted_by_peers().is_err() {
+            return Ok(());
+        }
+        newer.check_accepted_by_peers()
+    }
+
+    /// Switches to the certificate and CAs of `newer`, and keeps the policy. If the certificate changes, connections
+    /// reconnect gracefully. Connections whose peer authenticated through a removed CA are closed.
+    pub fn reload(&self, newer: &Self) {
         let newer = newer.current();
         self.update(|set| {
             set.configured.clone_from(&newer.configured);
@@ -150,7 +207,6 @@ impl Certificates {
                 set.set_trust(Arc::clone(&newer.trust));
             }
         });
-        true
     }
 
     /// Makes a client agent present a certificate from `auto_encrypt`. An agent without CAs adopts the server's.
@@ -207,6 +263,29 @@ impl Certificates {
     /// Returns the certificate and key that this agent presents to servers.
     pub fn identity(&self) -> Option<Arc<CertifiedKey>> {
         self.current().identity().cloned()
+    }
+
+    /// Returns the earliest expiry in each kind of certificate that secures connections between agents, in Unix
+    /// seconds. The kinds are `internal_rpc`, `internal_rpc_ca`, `auto_encrypt` and `auto_encrypt_ca`.
+    pub fn expiries(&self) -> Vec<(&'static str, i64)> {
+        let current = self.current();
+        let kinds = [
+            (
+                "internal_rpc",
+                current.configured.as_ref().map(|pair| &pair.cert[..]),
+            ),
+            ("internal_rpc_ca", Some(current.trust.certificates())),
+            ("auto_encrypt", current.issued.as_ref().map(|pair| &pair.cert[..])),
+            (
+                "auto_encrypt_ca",
+                current.agent_ca.as_ref().map(|(ca, _)| ca.trust.certificates()),
+            ),
+        ];
+        let in_use = kinds.into_iter().filter(|_| self.policy.is_enabled());
+        let earliest = |all: &[CertificateDer<'_>]| all.iter().filter_map(|der| certs::expires_at(der)).min();
+        in_use
+            .filter_map(|(kind, all)| Some((kind, earliest(all?)?)))
+            .collect()
     }
 
     /// Returns the TLS settings of health checks, or `None` if checks do not use this agent's certificates.

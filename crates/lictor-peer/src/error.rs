@@ -139,6 +139,9 @@ pub enum SecurityError {
     /// The certificate is not valid for this node's role, datacenter or domain.
     #[error("the certificate is not valid for a server of this cluster: {0}")]
     Certificate(String),
+    /// Peers or clients would reject the certificate, or a file that the running settings need is missing.
+    #[error("{0}")]
+    Unusable(String),
     /// The TLS library rejected the keys or certificates.
     #[error("invalid TLS configuration: {0}")]
     Tls(#[from] rustls::Error),

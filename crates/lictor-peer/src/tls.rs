@@ -206,6 +206,24 @@ pub fn key_pair(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, Sec
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
+/// Checks that the leaf certificate of `pair` is valid now.
+///
+/// # Errors
+///
+/// Returns [`SecurityError::Unusable`] with the validity period if it is not.
+pub fn check_not_expired(pair: &CertifiedKey) -> Result<(), SecurityError> {
+    let leaf = parse(pair.end_entity_cert()?)?;
+    trust::check_validity(&leaf, UnixTime::now()).map_err(|error| {
+        let validity = leaf.validity();
+        SecurityError::Unusable(match error {
+            CertificateError::NotValidYet => {
+                format!("the certificate is not valid until {}", validity.not_before)
+            }
+            _ => format!("the certificate expired on {}", validity.not_after),
+        })
+    })
+}
+
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::clone(&PROVIDER)
 }

@@ -4,6 +4,7 @@
 //! and the others are the presented chain.
 
 #![no_main]
+#![expect(clippy::expect_used, reason = "an invalid fixture should stop the fuzzer")]
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

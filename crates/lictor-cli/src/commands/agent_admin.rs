@@ -33,8 +33,13 @@ pub(crate) async fn info(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandR
 pub(crate) async fn reload(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let reloaded = client.send(ApiRequest::put("agent/reload", "")).await;
-    reloaded.map_err(|error| CommandError(format!("Error reloading: {error}")))?;
+    let response = reloaded.map_err(|error| CommandError(format!("Error reloading: {error}")))?;
     ui.line("Configuration reload triggered")?;
+    if let Some(keys) = response.needs_restart {
+        ui.warn(format_args!(
+            "Warning: these changed keys were not applied, and need a restart of the agent: {keys}"
+        ))?;
+    }
     Ok(())
 }
 

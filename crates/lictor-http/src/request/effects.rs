@@ -197,7 +197,7 @@ impl GuardedAgent {
         async fn deregister_service(id: &str) -> Result<(), Error>;
         async fn register_check(check: CheckDefinition) -> Result<(), Error>;
         async fn register_service(service: ServiceDefinition, replace_checks: bool) -> Result<(), Error>;
-        async fn request_reload() -> Result<(), ReloadError>;
+        async fn request_reload() -> Result<Vec<String>, ReloadError>;
         async fn set_maintenance(service: Option<&str>, enable: bool, reason: &str, token: Secret) -> Result<(), Error>;
         async fn set_token(kind: TokenKind, secret: Secret) -> Result<(), Error>;
     }

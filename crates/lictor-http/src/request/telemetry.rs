@@ -26,8 +26,8 @@ pub struct Telemetry {
     pub dogstatsd_address: Option<String>,
     /// Tags to add to every metric that is sent to `DogStatsD`.
     pub dogstatsd_tags: Vec<String>,
-    /// The expiry of each certificate in use, in Unix seconds. The agent's own are `internal_rpc` and `https`.
-    pub certificate_expiries: BTreeMap<&'static str, i64>,
+    /// The expiry of the HTTPS certificate (`https`) and of its CAs (`https_ca`), in Unix seconds.
+    pub https_expiries: BTreeMap<&'static str, i64>,
 }
 
 impl Telemetry {

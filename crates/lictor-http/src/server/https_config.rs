@@ -6,6 +6,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::NoClientAuth;
 use rustls::server::danger::ClientCertVerifier;
+use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
 
 /// The TLS configuration of an HTTPS listener.
@@ -15,6 +16,8 @@ pub struct HttpsConfig {
     pub server: Arc<ServerConfig>,
     /// The verifier of client certificates in `server`, with which open connections are checked again.
     pub client_verifier: Arc<dyn ClientCertVerifier>,
+    /// The certificate that `server` presents, if it comes from a file.
+    pub certificate: Option<Arc<CertifiedKey>>,
 }
 
 impl HttpsConfig {
@@ -23,6 +26,7 @@ impl HttpsConfig {
         Self {
             server,
             client_verifier: Arc::new(NoClientAuth),
+            certificate: None,
         }
     }
 

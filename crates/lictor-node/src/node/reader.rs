@@ -324,6 +324,12 @@ impl NodeReader {
             .is_some_and(Peers::is_authenticated)
     }
 
+    /// Returns [`Certificates::expiries`](lictor_peer::Certificates::expiries) for this server or client agent.
+    pub fn certificate_expiries(&self) -> Vec<(&'static str, i64)> {
+        self.transport()
+            .map_or_else(Vec::new, |peers| peers.certificates().expiries())
+    }
+
     /// Returns whether `auto_encrypt` is configured.
     pub fn uses_auto_encrypt(&self) -> bool {
         self.transport()

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use lictor_agent::umask;
-use lictor_config::{ListenAddr, RuntimeConfig, TlsFiles, read_pem};
+use lictor_config::{KeyPairFiles, ListenAddr, RuntimeConfig, TlsFiles, read_pem};
 use lictor_http::{AllowedHosts, HttpsConfig, Listener};
 use lictor_peer::Certificates;
-use lictor_peer::tls::{ClientVerifier, Trust, key_pair};
+use lictor_peer::tls::{ClientVerifier, Trust, check_not_expired, key_pair};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoClientAuth, ResolvesServerCert};
 use rustls::sign::SingleCertAndKey;
@@ -136,23 +136,55 @@ pub(super) fn tls(
     files.map(|files| read_tls(files, agent)).transpose()
 }
 
+/// Loads the configuration that replaces `running`, even if a restart would turn HTTPS off. Returns `None` if `config`
+/// has no certificate for HTTPS.
+///
+/// # Errors
+///
+/// Also fails if the certificate has changed, and has expired or is not valid yet. Its issuer is not checked, because
+/// only the clients need to trust it.
+pub(super) fn reloaded_tls(
+    config: &RuntimeConfig,
+    agent: Option<&Certificates>,
+    running: &HttpsConfig,
+) -> anyhow::Result<Option<HttpsConfig>> {
+    let Some(files) = &config.tls else { return Ok(None) };
+    let newer = read_tls(files, agent)?;
+    if let (Some(pair), Some(identity)) = (&newer.certificate, &files.identity)
+        && running
+            .certificate
+            .as_ref()
+            .is_none_or(|old| old.cert != pair.cert)
+    {
+        check_not_expired(pair).with_context(|| {
+            format!(
+                "cert_file: cannot serve HTTPS with {}",
+                identity.cert_file.display()
+            )
+        })?;
+    }
+    Ok(Some(newer))
+}
+
 fn read_tls(files: &TlsFiles, agent: Option<&Certificates>) -> anyhow::Result<HttpsConfig> {
     let read = |key: &str, file: &Path| {
         read_pem(file).with_context(|| format!("{key}: failed to read {}", file.display()))
     };
-    let certificate: Arc<dyn ResolvesServerCert> = match &files.identity {
-        Some(identity) => {
-            let pair = key_pair(
-                &read("cert_file", &identity.cert_file)?,
-                &read("key_file", &identity.key_file)?,
-            );
-            Arc::new(SingleCertAndKey::from(pair.with_context(|| {
-                format!(
-                    "cert_file: certificate {} is invalid or does not match key_file",
-                    identity.cert_file.display()
-                )
-            })?))
-        }
+    let load = |identity: &KeyPairFiles| {
+        let pair = key_pair(
+            &read("cert_file", &identity.cert_file)?,
+            &read("key_file", &identity.key_file)?,
+        );
+        pair.with_context(|| {
+            format!(
+                "cert_file: certificate {} is invalid or does not match key_file",
+                identity.cert_file.display()
+            )
+        })
+    };
+    let certificate = files.identity.as_ref().map(load).transpose()?;
+    let resolver: Arc<dyn ResolvesServerCert> = match &certificate {
+        Some(pair) => Arc::new(SingleCertAndKey::from(Arc::clone(pair))),
         None => Arc::new(agent.cloned().unwrap_or_default()),
     };
     let mut provider = rustls::crypto::ring::default_provider();
@@ -183,10 +215,11 @@ fn read_tls(files: &TlsFiles, agent: Option<&Certificates>) -> anyhow::Result<Ht
         .with_protocol_versions(versions)
         .context("failed to configure the TLS versions and cipher suites for HTTPS")?
         .with_client_cert_verifier(Arc::clone(&client_verifier))
-        .with_cert_resolver(certificate);
+        .with_cert_resolver(resolver);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(HttpsConfig {
         server: Arc::new(config),
         client_verifier,
+        certificate,
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lictor_agent::{Agent, TokenKind};
 use lictor_config::{ListenAddr, RuntimeConfig, read_pem};
 use lictor_node::Node;
-use lictor_peer::{Peers, Weakness};
+use lictor_peer::{Certificates, Peers, Weakness};
 use lictor_proto::v1::MemberSettings;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -26,31 +26,33 @@ pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loade
         script_checks: running.enable_script_checks,
         plaintext_address: plaintext_address.unwrap_or_default(),
         peer_weakness: weakness.map(Weakness::as_str).unwrap_or_default().to_owned(),
-        certificates_expire_at: certificate_expiries(loaded).into_values().min(),
         ..MemberSettings::default()
     };
-    let tokens = Arc::clone(agent.tokens());
-    node.set_member_settings(move || MemberSettings {
-        default_token: tokens.get(TokenKind::Default),
-        ..settings.clone()
+    let (tokens, certificates) = (Arc::clone(agent.tokens()), node.certificates().cloned());
+    let https_expiry = https_expiries(loaded).into_values().min();
+    node.set_member_settings(move || {
+        let expiries = certificates.iter().flat_map(Certificates::expiries);
+        // The certificate from `auto_encrypt` is short-lived, and the agent renews it itself.
+        let expiries = expiries
+            .filter(|(kind, _)| *kind != "auto_encrypt")
+            .map(|(_, at)| at);
+        MemberSettings {
+            default_token: tokens.get(TokenKind::Default),
+            certificates_expire_at: expiries.chain(https_expiry).min(),
+            ..settings.clone()
+        }
     });
 }
 
-/// Returns the earliest expiry in each certificate file and CA file in use, in seconds since the Unix epoch.
-pub(super) fn certificate_expiries(config: &RuntimeConfig) -> BTreeMap<&'static str, i64> {
+/// Returns the earliest expiry in the certificate file and the CA file of HTTPS, in seconds since the Unix epoch.
+pub(super) fn https_expiries(config: &RuntimeConfig) -> BTreeMap<&'static str, i64> {
     let https = config.tls.as_ref().filter(|_| !config.https.is_empty());
-    let peer = Some(&config.peer_tls).filter(|tls| tls.policy.is_enabled());
     let files = [
         (
             "https",
             https.and_then(|tls| Some(&tls.identity.as_ref()?.cert_file)),
         ),
         ("https_ca", https.and_then(|tls| tls.ca_file.as_ref())),
-        (
-            "internal_rpc",
-            peer.and_then(|tls| Some(&tls.identity.as_ref()?.cert_file)),
-        ),
-        ("internal_rpc_ca", peer.and_then(|tls| tls.ca_file.as_ref())),
     ];
     // The caller has just loaded these files, and has reported any error.
     let expiries = files.into_iter().filter_map(|(name, file)| {

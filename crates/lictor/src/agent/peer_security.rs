@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use lictor_agent::{Agent, TokenKind};
-use lictor_config::RuntimeConfig;
+use lictor_config::{PeerTls, RuntimeConfig};
 use lictor_node::{EnrollmentOptions, Node};
 use lictor_peer::{Certificates, Security};
 use lictor_proto::go_compat;
@@ -14,7 +14,13 @@ use lictor_store::DataDir;
 
 /// Returns how peer connections are authenticated and encrypted.
 pub(super) fn load(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
-    let (certificates, keys) = (certificates(config)?, cluster_keys(config, dir)?);
+    let (certificates, keys) = (
+        certificates(&config.peer_tls, config.bootstrap)?,
+        cluster_keys(config, dir)?,
+    );
+    if let Err(error) = certificates.check_accepted_by_peers() {
+        tracing::warn!(%error, "connections between agents may fail; replace cert_file or ca_file, and reload");
+    }
     let policy = config.peer_tls.key_policy;
     let is_key_enforced = if config.server {
         policy.verify_incoming
@@ -28,19 +34,32 @@ pub(super) fn load(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Secu
         .with_certificates(certificates))
 }
 
-/// Loads the certificates for peer connections.
+/// Loads the certificates of a reloaded configuration, under the policy with which `running` was started.
 ///
 /// # Errors
 ///
-/// Returns a one-line error that names the unreadable or invalid file.
-pub(super) fn certificates(config: &RuntimeConfig) -> anyhow::Result<Certificates> {
-    let certificates = config.peer_tls.load()?;
+/// Returns a one-line error that names the files, if they are invalid or would cut this agent off.
+pub(super) fn reloaded_certificates(
+    config: &RuntimeConfig,
+    running: &Certificates,
+) -> anyhow::Result<Certificates> {
+    let tls = PeerTls {
+        policy: running.policy().clone(),
+        ..config.peer_tls.clone()
+    };
+    let newer = certificates(&tls, config.bootstrap)?;
+    running.check_reload(&newer).map_err(|error| tls.invalid(error))?;
+    Ok(newer)
+}
+
+fn certificates(tls: &PeerTls, bootstraps_alone: bool) -> anyhow::Result<Certificates> {
+    let certificates = tls.load()?;
     match certificates
         .check_server_name()
-        .map_err(|error| config.peer_tls.invalid(error))
+        .map_err(|error| tls.invalid(error))
     {
         // A server that forms a cluster by itself works as long as no agent connects to it.
-        Err(error) if config.bootstrap => {
+        Err(error) if bootstraps_alone => {
             tracing::warn!(%error, "other agents will reject this server's certificate");
         }
         checked => checked?,

@@ -40,19 +40,24 @@ impl<'a> Reloader<'a> {
         }
     }
 
-    /// Applies all reloadable settings, and logs the changed keys that require a restart.
+    /// Applies all reloadable settings, and returns the changed keys that require a restart.
     ///
     /// # Errors
     ///
-    /// Returns a one-line error if a definition or certificate is invalid. In that case no setting is
+    /// Returns a one-line error if a definition is invalid or a certificate is unusable. In that case no setting is
     /// changed.
-    pub(super) async fn apply(&self, mut config: RuntimeConfig) -> anyhow::Result<()> {
+    pub(super) async fn apply(&self, mut config: RuntimeConfig) -> anyhow::Result<Vec<String>> {
         // The settings of the `raft-kv-demo` command come from its own flags, which a reload does not read
         // again, so keep the current ones.
         config.raft_kv_demo.clone_from(&self.context.config.raft_kv_demo);
         let definitions = run::definitions(&config)?;
-        let tls = listeners::tls(&config, self.node.certificates())?;
-        let certificates = peer_security::certificates(&config)?;
+        let peer_tls = self.node.certificates();
+        let certificates = peer_tls.map(|running| peer_security::reloaded_certificates(&config, running));
+        let certificates = certificates.transpose()?;
+        let https = self.tls_sender.as_ref().map(|sender| sender.borrow().clone());
+        let https = https
+            .map(|running| listeners::reloaded_tls(&config, peer_tls, &running))
+            .transpose()?;
         self.agent
             .reload(definitions, config.node_meta.clone(), run::tokens(&config))
             .await
@@ -77,19 +82,18 @@ impl<'a> Reloader<'a> {
             self.node.enable_acl_tasks(AclConfig { initial_management });
         }
         let mut keys = running.keys_requiring_restart(&config);
-        match (&self.tls_sender, tls) {
-            (Some(tls_sender), Some(tls)) => drop(tls_sender.send_replace(tls)),
-            (None, None) => {}
-            // HTTPS can be enabled or disabled only at startup, so report this change as one that requires a
-            // restart.
-            _ => keys.push("tls.https.cert_file".to_owned()),
+        match self.tls_sender.as_ref().zip(https) {
+            Some((sender, Some(https))) => drop(sender.send_replace(https)),
+            // HTTPS can be disabled only at startup.
+            Some((_, None)) => keys.push("tls.https.cert_file".to_owned()),
+            None => {}
         }
-        if self
-            .node
-            .certificates()
-            .is_some_and(|running| !running.reload(&certificates))
-        {
-            keys.push("tls.internal_rpc".to_owned());
+        if let Some((running, newer)) = peer_tls.zip(certificates) {
+            running.reload(&newer);
+            // The aliases of these settings are reloadable for HTTPS, so they are not in `keys` yet.
+            if *running.policy() != config.peer_tls.policy {
+                keys.push("tls.internal_rpc".to_owned());
+            }
         }
         if !keys.is_empty() {
             tracing::warn!(
@@ -97,6 +101,6 @@ impl<'a> Reloader<'a> {
                 "some changed configuration keys cannot be reloaded; restart the agent to apply them"
             );
         }
-        Ok(())
+        Ok(keys)
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn settings(config: &RuntimeConfig) -> Telemetry {
         statsite_address: settings.statsite_address,
         dogstatsd_address: settings.dogstatsd_address,
         dogstatsd_tags: settings.dogstatsd_tags,
-        certificate_expiries: super::member_settings::certificate_expiries(config),
+        https_expiries: super::member_settings::https_expiries(config),
     }
 }
 

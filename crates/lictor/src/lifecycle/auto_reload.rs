@@ -41,16 +41,16 @@ impl ConfigWatcher {
     /// Starts watching, if `config` enables it. Call it within a tokio runtime, before the certificates are loaded.
     pub(crate) fn start(mut self, config: &RuntimeConfig, control: ControlHandle) {
         if config.reloads_automatically() {
-            self.watch_certificates(config);
+            self.watch(config.certificate_files());
             tokio::spawn(self.run(config.clone(), control));
         }
     }
 
-    fn watch_certificates(&mut self, config: &RuntimeConfig) {
+    fn watch(&mut self, certificates: Vec<PathBuf>) {
         for path in &self.certificates {
             self.loaded.remove(path);
         }
-        self.certificates = config.certificate_files();
+        self.certificates = certificates;
         self.loaded.extend(versions(self.certificates.clone()));
     }
 
@@ -88,8 +88,14 @@ impl ConfigWatcher {
             );
         }
         // The new paths are watched even if the reload fails, because their files may not exist yet.
-        self.watch_certificates(&config);
-        control.apply(config).await
+        let own = config.certificate_files();
+        self.watch([own.clone(), config.ca_files()].concat());
+        control.apply(config).await?;
+        // The CA files are watched only after a failure, when the missing CA of a new certificate may still arrive.
+        for path in self.certificates.extract_if(.., |path| !own.contains(path)) {
+            self.loaded.remove(&path);
+        }
+        Ok(())
     }
 }
 

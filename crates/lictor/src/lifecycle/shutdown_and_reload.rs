@@ -31,8 +31,8 @@ pub(crate) enum Leave {
 pub(crate) struct ReloadRequest {
     /// The new configuration, already loaded and validated.
     pub(crate) config: RuntimeConfig,
-    /// Receives the result of applying the configuration, which is reported to the requester.
-    pub(crate) done: oneshot::Sender<Result<(), String>>,
+    /// Receives the changed keys that require a restart, or the reason why nothing was applied.
+    pub(crate) done: oneshot::Sender<Result<Vec<String>, String>>,
 }
 
 /// The agent's receiver for shutdown and reload requests. Cheap to clone.
@@ -108,13 +108,14 @@ impl ControlHandle {
         });
     }
 
-    /// Reloads the configuration from its sources, passes it to the agent and waits until it is applied.
+    /// Reloads the configuration from its sources, passes it to the agent and waits until it is applied. Returns
+    /// the changed keys that require a restart.
     ///
     /// # Errors
     ///
     /// Returns a [`ConfigError`] if the configuration is invalid, the agent fails to apply it, or the agent
     /// is shutting down.
-    pub(crate) async fn reload(&self) -> Result<(), ConfigError> {
+    pub(crate) async fn reload(&self) -> Result<Vec<String>, ConfigError> {
         let sources = Arc::clone(&self.sources);
         let config = tokio::task::spawn_blocking(move || sources.load())
             .await
@@ -130,7 +131,7 @@ impl ControlHandle {
     }
 
     /// Passes a loaded configuration to the agent and waits until it is applied.
-    pub(super) async fn apply(&self, config: RuntimeConfig) -> Result<(), ConfigError> {
+    pub(super) async fn apply(&self, config: RuntimeConfig) -> Result<Vec<String>, ConfigError> {
         let applied = config.clone();
         let (done, outcome) = oneshot::channel();
         let shutting_down =
@@ -139,12 +140,12 @@ impl ControlHandle {
             .send(ReloadRequest { config, done })
             .await
             .map_err(|_| shutting_down())?;
-        outcome
+        let needs_restart = outcome
             .await
             .map_err(|_| shutting_down())?
             .map_err(ConfigError::Invalid)?;
         *self.reloaded.lock() = Some(applied);
-        Ok(())
+        Ok(needs_restart)
     }
 }
 
@@ -231,7 +232,7 @@ async fn stop_on(mut signal: Signal, name: &'static str, leave: Leave, handle: C
 async fn reload_on(mut hangup: Signal, handle: ControlHandle) {
     while hangup.recv().await.is_some() {
         match handle.reload().await {
-            Ok(()) => tracing::info!("configuration reloaded"),
+            Ok(_) => tracing::info!("configuration reloaded"),
             Err(error) => {
                 tracing::error!(%error, "failed to reload configuration; keeping the previous configuration");
             }

@@ -15,6 +15,8 @@ use crate::wire::agent_json::Member;
 const SERF_HEALTH: &str = "serfHealth";
 /// Explains why the agent knows no leader, and gives the next step.
 const X_NO_LEADER: HeaderName = HeaderName::from_static("x-lictor-no-leader");
+/// Response header of a reload that lists the changed keys that it did not apply.
+const X_NEEDS_RESTART: HeaderName = HeaderName::from_static("x-lictor-needs-restart");
 
 const FIELDS: &[Field] = &[
     Field::new("Name", FieldType::Text),
@@ -407,8 +409,11 @@ impl Drop for ShutdownOnDrop<'_> {
 pub(crate) async fn reload(ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = authorize_agent_write(&ctx)?;
     let reloaded = ctx.api.agent.request_reload(&permit).await?;
-    reloaded.map_err(|error| ApiError::internal(error.to_string()))?;
-    Ok(Reply::empty_json())
+    let needs_restart = reloaded.map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(match HeaderValue::try_from(needs_restart.join(", ")) {
+        Ok(keys) if !keys.is_empty() => Reply::empty_json().with_header(X_NEEDS_RESTART, keys),
+        _ => Reply::empty_json(),
+    })
 }
 
 fn authorize_agent_write(ctx: &RequestContext) -> Result<Permit, ApiError> {

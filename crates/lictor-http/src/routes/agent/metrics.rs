@@ -205,7 +205,8 @@ fn add_certificates(encoder: &mut MetricsEncoder, api: &ApiState) {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs() as f64;
-    let expiries = api.options().telemetry.certificate_expiries.clone();
+    let mut expiries = api.options().telemetry.https_expiries.clone();
+    expiries.extend(api.node.certificate_expiries());
     let help = "Seconds until a certificate or CA of this agent expires. Negative once it has expired.";
     let all = encoder.family(MetricKind::Gauge, "lictor.tls.certificate_expiry_seconds", help);
     for (certificate, expires_at) in &expiries {
@@ -214,7 +215,10 @@ fn add_certificates(encoder: &mut MetricsEncoder, api: &ApiState) {
     let help =
         "Seconds until the certificate for connections between agents expires, or else that for HTTPS.";
     let own = encoder.family(MetricKind::Gauge, "consul.agent.tls.cert.expiry", help);
-    if let Some(expires_at) = expiries.get("internal_rpc").or(expiries.get("https")) {
+    if let Some(expires_at) = ["auto_encrypt", "internal_rpc", "https"]
+        .iter()
+        .find_map(|kind| expiries.get(kind))
+    {
         own.number(&[], *expires_at as f64 - now);
     }
 }
