@@ -216,9 +216,8 @@ pub struct PeerTls {
     pub ca_file: Option<PathBuf>,
     /// This agent's certificate.
     pub identity: Option<KeyPairFiles>,
-    /// Whether the setting that authenticates this agent's peers is `false`, as opposed to absent. It is
-    /// `verify_incoming` on a server, and `verify_outgoing` on a client agent.
-    pub declines_verification: bool,
+    /// Those of `verify_incoming`, `verify_outgoing` and `verify_server_hostname` that are `false`, as opposed to absent.
+    pub declined: Vec<&'static str>,
     /// The DNS names and IP addresses that a client agent requests through `auto_encrypt`.
     pub auto_encrypt_names: Vec<String>,
     /// Validity period of the certificates that a server issues through `auto_encrypt`.

@@ -186,8 +186,15 @@ pub(crate) fn internal_rpc(
     let incoming = flag("verify_incoming", Some("verify_incoming_rpc"));
     let (outgoing, hostname) = (
         flag("verify_outgoing", None),
-        flag("verify_server_hostname", None) == Some(true),
+        flag("verify_server_hostname", None),
     );
+    let flags = [
+        ("verify_incoming", incoming),
+        ("verify_outgoing", outgoing),
+        ("verify_server_hostname", hostname),
+    ];
+    let declined = flags.into_iter().filter(|(_, flag)| *flag == Some(false));
+    let hostname = hostname == Some(true);
     let (ca_file, identity) = files("internal_rpc", merged)?;
     let (issues, enrolls) = (
         merged.is_enabled("auto_encrypt.allow_tls"),
@@ -236,7 +243,7 @@ pub(crate) fn internal_rpc(
         },
         ca_file,
         identity,
-        declines_verification: (if is_server { incoming } else { outgoing }) == Some(false),
+        declined: declined.map(|(name, _)| name).collect(),
         auto_encrypt_names: auto_encrypt_names(merged, warnings),
         auto_encrypt_ttl: auto_encrypt_ttl(merged)?,
     })

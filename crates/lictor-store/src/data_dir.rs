@@ -7,7 +7,7 @@
 //! | `RELEASE` | the newest Lictor version that has written to the directory, such as `1.2.3` |
 //! | `CLUSTER` | the `BootstrapRecord`, which names the server's cluster; initially absent |
 //! | `KEYRING` | the cluster keys in hex, one per line, primary key first |
-//! | `MUTUAL_TLS` | empty; present once the agent has used certificates for peer connections |
+//! | `PEER_AUTH` | the settings that authenticated peers at the last start, one name per line |
 //! | `AUTO_ENCRYPT_CA` | the CA that issues certificates to client agents, with its key; absent without `auto_encrypt` |
 //! | `SHOWN` | the read and log watermarks, and the log positions that the members have acknowledged |
 //! | `BALLAST` | no data; holds space that is released when the disk is full |
@@ -156,23 +156,19 @@ impl DataDir {
         KeyringFile(self.path.join("KEYRING"))
     }
 
-    /// Returns the path of the file whose presence shows that the agent has used certificates for peer
-    /// connections.
-    pub fn mutual_tls_marker_path(&self) -> PathBuf {
-        self.path.join("MUTUAL_TLS")
+    /// Returns the path of the file that lists the settings that authenticated the agent's peers at its last start.
+    pub fn peer_auth_path(&self) -> PathBuf {
+        self.path.join("PEER_AUTH")
     }
 
-    /// Durably creates the file at [`Self::mutual_tls_marker_path`], unless it exists.
+    /// Durably replaces the file at [`Self::peer_auth_path`].
     ///
     /// # Errors
     ///
     /// Returns [`StoreError::Io`] if the file cannot be written.
-    pub fn mark_mutual_tls(&self) -> Result<(), StoreError> {
-        let path = self.mutual_tls_marker_path();
-        if path.exists() {
-            return Ok(());
-        }
-        write_atomic(&path, &[]).map_err(|cause| StoreError::Io { path, cause })
+    pub fn save_peer_auth(&self, text: &str) -> Result<(), StoreError> {
+        let path = self.peer_auth_path();
+        write_atomic(&path, text.as_bytes()).map_err(|cause| StoreError::Io { path, cause })
     }
 
     /// Returns the path of the file that records the highest log position served to readers (the read
@@ -282,7 +278,7 @@ fn is_data_entry(name: &str) -> bool {
         "RELEASE",
         "CLUSTER",
         "KEYRING",
-        "MUTUAL_TLS",
+        "PEER_AUTH",
         "BALLAST",
         "restore",
         "corrupt",

@@ -6,6 +6,7 @@ mod dns;
 mod listeners;
 mod member_settings;
 mod memory_limit;
+mod peer_auth_record;
 mod peer_security;
 mod raft_kv_demo;
 mod reload;

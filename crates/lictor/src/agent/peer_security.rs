@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use lictor_agent::{Agent, TokenKind};
@@ -21,13 +21,7 @@ pub(super) fn load(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Secu
     if let Err(error) = certificates.check_accepted_by_peers() {
         tracing::warn!(%error, "connections between agents may fail; replace cert_file or ca_file, and reload");
     }
-    let policy = config.peer_tls.key_policy;
-    let is_key_enforced = if config.server {
-        policy.verify_incoming
-    } else {
-        policy.verify_outgoing
-    };
-    check_mutual_tls_marker(config, dir, keys.is_some() && is_key_enforced)?;
+    super::peer_auth_record::check_and_update(config, dir, keys.is_some())?;
     let security = keys.unwrap_or_else(Security::plaintext);
     Ok(security
         .with_key_policy(config.peer_tls.key_policy)
@@ -98,39 +92,6 @@ pub(super) fn start_auto_encrypt(
             secrets.find(|secret| !secret.is_empty()).unwrap_or_default()
         }),
     });
-    Ok(())
-}
-
-/// Records in the data directory that certificates authenticate this agent's peers, so that lost settings cannot open
-/// the cluster. A setting that is `false` is not lost, and removes the record.
-fn check_mutual_tls_marker(config: &RuntimeConfig, dir: &DataDir, requires_key: bool) -> anyhow::Result<()> {
-    let (tls, marker) = (&config.peer_tls, dir.mutual_tls_marker_path());
-    let (setting, is_verified) = if config.server {
-        ("verify_incoming", tls.policy.verify_incoming)
-    } else {
-        ("verify_outgoing", tls.policy.verify_outgoing)
-    };
-    if is_verified {
-        return Ok(dir.mark_mutual_tls()?);
-    }
-    if !marker
-        .try_exists()
-        .with_context(|| format!("failed to check for {}", marker.display()))?
-    {
-        return Ok(());
-    }
-    if tls.declines_verification {
-        return std::fs::remove_file(&marker)
-            .with_context(|| format!("failed to remove {}", marker.display()));
-    }
-    if !requires_key {
-        bail!(
-            "refusing to start with unauthenticated peer connections because this agent has used mutual TLS; \
-             restore the tls block with {setting} = true, or set that to false or delete {} to turn \
-             authentication off",
-            marker.display()
-        );
-    }
     Ok(())
 }
 
