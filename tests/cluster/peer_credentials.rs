@@ -1,197 +1,30 @@
 //! The permissions of each credential on the server RPC port, and their end when the credential is removed.
-//!
-//! The tests play a compromised agent with the peer transport, and send well-formed requests that an agent
-//! would not.
 
 use std::fs;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use lictor_peer::{
-    AdmitError, BulkStream, Certificates, Config, Handler, Identity, Limits, Peers, RawStream, RemotePeer,
-    Security, TlsPolicy,
-};
+use lictor_peer::{Certificates, Identity, Security, TlsPolicy};
+use lictor_proto::Command;
 use lictor_proto::v1::{
-    AgentHeartbeat, AgentHeartbeatReply, AgentProposal, CheckRow, ClientAgent, Deregister, KeyringReply,
-    KeyringRequest, KvDelete, NodeRow, Register, ServiceRow, keyring_request,
+    AgentHeartbeat, AgentHeartbeatReply, CheckRow, Deregister, KeyringReply, KeyringRequest, KvDelete,
+    NodeRow, Register, ServiceRow, keyring_request,
 };
-use lictor_proto::{Command, RaftId};
-use lictor_tests::{Cluster, Server, free_port, join_address, skip, wait_until};
+use lictor_tests::{Cluster, join_address, skip, wait_until};
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::runtime::Runtime;
-use uuid::Uuid;
 
 use crate::TIMEOUT;
 use crate::bootstrap::await_log_line;
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token, request_with_token};
 use crate::mutual_tls::TestCa;
 use crate::node_ownership::{FOREIGN_CHECK_IDS, node_state, with_acl_server};
+use crate::test_peer::{AGENT_HEARTBEAT, AGENT_LEAVE, AGENT_TUNNEL, KEYRING, PROPOSE, TestPeer, identity};
 
-const PROPOSE: u16 = 1;
-const AGENT_HEARTBEAT: u16 = 60;
-const AGENT_PROPOSE: u16 = 61;
-const AGENT_LEAVE: u16 = 63;
-const AGENT_TUNNEL: u16 = 65;
-const KEYRING: u16 = 80;
-/// The only RPCs and streams that a client certificate permits.
-const AGENT_RPCS: [u16; 5] = [53, AGENT_HEARTBEAT, AGENT_PROPOSE, AGENT_LEAVE, 67];
-const AGENT_STREAMS: [u16; 3] = [AGENT_TUNNEL, 68, 69];
-/// An upper bound on the identifiers of RPCs and streams.
-const KINDS_END: u16 = 128;
-const CA_FILE: &str = "consul-agent-ca.pem";
-
-type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-struct NoHandler;
-
-impl Handler for NoHandler {
-    fn admit(&self, _: &RemotePeer) -> Result<(), AdmitError> {
-        Err(AdmitError::NotAServer)
-    }
-
-    fn on_raft_message(&self, _: RaftId, _: Bytes) {}
-
-    fn on_rpc(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes) -> BoxFuture<Bytes> {
-        Box::pin(async { Bytes::new() })
-    }
-
-    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<()> {
-        Box::pin(async {})
-    }
-
-    fn on_connected(&self, _: RaftId) {}
-
-    fn on_unreachable(&self, _: RaftId) {}
-}
-
-/// A peer that is controlled by the test.
-struct TestPeer {
-    peers: Peers,
-    /// The Raft ID of the server that this peer is connected to.
-    server: RaftId,
-    runtime: Runtime,
-}
-
-impl TestPeer {
-    fn connect(server: &Server, name: &str, security: Security) -> Result<Self> {
-        Self::connect_as(server, name, RaftId(Uuid::new_v4().as_u64_pair().1), security)
-    }
-
-    fn connect_as(server: &Server, name: &str, raft_id: RaftId, security: Security) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()?;
-        let config = Config {
-            identity: Identity {
-                node_id: Uuid::new_v4(),
-                raft_id,
-                name: name.to_owned(),
-                address: format!("127.0.0.1:{}", free_port()?),
-                datacenter: "dc1".to_owned(),
-                version: "test".to_owned(),
-            },
-            cluster: None,
-            security,
-            limits: Limits {
-                ping_timeout: TIMEOUT,
-                ..Limits::default()
-            },
-        };
-        let (peers, address) = (
-            Peers::new(config, Arc::new(NoHandler)),
-            join_address(server.node_config()),
-        );
-        let server = runtime.block_on(async {
-            let probe = peers.call_address(&address, AGENT_HEARTBEAT, Bytes::new(), Instant::now() + TIMEOUT);
-            let (remote, _) = probe.await?;
-            peers.set_cluster(remote.cluster.context("the server has no cluster")?);
-            peers.set_rpc_only_address(remote.identity.raft_id, &address);
-            Ok::<_, anyhow::Error>(remote.identity.raft_id)
-        })?;
-        Ok(Self {
-            peers,
-            server,
-            runtime,
-        })
-    }
-
-    fn call(&self, kind: u16, body: impl Into<Bytes>) -> Result<Bytes> {
-        let call = self
-            .peers
-            .call(self.server, kind, body.into(), Instant::now() + TIMEOUT);
-        Ok(self.runtime.block_on(call)?)
-    }
-
-    /// Opens a stream, and returns it if the server sends data on it.
-    fn open(&self, kind: u16) -> Result<Option<RawStream>> {
-        self.runtime.block_on(async {
-            let mut stream = self
-                .peers
-                .open_bulk_stream(self.server, kind, &[])
-                .await?
-                .into_raw();
-            let has_data = tokio::time::timeout(TIMEOUT, stream.wait_for_data())
-                .await?
-                .is_ok();
-            Ok(has_data.then_some(stream))
-        })
-    }
-
-    /// Opens a tunnel to the HTTP API, and sends the HTTP/2 preface with empty settings.
-    fn open_tunnel(&self) -> Result<RawStream> {
-        let mut tunnel = self
-            .open(AGENT_TUNNEL)?
-            .context("the server refused the tunnel")?;
-        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-        self.runtime.block_on(tunnel.write_all(preface))?;
-        ensure!(self.is_open(&mut tunnel)?);
-        Ok(tunnel)
-    }
-
-    /// Returns whether the server acknowledges an HTTP/2 ping on `tunnel`.
-    fn is_open(&self, tunnel: &mut RawStream) -> Result<bool> {
-        let ping = async {
-            tunnel.write_all(b"\0\0\x08\x06\0\0\0\0\0is-open?").await?;
-            tunnel.flush().await?;
-            let mut received = Vec::new();
-            while !received.ends_with(b"is-open?") {
-                received.push(tunnel.read_u8().await?);
-            }
-            Ok::<_, std::io::Error>(())
-        };
-        self.runtime
-            .block_on(async { Ok(tokio::time::timeout(TIMEOUT, ping).await?.is_ok()) })
-    }
-
-    fn own_node(&self) -> NodeRow {
-        NodeRow {
-            node: self.peers.identity().name.clone(),
-            id: self.peers.identity().node_id.to_string(),
-            client: Some(ClientAgent::default()),
-            ..NodeRow::default()
-        }
-    }
-
-    fn propose_as_agent(&self, command: Command) -> Result<Bytes> {
-        self.propose_with_token("", command)
-    }
-
-    fn propose_with_token(&self, token: &str, command: Command) -> Result<Bytes> {
-        let proposal = AgentProposal {
-            token: token.to_owned(),
-            entry: command.to_entry_bytes().into(),
-        };
-        self.call(AGENT_PROPOSE, proposal.encode_to_vec())
-    }
-}
+const KEY_OFF: &str = "encrypt_verify_incoming = false\nencrypt_verify_outgoing = false";
+pub(crate) const CA_FILE: &str = "consul-agent-ca.pem";
 
 /// Returns the credentials of a peer that trusts `trusted` and has the first `role` certificate of `issuer`.
 fn certificates(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Certificates> {
@@ -209,12 +42,15 @@ fn certificates(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Certifi
     )?)
 }
 
-fn credentials(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Security> {
+pub(crate) fn credentials(trusted: &TestCa, issuer: &TestCa, role: &str) -> Result<Security> {
     Ok(Security::plaintext().with_certificates(certificates(trusted, issuer, role)?))
 }
 
 /// Runs a test on `count` servers with certificates. The cluster is then configured with a client certificate.
-fn with_certificates(count: usize, test: impl FnOnce(&mut Cluster, &TestCa) -> Result<()>) -> Result<()> {
+pub(crate) fn with_certificates(
+    count: usize,
+    test: impl FnOnce(&mut Cluster, &TestCa) -> Result<()>,
+) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
@@ -235,42 +71,17 @@ fn delete_key() -> Command {
 }
 
 #[test]
-fn client_certificate_permits_only_the_requests_of_a_client_agent() -> Result<()> {
+fn only_a_server_certificate_permits_a_forwarded_write() -> Result<()> {
     with_certificates(1, |cluster, ca| {
         let server = cluster.server(0);
         ensure!(server.put("/v1/kv/a", "1")?.is_true());
-        let agent = TestPeer::connect(server, "web-1", credentials(ca, ca, "client")?)?;
 
-        agent.call(PROPOSE, delete_key().to_entry_bytes())?;
-        ensure!(
-            server.get("/v1/kv/a")?.status == 200,
-            "a client certificate deleted a key"
-        );
-        for kind in 0..KINDS_END {
-            if !AGENT_RPCS.contains(&kind) {
-                ensure!(
-                    agent.call(kind, Bytes::new())?.is_empty(),
-                    "RPC {kind} was served"
-                );
-            }
-            if !AGENT_STREAMS.contains(&kind) {
-                ensure!(agent.open(kind)?.is_none(), "stream {kind} was served");
-            }
+        for (role, expected) in [("client", 200), ("server", 404)] {
+            let peer = TestPeer::connect(server, &format!("{role}-9"), credentials(ca, ca, role)?)?;
+            peer.call(PROPOSE, delete_key().to_entry_bytes())?;
+
+            ensure!(server.get("/v1/kv/a")?.status == expected, "{role}");
         }
-        // Some requests have no response even if they are served, so count the refusals as well.
-        let expected = 1 + 2 * usize::from(KINDS_END) - AGENT_RPCS.len() - AGENT_STREAMS.len();
-        wait_until("the server to log each refusal", TIMEOUT, || {
-            let refusals = server.log().matches("refused peer request").count();
-            ensure!(refusals == expected, "{refusals} refusals instead of {expected}");
-            Ok(Some(()))
-        })?;
-
-        let peer = TestPeer::connect(server, "server-9", credentials(ca, ca, "server")?)?;
-        peer.call(PROPOSE, delete_key().to_entry_bytes())?;
-        ensure!(
-            server.get("/v1/kv/a")?.status == 404,
-            "a server certificate should permit the write"
-        );
         Ok(())
     })
 }
@@ -303,9 +114,14 @@ fn client_certificate_cannot_change_the_address_of_a_server() -> Result<()> {
         let peers = leader.get("/v1/status/peers")?.json()?;
         let raft_id = TestPeer::connect(follower, "web-1", credentials(ca, ca, "client")?)?.server;
 
-        let Err(error) =
-            TestPeer::connect_as(leader, follower.node(), raft_id, credentials(ca, ca, "client")?)
-        else {
+        let Err(error) = TestPeer::connect_as(
+            leader,
+            Identity {
+                raft_id,
+                ..identity(follower.node())?
+            },
+            credentials(ca, ca, "client")?,
+        ) else {
             bail!("the leader accepted the follower's Raft ID from a client certificate");
         };
 
@@ -551,7 +367,10 @@ fn stored_cluster_key_stays_in_force_without_encrypt() -> Result<()> {
         for number in 0..2 {
             await_log_line(cluster.server(number), &["WARN", "using the stored keyring"])?;
         }
-        ensure!(restart(cluster, "disable_keyring_file = true")?);
+        ensure!(restart(
+            cluster,
+            &format!("disable_keyring_file = true\n{KEY_OFF}")
+        )?);
         for number in 0..2 {
             fs::remove_file(cluster.server(number).data_dir().join("KEYRING"))?;
         }
@@ -559,52 +378,8 @@ fn stored_cluster_key_stays_in_force_without_encrypt() -> Result<()> {
             cluster,
             &format!("{encrypt}disable_keyring_file = true")
         )?);
-        ensure!(
-            restart(cluster, "ui = false")?,
-            "the key was stored despite disable_keyring_file"
-        );
+        ensure!(!cluster.server(0).data_dir().join("KEYRING").exists());
+        ensure!(restart(cluster, KEY_OFF)?);
         Ok(())
-    })
-}
-
-#[test]
-fn agent_that_has_used_certificates_does_not_start_without_authentication() -> Result<()> {
-    if lictor_tests::is_consul()? {
-        return skip("this test is specific to Lictor servers");
-    }
-    let ca = TestCa::new()?;
-    let file = ca.0.path().join("tls.hcl");
-    fs::write(&file, ca.issue(0)?)?;
-    Cluster::new(1, 1)?.run_test(|cluster| {
-        cluster.launch_with(0, |options| {
-            options.args = vec![format!("-config-file={}", file.display())];
-        })?;
-        cluster.await_ready()?;
-        let server = cluster.server_mut(0);
-        let marker = server.data_dir().join("MUTUAL_TLS");
-        ensure!(server.put("/v1/kv/a", "1")?.is_true());
-        let key = STANDARD.encode([1; 32]);
-
-        // A change to a cluster key needs no confirmation.
-        fs::write(&file, format!("encrypt = \"{key}\"\ndisable_keyring_file = true"))?;
-        server.crash_and_restart()?;
-        let optional_key =
-            format!("encrypt = \"{key}\"\ndisable_keyring_file = true\nencrypt_verify_incoming = false");
-        for config in ["ui = false", "disable_keyring_file = true", &optional_key] {
-            fs::write(&file, config)?;
-            if !server.has_exited()? {
-                server.kill()?;
-            }
-            server.relaunch()?;
-            ensure!(server.await_ready().is_err(), "the server started with {config}");
-            ensure!(!server.await_exit()?.success());
-            await_log_line(server, &["mutual TLS", &format!("delete {}", marker.display())])?;
-        }
-
-        fs::remove_file(marker)?;
-        server.relaunch()?;
-        server.await_ready()?;
-        ensure!(server.get("/v1/kv/a?raw")?.text() == "1");
-        TestPeer::connect(server, "outsider", Security::plaintext()).map(drop)
     })
 }

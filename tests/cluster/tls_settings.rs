@@ -19,17 +19,18 @@ use crate::upgrade::baseline_binary;
 use crate::voter_changes::{acquire, ensure_locks_stay_held};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
-const ENCRYPT: &str = "encrypt = \"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=\"\n";
-const STRONG: &str = "verify_incoming = true\nverify_outgoing = true\nverify_server_hostname = true\n";
+pub(crate) const ENCRYPT: &str = "encrypt = \"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=\"\n";
+pub(crate) const STRONG: &str =
+    "verify_incoming = true\nverify_outgoing = true\nverify_server_hostname = true\n";
 
 /// Returns the path of a file that `tests/certificates/generate.sh` has made.
-fn fixture(name: &str) -> String {
+pub(crate) fn fixture(name: &str) -> String {
     let path = lictor_tests::repository_path(&format!("tests/certificates/{name}.pem"));
     path.display().to_string()
 }
 
 /// Returns the settings for the CA `ca` and, unless it is empty, the certificate `own`.
-fn files(ca: &str, own: &str) -> String {
+pub(crate) fn files(ca: &str, own: &str) -> String {
     let identity = format!("cert_file = {0:?}\nkey_file = {0:?}\n", fixture(own));
     format!(
         "ca_file = {:?}\n{}",
@@ -38,14 +39,14 @@ fn files(ca: &str, own: &str) -> String {
     )
 }
 
-fn run(cluster: Cluster, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+pub(crate) fn run(cluster: Cluster, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("this test is specific to Lictor servers");
     }
     cluster.run_test(test)
 }
 
-fn await_write(agent: &Server) -> Result<()> {
+pub(crate) fn await_write(agent: &Server) -> Result<()> {
     wait_until("a write to succeed", TIMEOUT, || {
         Ok(agent.put("/v1/kv/a", "1")?.is_true().then_some(()))
     })
@@ -239,7 +240,7 @@ fn client_agent_needs_only_the_ca_and_follows_a_key_rotation() -> Result<()> {
 }
 
 /// Returns the active root of `auto_encrypt`, as the Helm chart fetches it.
-fn await_root(agent: &Server) -> Result<String> {
+pub(crate) fn await_root(agent: &Server) -> Result<String> {
     wait_until("the CA to be ready", TIMEOUT, || {
         let response = agent.get("/v1/agent/connect/ca/roots")?;
         ensure!(!response.text().contains("PRIVATE"), "{}", response.text());
