@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use lictor_peer::Security;
 use lictor_proto::Command;
 use lictor_proto::v1::{NodeRow, Register};
-use lictor_tests::{Cluster, Server, exchange, wait_until};
+use lictor_tests::{Cluster, Response, Server, exchange, wait_until};
 use serde_json::{Value, json};
 
 use crate::TIMEOUT;
@@ -18,19 +18,36 @@ use crate::peer_credentials::{credentials, with_certificates};
 use crate::test_peer::TestPeer;
 use crate::tls_settings::run;
 
+/// Sends a GET with the management token.
+fn get(agent: &Server, target: &str) -> Result<Value> {
+    request_with_token(agent, MANAGEMENT_TOKEN, "GET", target, &Value::Null)?.json()
+}
+
+/// Sends a PUT with the management token.
+fn put(agent: &Server, target: &str, body: impl AsRef<[u8]>) -> Result<Response> {
+    let response = agent.client().request(
+        "PUT",
+        target,
+        &[("X-Consul-Token", MANAGEMENT_TOKEN)],
+        body.as_ref(),
+    )?;
+    ensure!(response.status == 200, "{target}: {}", response.text());
+    Ok(response)
+}
+
 /// Keeps the history of `prefix`, and gives `key` an old version.
 fn write_history(server: &Server, prefix: &str, key: &str) -> Result<()> {
     let rule = r#"{"MaxAge": "1h", "MaxBytes": 2000}"#;
-    ensure!(server.put(&format!("/v1/kv-retention/{prefix}"), rule)?.is_true());
+    put(server, &format!("/v1/kv-retention/{prefix}"), rule)?;
     for value in ["old", "new"] {
-        ensure!(server.put(&format!("/v1/kv/{key}"), value)?.is_true());
+        put(server, &format!("/v1/kv/{key}"), value)?;
     }
     ensure!(has_history(server, key)?);
     Ok(())
 }
 
 fn has_history(server: &Server, key: &str) -> Result<bool> {
-    Ok(!server.get(&format!("/v1/kv/{key}?history"))?.json()?[1].is_null())
+    Ok(!get(server, &format!("/v1/kv/{key}?history"))?[1].is_null())
 }
 
 #[test]
@@ -55,7 +72,7 @@ fn tunnel_does_not_reach_the_agent_endpoints_of_the_server() -> Result<()> {
             ensure!(status == 403, "{path}: {status}");
         }
 
-        ensure!(server.get("/v1/agent/checks")?.json()? == json!({}));
+        ensure!(get(server, "/v1/agent/checks")? == json!({}));
         Ok(())
     })
 }
@@ -81,11 +98,7 @@ fn blocked_keys_keep_their_history() -> Result<()> {
         }
 
         ensure!(has_history(server, "app/secret/a")?);
-        ensure!(
-            agent
-                .put("/v1/kv-retention/other/", r#"{"MaxAge": "1h"}"#)?
-                .is_true()
-        );
+        put(&agent, "/v1/kv-retention/other/", r#"{"MaxAge": "1h"}"#)?;
         Ok(())
     })
 }
@@ -97,7 +110,7 @@ fn agent_needs_node_write_to_store_more_than_its_identity() -> Result<()> {
         let (server, agent) = (cluster.server(0), cluster.launch_client_agent("web-1", "")?);
         let await_node = |has_details: bool| {
             wait_until("the node to be registered", TIMEOUT, || {
-                let node = server.get("/v1/catalog/node/web-1")?.json()?["Node"].take();
+                let node = get(server, "/v1/catalog/node/web-1")?["Node"].take();
                 Ok((node.is_object() && (!has_details || node["Meta"].is_object())).then_some(node))
             })
         };
@@ -110,13 +123,11 @@ fn agent_needs_node_write_to_store_more_than_its_identity() -> Result<()> {
             "{node}"
         );
         let set_token = |token: &str| {
-            ensure!(
-                agent
-                    .put("/v1/agent/token/agent", json!({"Token": token}).to_string())?
-                    .status
-                    == 200
-            );
-            Ok(())
+            put(
+                &agent,
+                "/v1/agent/token/agent",
+                json!({"Token": token}).to_string(),
+            )
         };
         let (token, _) = create_token(server, "web-1", r#"node "web-1" { policy = "write" }"#)?;
         set_token("")?;
@@ -151,7 +162,7 @@ fn oversized_node_is_refused_with_any_token() -> Result<()> {
             )?;
 
             ensure!(
-                server.get("/v1/catalog/node/web-1")?.json()?.is_object() == is_stored,
+                get(server, "/v1/catalog/node/web-1")?.is_object() == is_stored,
                 "{len} bytes"
             );
         }
@@ -225,10 +236,7 @@ fn audit_record_names_a_token_that_was_created_during_the_upload() -> Result<()>
             write!(stream, "PUT /v1/txn HTTP/1.1\r\n{headers}\r\n\r\n")?;
             await_records("OperationStart")?;
             let token = json!({"SecretID": SECRET, "Policies": [{"Name": "global-management"}]});
-            let token = cluster
-                .server(0)
-                .put("/v1/acl/token", token.to_string())?
-                .json()?;
+            let token = put(cluster.server(0), "/v1/acl/token", token.to_string())?.json()?;
 
             ensure!(exchange(&mut stream, body.as_bytes())?.status == 200);
 
