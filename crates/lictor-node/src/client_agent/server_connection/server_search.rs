@@ -202,7 +202,10 @@ impl Upstream {
             search.refused_at.get_or_insert_with(Instant::now);
             search.is_duplicate |= !reply.duplicate_address.is_empty();
             // A copy belongs to its original's cluster. Otherwise it would enter a rebuilt one before the original.
-            if let (true, None, Some(cluster)) = (search.is_duplicate, self.peers.cluster(), remote.cluster) {
+            if search.is_duplicate
+                && self.peers.cluster().is_none()
+                && let Some(cluster) = remote.cluster
+            {
                 search.record_contact();
                 self.peers.set_cluster(cluster);
             }
