@@ -11,7 +11,6 @@ use lictor_tests::{Cluster, Response, Server, exchange, wait_until};
 use serde_json::{Value, json};
 
 use crate::TIMEOUT;
-use crate::bootstrap::await_log_line;
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token, request_with_token};
 use crate::node_ownership::with_acl_server;
 use crate::peer_credentials::{credentials, with_certificates};
@@ -130,8 +129,15 @@ fn agent_needs_node_write_to_store_more_than_its_identity() -> Result<()> {
             )
         };
         let (token, _) = create_token(server, "web-1", r#"node "web-1" { policy = "write" }"#)?;
-        set_token("")?;
-        await_log_line(&agent, &["WARN", "failed to sync", "node:write"])?;
+        // Setting a token starts a sync. The agent is told of the denial once it has nothing else to register.
+        wait_until("the agent to report the denial", TIMEOUT, || {
+            set_token("")?;
+            Ok(agent
+                .log()
+                .lines()
+                .any(|line| line.contains("WARN") && line.contains("node:write"))
+                .then_some(()))
+        })?;
         set_token(&token)?;
         ensure!(await_node(true)?["Meta"]["rack"] == "r1");
         Ok(())
@@ -175,7 +181,7 @@ fn nohistory_needs_the_permission_to_purge() -> Result<()> {
     with_acl_server(|cluster| {
         let server = cluster.server(0);
         write_history(server, "app/", "app/b/key")?;
-        ensure!(server.put("/v1/kv/app/a/large", [0; 3000])?.is_true());
+        put(server, "/v1/kv/app/a/large", [0; 3000])?;
         let rules = r#"key_prefix "app/a/" { policy = "write" }"#;
         let (tenant, _) = create_token(server, "tenant", rules)?;
         let (operator, _) = create_token(server, "operator", &format!(r#"{rules} operator = "write""#))?;
