@@ -112,9 +112,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-telemetry",
         ],
     ),
+    ("lictor-http-transport", &["lictor-node", "lictor-telemetry"]),
     (
         "lictor-http",
         &[
+            "lictor-http-transport",
             "lictor-acl",
             "lictor-auth",
             "lictor-filter",

@@ -1,10 +1,10 @@
-//! The Consul-compatible HTTP API: listeners, routing, request parsing, responses and blocking queries.
+//! The Consul-compatible HTTP API: routing, request parsing, responses and blocking queries.
 //!
 //! This crate contains no state machine logic. Writes become commands that `lictor-node` proposes. Reads run
 //! against an immutable view of `lictor-state` on the connection's own task, without switching threads.
 //!
 //! ```text
-//! server ── accept, limits ──> conn ── hyper ──> service ── clean path, find route, check method ──> route
+//! lictor-http-transport ───────────────────────> dispatch ── clean path, find route, apply policy ──> route
 //!                                                   │                                                 │
 //!                     non-blocking single-key read ─┘                            routes/* ─────────> handler
 //!                                   │                                                                 │
@@ -29,6 +29,7 @@ mod wire;
 
 pub use ipnet::IpNet;
 pub use lictor_auth::{AclSettings, DownPolicy};
+pub use lictor_http_transport::{HttpsConfig, Listener};
 pub use lictor_telemetry::MetricNames;
 pub use request::api_options::{Monitor, Options};
 pub use request::audit::{Audit, AuditSettings, AuditSink};
@@ -38,5 +39,4 @@ pub use request::origin_check::AllowedHosts;
 pub use request::rate_limit::{RequestLimits, RequestMode};
 pub use request::telemetry::Telemetry;
 pub use routes::agent::metrics::MetricsDumper;
-pub use server::https_config::HttpsConfig;
-pub use server::{Api, Handle, Listener, serve};
+pub use server::{Api, Handle, serve};

@@ -23,18 +23,14 @@ mod values_on_disk;
 mod web_ui;
 
 use std::mem::size_of;
-use std::sync::Arc;
 
 use lictor_agent::{Agent, Config};
 use lictor_node::{Identity, Node};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::net::TcpListener;
 
 use self::raw_http_client::Connection;
 use crate::request::context::RequestContext;
 use crate::routes::{kv, session};
-use crate::server::ShutdownStage;
-use crate::server::connection_limit::ConnPermit;
 use crate::server::request_dispatch::ResponseFuture;
 use crate::{Api, Handle, Limits, Listener, Options};
 
@@ -118,12 +114,6 @@ fn size_of_future<F>(_: fn(RequestContext) -> F) -> usize {
     size_of::<F>()
 }
 
-fn connection_size<F>(
-    _: fn(TcpStream, Arc<crate::server::Server>, watch::Receiver<ShutdownStage>, Option<ConnPermit>) -> F,
-) -> usize {
-    size_of::<F>()
-}
-
 /// Bounds the memory of an idle blocking query, which holds one boxed handler future in addition to hyper's
 /// buffers.
 #[test]
@@ -141,6 +131,6 @@ fn blocking_query_future_is_at_most_one_kilobyte() {
         "{}",
         size_of::<ResponseFuture>()
     );
-    let connection = connection_size(crate::server::conn::serve_h1::<TcpStream>);
+    let connection = lictor_http_transport::connection_task_bytes::<crate::server::Server>();
     assert!(connection <= 1280, "{connection}");
 }

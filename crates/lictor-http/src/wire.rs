@@ -1,12 +1,10 @@
-//! Wire formats: Go-compatible JSON encoding and decoding, the API representations of rows, and HTTP/1
-//! request framing.
+//! Wire formats: Go-compatible JSON encoding and decoding, and the API representations of rows.
 
 pub(crate) mod agent_json;
 pub(crate) mod audit_log_json;
 pub(crate) mod catalog_decode;
 pub(crate) mod catalog_json;
 mod check_definition;
-pub(crate) mod http1_framing;
 pub(crate) mod json;
 pub(crate) mod json_decode;
 pub(crate) mod kv_json;

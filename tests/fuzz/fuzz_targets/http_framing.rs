@@ -18,9 +18,9 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-// Include the source file by path, because the module is private to `lictor-http`. It depends on nothing else
+// Include the source file by path, because the module is private to `lictor-http-transport`. It depends on nothing else
 // in that crate.
-#[path = "../../../crates/lictor-http/src/wire/http1_framing.rs"]
+#[path = "../../../crates/lictor-http-transport/src/http1_framing.rs"]
 mod http1_framing;
 
 use http1_framing::{BodyLength, Framing};

@@ -10,6 +10,7 @@ use arc_swap::{ArcSwap, Guard};
 use futures_util::future::Either;
 use hyper::StatusCode;
 use lictor_agent::Agent;
+use lictor_http_transport::ConnectionMetrics;
 use lictor_node::{Node, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
 use lictor_state::WatchScope;
 use lictor_telemetry::MetricsEncoder;
@@ -62,6 +63,7 @@ pub(crate) struct ApiState {
     monitors: Quota,
     disk_waits: Quota,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) connections: Arc<ConnectionMetrics>,
     pub(crate) metric_sources: Mutex<Vec<MetricSource>>,
     pub(crate) writer_pool: WriterPool,
     pub(crate) rate_limiter: RateLimiter,
@@ -99,6 +101,7 @@ impl ApiState {
             monitors: Quota::default(),
             disk_waits: Quota::default(),
             metrics: Arc::new(Metrics::new(routes)),
+            connections: Arc::default(),
             metric_sources: Mutex::default(),
             writer_pool: WriterPool::start()?,
             rate_limiter: RateLimiter::default(),

@@ -9,11 +9,11 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{EXPECT, HeaderMap};
+use hyper::body::{Body, Frame, SizeHint};
+use lictor_http_transport::UnreadBody;
 use lictor_telemetry::request_trace;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::route::BodyKind;
 use crate::response::error::ApiError;
@@ -33,58 +33,6 @@ pub(crate) fn unexpected_eof(kind: BodyKind) -> ApiError {
             ApiError::bad_request(format!("Error parsing autopilot config: {MESSAGE}"))
         }
         BodyKind::Json => ApiError::decode(MESSAGE),
-    }
-}
-
-/// A request body that has not been read yet. If it is dropped unread, a bounded amount is drained in the
-/// background: closing a connection with unread data causes a TCP reset, and the client may then miss the
-/// response.
-#[derive(Debug)]
-pub(crate) struct UnreadBody {
-    body: Option<Incoming>,
-    /// Whether the client sent `Expect` and is waiting for `100 Continue`. Such a body is not drained,
-    /// because reading it would make the client start the upload.
-    expects_continue: bool,
-}
-
-impl UnreadBody {
-    pub(crate) fn new(body: Incoming, headers: &HeaderMap) -> Self {
-        Self {
-            body: Some(body),
-            expects_continue: headers.contains_key(EXPECT),
-        }
-    }
-
-    /// Takes the body. Returns `None` if it has already been taken.
-    pub(crate) fn take(&mut self) -> Option<Incoming> {
-        self.body.take()
-    }
-
-    /// Returns the declared body length, or `None` for a chunked body.
-    pub(crate) fn len(&self) -> Option<u64> {
-        self.body
-            .as_ref()
-            .map_or(Some(0), |body| body.size_hint().exact())
-    }
-}
-
-impl Drop for UnreadBody {
-    fn drop(&mut self) {
-        const DRAIN_MAX_BYTES: usize = 4 << 20;
-        const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-        if let Some(mut body) = self.body.take()
-            && !body.is_end_stream()
-            && !self.expects_continue
-        {
-            tokio::spawn(timeout(DRAIN_TIMEOUT, async move {
-                let mut len = 0;
-                while len < DRAIN_MAX_BYTES
-                    && let Some(Ok(frame)) = body.frame().await
-                {
-                    len += frame.data_ref().map_or(0, Bytes::len);
-                }
-            }));
-        }
     }
 }
 
@@ -114,7 +62,7 @@ impl Body for ForwardedRequestBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let Some(body) = &mut self.unread.body else {
+        let Some(body) = self.unread.get_mut() else {
             return Poll::Ready(None);
         };
         let polled = Pin::new(body).poll_frame(cx);
@@ -125,14 +73,11 @@ impl Body for ForwardedRequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.unread.body.as_ref().is_none_or(Body::is_end_stream)
+        self.unread.get().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.unread
-            .body
-            .as_ref()
-            .map_or_else(SizeHint::new, Body::size_hint)
+        self.unread.get().map_or_else(SizeHint::new, Body::size_hint)
     }
 }
 

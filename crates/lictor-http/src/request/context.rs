@@ -9,6 +9,7 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_auth::now_ns;
+use lictor_http_transport::UnreadBody;
 use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta};
 use lictor_state::State;
 use smallvec::SmallVec;
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::request::acl::{Access, Acl, Permit, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
-use crate::request::body::{self, UnreadBody};
+use crate::request::body;
 use crate::request::enterprise_params::{EnterpriseCheck, EnterpriseHeaders};
 use crate::request::form_body;
 use crate::request::kv_extensions::invalid_param;
@@ -511,7 +512,7 @@ impl RequestContext {
 
     /// Returns the declared body length, or `None` for a chunked body.
     pub(crate) fn content_length(&self) -> Option<u64> {
-        self.body.as_ref().map_or(Some(0), UnreadBody::len)
+        self.body.as_ref().map_or(Some(0), UnreadBody::declared_len)
     }
 
     /// Returns `true` if the request has a `Content-Type` header.

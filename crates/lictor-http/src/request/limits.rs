@@ -64,6 +64,17 @@ impl Default for Limits {
 }
 
 impl Limits {
+    pub(crate) fn for_transport(&self) -> lictor_http_transport::Limits {
+        lictor_http_transport::Limits {
+            connections_per_client: self.connections_per_client,
+            connections_max: self.connections_max,
+            header_timeout: self.header_timeout,
+            write_timeout: self.write_timeout,
+            header_max_bytes: self.header_max_bytes,
+            handshake_timeout: self.handshake_timeout,
+        }
+    }
+
     /// Returns how long a client may take to read one chunk of a streamed response. A client that reads
     /// nothing at all hits the connection's shorter write timeout first.
     pub(crate) fn chunk_timeout(&self) -> Duration {

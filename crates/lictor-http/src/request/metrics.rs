@@ -39,13 +39,6 @@ pub(crate) struct Metrics {
     routes: Vec<RouteLabel>,
     /// Request metrics, indexed by route and method.
     endpoints: Box<[OnceLock<Box<EndpointMetrics>>]>,
-    received: [CounterShard; SHARDS],
-    sent: [CounterShard; SHARDS],
-    pub(crate) opened: Counter,
-    pub(crate) closed: Counter,
-    pub(crate) refused: Counter,
-    /// HTTP/2 connections closed because the client stopped reading.
-    pub(crate) stalled: Counter,
     /// Streamed responses rejected because a limit was reached.
     pub(crate) responses_refused: Counter,
     pub(crate) streams_refused: Counter,
@@ -95,11 +88,6 @@ impl Drop for WaitingRequest<'_> {
         self.waiting.fetch_sub(1, Ordering::Relaxed);
     }
 }
-
-/// A counter aligned to its own cache line, to avoid false sharing.
-#[derive(Debug, Default)]
-#[repr(align(64))]
-struct CounterShard(Counter);
 
 /// Sharded request metrics for one route and method.
 #[derive(Debug, Default)]
@@ -165,12 +153,6 @@ impl Metrics {
                 .map(|_| OnceLock::new())
                 .collect(),
             routes,
-            received: Default::default(),
-            sent: Default::default(),
-            opened: Counter::new(),
-            closed: Counter::new(),
-            refused: Counter::new(),
-            stalled: Counter::new(),
             responses_refused: Counter::new(),
             streams_refused: Counter::new(),
             waiting: AtomicUsize::new(0),
@@ -191,24 +173,6 @@ impl Metrics {
             waiting: &self.waiting,
             _timer: request_trace::start_wait(Stage::BlockingQuery),
         }
-    }
-
-    /// Returns the number of open connections.
-    pub(crate) fn connections(&self) -> u64 {
-        // Read `closed` before `opened`, so that a connection that opens and closes between the two reads
-        // cannot make the difference negative.
-        let closed = self.closed.get();
-        self.opened.get().saturating_sub(closed)
-    }
-
-    /// Records bytes received from a client.
-    pub(crate) fn record_received(&self, bytes: usize) {
-        self.received[shard(SHARDS)].0.add(bytes as u64);
-    }
-
-    /// Records bytes sent to a client.
-    pub(crate) fn record_sent(&self, bytes: usize) {
-        self.sent[shard(SHARDS)].0.add(bytes as u64);
     }
 
     /// Records a completed request. `duration` is `None` if it would not reflect this server's latency, as
@@ -278,41 +242,10 @@ impl Metrics {
             consul.distribution(&[("method", method), ("path", &path)], endpoint.durations());
         }
         self.export_write_summaries(encoder);
-        let total = |shards: &[CounterShard]| shards.iter().map(|slot| slot.0.get()).sum();
-        encoder.counter(
-            "lictor.http.received_bytes_total",
-            "Total bytes received on HTTP connections.",
-            total(&self.received),
-        );
-        encoder.counter(
-            "lictor.http.sent_bytes_total",
-            "Total bytes sent on HTTP connections.",
-            total(&self.sent),
-        );
-        encoder.counter(
-            "lictor.http.connections_opened_total",
-            "Total number of accepted HTTP connections.",
-            self.opened.get(),
-        );
-        encoder.gauge(
-            "lictor.http.connections",
-            "Number of open HTTP client connections.",
-            self.connections(),
-        );
         encoder.gauge(
             "lictor.http.requests_waiting",
             "Number of HTTP requests that are waiting for a change or a lock. Requests through a client agent wait at a server.",
             self.waiting.load(Ordering::Relaxed) as u64,
-        );
-        encoder.counter(
-            "lictor.http.connections_refused_total",
-            "Total number of HTTP connections rejected by the per-client or server-wide connection limit.",
-            self.refused.get(),
-        );
-        encoder.counter(
-            "lictor.http.connections_stalled_total",
-            "Total number of HTTP/2 connections closed because the client stopped reading responses.",
-            self.stalled.get(),
         );
     }
 

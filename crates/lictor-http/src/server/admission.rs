@@ -1,6 +1,7 @@
 //! Applies a route's policy and the agent's HTTP settings to a request, before it is executed or forwarded.
 
-use super::request_dispatch::Caller;
+use lictor_http_transport::Caller;
+
 use crate::request::api_state::ApiState;
 use crate::request::context::Verb;
 use crate::request::query_string::Query;

@@ -12,6 +12,7 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
 use hyper::{Method, Request, Response, StatusCode, Uri};
+use lictor_http_transport::Caller;
 use lictor_node::Consistency;
 use lictor_proto::SessionId;
 use lictor_proto::v1::AclTokenRow;
@@ -22,7 +23,7 @@ use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use super::Server;
-use super::request_dispatch::{self, Caller, ResponseFuture};
+use super::request_dispatch::{self, ResponseFuture};
 use super::request_timing::WriteIndex;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;

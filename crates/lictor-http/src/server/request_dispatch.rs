@@ -4,7 +4,6 @@
 //! future or copying the request. All other handlers run as boxed futures.
 
 use std::future::Future;
-use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Uri};
+use lictor_http_transport::{Caller, UnreadBody};
 use lictor_telemetry::request_trace;
 
 use super::Server;
@@ -23,7 +23,6 @@ use super::audit;
 use super::request_log;
 use super::request_timing::{self, Trace};
 use crate::request::api_state::ApiState;
-use crate::request::body::UnreadBody;
 use crate::request::context::{self, RequestContext, Verb};
 use crate::request::cors::{self, CorsHeaders};
 use crate::request::kv_extensions;
@@ -106,35 +105,6 @@ impl Future for ResponseFuture {
                     response
                 })
             }
-        }
-    }
-}
-
-/// The origin of a request.
-#[derive(Debug, Clone)]
-pub(crate) enum Caller {
-    /// A TCP client with this IP address.
-    Tcp(IpAddr),
-    /// A client on a Unix socket.
-    Unix,
-    /// A client agent that forwards the request. It has already applied its own HTTP configuration.
-    Agent {
-        node: Arc<str>,
-        /// Whether the agent may learn or change the cluster keys.
-        may_exchange_keys: bool,
-    },
-}
-
-impl Caller {
-    pub(crate) fn is_agent(&self) -> bool {
-        matches!(self, Self::Agent { .. })
-    }
-
-    /// Returns the node name of the client agent that forwarded the request, if any.
-    fn agent(&self) -> Option<Arc<str>> {
-        match self {
-            Self::Agent { node, .. } => Some(Arc::clone(node)),
-            Self::Tcp(_) | Self::Unix => None,
         }
     }
 }

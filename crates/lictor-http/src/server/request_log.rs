@@ -5,8 +5,9 @@ use std::time::Instant;
 
 use hyper::body::Incoming;
 use hyper::{Request, Uri};
+use lictor_http_transport::Caller;
 
-use super::request_dispatch::{Caller, ResponseFuture};
+use super::request_dispatch::ResponseFuture;
 use crate::request::query_string::Query;
 use crate::request::route::Redaction;
 use crate::routes::route_table::{self, RouteMatch};

@@ -7,6 +7,7 @@ use futures_util::FutureExt as _;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use lictor_http_transport::Caller;
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 
@@ -14,7 +15,7 @@ use super::raw_http_client::{Connection, RawResponse};
 use crate::request::context::Verb;
 use crate::request::route::Route;
 use crate::routes::route_table::{DEMO_ROUTES, ROUTES};
-use crate::server::request_dispatch::{self, Caller};
+use crate::server::request_dispatch;
 use crate::{Api, Audit, AuditSettings, Handle, Limits, Options, RequestLimits, RequestMode};
 
 /// The path parameter of each request. It is a valid ID, key and name.

@@ -99,6 +99,7 @@ async fn collect_activity(api: &ApiState) -> MetricsEncoder {
     add_watches(&mut encoder, api);
     api.node.encode_metrics(&mut encoder).await;
     api.metrics.export(&mut encoder);
+    api.connections.export(&mut encoder);
     for encode in &*api.metric_sources.lock() {
         encode(&mut encoder);
     }

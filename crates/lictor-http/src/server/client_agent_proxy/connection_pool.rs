@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use h2::client::{self, SendRequest};
 use h2::{Ping, PingPong};
+use lictor_http_transport::TUNNEL_STREAMS_MAX;
 use lictor_node::Node;
 use lictor_proto::RaftId;
 use parking_lot::Mutex;
@@ -27,7 +28,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{AttemptError, ConnectionError};
 use crate::request::metrics::Metrics;
-use crate::server::conn::TUNNEL_STREAMS_MAX;
 
 /// Ping interval for connections in use, and also the ping timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(5);

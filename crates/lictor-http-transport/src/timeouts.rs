@@ -16,8 +16,8 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-use crate::request::metrics::Metrics;
-use crate::wire::http1_framing::{BodyLength, Framing};
+use crate::http1_framing::{BodyLength, Framing};
+use crate::metrics::ConnectionMetrics;
 
 /// Vectored writes up to this size are copied into one buffer, because `send` costs the kernel less than `writev`.
 const COALESCE_MAX_BYTES: usize = 1024;
@@ -25,7 +25,7 @@ const COALESCE_MAX_BYTES: usize = 1024;
 /// Request progress on one HTTP/1 connection, shared between the service and the socket wrapper. Only the
 /// connection's task accesses it.
 #[derive(Debug, Default)]
-pub(crate) struct RequestProgress {
+pub struct RequestProgress {
     started: AtomicU32,
     finished: AtomicU32,
     /// Body length of the latest request.
@@ -51,7 +51,7 @@ impl RequestProgress {
     }
 
     /// Marks the latest request as blocking, so that a half-close is treated as a disconnect from now on.
-    pub(crate) fn mark_blocking(&self) {
+    pub fn mark_blocking(&self) {
         self.may_block.store(true, Ordering::Relaxed);
     }
 
@@ -163,7 +163,7 @@ pub(crate) struct TimeoutStream<S> {
     head: HeadTracker,
     header_timer: LazyTimeout,
     write_timer: LazyTimeout,
-    metrics: Arc<Metrics>,
+    metrics: Arc<ConnectionMetrics>,
 }
 
 impl<S> TimeoutStream<S> {
@@ -174,7 +174,7 @@ impl<S> TimeoutStream<S> {
         head: HeadTracker,
         header_timeout: Duration,
         write_timeout: Duration,
-        metrics: Arc<Metrics>,
+        metrics: Arc<ConnectionMetrics>,
     ) -> Self {
         Self {
             io,
@@ -353,7 +353,7 @@ mod tests {
 
     fn pair(head: HeadTracker) -> (TimeoutStream<tokio::io::DuplexStream>, tokio::io::DuplexStream) {
         let (server, client) = tokio::io::duplex(64);
-        let metrics = Arc::new(Metrics::new(Vec::new()));
+        let metrics = Arc::default();
         (
             TimeoutStream::new(server, head, HEADER_TIMEOUT, WRITE_TIMEOUT, metrics),
             client,

@@ -11,13 +11,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::Response;
-use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::Notify;
-
-use crate::response::body::Body;
-use crate::response::json_list_encoder::CHUNK_BYTES;
-use crate::routes::event_stream;
 
 /// Limit on the unsent response bytes of one HTTP/2 connection. New requests on the connection wait while it
 /// is reached.
@@ -66,26 +61,8 @@ impl Backpressure {
         }
     }
 
-    /// Counts a response against the connection until its body has been sent.
-    pub(crate) fn track(self: &Arc<Self>, response: Response<Body>) -> Response<TrackedBody> {
-        // Event streams are not counted, because they have nothing to send most of the time.
-        let is_open_ended = event_stream::is_event_stream(response.headers());
-        response.map(|body| self.track_body(body, is_open_ended))
-    }
-
-    fn track_body(self: &Arc<Self>, body: Body, is_open_ended: bool) -> TrackedBody {
-        const STREAMED_ESTIMATE_BYTES: u64 = 2 * CHUNK_BYTES as u64;
-        let bytes = match &body {
-            Body::Buffered(buffered) => buffered.size_hint().exact().unwrap_or(0),
-            Body::PendingList(..) | Body::Chunked(_) => STREAMED_ESTIMATE_BYTES,
-            // A forwarded body is buffered only up to the flow-control window of the upstream connection.
-            Body::Forwarded(forwarded) if !is_open_ended => forwarded
-                .size_hint()
-                .exact()
-                .unwrap_or(STREAMED_ESTIMATE_BYTES)
-                .min(STREAMED_ESTIMATE_BYTES),
-            Body::Stream(_) | Body::Forwarded(_) => 0,
-        };
+    /// Counts `bytes` against the connection until `body` has been sent.
+    pub(crate) fn track<B>(self: &Arc<Self>, body: B, bytes: u64) -> TrackedBody<B> {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         let reservation = (bytes >= TRACKED_MIN_BYTES).then(|| {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -112,8 +89,8 @@ impl Drop for Reservation {
 }
 
 /// A response body that counts towards its connection's unsent bytes until its last byte is sent.
-pub(crate) struct TrackedBody {
-    body: Body,
+pub(crate) struct TrackedBody<B> {
+    body: B,
     reservation: Option<Arc<Reservation>>,
 }
 
@@ -130,14 +107,14 @@ impl AsRef<[u8]> for TrackedChunk {
     }
 }
 
-impl HttpBody for TrackedBody {
+impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
     type Data = Bytes;
-    type Error = std::io::Error;
+    type Error = B::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let Some(reservation) = &self.reservation else {
             return Poll::Ready(frame);
@@ -165,8 +142,11 @@ mod tests {
 
     const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn large_body(backpressure: &Arc<Backpressure>) -> TrackedBody {
-        backpressure.track_body(Body::Buffered(Full::new(vec![0; UNSENT_MAX_BYTES].into())), false)
+    fn large_body(backpressure: &Arc<Backpressure>) -> TrackedBody<Full<Bytes>> {
+        backpressure.track(
+            Full::new(vec![0; UNSENT_MAX_BYTES].into()),
+            UNSENT_MAX_BYTES as u64,
+        )
     }
 
     #[tokio::test]
@@ -186,22 +166,6 @@ mod tests {
         drop(chunk);
 
         waiting.await.unwrap();
-    }
-
-    #[test]
-    fn forwarded_responses_count_except_event_streams() {
-        let backpressure = Arc::<Backpressure>::default();
-        let forwarded = |kind: &str| {
-            let chunks = http_body_util::StreamBody::new(futures_util::stream::pending());
-            let response = Response::builder().header("Content-Type", kind);
-            let tracked = backpressure.track(response.body(Body::Forwarded(chunks.boxed_unsync())).unwrap());
-            let bytes = backpressure.bytes.load(Ordering::Relaxed);
-            drop(tracked);
-            bytes
-        };
-
-        assert_eq!(forwarded("text/event-stream"), 0);
-        assert_eq!(forwarded("application/json"), 2 * CHUNK_BYTES);
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::{http1, http2};
-use hyper::service::{Service, service_fn};
+use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use lictor_node::Tunnel;
@@ -17,23 +16,21 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::connection_limit::ConnPermit;
-use super::cross_thread_wakeups::{self, BatchedWaker};
-use super::header_validation;
-use super::http2_backpressure::Backpressure;
-use super::request_dispatch::{self, Caller, ResponseFuture};
-use super::timeouts::{HeadTracker, RequestProgress, TimeoutStream};
-use super::worker_threads::{self, WorkerEvent};
-use super::{Server, ShutdownStage};
-use crate::request::api_state::ApiState;
-use crate::response::body::Body;
-use crate::wire::http1_framing::BodyLength;
+use crate::connection_limit::ConnPermit;
+use crate::cross_thread_wakeups::{self, BatchedWaker};
+use crate::header_validation;
+use crate::http1_framing::BodyLength;
+use crate::http2_backpressure::Backpressure;
+use crate::server::{Shared, ShutdownStage};
+use crate::service::{Caller, Service};
+use crate::timeouts::{HeadTracker, RequestProgress, TimeoutStream};
+use crate::worker_threads::{self, WorkerEvent};
 
 /// Maximum concurrent requests on one HTTP/2 connection, including blocking queries.
 const H2_STREAMS_MAX: u32 = 250;
 /// Maximum concurrent requests on one connection from a client agent, which multiplexes all clients on its
 /// host.
-pub(crate) const TUNNEL_STREAMS_MAX: u32 = 4096;
+pub const TUNNEL_STREAMS_MAX: u32 = 4096;
 /// HTTP/2 receive windows for a client agent's connection, in bytes, as `(per stream, per connection)`. The
 /// connection window has space for hundreds of stalled uploads, so that they do not block other requests.
 const TUNNEL_WINDOWS: (u32, u32) = (256 * 1024, 256 * 1024 * 1024);
@@ -42,17 +39,17 @@ const TUNNEL_WINDOWS: (u32, u32) = (256 * 1024, 256 * 1024 * 1024);
 const H2_PING_INTERVAL_FACTOR: u32 = 3;
 
 /// Serves HTTP/1.1 until the client disconnects or the server shuts down.
-pub(crate) async fn serve_h1<S>(
-    stream: S,
-    server: Arc<Server>,
+pub(crate) async fn serve_h1<S: Service, Io>(
+    stream: Io,
+    server: Arc<Shared<S>>,
     stage: watch::Receiver<ShutdownStage>,
     permit: Option<ConnPermit>,
 ) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let progress = Arc::new(RequestProgress::default());
-    let io = with_timeouts(stream, HeadTracker::http1(Arc::clone(&progress)), &server.api);
-    let header_max_bytes = server.api.limits.header_max_bytes;
+    let io = with_timeouts(stream, HeadTracker::http1(Arc::clone(&progress)), &server);
+    let header_max_bytes = server.limits.header_max_bytes;
     let caller = permit
         .as_ref()
         .map_or(Caller::Unix, |permit| Caller::Tcp(permit.address()));
@@ -73,13 +70,13 @@ pub(crate) async fn serve_h1<S>(
 }
 
 /// Serves HTTP/2 until the client disconnects or the server shuts down.
-pub(crate) async fn serve_h2<S>(
-    stream: S,
-    server: Arc<Server>,
+pub(crate) async fn serve_h2<S: Service, Io>(
+    stream: Io,
+    server: Arc<Shared<S>>,
     stage: watch::Receiver<ShutdownStage>,
     permit: ConnPermit,
 ) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let caller = Caller::Tcp(permit.address());
     let mut http2 = http2::Builder::new(TokioExecutor::new());
@@ -89,7 +86,11 @@ pub(crate) async fn serve_h2<S>(
 }
 
 /// Serves HTTP/2 to a client agent over a tunnel, a connection that the agent opened on the server RPC port.
-pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: watch::Receiver<ShutdownStage>) {
+pub(crate) async fn serve_tunnel<S: Service>(
+    tunnel: Tunnel,
+    server: Arc<Shared<S>>,
+    stage: watch::Receiver<ShutdownStage>,
+) {
     let Tunnel {
         agent,
         may_exchange_keys,
@@ -116,25 +117,25 @@ pub(crate) async fn serve_tunnel(tunnel: Tunnel, server: Arc<Server>, stage: wat
     drop(open);
 }
 
-async fn h2<S>(
-    stream: S,
-    server: Arc<Server>,
+async fn h2<S: Service, Io>(
+    stream: Io,
+    server: Arc<Shared<S>>,
     stage: watch::Receiver<ShutdownStage>,
     caller: Caller,
     mut http2: http2::Builder<TokioExecutor>,
 ) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let header_max_bytes = u32::try_from(server.api.limits.header_max_bytes).unwrap_or(u32::MAX);
-    let limits = &server.api.limits;
+    let header_max_bytes = u32::try_from(server.limits.header_max_bytes).unwrap_or(u32::MAX);
+    let limits = &server.limits;
     let header_timeout = limits.header_timeout;
-    let io = with_timeouts(stream, HeadTracker::http2(), &server.api);
+    let io = with_timeouts(stream, HeadTracker::http2(), &server);
     // Backpressure is not applied to client agents: they multiplex many clients, and one stalled client must
     // not block the rest.
     let backpressure = Arc::<Backpressure>::default();
     let is_agent = caller.is_agent();
     let stall_timeout = limits.write_timeout;
-    let (tracker, metrics) = (Arc::clone(&backpressure), Arc::clone(&server.api.metrics));
+    let (tracker, metrics) = (Arc::clone(&backpressure), Arc::clone(&server.metrics));
     let caller = Arc::new(caller);
     let service = service_fn(move |request: Request<Incoming>| {
         let (server, caller, tracker) = (Arc::clone(&server), Arc::clone(&caller), Arc::clone(&tracker));
@@ -148,9 +149,10 @@ async fn h2<S>(
             if !is_agent && !tracker.has_capacity() {
                 tracker.wait_for_capacity().await;
             }
-            let (mut future, mut waker) = (request_dispatch::call(&server, request, &caller), None);
-            let response = poll_fn(|cx| poll_batched(&mut future, &mut waker, cx)).await;
-            Ok::<_, Infallible>(tracker.track(response))
+            let (mut future, mut waker) = (server.service.call(request, &caller), None);
+            let response = poll_fn(|cx| poll_batched::<S>(&mut future, &mut waker, cx)).await;
+            let bytes = S::buffered_bytes(&response);
+            Ok::<_, Infallible>(response.map(|body| tracker.track(body, bytes)))
         }
     });
     let mut connection = pin!(
@@ -170,14 +172,14 @@ async fn h2<S>(
     }
 }
 
-fn with_timeouts<S>(stream: S, head: HeadTracker, api: &ApiState) -> TokioIo<TimeoutStream<S>> {
-    let limits = &api.limits;
+fn with_timeouts<S, Io>(stream: Io, head: HeadTracker, server: &Shared<S>) -> TokioIo<TimeoutStream<Io>> {
+    let limits = &server.limits;
     TokioIo::new(TimeoutStream::new(
         stream,
         head,
         limits.header_timeout,
         limits.write_timeout,
-        Arc::clone(&api.metrics),
+        Arc::clone(&server.metrics),
     ))
 }
 
@@ -234,28 +236,28 @@ pub(crate) fn reject(stream: &TcpStream, text: &str) {
     }
 }
 
-struct H1Service {
-    server: Arc<Server>,
+struct H1Service<S> {
+    server: Arc<Shared<S>>,
     progress: Arc<RequestProgress>,
     caller: Caller,
 }
 
-impl Service<Request<Incoming>> for H1Service {
-    type Response = Response<Body>;
+impl<S: Service> hyper::service::Service<Request<Incoming>> for H1Service<S> {
+    type Response = Response<S::Body>;
     type Error = Infallible;
-    type Future = H1ResponseFuture;
+    type Future = H1ResponseFuture<S>;
 
-    fn call(&self, mut request: Request<Incoming>) -> H1ResponseFuture {
+    fn call(&self, mut request: Request<Incoming>) -> H1ResponseFuture<S> {
         let body_len = request.body().size_hint().exact();
-        let may_block = request_dispatch::is_potentially_blocking(request.uri());
+        let may_block = S::may_block(request.uri());
         self.progress
             .start(body_len.map_or(BodyLength::Chunked, BodyLength::Exact), may_block);
-        if self.server.upstream.is_some() && request.method() != Method::GET {
+        if self.server.service.needs_progress() && request.method() != Method::GET {
             request.extensions_mut().insert(Arc::clone(&self.progress));
         }
-        let future = match header_validation::reject_invalid(&request) {
-            Some(rejection) => ResponseFuture::Ready(Some(rejection)),
-            None => request_dispatch::call(&self.server, request, &self.caller),
+        let future = match header_validation::reject_invalid::<S>(&request) {
+            Some(rejection) => rejection.into(),
+            None => self.server.service.call(request, &self.caller),
         };
         H1ResponseFuture {
             future,
@@ -265,27 +267,27 @@ impl Service<Request<Incoming>> for H1Service {
     }
 }
 
-struct H1ResponseFuture {
-    future: ResponseFuture,
+struct H1ResponseFuture<S: Service> {
+    future: S::Future,
     progress: Arc<RequestProgress>,
     /// The waker with which the handler was last polled, kept for reuse. It batches wake-ups from other
     /// threads.
     waker: Option<Arc<BatchedWaker>>,
 }
 
-impl Future for H1ResponseFuture {
-    type Output = Result<Response<Body>, Infallible>;
+impl<S: Service> Future for H1ResponseFuture<S> {
+    type Output = Result<Response<S::Body>, Infallible>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        let response = poll_batched(&mut this.future, &mut this.waker, cx);
+        let response = poll_batched::<S>(&mut this.future, &mut this.waker, cx);
         worker_threads::record_event(if response.is_ready() {
             WorkerEvent::Responded
         } else {
             WorkerEvent::RequestPending
         });
         if let Poll::Ready(response) = &response {
-            this.progress.finish(is_open_ended(response));
+            this.progress.finish(S::is_open_ended(response));
         }
         response.map(Ok)
     }
@@ -293,28 +295,23 @@ impl Future for H1ResponseFuture {
 
 /// Polls a response future. A handler gets a waker that batches wake-ups from other threads, and `waker` keeps it
 /// for the next poll.
-fn poll_batched(
-    future: &mut ResponseFuture,
+fn poll_batched<S: Service>(
+    future: &mut S::Future,
     waker: &mut Option<Arc<BatchedWaker>>,
     cx: &mut Context<'_>,
-) -> Poll<Response<Body>> {
-    match future {
-        ResponseFuture::Ready(_) | ResponseFuture::Forwarded(..) => Pin::new(future).poll(cx),
-        ResponseFuture::Handler(..) | ResponseFuture::Logged(_) => {
-            let waker = cross_thread_wakeups::wrap(cx.waker(), waker);
-            Pin::new(future).poll(&mut Context::from_waker(waker.as_ref().unwrap_or(cx.waker())))
-        }
+) -> Poll<Response<S::Body>> {
+    if !S::is_woken_remotely(future) {
+        return Pin::new(future).poll(cx);
     }
+    let waker = cross_thread_wakeups::wrap(cx.waker(), waker);
+    Pin::new(future).poll(&mut Context::from_waker(waker.as_ref().unwrap_or(cx.waker())))
 }
 
-/// Returns `true` if the response body is an open-ended stream that lasts until the client disconnects.
-fn is_open_ended(response: &Response<Body>) -> bool {
-    let is_text = |kind: &HeaderValue| kind.as_bytes().starts_with(b"text/");
-    match response.body() {
-        Body::Stream(_) => response.headers().get(CONTENT_TYPE).is_none_or(is_text),
-        Body::Forwarded(body) => {
-            body.size_hint().exact().is_none() && response.headers().get(CONTENT_TYPE).is_some_and(is_text)
-        }
-        Body::Buffered(_) | Body::PendingList(..) | Body::Chunked(_) => false,
+/// Returns the size of the task of one plaintext HTTP/1 connection, in bytes. Each blocking query holds one.
+pub fn connection_task_bytes<S: Service>() -> usize {
+    type Serve<S, F> = fn(TcpStream, Arc<Shared<S>>, watch::Receiver<ShutdownStage>, Option<ConnPermit>) -> F;
+    fn size_of_result<S, F>(_: Serve<S, F>) -> usize {
+        size_of::<F>()
     }
+    size_of_result(serve_h1::<S, TcpStream>)
 }

@@ -1,15 +1,15 @@
 //! Rejects HTTP/1 request headers that Go's `net/http` server rejects but hyper accepts.
 
+use hyper::body::Incoming;
 use hyper::ext::ReasonPhrase;
-use hyper::header::{CONNECTION, EXPECT, HOST, HeaderMap, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{CONNECTION, EXPECT, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::{Method, Request, Response, StatusCode, Version};
 
-use crate::response::body::Body;
-use crate::response::reply::{AclPolicyHeader, Reply};
+use crate::Service;
 
 /// Returns the error response for a request with invalid headers, or `None` if they are valid. The response
 /// closes the connection.
-pub(crate) fn reject_invalid<B>(request: &Request<B>) -> Option<Response<Body>> {
+pub(crate) fn reject_invalid<S: Service>(request: &Request<Incoming>) -> Option<Response<S::Body>> {
     let error = find_error(request)?;
     let (status, text) = match error {
         HeaderError::Encoding => (
@@ -19,13 +19,10 @@ pub(crate) fn reject_invalid<B>(request: &Request<B>) -> Option<Response<Body>> 
         HeaderError::Expectation => (StatusCode::EXPECTATION_FAILED, String::new()),
         HeaderError::Host(suffix) => (StatusCode::BAD_REQUEST, format!("400 Bad Request{suffix}")),
     };
-    let reply = if text.is_empty() {
-        Reply::empty(status)
-    } else {
-        Reply::text(status, text)
-    };
-    let reply = reply.with_header(CONNECTION, HeaderValue::from_static("close"));
-    let mut response = reply.into_response(HeaderMap::new(), AclPolicyHeader::Omit, &HeaderMap::new());
+    let mut response = S::rejection(status, text);
+    response
+        .headers_mut()
+        .insert(CONNECTION, HeaderValue::from_static("close"));
     if let HeaderError::Host(suffix) = error
         && let Ok(reason) = ReasonPhrase::try_from(format!("Bad Request{suffix}").into_bytes())
     {

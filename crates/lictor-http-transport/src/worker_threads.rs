@@ -34,7 +34,7 @@ const CLIENT_AGENT_IO_BATCH: usize = 16;
 
 /// The pool of worker threads. Dropping it closes all of their connections.
 #[derive(Debug)]
-pub(crate) struct Workers {
+pub struct Workers {
     workers: Vec<Worker>,
 }
 
@@ -62,7 +62,7 @@ impl Workers {
     /// # Errors
     ///
     /// Returns an error if a thread or its runtime cannot be created.
-    pub(crate) fn start(is_client_agent: bool) -> io::Result<Self> {
+    pub fn start(is_client_agent: bool) -> io::Result<Self> {
         let cpus = thread::available_parallelism().map_or(1, NonZero::get);
         let count = if is_client_agent { 1 } else { cpus };
         let workers = (0..count)
@@ -72,7 +72,7 @@ impl Workers {
     }
 
     /// Makes the first worker's runtime the current one, until the guard is dropped.
-    pub(crate) fn enter(&self) -> EnterGuard<'_> {
+    pub fn enter(&self) -> EnterGuard<'_> {
         self.workers[0].runtime.enter()
     }
 

@@ -1,0 +1,69 @@
+//! [`Service`], through which the transport passes requests to the API.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::body::{Body, Incoming};
+use hyper::{Request, Response, StatusCode, Uri};
+
+/// Handles the requests of all connections. The methods run on the worker threads, and must not block.
+pub trait Service: Send + Sync + 'static {
+    /// The body of a response.
+    type Body: Body<Data = Bytes, Error = io::Error> + Send + Unpin + 'static;
+    /// The future of a response. It can also be created from a complete one.
+    type Future: Future<Output = Response<Self::Body>> + From<Response<Self::Body>> + Send + Unpin + 'static;
+
+    /// Starts to handle a request.
+    fn call(self: &Arc<Self>, request: Request<Incoming>, caller: &Caller) -> Self::Future;
+
+    /// Returns whether HTTP/1 requests other than GET need a [`RequestProgress`](crate::RequestProgress) extension.
+    fn needs_progress(&self) -> bool;
+
+    /// Returns whether a request may wait for a long time. A half-close by its client then counts as a disconnect.
+    fn may_block(uri: &Uri) -> bool;
+
+    /// Returns whether other threads wake `future`. Such wake-ups are batched.
+    fn is_woken_remotely(future: &Self::Future) -> bool;
+
+    /// Returns whether the body of `response` lasts until the client disconnects.
+    fn is_open_ended(response: &Response<Self::Body>) -> bool;
+
+    /// Returns the bytes that `response` keeps in memory until its client reads them.
+    fn buffered_bytes(response: &Response<Self::Body>) -> u64;
+
+    /// Builds a plain-text response for a request that the transport rejects.
+    fn rejection(status: StatusCode, text: String) -> Response<Self::Body>;
+}
+
+/// The origin of a request.
+#[derive(Debug, Clone)]
+pub enum Caller {
+    /// A TCP client with this IP address.
+    Tcp(IpAddr),
+    /// A client on a Unix socket.
+    Unix,
+    /// A client agent that forwards the request. It has already applied its own HTTP configuration.
+    Agent {
+        /// The agent's node name.
+        node: Arc<str>,
+        /// Whether the agent may learn or change the cluster keys.
+        may_exchange_keys: bool,
+    },
+}
+
+impl Caller {
+    /// Returns whether a client agent has forwarded the request.
+    pub fn is_agent(&self) -> bool {
+        matches!(self, Self::Agent { .. })
+    }
+
+    /// Returns the node name of the client agent that forwarded the request, if any.
+    pub fn agent(&self) -> Option<Arc<str>> {
+        match self {
+            Self::Agent { node, .. } => Some(Arc::clone(node)),
+            Self::Tcp(_) | Self::Unix => None,
+        }
+    }
+}
