@@ -114,8 +114,18 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("lictor-http-transport", &["lictor-node", "lictor-telemetry"]),
     (
+        "lictor-proxy",
+        &[
+            "lictor-http-transport",
+            "lictor-node",
+            "lictor-proto",
+            "lictor-telemetry",
+        ],
+    ),
+    (
         "lictor-http",
         &[
+            "lictor-proxy",
             "lictor-http-transport",
             "lictor-acl",
             "lictor-auth",
@@ -123,7 +133,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-proto",
             "lictor-query",
             "lictor-state",
-            "lictor-archive",
             "lictor-node",
             "lictor-agent",
             "lictor-telemetry",

@@ -2,7 +2,7 @@
 
 mod admission;
 mod audit;
-mod client_agent_proxy;
+mod forwarding;
 pub(crate) mod request_dispatch;
 mod request_log;
 mod request_timing;
@@ -17,7 +17,7 @@ use lictor_node::Node;
 use lictor_state::Dirty;
 use lictor_telemetry::MetricsEncoder;
 
-use self::client_agent_proxy::Upstream;
+use self::forwarding::Upstream;
 use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
@@ -141,7 +141,7 @@ impl Handle {
         self.transport.drain();
         api.node.watches().wake(&[Dirty::All]);
         if let Some(upstream) = &self.server.upstream {
-            upstream.stop();
+            upstream.proxy.stop();
         }
         self.transport.join(api.limits.drain_timeout).await;
         if let Some(audit) = &api.audit {

@@ -12,6 +12,7 @@ use hyper::StatusCode;
 use lictor_agent::Agent;
 use lictor_http_transport::ConnectionMetrics;
 use lictor_node::{Node, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
+use lictor_proxy::ProxyMetrics;
 use lictor_state::WatchScope;
 use lictor_telemetry::MetricsEncoder;
 use parking_lot::Mutex;
@@ -64,6 +65,7 @@ pub(crate) struct ApiState {
     disk_waits: Quota,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) connections: Arc<ConnectionMetrics>,
+    pub(crate) forwarding: Arc<ProxyMetrics>,
     pub(crate) metric_sources: Mutex<Vec<MetricSource>>,
     pub(crate) writer_pool: WriterPool,
     pub(crate) rate_limiter: RateLimiter,
@@ -102,6 +104,7 @@ impl ApiState {
             disk_waits: Quota::default(),
             metrics: Arc::new(Metrics::new(routes)),
             connections: Arc::default(),
+            forwarding: Arc::default(),
             metric_sources: Mutex::default(),
             writer_pool: WriterPool::start()?,
             rate_limiter: RateLimiter::default(),

@@ -1,16 +1,11 @@
 //! Reads request bodies, enforcing size limits and timeouts.
 
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::StatusCode;
-use hyper::body::{Body, Frame, SizeHint};
-use lictor_http_transport::UnreadBody;
+use hyper::body::Body;
 use lictor_telemetry::request_trace;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -33,51 +28,6 @@ pub(crate) fn unexpected_eof(kind: BodyKind) -> ApiError {
             ApiError::bad_request(format!("Error parsing autopilot config: {MESSAGE}"))
         }
         BodyKind::Json => ApiError::decode(MESSAGE),
-    }
-}
-
-/// A request body that a client agent forwards to a server. Records whether the client aborted it.
-///
-/// The server may respond before it has the whole body, so the rest is drained like that of any [`UnreadBody`].
-#[derive(Debug)]
-pub(crate) struct ForwardedRequestBody {
-    unread: UnreadBody,
-    aborted: Arc<AtomicBool>,
-}
-
-impl ForwardedRequestBody {
-    /// Wraps a body. Also returns a flag that is set if the client aborts the body.
-    pub(crate) fn new(unread: UnreadBody) -> (Self, Arc<AtomicBool>) {
-        let aborted = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&aborted);
-        (Self { unread, aborted }, flag)
-    }
-}
-
-impl Body for ForwardedRequestBody {
-    type Data = Bytes;
-    type Error = hyper::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let Some(body) = self.unread.get_mut() else {
-            return Poll::Ready(None);
-        };
-        let polled = Pin::new(body).poll_frame(cx);
-        if let Poll::Ready(Some(Err(_))) = polled {
-            self.aborted.store(true, Ordering::Release);
-        }
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.unread.get().is_none_or(Body::is_end_stream)
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.unread.get().map_or_else(SizeHint::new, Body::size_hint)
     }
 }
 
@@ -188,6 +138,11 @@ pub(crate) fn exceeds_setting(len_bytes: u64, limit_bytes: usize, setting: &str)
 
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+
+    use hyper::body::Frame;
+
     use std::collections::VecDeque;
     use std::convert::Infallible;
 

@@ -11,6 +11,7 @@ use hyper::http::request::Parts;
 use lictor_auth::now_ns;
 use lictor_http_transport::UnreadBody;
 use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta};
+use lictor_proxy::X_WAITED_MS;
 use lictor_state::State;
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -35,8 +36,6 @@ use lictor_proto::{Command, go_compat};
 const X_TOKEN: HeaderName = HeaderName::from_static("x-consul-token");
 /// Internal marker header. A server sets it on requests that a client agent has forwarded.
 const X_FROM_AGENT: HeaderName = HeaderName::from_static("x-lictor-of-agent");
-/// The time in milliseconds that a request has spent at a client agent, including earlier attempts.
-pub(crate) const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms");
 const X_EXPLAIN: HeaderName = HeaderName::from_static("x-lictor-explain");
 
 /// The HTTP methods that endpoints support.

@@ -6,8 +6,8 @@ use hyper::header::{HeaderMap, HeaderName};
 use crate::request::query_string::Query;
 use crate::response::error::ApiError;
 
-pub(crate) const X_NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
-pub(crate) const X_PARTITION: HeaderName = HeaderName::from_static("x-consul-partition");
+const X_NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
+const X_PARTITION: HeaderName = HeaderName::from_static("x-consul-partition");
 
 /// Which Consul Enterprise headers a request sets.
 #[derive(Debug, Clone, Copy, Default)]

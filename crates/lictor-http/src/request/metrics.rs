@@ -44,10 +44,6 @@ pub(crate) struct Metrics {
     pub(crate) streams_refused: Counter,
     /// Number of requests that are waiting for a change or a lock.
     waiting: AtomicUsize,
-    /// Number of requests that this client agent is currently forwarding to a server.
-    pub(crate) forwarded: AtomicUsize,
-    /// Number of requests that this client agent did not forward because its connection pool was full.
-    pub(crate) forwards_refused: Counter,
     pub(crate) slow: Counter,
     pub(crate) slow_log_limiter: LogLimiter,
     /// Rate limiter for log lines about failed requests.
@@ -156,8 +152,6 @@ impl Metrics {
             responses_refused: Counter::new(),
             streams_refused: Counter::new(),
             waiting: AtomicUsize::new(0),
-            forwarded: AtomicUsize::new(0),
-            forwards_refused: Counter::new(),
             slow: Counter::new(),
             slow_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
             error_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
@@ -296,7 +290,7 @@ impl Metrics {
 
     /// Exports Consul's RPC counters. The equivalent of an RPC is a request for cluster state, which is any request
     /// except those that the agent handles alone.
-    pub(crate) fn export_rpcs(&self, encoder: &mut MetricsEncoder, is_server: bool, rate_limited: u64) {
+    pub(crate) fn export_rpcs(&self, encoder: &mut MetricsEncoder, is_server: bool, refused: u64) {
         let (mut requests, mut reads, mut failed) = (0, 0, 0);
         for ([(_, method), _], _, endpoint) in self.endpoints().filter(|(_, route, _)| route.is_rpc) {
             for [other_classes @ .., server_errors] in endpoint.0.iter().map(|slot| &slot.by_class) {
@@ -316,7 +310,7 @@ impl Metrics {
             (
                 "consul.client.rpc.exceeded",
                 "Total number of requests that exceeded a rate limit or the limit on forwarded requests.",
-                rate_limited + self.forwards_refused.get(),
+                refused,
             ),
             (
                 "consul.client.rpc.failed",

@@ -20,6 +20,7 @@ use lictor_telemetry::request_trace;
 use super::Server;
 use super::admission;
 use super::audit;
+use super::forwarding::Upstream;
 use super::request_log;
 use super::request_timing::{self, Trace};
 use crate::request::api_state::ApiState;
@@ -249,7 +250,7 @@ fn dispatch(
         Err(rejection) => return api_response(api, rejection.into_reply(), parts.headers),
     };
     if let Some(upstream) = &server.upstream
-        && upstream.should_forward(route)
+        && Upstream::should_forward(api, route)
         && let Some(body) = body.take()
     {
         let may_block = is_potentially_blocking(&parts.uri);

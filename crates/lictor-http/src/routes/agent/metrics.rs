@@ -308,9 +308,8 @@ fn add_watches(encoder: &mut MetricsEncoder, api: &ApiState) {
 
 /// Adds Consul's counters of RPCs, and of the requests that exceeded `limits.request_limits`.
 fn add_rates(encoder: &mut MetricsEncoder, api: &ApiState) {
-    let rate_limited = api.rate_limiter.exceeded_total();
-    api.metrics
-        .export_rpcs(encoder, !api.node.is_client(), rate_limited);
+    let refused = api.rate_limiter.exceeded_total() + api.forwarding.refused.get();
+    api.metrics.export_rpcs(encoder, !api.node.is_client(), refused);
     encoder.counters(
         "consul.rpc.rate_limit.exceeded",
         "Total number of requests that exceeded a rate limit in request_limits.",
@@ -342,9 +341,9 @@ fn add_queues(encoder: &mut MetricsEncoder, api: &ApiState) {
     let http_queues = [streams, responses, unsent];
     let forwarded = api.node.is_client().then(|| QueueStats {
         name: "forwarded",
-        depth: api.metrics.forwarded.load(Ordering::Relaxed),
+        depth: api.forwarding.in_flight.load(Ordering::Relaxed),
         limit: None,
-        rejected: Some(api.metrics.forwards_refused.get()),
+        rejected: Some(api.forwarding.refused.get()),
     });
     let audit = api.audit.as_ref().map(|audit| {
         let (depth, limit, lost) = audit.load();

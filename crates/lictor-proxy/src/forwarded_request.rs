@@ -7,18 +7,16 @@ use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, Uri, Version};
 
-use crate::request::context::X_WAITED_MS;
-use crate::request::enterprise_params::{X_NAMESPACE, X_PARTITION};
-use crate::request::query_string::Query;
-
+/// The time in milliseconds that a request has spent at a client agent, including earlier attempts.
+pub const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms");
 /// The headers that are forwarded with a read.
 const READ_HEADERS: [HeaderName; 8] = [
     HeaderName::from_static("x-consul-token"),
     header::AUTHORIZATION,
     header::ACCEPT_ENCODING,
     header::CACHE_CONTROL,
-    X_NAMESPACE,
-    X_PARTITION,
+    HeaderName::from_static("x-consul-namespace"),
+    HeaderName::from_static("x-consul-partition"),
     header::ACCEPT,
     HeaderName::from_static("last-event-id"),
 ];
@@ -39,16 +37,20 @@ const HOP_BY_HOP: [HeaderName; 10] = [
 
 /// A read request that can be retried.
 #[derive(Debug)]
-pub(super) struct ForwardedRead {
+pub struct ForwardedRead {
     target: Box<str>,
     /// Header values, each with the index of its name in [`READ_HEADERS`].
     headers: Box<[(u8, Box<[u8]>)]>,
+    pub(crate) wait: Option<Duration>,
+    pub(crate) is_stale: bool,
 }
 
 impl ForwardedRead {
     /// Copies the path, query and forwarded headers of a request. Keeping hyper's parsed request instead
     /// would hold the connection's read buffer in memory for the whole blocking query.
-    pub(super) fn new(parts: &Parts) -> Self {
+    ///
+    /// `wait` is the request's `?wait`, if that is valid and positive. `is_stale` is set for a stale read.
+    pub fn new(parts: &Parts, wait: Option<Duration>, is_stale: bool) -> Self {
         let headers = (0_u8..).zip(READ_HEADERS).filter_map(|(index, name)| {
             let value = parts.headers.get(&name)?;
             Some((index, value.as_bytes().into()))
@@ -60,15 +62,12 @@ impl ForwardedRead {
                 .map_or("/", PathAndQuery::as_str)
                 .into(),
             headers: headers.collect(),
+            wait,
+            is_stale,
         }
     }
 
-    pub(super) fn query(&self) -> Query<'_> {
-        let (_, query) = self.target.split_once('?').unwrap_or_default();
-        Query::new(query.as_bytes())
-    }
-
-    pub(super) fn to_request(&self) -> Request<()> {
+    pub(crate) fn to_request(&self) -> Request<()> {
         let headers = self.headers.iter().filter_map(|(index, value)| {
             // Cannot fail: the bytes came from a valid header value.
             let value = HeaderValue::from_bytes(value).ok()?;
@@ -80,7 +79,7 @@ impl ForwardedRead {
 }
 
 /// Builds the upstream request for a write, without its body.
-pub(super) fn write_request(parts: Parts) -> Request<()> {
+pub(crate) fn write_request(parts: Parts) -> Request<()> {
     let mut headers = parts.headers;
     for name in HOP_BY_HOP {
         headers.remove(name);
@@ -89,7 +88,7 @@ pub(super) fn write_request(parts: Parts) -> Request<()> {
 }
 
 /// Adds the time that a request has already spent at this agent, which the server deducts from its wait.
-pub(super) fn with_time_waited(mut request: Request<()>, waited: Duration) -> Request<()> {
+pub(crate) fn with_time_waited(mut request: Request<()>, waited: Duration) -> Request<()> {
     if let millis @ 1.. = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) {
         request.headers_mut().insert(X_WAITED_MS, millis.into());
     }

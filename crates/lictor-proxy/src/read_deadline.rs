@@ -6,21 +6,19 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use lictor_node::{Consistency, Node};
-use lictor_proto::go_compat;
+use lictor_node::Node;
 use tokio::time::{sleep, sleep_until};
 
-use super::RETRY_TIMEOUT;
-use super::connection_pool::ConnPool;
-use crate::request::context;
-use crate::request::query_string::Query;
+use crate::ForwardedRead;
+use crate::RETRY_TIMEOUT;
+use crate::connection_pool::ConnPool;
 
 /// Time allowed for the transit of a response that a server sends at the last moment.
 const TRANSIT_GRACE: Duration = Duration::from_millis(500);
 
 /// The conditions under which the agent stops waiting for the response to a read.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ReadDeadline {
+pub(crate) struct ReadDeadline {
     arrived: Instant,
     /// The latest time at which a working server responds. `None` if the request has no valid `?wait`: the
     /// server then applies its own default, which the agent does not know, or rejects the request.
@@ -29,16 +27,18 @@ pub(super) struct ReadDeadline {
 }
 
 impl ReadDeadline {
-    pub(super) fn new(query: Query<'_>, arrived: Instant) -> Self {
+    pub(crate) fn new(request: &ForwardedRead, arrived: Instant) -> Self {
         Self {
             arrived,
-            latest: longest_response_time(query).and_then(|time| arrived.checked_add(time)),
-            is_stale: matches!(context::consistency(query), Ok(Consistency::Stale)),
+            latest: request
+                .wait
+                .and_then(|wait| arrived.checked_add(longest_response_time(wait))),
+            is_stale: request.is_stale,
         }
     }
 
     /// Waits until the read must fail, and returns the error message.
-    pub(super) async fn passed(self, node: &Node, pool: &ConnPool) -> String {
+    pub(crate) async fn passed(self, node: &Node, pool: &ConnPool) -> String {
         let reason = tokio::select! {
             () = self.leader_lost(node) => "No cluster leader",
             () = self.overdue(pool) => "rpc error making call: i/o deadline reached",
@@ -66,7 +66,7 @@ impl ReadDeadline {
 
     /// Waits until the agent has lost contact with the leader, and the read has been held for as long as a
     /// server would hold it. Never returns for a stale read.
-    pub(super) async fn leader_lost(self, node: &Node) {
+    pub(crate) async fn leader_lost(self, node: &Node) {
         if self.is_stale {
             return pending().await;
         }
@@ -82,11 +82,9 @@ impl ReadDeadline {
     }
 }
 
-/// Returns the longest time that a working server can take to respond, if the query has a valid `?wait`.
-fn longest_response_time(query: Query<'_>) -> Option<Duration> {
-    let nanos = go_compat::parse_duration(&query.non_empty("wait")?).ok()?;
-    let wait = Duration::from_nanos(u64::try_from(nanos).ok().filter(|nanos| *nanos > 0)?);
-    Some((wait + wait / 16).max(RETRY_TIMEOUT))
+/// Returns the longest time that a working server can take to respond to a query with this `?wait`.
+fn longest_response_time(wait: Duration) -> Duration {
+    (wait + wait / 16).max(RETRY_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -95,15 +93,8 @@ mod tests {
 
     #[test]
     fn response_time_covers_wait_jitter_and_the_hold_timeout() {
-        let millis =
-            |query: &str| longest_response_time(Query::new(query.as_bytes())).map(|time| time.as_millis());
+        let millis = |wait| longest_response_time(Duration::from_millis(wait)).as_millis();
 
-        assert_eq!(millis("index=1&wait=16s"), Some(17_000));
-        assert_eq!(millis("wait=0m16%2E0s&wait=1s"), Some(17_000));
-        assert_eq!(millis("wait=1ms"), Some(7000));
-        assert!(millis("wait=2562047h").is_some());
-        for query in ["index=1", "wait=", "wait=0", "wait=-1s", "wait=10", "wait=junk"] {
-            assert_eq!(millis(query), None, "{query}");
-        }
+        assert_eq!([16_000, 1].map(millis), [17_000, 7000]);
     }
 }

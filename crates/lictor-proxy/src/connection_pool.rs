@@ -26,8 +26,7 @@ use parking_lot::Mutex;
 use tokio::runtime;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{AttemptError, ConnectionError};
-use crate::request::metrics::Metrics;
+use crate::{AttemptError, ConnectionError, ProxyMetrics};
 
 /// Ping interval for connections in use, and also the ping timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -40,7 +39,7 @@ const FORMER_SERVER_PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// A class of forwarded requests with similar size and duration. Each class has its own connections to the
 /// server, so that small requests do not wait behind large or blocking ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RequestClass {
+pub enum RequestClass {
     /// Requests that complete quickly and transfer little data.
     Small,
     /// Requests with a large request or response body.
@@ -60,10 +59,11 @@ struct ClassLimits {
 }
 
 impl RequestClass {
-    pub(super) const ALL: [Self; 3] = [Self::Small, Self::Large, Self::Blocking];
+    /// All classes, in the order of their discriminants.
+    pub const ALL: [Self; 3] = [Self::Small, Self::Large, Self::Blocking];
 
     /// Returns the maximum number of concurrent requests.
-    pub(super) const fn capacity(self) -> usize {
+    pub const fn capacity(self) -> usize {
         self.limits().conns * self.limits().streams as usize
     }
 
@@ -91,9 +91,9 @@ impl RequestClass {
 
 /// The connections to the upstream server, grouped by request class.
 #[derive(Debug)]
-pub(super) struct ConnPool {
+pub(crate) struct ConnPool {
     node: Node,
-    metrics: Arc<Metrics>,
+    metrics: Arc<ProxyMetrics>,
     /// The tokio runtime that drives the pooled connections. All HTTP worker threads share the connections,
     /// so these do not run on a worker's own runtime.
     runtime: runtime::Handle,
@@ -143,35 +143,35 @@ impl ConnUsage {
 
 /// A permit for one request on a pooled connection. Must be held until the response is complete.
 #[derive(Debug)]
-pub(super) struct StreamPermit {
+pub(crate) struct StreamPermit {
     conn: Arc<PooledConn>,
     pool: Arc<ConnPool>,
 }
 
 impl StreamPermit {
-    pub(super) fn server(&self) -> RaftId {
+    pub(crate) fn server(&self) -> RaftId {
         self.conn.server
     }
 
     /// Returns a handle for sending the one request that this permit allows.
-    pub(super) fn sender(&self) -> SendRequest<Bytes> {
+    pub(crate) fn sender(&self) -> SendRequest<Bytes> {
         self.conn.sender.clone()
     }
 
     /// Records that the response to this permit's request has arrived.
-    pub(super) fn record_response(&self) {
+    pub(crate) fn record_response(&self) {
         self.pool.responses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Marks the connection as closed, so that it is not used for further requests.
-    pub(super) fn mark_closed(&self) {
+    pub(crate) fn mark_closed(&self) {
         self.conn.usage.is_closed.store(true, Ordering::Release);
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        self.pool.metrics.forwarded.fetch_sub(1, Ordering::Relaxed);
+        self.pool.metrics.in_flight.fetch_sub(1, Ordering::Relaxed);
         if self.conn.usage.open.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.pool.close_idle(self.conn.class);
         }
@@ -180,7 +180,7 @@ impl Drop for StreamPermit {
 
 impl ConnPool {
     /// Creates an empty pool. Must be called within the runtime that will drive the connections.
-    pub(super) fn new(node: Node, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(node: Node, metrics: Arc<ProxyMetrics>) -> Self {
         Self {
             node,
             metrics,
@@ -192,16 +192,16 @@ impl ConnPool {
     }
 
     /// Closes the connections for blocking requests, including any that are opened later.
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stopping.cancel();
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.stopping.is_cancelled()
     }
 
     /// Returns the number of responses received so far. It stops increasing when the server falls silent.
-    pub(super) fn responses_received(&self) -> u64 {
+    pub(crate) fn responses_received(&self) -> u64 {
         self.responses.load(Ordering::Relaxed)
     }
 
@@ -211,7 +211,7 @@ impl ConnPool {
     ///
     /// Returns an error if the class has its maximum number of connections and all are full, or if no
     /// connection can be established before `deadline`.
-    pub(super) async fn acquire(
+    pub(crate) async fn acquire(
         self: &Arc<Self>,
         class: RequestClass,
         deadline: Instant,
@@ -234,7 +234,7 @@ impl ConnPool {
     }
 
     /// Acquires a permit if an open connection to the upstream server has capacity.
-    pub(super) fn try_acquire(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
+    pub(crate) fn try_acquire(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
         let (server, key_generation) = (self.node.upstream_server()?, self.node.key_generation());
         let mut conns = self.classes[class as usize].conns.lock();
         let is_closed = |conn: &PooledConn| conn.usage.is_closed.load(Ordering::Acquire);
@@ -249,7 +249,7 @@ impl ConnPool {
 
     fn permit_on(self: &Arc<Self>, conn: &Arc<PooledConn>) -> StreamPermit {
         conn.usage.open.fetch_add(1, Ordering::AcqRel);
-        self.metrics.forwarded.fetch_add(1, Ordering::Relaxed);
+        self.metrics.in_flight.fetch_add(1, Ordering::Relaxed);
         StreamPermit {
             conn: Arc::clone(conn),
             pool: Arc::clone(self),
@@ -267,7 +267,7 @@ impl ConnPool {
         }
         let count = class_pool.conns.lock().len();
         if count >= class.limits().conns {
-            self.metrics.forwards_refused.inc();
+            self.metrics.refused.inc();
             return Err(AttemptError::Busy);
         }
         let connecting = self

@@ -3,9 +3,7 @@
 //! streamed back.
 //!
 //! ```text
-//! request ──agent-local?──yes──> local handlers (`routes`)
-//!              │ no
-//!              ├─ write ──> server   sent at most once; if the response is lost, the outcome is unknown
+//! request ─────┬─ write ──> server   sent at most once; if the response is lost, the outcome is unknown
 //!              └─ read ───> server   retried if the response is lost or the agent switches servers
 //! ```
 //!
@@ -14,48 +12,40 @@
 //! from `?wait`. Writes and event streams stay with their server for as long as it is reachable, even if the
 //! agent switches to another one.
 //!
-//! API clients do not block each other; see [`ConnPool`] and [`Admission`]. When an API client disconnects,
+//! API clients do not block each other, because each [`RequestClass`] has its own connections.
+//! When an API client disconnects,
 //! its request is cancelled on the server too.
 
-mod admission;
 mod connection_pool;
 mod event_stream_body;
 mod forwarded_request;
 mod http2_exchange;
 mod read_deadline;
+mod request_body;
 
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
+use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::body::{Body as _, Incoming};
-use hyper::header::HeaderMap;
+use http_body_util::combinators::UnsyncBoxBody;
+use hyper::Response;
+use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
-use hyper::{Response, StatusCode, Version};
 use lictor_http_transport::{RequestProgress, UnreadBody};
 use lictor_node::Node;
 use lictor_proto::RaftId;
+use lictor_telemetry::Counter;
 
-use self::admission::Admission;
-use self::connection_pool::{ConnPool, RequestClass, StreamPermit};
+pub use self::connection_pool::RequestClass;
+use self::connection_pool::{ConnPool, StreamPermit};
 use self::event_stream_body::EventStreamBody;
-use self::forwarded_request::ForwardedRead;
+pub use self::forwarded_request::{ForwardedRead, X_WAITED_MS};
 use self::http2_exchange::{UpstreamBody, WriteError};
 use self::read_deadline::ReadDeadline;
-use super::request_dispatch;
-use crate::request::acl::RequestAuthorizer;
-use crate::request::api_state::ApiState;
-use crate::request::body::{self, ForwardedRequestBody};
-use crate::request::context::{self, Verb};
-use crate::request::query_string::Query;
-use crate::request::route::{BodyKind, LIST_PARAMS, Route, RunsOn};
-use crate::response::body::Body;
-use crate::response::error::ApiError;
-use crate::response::quota::Charge;
-use crate::response::reply::AclPolicyHeader;
-use crate::routes::event_stream;
+use self::request_body::ForwardedRequestBody;
 
 /// How long a request is retried while no server responds.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(7);
@@ -64,44 +54,47 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
 /// counts as a disconnect only after a forwarded write has been pending for this long.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
-/// Largest request body for which a forwarded write counts as [`RequestClass::Small`]. Such writes use the
-/// pooled connections for small requests.
-const SMALL_MAX_BYTES: u64 = 64 * 1024;
 /// The error of a blocking query that was waiting when its cluster was replaced by a recovered or rebuilt one.
 const RECOVERED_MESSAGE: &str =
     "the cluster was recovered from quorum loss or rebuilt; repeat the query without its index";
 
+/// The body of a server's response.
+pub type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+/// A value that is dropped with the body of a response, such as the request's share of a limit.
+pub type Guard = Option<Box<dyn std::fmt::Debug + Send + Sync>>;
+
 /// Forwards a client agent's requests to its upstream server.
 #[derive(Debug)]
-pub(crate) struct Upstream {
+pub struct Proxy {
     node: Node,
     pool: Arc<ConnPool>,
-    admission: Admission,
+}
+
+/// The metrics of a [`Proxy`].
+#[derive(Debug, Default)]
+pub struct ProxyMetrics {
+    /// Number of requests that are being forwarded.
+    pub in_flight: AtomicUsize,
+    /// Number of requests that were not forwarded for lack of capacity.
+    pub refused: Counter,
 }
 
 /// The final error of a forwarded request.
-#[derive(Debug)]
-enum ForwardError {
-    /// The maximum number of forwarded requests is already in flight, in total or for the token.
+#[derive(Debug, thiserror::Error)]
+pub enum ForwardError {
+    /// The maximum number of forwarded requests is already in flight.
+    #[error("too many requests are being forwarded to servers by this client agent, try again later")]
     Busy,
     /// This agent is shutting down.
+    #[error("the agent is shutting down")]
     Stopping,
+    /// The client aborted the body of its write.
+    #[error("unexpected EOF")]
+    BodyAborted,
+    /// No server responded. For a write, the message says if the outcome is unknown.
+    #[error("{0}")]
     Failed(String),
-}
-
-impl From<ForwardError> for ApiError {
-    fn from(error: ForwardError) -> Self {
-        match error {
-            ForwardError::Busy => Self::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                "too many requests are being forwarded to servers by this client agent, try again later",
-            ),
-            ForwardError::Stopping => {
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, "the agent is shutting down")
-            }
-            ForwardError::Failed(reason) => Self::internal(reason),
-        }
-    }
 }
 
 /// The failure of one forwarding attempt.
@@ -118,81 +111,35 @@ struct ConnectionError {
     server: Option<RaftId>,
 }
 
-impl Upstream {
-    /// Creates the forwarder. Must be called within the runtime that will drive the upstream connections.
-    pub(crate) fn new(api: &ApiState, node: &Node) -> Self {
+impl Proxy {
+    /// Creates the proxy. Must be called within the runtime that will drive the upstream connections.
+    pub fn new(node: Node, metrics: Arc<ProxyMetrics>) -> Self {
         Self {
-            pool: Arc::new(ConnPool::new(node.clone(), Arc::clone(&api.metrics))),
-            node: node.clone(),
-            admission: Admission::default(),
+            pool: Arc::new(ConnPool::new(node.clone(), metrics)),
+            node,
         }
     }
 
     /// Aborts forwarded blocking requests and stops retrying. Called at shutdown.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.pool.stop();
     }
 
-    /// Returns `true` if requests for `route` are forwarded now.
-    pub(crate) fn should_forward(&self, route: &Route) -> bool {
-        match route.policy.runs_on {
-            RunsOn::Local => false,
-            RunsOn::ServerOrLocal => self.node.upstream_server().is_some(),
-            RunsOn::KeyHolder => self.node.authenticates_servers(),
-            RunsOn::Server => true,
-        }
-    }
-
-    /// Forwards a request to the upstream server and returns the response. Writes and reads each get their
-    /// own boxed future. This keeps the future of a blocking query small, because thousands of blocking
-    /// queries can be open at once.
-    pub(crate) fn forward(
-        self: &Arc<Self>,
-        api: &Arc<ApiState>,
-        route: &'static Route,
-        verb: Verb,
-        parts: Parts,
-        body: Incoming,
-    ) -> BoxFuture<'static, Response<Body>> {
-        let (this, api) = (Arc::clone(self), Arc::clone(api));
-        let class = classify(route, verb, &parts, body.size_hint().exact());
-        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-        let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
-        if verb != Verb::Get {
-            let body = UnreadBody::new(body, &parts.headers);
-            return Box::pin(async move {
-                let response = match this.admission.admit(&api, class, caller).await {
-                    Ok(charge) => {
-                        let response = this.forward_write(class, route.body, parts, body).await;
-                        response.map(|response| box_body(response, charge))
-                    }
-                    Err(error) => Err(error.into()),
-                };
-                client_response(&api, response)
-            });
-        }
-        let request = ForwardedRead::new(&parts);
-        drop((parts, body));
-        Box::pin(async move {
-            let response = match this.admission.admit(&api, class, caller).await {
-                Ok(charge) => this.read(class, &request, charge).await,
-                Err(error) => Err(error),
-            };
-            client_response(&api, response.map_err(ApiError::from))
-        })
-    }
-
-    /// Forwards a write while watching for its client to disconnect.
-    async fn forward_write(
+    /// Forwards a write, at most once, while watching for its client to disconnect.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no server has responded.
+    pub async fn write(
         &self,
         class: RequestClass,
-        kind: BodyKind,
         mut parts: Parts,
         body: UnreadBody,
-    ) -> Result<Response<UpstreamBody>, ApiError> {
+        guard: Guard,
+    ) -> Result<Response<Body>, ForwardError> {
         let progress = parts.extensions.remove::<Arc<RequestProgress>>();
         let (body, aborted) = ForwardedRequestBody::new(body);
-        let mut response = std::pin::pin!(self.write(class, parts, body));
+        let mut response = std::pin::pin!(self.send_write(class, parts, body));
         let mut early_result = None;
         // Watch for a client disconnect only if the request is small. The check reads one byte at a time from
         // the socket, which would slow down a large upload.
@@ -208,17 +155,15 @@ impl Upstream {
             Some(response) => response,
             None => response.await,
         };
-        response.map_err(|error| {
-            if aborted.load(Ordering::Acquire) {
-                body::unexpected_eof(kind)
-            } else {
-                error.into()
-            }
-        })
+        match response {
+            Ok(response) => Ok(box_body(response, guard)),
+            Err(_) if aborted.load(Ordering::Acquire) => Err(ForwardError::BodyAborted),
+            Err(error) => Err(error),
+        }
     }
 
     /// Sends a write at most once. Retries only if the request was certainly not sent.
-    async fn write(
+    async fn send_write(
         &self,
         class: RequestClass,
         parts: Parts,
@@ -249,12 +194,16 @@ impl Upstream {
         }
     }
 
-    /// Sends a read, and retries it until a server responds or its [`ReadDeadline`] passes.
-    async fn read(
+    /// Sends a read, and retries it until a server responds or its deadline passes.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if no server has responded.
+    pub async fn read(
         &self,
         class: RequestClass,
         request: &ForwardedRead,
-        charge: Option<Charge>,
+        guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
         let arrived = Instant::now();
         // The usual read needs no timer: its server responds within the RPC hold timeout, or else misses
@@ -263,12 +212,12 @@ impl Upstream {
             && let Some(permit) = self.pool.try_acquire(class)
         {
             match self.try_read(permit, request, Duration::ZERO).await {
-                Ok(response) => return Ok(box_body(response, charge)),
+                Ok(response) => return Ok(box_body(response, guard)),
                 Err(conn_error) => self.before_retry(conn_error, arrived + RETRY_TIMEOUT).await?,
             }
         }
         // Box this path, so that it does not enlarge the future of the usual read.
-        Box::pin(self.read_until_deadline(class, request, arrived, charge)).await
+        Box::pin(self.read_until_deadline(class, request, arrived, guard)).await
     }
 
     async fn read_until_deadline(
@@ -276,21 +225,24 @@ impl Upstream {
         class: RequestClass,
         request: &ForwardedRead,
         arrived: Instant,
-        charge: Option<Charge>,
+        guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
-        let deadline = ReadDeadline::new(request.query(), arrived);
+        let deadline = ReadDeadline::new(request, arrived);
         let response = tokio::select! {
             biased;
             response = self.retry_read(class, request, arrived) => response?,
             reason = deadline.passed(&self.node, &self.pool) => return Err(ForwardError::Failed(reason)),
         };
-        if !event_stream::is_event_stream(response.headers()) {
-            return Ok(box_body(response, charge));
+        if response
+            .headers()
+            .get(CONTENT_TYPE)
+            .is_none_or(|kind| kind != "text/event-stream")
+        {
+            return Ok(box_body(response, guard));
         }
         let node = self.node.clone();
         let end = Box::pin(async move { deadline.leader_lost(&node).await });
-        Ok(response
-            .map(|body| Body::Forwarded(EventStreamBody::new(body.holding(charge), end).boxed_unsync())))
+        Ok(response.map(|body| EventStreamBody::new(body.holding(guard), end).boxed_unsync()))
     }
 
     async fn retry_read(
@@ -368,47 +320,8 @@ impl Upstream {
     }
 }
 
-fn box_body(response: Response<UpstreamBody>, charge: Option<Charge>) -> Response<Body> {
-    response.map(|body| Body::Forwarded(body.holding(charge).boxed_unsync()))
-}
-
-/// Classifies a request as small, large or blocking. Each class is forwarded on its own pooled connections.
-fn classify(route: &Route, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
-    if request_dispatch::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
-        return RequestClass::Blocking;
-    }
-    let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
-    let is_small = match verb {
-        Verb::Get => {
-            route.reads_one_row && !query.has("history") && !LIST_PARAMS.iter().any(|name| query.has(name))
-        }
-        _ => body_len.is_some_and(|len| len <= SMALL_MAX_BYTES),
-    };
-    if is_small {
-        RequestClass::Small
-    } else {
-        RequestClass::Large
-    }
-}
-
-/// Converts a forwarding result into the response for this agent's client, adding the operator-configured
-/// headers.
-fn client_response(api: &ApiState, response: Result<Response<Body>, ApiError>) -> Response<Body> {
-    let mut response = response.unwrap_or_else(|error| {
-        error
-            .into_reply()
-            .into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
-    });
-    for (name, value) in &*api.options().response_headers {
-        response
-            .headers_mut()
-            .entry(name)
-            .or_insert_with(|| value.clone());
-    }
-    // The server responded over HTTP/2. Mark the response as HTTP/1.1, so that its version does not affect
-    // keep-alive on the API client's connection.
-    *response.version_mut() = Version::HTTP_11;
-    response
+fn box_body(response: Response<UpstreamBody>, guard: Guard) -> Response<Body> {
+    response.map(|body| body.holding(guard).boxed_unsync())
 }
 
 fn unknown_outcome(reason: &str) -> ForwardError {

@@ -9,13 +9,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::body::{Body, Frame};
 
-use super::http2_exchange::UpstreamBody;
+use crate::http2_exchange::UpstreamBody;
 
 /// The last event of a stream that has failed.
 const ERROR_EVENT: Bytes = Bytes::from_static(b"event: error\ndata: null\n\n");
 
 /// Passes on the events of an upstream stream until that stream ends or a future completes.
-pub(super) struct EventStreamBody {
+pub(crate) struct EventStreamBody {
     /// The upstream body and the future that ends the stream. `None` once the stream has ended.
     open: Option<(UpstreamBody, BoxFuture<'static, ()>)>,
     /// Whether the data so far is known to end with a complete event.
@@ -23,7 +23,7 @@ pub(super) struct EventStreamBody {
 }
 
 impl EventStreamBody {
-    pub(super) fn new(body: UpstreamBody, end: BoxFuture<'static, ()>) -> Self {
+    pub(crate) fn new(body: UpstreamBody, end: BoxFuture<'static, ()>) -> Self {
         Self {
             open: Some((body, end)),
             is_between_events: true,

@@ -14,12 +14,12 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Request, Response};
 
-use super::connection_pool::StreamPermit;
-use crate::request::body::ForwardedRequestBody;
-use crate::response::quota::Charge;
+use crate::Guard;
+use crate::connection_pool::StreamPermit;
+use crate::request_body::ForwardedRequestBody;
 
 /// The failure of a forwarded write.
-pub(super) enum WriteError {
+pub(crate) enum WriteError {
     /// The request was not sent, so it is safe to retry.
     NotSent(h2::Error),
     /// No response arrived. The server may have executed the request.
@@ -29,7 +29,7 @@ pub(super) enum WriteError {
 impl StreamPermit {
     /// Sends a request without a body. The returned future is kept small, because thousands of blocking
     /// queries each hold one.
-    pub(super) fn send_read(
+    pub(crate) fn send_read(
         self,
         request: Request<()>,
     ) -> Result<impl Future<Output = Result<Response<UpstreamBody>, h2::Error>> + Send, h2::Error> {
@@ -40,7 +40,7 @@ impl StreamPermit {
 
     /// Sends a request, streams its body, and waits for the response headers. They can arrive before the
     /// whole body is sent.
-    pub(super) async fn send_write(
+    pub(crate) async fn send_write(
         self,
         request: Request<()>,
         body: &mut ForwardedRequestBody,
@@ -101,21 +101,20 @@ async fn send_body(
 
 /// The body of an upstream response, streamed through the client agent.
 #[derive(Debug)]
-pub(super) struct UpstreamBody {
+pub(crate) struct UpstreamBody {
     rest: RecvStream,
     /// Remaining length, if the server sent `Content-Length`.
     rest_len: Option<u64>,
     /// The request's slot on its pooled connection, released when the body is dropped.
     _permit: StreamPermit,
-    /// The request's part of its token's share.
-    _charge: Option<Charge>,
+    _guard: Guard,
 }
 
 impl UpstreamBody {
-    /// Keeps `charge` until the body is dropped.
-    pub(super) fn holding(self, charge: Option<Charge>) -> Self {
+    /// Keeps `guard` until the body is dropped.
+    pub(crate) fn holding(self, guard: Guard) -> Self {
         Self {
-            _charge: charge,
+            _guard: guard,
             ..self
         }
     }
@@ -128,7 +127,7 @@ impl UpstreamBody {
             rest_len: if rest.is_end_stream() { Some(0) } else { len },
             rest,
             _permit: permit,
-            _charge: None,
+            _guard: None,
         })
     }
 }

@@ -1,0 +1,202 @@
+//! Decides which requests a client agent passes to `lictor-proxy`, and divides its capacity by token.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use hyper::body::{Body as _, Incoming};
+use hyper::header::HeaderMap;
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode, Version};
+use lictor_http_transport::UnreadBody;
+use lictor_node::{Consistency, Node};
+use lictor_proto::go_compat;
+use lictor_proxy::{ForwardError, ForwardedRead, Guard, Proxy, RequestClass};
+
+use super::request_dispatch;
+use crate::request::acl::RequestAuthorizer;
+use crate::request::api_state::ApiState;
+use crate::request::body;
+use crate::request::context::{self, Verb};
+use crate::request::query_string::Query;
+use crate::request::route::{LIST_PARAMS, Route, RunsOn};
+use crate::response::body::Body;
+use crate::response::error::ApiError;
+use crate::response::quota::{CallerId, Quota};
+use crate::response::reply::AclPolicyHeader;
+use crate::routes::event_stream;
+
+/// Largest request body for which a forwarded write counts as [`RequestClass::Small`]. Such writes use the
+/// pooled connections for small requests.
+const SMALL_MAX_BYTES: u64 = 64 * 1024;
+
+/// Forwards a client agent's requests to its upstream server.
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    pub(super) proxy: Proxy,
+    /// The forwarded requests in flight, by request class and token.
+    quotas: [Quota; RequestClass::ALL.len()],
+}
+
+impl Upstream {
+    /// Must be called within the runtime that will drive the upstream connections.
+    pub(crate) fn new(api: &ApiState, node: &Node) -> Self {
+        Self {
+            proxy: Proxy::new(node.clone(), Arc::clone(&api.forwarding)),
+            quotas: Default::default(),
+        }
+    }
+
+    /// Returns `true` if requests for `route` are forwarded now.
+    pub(crate) fn should_forward(api: &ApiState, route: &Route) -> bool {
+        match route.policy.runs_on {
+            RunsOn::Local => false,
+            RunsOn::ServerOrLocal => api.node.upstream_server().is_some(),
+            RunsOn::KeyHolder => api.node.authenticates_servers(),
+            RunsOn::Server => true,
+        }
+    }
+
+    /// Forwards a request to the upstream server and returns the response. Writes and reads each get their
+    /// own boxed future. This keeps the future of a blocking query small, because thousands of blocking
+    /// queries can be open at once.
+    pub(crate) fn forward(
+        self: &Arc<Self>,
+        api: &Arc<ApiState>,
+        route: &'static Route,
+        verb: Verb,
+        parts: Parts,
+        body: Incoming,
+    ) -> BoxFuture<'static, Response<Body>> {
+        let (this, api) = (Arc::clone(self), Arc::clone(api));
+        let class = classify(route, verb, &parts, body.size_hint().exact());
+        let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+        let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
+        if verb != Verb::Get {
+            let body = UnreadBody::new(body, &parts.headers);
+            return Box::pin(async move {
+                let response = match this.admit(&api, class, caller).await {
+                    Ok(guard) => this.proxy.write(class, parts, body, guard).await,
+                    Err(error) => Err(error),
+                };
+                client_response(&api, route, response)
+            });
+        }
+        let is_stale = matches!(context::consistency(query), Ok(Consistency::Stale));
+        let request = ForwardedRead::new(&parts, requested_wait(query), is_stale);
+        drop((parts, body));
+        Box::pin(async move {
+            let response = match this.admit(&api, class, caller).await {
+                Ok(guard) => this.proxy.read(class, &request, guard).await,
+                Err(error) => Err(error),
+            };
+            client_response(&api, route, response)
+        })
+    }
+
+    /// Admits a request, or fails if its token has used up its share. Without ACLs, the connection pool's own
+    /// limit suffices.
+    ///
+    /// The servers authorize forwarded requests, so the agent usually tells callers apart by their secrets, without
+    /// resolving them. Anyone can make up secrets, however. Once half of the capacity is in use, the agent therefore
+    /// resolves each token, and counts those that it cannot resolve as anonymous.
+    async fn admit(
+        &self,
+        api: &ApiState,
+        class: RequestClass,
+        caller: RequestAuthorizer,
+    ) -> Result<Guard, ForwardError> {
+        if !api.acl.is_enabled() {
+            return Ok(None);
+        }
+        let (quota, capacity) = (&self.quotas[class as usize], class.capacity());
+        let mut is_anonymous = caller.is_anonymous();
+        if !is_anonymous && quota.total() >= capacity / 2 {
+            // Box this rarely needed future to keep the future of every request small.
+            Box::pin(caller.prefetch()).await;
+            is_anonymous = caller.check_token().is_err();
+        }
+        let secret = if is_anonymous { "" } else { caller.secret() };
+        let charge = quota.try_charge(Some(CallerId::of(secret.as_bytes())), 1, capacity);
+        let Some(charge) = charge else {
+            api.forwarding.refused.inc();
+            return Err(ForwardError::Busy);
+        };
+        Ok(Some(Box::new(charge)))
+    }
+}
+
+/// Classifies a request as small, large or blocking. Each class is forwarded on its own pooled connections.
+fn classify(route: &Route, verb: Verb, parts: &Parts, body_len: Option<u64>) -> RequestClass {
+    if request_dispatch::is_potentially_blocking(&parts.uri) || event_stream::is_requested(&parts.headers) {
+        return RequestClass::Blocking;
+    }
+    let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+    let is_small = match verb {
+        Verb::Get => {
+            route.reads_one_row && !query.has("history") && !LIST_PARAMS.iter().any(|name| query.has(name))
+        }
+        _ => body_len.is_some_and(|len| len <= SMALL_MAX_BYTES),
+    };
+    if is_small {
+        RequestClass::Small
+    } else {
+        RequestClass::Large
+    }
+}
+
+/// Converts a forwarding result into the response for this agent's client, adding the operator-configured
+/// headers.
+fn client_response(
+    api: &ApiState,
+    route: &Route,
+    response: Result<Response<lictor_proxy::Body>, ForwardError>,
+) -> Response<Body> {
+    let response = response.map(|response| response.map(Body::Forwarded));
+    let mut response = response.unwrap_or_else(|error| {
+        let error = match error {
+            ForwardError::Busy => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),
+            ForwardError::Stopping => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            ForwardError::BodyAborted => body::unexpected_eof(route.body),
+            ForwardError::Failed(reason) => ApiError::internal(reason),
+        };
+        error
+            .into_reply()
+            .into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
+    });
+    for (name, value) in &*api.options().response_headers {
+        response
+            .headers_mut()
+            .entry(name)
+            .or_insert_with(|| value.clone());
+    }
+    // The server responded over HTTP/2. Mark the response as HTTP/1.1, so that its version does not affect
+    // keep-alive on the API client's connection.
+    *response.version_mut() = Version::HTTP_11;
+    response
+}
+
+/// Returns the query's `?wait`, if it is valid and positive.
+fn requested_wait(query: Query<'_>) -> Option<Duration> {
+    let nanos = go_compat::parse_duration(&query.non_empty("wait")?).ok()?;
+    u64::try_from(nanos)
+        .ok()
+        .filter(|nanos| *nanos > 0)
+        .map(Duration::from_nanos)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_valid_and_positive_wait_counts() {
+        let seconds = |query: &str| requested_wait(Query::new(query.as_bytes())).map(|wait| wait.as_secs());
+
+        assert_eq!(seconds("wait=0m16%2E0s&wait=1s"), Some(16));
+        assert!(seconds("wait=2562047h").is_some());
+        for query in ["index=1", "wait=", "wait=0", "wait=-1s", "wait=10", "wait=junk"] {
+            assert_eq!(seconds(query), None, "{query}");
+        }
+    }
+}
