@@ -123,8 +123,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "lictor-metrics",
+        &["lictor-node", "lictor-proto", "lictor-state", "lictor-telemetry"],
+    ),
+    (
         "lictor-http",
         &[
+            "lictor-metrics",
             "lictor-proxy",
             "lictor-http-transport",
             "lictor-acl",

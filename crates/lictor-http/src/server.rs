@@ -22,7 +22,7 @@ use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
 use crate::request::audit::Audit;
 use crate::request::limits::Limits;
-use crate::routes::agent::metrics::{self, MetricsDumper};
+use crate::routes::agent::metrics::MetricsDumper;
 use crate::routes::{blocking_query, event, route_table};
 
 /// The components that the HTTP API is built on.
@@ -98,7 +98,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         tokio::join!(
             event::receive_events(&api, &agent),
             blocking_query::wake_on_leader_loss(&api),
-            metrics::run_sampler(&api),
+            api.collector.run(&*api),
         );
     });
     Ok(Handle { server, transport })

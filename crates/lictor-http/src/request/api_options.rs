@@ -8,13 +8,13 @@ use bytes::Bytes;
 use hyper::header::HeaderMap;
 use ipnet::IpNet;
 use lictor_auth::AclSettings;
+use lictor_metrics::Telemetry;
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 
 use super::cors::Cors;
 use super::origin_check::AllowedHosts;
 use super::rate_limit::RequestLimits;
-use super::telemetry::Telemetry;
 
 /// Settings that control the API's behaviour.
 #[derive(Debug, Clone, Default)]

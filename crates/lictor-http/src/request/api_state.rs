@@ -11,6 +11,7 @@ use futures_util::future::Either;
 use hyper::StatusCode;
 use lictor_agent::Agent;
 use lictor_http_transport::ConnectionMetrics;
+use lictor_metrics::{Collector, RequestMetrics, RouteLabel};
 use lictor_node::{Node, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
 use lictor_proxy::ProxyMetrics;
 use lictor_state::WatchScope;
@@ -22,7 +23,6 @@ use super::api_options::Options;
 use super::audit::Audit;
 use super::effects::{GuardedAgent, GuardedNode};
 use super::limits::Limits;
-use super::metrics::{Metrics, RouteLabel};
 use super::network_coordinates::Coordinates;
 use super::rate_limit::{RateClass, RateLimiter};
 use super::response_cache::ResponseCache;
@@ -63,7 +63,8 @@ pub(crate) struct ApiState {
     backups: Quota,
     monitors: Quota,
     disk_waits: Quota,
-    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) collector: Collector,
+    pub(crate) metrics: RequestMetrics,
     pub(crate) connections: Arc<ConnectionMetrics>,
     pub(crate) forwarding: Arc<ProxyMetrics>,
     pub(crate) metric_sources: Mutex<Vec<MetricSource>>,
@@ -102,7 +103,8 @@ impl ApiState {
             backups: Quota::default(),
             monitors: Quota::default(),
             disk_waits: Quota::default(),
-            metrics: Arc::new(Metrics::new(routes)),
+            collector: Collector::default(),
+            metrics: RequestMetrics::new(routes),
             connections: Arc::default(),
             forwarding: Arc::default(),
             metric_sources: Mutex::default(),

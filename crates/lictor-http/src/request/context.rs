@@ -192,7 +192,7 @@ impl RequestContext {
             route,
             verb,
             explain: verb != Verb::Get && is_explain_requested(Query::new(query), headers),
-            accepts_prometheus: verb == Verb::Get && super::telemetry::accepts_prometheus(headers),
+            accepts_prometheus: verb == Verb::Get && accepts_prometheus(headers),
             arrived: Instant::now(),
             stream_read: None,
             parsed_headers: ParsedHeaders::parse(headers),
@@ -708,6 +708,17 @@ fn header_token(headers: &HeaderMap) -> Option<Box<str>> {
     let (scheme, token) = text(&header::AUTHORIZATION)?.split_once(' ')?;
     let token = token.trim();
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then(|| token.into())
+}
+
+/// Returns whether the `Accept` header selects the Prometheus format, by Consul's rule.
+fn accepts_prometheus(headers: &HeaderMap) -> bool {
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+    accept.unwrap_or_default().split(',').any(|media_range| {
+        let mut parts = media_range.split(';').map(str::trim);
+        let media_type = parts.next().unwrap_or_default();
+        media_type.eq_ignore_ascii_case("application/openmetrics-text")
+            || media_type.eq_ignore_ascii_case("text/plain") && parts.next() == Some("version=0.4.0")
+    })
 }
 
 /// Returns `true` if `Accept-Encoding` lists `gzip` with a weight above zero. As observed in Consul, `*` does

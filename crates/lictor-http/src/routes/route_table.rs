@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use hyper::StatusCode;
+use lictor_metrics::{RouteLabel, UNMATCHED_ROUTE};
 
 use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
 use crate::request::enterprise_params::EnterpriseCheck::{self, Partitions, Skip};
-use crate::request::metrics::{RouteLabel, UNMATCHED_ROUTE};
 use crate::request::route::{
     Audited, BodyKind, HandlerFuture, Keys, Leader, Policy, Rate, Redaction, Route, RunsOn,
 };

@@ -15,6 +15,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use lictor_http_transport::{Caller, UnreadBody};
+use lictor_metrics::RequestLabels;
 use lictor_telemetry::request_trace;
 
 use super::Server;
@@ -27,7 +28,6 @@ use crate::request::api_state::ApiState;
 use crate::request::context::{self, RequestContext, Verb};
 use crate::request::cors::{self, CorsHeaders};
 use crate::request::kv_extensions;
-use crate::request::metrics::{self, RequestLabels};
 use crate::request::origin_check;
 use crate::request::path::{self, BadPath};
 use crate::request::query_string::Query;
@@ -136,7 +136,7 @@ pub(super) fn call_unaudited(server: &Server, request: Request<Incoming>, caller
     let is_sampled = request.uri().query().is_none();
     let mut timing = RequestTiming {
         labels: RequestLabels::for_method(request.method()),
-        started: metrics::start_timer(is_sampled),
+        started: lictor_metrics::start_timer(is_sampled),
         duration: None,
     };
     let future = dispatch_with_cors(server, request, caller, &mut timing);

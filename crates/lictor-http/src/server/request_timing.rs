@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::{Response, StatusCode};
+use lictor_metrics::{RequestLabels, RouteLabel};
 use lictor_node::EntryTimings;
 use lictor_proto::LogIndex;
 use lictor_telemetry::RequestTrace;
@@ -14,7 +15,6 @@ use lictor_telemetry::request_trace::{self, Stage};
 use tracing::Span;
 
 use crate::request::api_state::ApiState;
-use crate::request::metrics::{RequestLabels, RouteLabel};
 use crate::request::route::Redaction;
 use crate::response::body::Body;
 use crate::response::reply::Reply;

@@ -2,6 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use lictor_metrics::parse_kib;
 use lictor_node::Status;
 use lictor_proto::{RaftId, go_compat};
 use serde_json::{Value, json};
@@ -227,15 +228,6 @@ fn host_info() -> Value {
 fn hostname() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     name.trim().to_owned()
-}
-
-/// Returns the value in KiB of a line such as `MemTotal:  16384 kB`, or 0 if the line is missing.
-pub(super) fn parse_kib(text: &str, name: &str) -> u64 {
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse().ok());
-    kib.unwrap_or_default()
 }
 
 /// Handles `GET /v1/agent/connect/ca/roots`: returns the root certificate of `auto_encrypt`, or else this server's own.

@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram};
 use tokio::time::Instant;
 
-use crate::request::telemetry::Telemetry;
+use crate::Telemetry;
 
 /// Maximum size of a datagram, which avoids IP fragmentation. Only a single longer line exceeds it.
 const DATAGRAM_MAX_BYTES: usize = 1400;
@@ -21,14 +21,14 @@ const CONNECTION_MAX_AGE: Duration = Duration::from_secs(60);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
+pub(crate) enum Protocol {
     Statsd,
     Statsite,
     DogStatsd,
 }
 
 impl Protocol {
-    pub(super) fn address(self, settings: &Telemetry) -> Option<&str> {
+    pub(crate) fn address(self, settings: &Telemetry) -> Option<&str> {
         match self {
             Self::Statsd => settings.statsd_address.as_deref(),
             Self::Statsite => settings.statsite_address.as_deref(),
@@ -38,7 +38,7 @@ impl Protocol {
 }
 
 /// The connection to one server.
-pub(super) struct Sink {
+pub(crate) struct Sink {
     protocol: Protocol,
     /// The socket, with its configured address and the time at which it was opened.
     connection: Option<(Socket, String, Instant)>,
@@ -52,7 +52,7 @@ enum Socket {
 }
 
 impl Sink {
-    pub(super) fn new(protocol: Protocol) -> Self {
+    pub(crate) fn new(protocol: Protocol) -> Self {
         Self {
             protocol,
             connection: None,
@@ -60,7 +60,7 @@ impl Sink {
         }
     }
 
-    pub(super) async fn send(&mut self, batch: &MetricsEncoder, settings: &Telemetry) {
+    pub(crate) async fn send(&mut self, batch: &MetricsEncoder, settings: &Telemetry) {
         let Some(address) = self.protocol.address(settings) else {
             return;
         };

@@ -6,22 +6,20 @@ use std::time::{Duration, SystemTime};
 use lictor_telemetry::MetricsEncoder;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::statsd_sinks::{Protocol, Sink};
-use super::{add_status, collect_activity};
-use crate::request::api_state::ApiState;
-use crate::request::telemetry::{CompletedInterval, INTERVAL};
+use crate::statsd_sinks::{Protocol, Sink};
+use crate::{Collector, CompletedInterval, INTERVAL, Source, add_status, collect_activity};
 
 /// The interval between samples of the followers, and between transmissions of counters and timers.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Runs until it is cancelled. A slow statsd server delays only its own transmissions.
-pub(crate) async fn run_sampler(api: &ApiState) {
+pub(crate) async fn run(collector: &Collector, source: &impl Source) {
     tokio::join!(
-        sample_followers(api),
-        complete_intervals(api),
-        send_to(api, Protocol::Statsd),
-        send_to(api, Protocol::Statsite),
-        send_to(api, Protocol::DogStatsd),
+        sample_followers(source),
+        complete_intervals(collector, source),
+        send_to(source, Protocol::Statsd),
+        send_to(source, Protocol::Statsite),
+        send_to(source, Protocol::DogStatsd),
     );
 }
 
@@ -31,20 +29,20 @@ fn ticker(period: Duration) -> tokio::time::Interval {
     ticker
 }
 
-async fn sample_followers(api: &ApiState) {
+async fn sample_followers(source: &impl Source) {
     let mut ticker = ticker(TICK);
     loop {
         ticker.tick().await;
-        api.node.sample_followers().await;
+        source.node().sample_followers().await;
     }
 }
 
-async fn complete_intervals(api: &ApiState) {
+async fn complete_intervals(collector: &Collector, source: &impl Source) {
     let mut ticker = ticker(INTERVAL);
     let mut start = (SystemTime::now(), MetricsEncoder::default());
     loop {
         ticker.tick().await;
-        let end = (SystemTime::now(), collect_activity(api).await);
+        let end = (SystemTime::now(), collect_activity(source).await);
         let events = end.1.clone().since(&start.1);
         let (started, baseline) = std::mem::replace(&mut start, end);
         let interval = CompletedInterval {
@@ -52,34 +50,34 @@ async fn complete_intervals(api: &ApiState) {
             baseline,
             events,
         };
-        api.metrics.last_interval.store(Some(Arc::new(interval)));
+        collector.last_interval.store(Some(Arc::new(interval)));
     }
 }
 
 /// Sends the new events at each tick and the gauges once per [`INTERVAL`], while `protocol` has an address.
-async fn send_to(api: &ApiState, protocol: Protocol) {
+async fn send_to(source: &impl Source, protocol: Protocol) {
     let (mut ticker, mut sink) = (ticker(TICK), Sink::new(protocol));
     // `None` after a tick without an address, so that a reload does not send all earlier events at once.
     let mut sent = Some(MetricsEncoder::default());
     let mut gauges_due = Instant::now();
     loop {
         let now = ticker.tick().await;
-        if protocol.address(&api.options().telemetry).is_none() {
+        if protocol.address(&source.settings()).is_none() {
             sent = None;
             continue;
         }
-        let mut current = collect_activity(api).await;
+        let mut current = collect_activity(source).await;
         let Some(earlier) = sent.replace(current.clone()) else {
             continue;
         };
         let batch = if now >= gauges_due {
             gauges_due = now + INTERVAL;
-            add_status(&mut current, api).await;
+            add_status(&mut current, source).await;
             current
         } else {
             MetricsEncoder::default().with_events_of(&current)
         };
-        let settings = api.options().telemetry.clone();
+        let settings = source.settings();
         sink.send(&batch.since(&earlier), &settings).await;
     }
 }

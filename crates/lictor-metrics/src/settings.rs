@@ -1,15 +1,11 @@
-//! The settings and the shared state for exporting metrics.
+//! The settings for exporting metrics.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use hyper::header::{self, HeaderMap};
 use lictor_proto::go_compat;
-use lictor_telemetry::{MetricNames, MetricsEncoder};
+use lictor_telemetry::MetricNames;
 use serde_json::{Value, json};
-
-/// The interval over which Consul aggregates its metrics.
-pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The names of metrics, and the servers that they are sent to.
 #[derive(Debug, Clone, Default)]
@@ -32,7 +28,7 @@ pub struct Telemetry {
 
 impl Telemetry {
     /// Returns `DebugConfig.Telemetry` of `/v1/agent/self`, from which collectors derive the names of the metrics.
-    pub(crate) fn debug_config(&self) -> Value {
+    pub fn debug_config(&self) -> Value {
         let retention_ns = i64::try_from(self.prometheus_retention.as_nanos()).unwrap_or(i64::MAX);
         json!({
             "DisableHostname": self.names.hostname.is_none(),
@@ -40,25 +36,4 @@ impl Telemetry {
             "PrometheusOpts": {"Expiration": go_compat::format_duration(retention_ns)},
         })
     }
-}
-
-/// The metrics of one completed [`INTERVAL`].
-#[derive(Debug)]
-pub(crate) struct CompletedInterval {
-    pub(crate) started: SystemTime,
-    /// The cumulative values at the start of the interval.
-    pub(crate) baseline: MetricsEncoder,
-    /// The values that were recorded during the interval.
-    pub(crate) events: MetricsEncoder,
-}
-
-/// Returns whether the `Accept` header selects the Prometheus format, by Consul's rule.
-pub(crate) fn accepts_prometheus(headers: &HeaderMap) -> bool {
-    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
-    accept.unwrap_or_default().split(',').any(|media_range| {
-        let mut parts = media_range.split(';').map(str::trim);
-        let media_type = parts.next().unwrap_or_default();
-        media_type.eq_ignore_ascii_case("application/openmetrics-text")
-            || media_type.eq_ignore_ascii_case("text/plain") && parts.next() == Some("version=0.4.0")
-    })
 }

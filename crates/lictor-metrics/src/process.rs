@@ -2,8 +2,6 @@
 
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 
-use super::super::info::parse_kib;
-
 /// Linux's `USER_HZ`, the fixed unit of times in `/proc`.
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -100,6 +98,15 @@ fn parse_times(stat: &str) -> (f64, f64) {
         (ticks(11) + ticks(12)) / TICKS_PER_SECOND,
         ticks(19) / TICKS_PER_SECOND,
     )
+}
+
+/// Returns the value in KiB of a line of `/proc`, such as `MemTotal:  16384 kB`, or 0 if the line is missing.
+pub fn parse_kib(text: &str, name: &str) -> u64 {
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse().ok());
+    kib.unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! HTTP server metrics.
+//! The metrics of HTTP requests.
 //!
 //! Each combination of route and method has its own lazily allocated counters. They are sharded by thread, so
 //! that recording a request rarely touches memory that another thread uses.
@@ -8,17 +8,14 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwapOption;
-use hyper::{Method, StatusCode};
+use http::{Method, StatusCode};
 use lictor_telemetry::request_trace::{self, Stage, WaitGuard};
 use lictor_telemetry::{
     Counter, DurationHistogram, HistogramSnapshot, LogLimiter, MetricKind, MetricsEncoder, shard,
 };
 
-use super::telemetry::CompletedInterval;
-
 /// Route number for requests that match no route.
-pub(crate) const UNMATCHED_ROUTE: u16 = 0;
+pub const UNMATCHED_ROUTE: u16 = 0;
 /// Number of shards per counter.
 const SHARDS: usize = 8;
 /// Label values for the status classes.
@@ -34,47 +31,48 @@ const LOG_RATE_WINDOW: Duration = Duration::from_secs(10);
 
 /// Metrics of the HTTP server, updated by all of its threads.
 #[derive(Debug)]
-pub(crate) struct Metrics {
+pub struct RequestMetrics {
     /// Route labels, indexed by route number.
     routes: Vec<RouteLabel>,
     /// Request metrics, indexed by route and method.
     endpoints: Box<[OnceLock<Box<EndpointMetrics>>]>,
     /// Streamed responses rejected because a limit was reached.
-    pub(crate) responses_refused: Counter,
-    pub(crate) streams_refused: Counter,
+    pub responses_refused: Counter,
+    /// Event streams rejected because a limit was reached.
+    pub streams_refused: Counter,
     /// Number of requests that are waiting for a change or a lock.
     waiting: AtomicUsize,
-    pub(crate) slow: Counter,
-    pub(crate) slow_log_limiter: LogLimiter,
+    /// Requests that took longer than the threshold for slow operations.
+    pub slow: Counter,
+    /// Rate limiter for log lines about slow requests.
+    pub slow_log_limiter: LogLimiter,
     /// Rate limiter for log lines about failed requests.
-    pub(crate) error_log_limiter: LogLimiter,
-    /// `None` during the first interval after startup.
-    pub(crate) last_interval: ArcSwapOption<CompletedInterval>,
+    pub error_log_limiter: LogLimiter,
 }
 
 /// The properties of a route that its metrics depend on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RouteLabel {
+pub struct RouteLabel {
     /// The value of the `route` label.
-    pub(crate) path: &'static str,
+    pub path: &'static str,
     /// The name of Consul's summary that includes the route's writes, or empty.
-    pub(crate) write_summary: &'static str,
+    pub write_summary: &'static str,
     /// Whether Consul would make an RPC for a request.
-    pub(crate) is_rpc: bool,
+    pub is_rpc: bool,
 }
 
 impl RouteLabel {
     /// The label of requests that match no route.
-    pub(crate) const UNMATCHED: Self = Self {
+    pub const UNMATCHED: Self = Self {
         path: "other",
         write_summary: "",
         is_rpc: false,
     };
 }
 
-/// Counts a request as waiting until it is dropped; see [`Metrics::start_waiting`].
+/// Counts a request as waiting until it is dropped; see [`RequestMetrics::start_waiting`].
 #[must_use = "keep this guard in a variable until the wait ends"]
-pub(crate) struct WaitingRequest<'a> {
+pub struct WaitingRequest<'a> {
     waiting: &'a AtomicUsize,
     _timer: WaitGuard,
 }
@@ -98,14 +96,15 @@ struct EndpointShard {
 
 /// The metric labels of a request: route and method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RequestLabels {
-    pub(crate) route: u16,
+pub struct RequestLabels {
+    /// The route's number.
+    pub route: u16,
     method: u8,
 }
 
 impl RequestLabels {
     /// Creates labels for a request whose route has not been looked up yet.
-    pub(crate) fn for_method(method: &Method) -> Self {
+    pub fn for_method(method: &Method) -> Self {
         let method = match *method {
             Method::GET => 0,
             Method::PUT => 1,
@@ -120,7 +119,7 @@ impl RequestLabels {
     }
 
     /// Returns the value of the `method` label.
-    pub(crate) fn method(self) -> &'static str {
+    pub fn method(self) -> &'static str {
         METHODS[usize::from(self.method)]
     }
 }
@@ -132,7 +131,7 @@ thread_local! {
 
 /// Returns the start time if this request is to be timed. If `is_sampled` is set, only one in
 /// [`SAMPLE_INTERVAL`] requests is timed.
-pub(crate) fn start_timer(is_sampled: bool) -> Option<Instant> {
+pub fn start_timer(is_sampled: bool) -> Option<Instant> {
     if !is_sampled {
         return Some(Instant::now());
     }
@@ -141,9 +140,9 @@ pub(crate) fn start_timer(is_sampled: bool) -> Option<Instant> {
     (left == 0).then(Instant::now)
 }
 
-impl Metrics {
+impl RequestMetrics {
     /// Creates the metrics. `routes` holds the route labels, indexed by route number.
-    pub(crate) fn new(routes: Vec<RouteLabel>) -> Self {
+    pub fn new(routes: Vec<RouteLabel>) -> Self {
         Self {
             endpoints: (0..routes.len() * METHODS.len())
                 .map(|_| OnceLock::new())
@@ -155,13 +154,12 @@ impl Metrics {
             slow: Counter::new(),
             slow_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
             error_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),
-            last_interval: ArcSwapOption::empty(),
         }
     }
 
     /// Counts the current request as waiting for a change or a lock. The time until the guard is dropped is excluded
     /// from the request's latency.
-    pub(crate) fn start_waiting(&self) -> WaitingRequest<'_> {
+    pub fn start_waiting(&self) -> WaitingRequest<'_> {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         WaitingRequest {
             waiting: &self.waiting,
@@ -171,12 +169,7 @@ impl Metrics {
 
     /// Records a completed request. `duration` is `None` if it would not reflect this server's latency, as
     /// for a forwarded blocking query.
-    pub(crate) fn record_request(
-        &self,
-        request: RequestLabels,
-        status: StatusCode,
-        duration: Option<Duration>,
-    ) {
+    pub fn record_request(&self, request: RequestLabels, status: StatusCode, duration: Option<Duration>) {
         let at = usize::from(request.route) * METHODS.len() + usize::from(request.method);
         let endpoint = self.endpoints[at].get_or_init(Box::default);
         let slot = &endpoint.0[shard(SHARDS)];
@@ -188,7 +181,7 @@ impl Metrics {
     }
 
     /// Records a request that completed synchronously. `timed` is its duration, if it was timed.
-    pub(crate) fn record_sync_request(
+    pub fn record_sync_request(
         &self,
         request: RequestLabels,
         status: StatusCode,
@@ -203,7 +196,7 @@ impl Metrics {
     }
 
     /// Exports all HTTP metrics.
-    pub(crate) fn export(&self, encoder: &mut MetricsEncoder) {
+    pub fn export(&self, encoder: &mut MetricsEncoder) {
         let help = "Total number of completed HTTP requests, by method, route and status class.";
         let requests = encoder.family(MetricKind::Counter, "lictor.http.requests_total", help);
         for (labels, _, endpoint) in self.endpoints() {
@@ -290,7 +283,7 @@ impl Metrics {
 
     /// Exports Consul's RPC counters. The equivalent of an RPC is a request for cluster state, which is any request
     /// except those that the agent handles alone.
-    pub(crate) fn export_rpcs(&self, encoder: &mut MetricsEncoder, is_server: bool, refused: u64) {
+    pub fn export_rpcs(&self, encoder: &mut MetricsEncoder, is_server: bool, refused: u64) {
         let (mut requests, mut reads, mut failed) = (0, 0, 0);
         for ([(_, method), _], _, endpoint) in self.endpoints().filter(|(_, route, _)| route.is_rpc) {
             for [other_classes @ .., server_errors] in endpoint.0.iter().map(|slot| &slot.by_class) {
@@ -365,7 +358,7 @@ mod tests {
 
     #[test]
     fn sampled_requests_are_all_counted_but_not_all_timed() {
-        let metrics = Metrics::new(vec![
+        let metrics = RequestMetrics::new(vec![
             RouteLabel::UNMATCHED,
             RouteLabel {
                 path: "/v1/kv/",
