@@ -425,7 +425,9 @@ paths:
           schema: {$ref: "#/components/schemas/Flag"}
         - name: nohistory
           in: query
-          description: Extension. Purges each retention rule whose `MaxBytes` a recursive delete exceeds, instead of responding with 413.
+          description: |
+            Extension. Purges each retention rule whose `MaxBytes` a recursive delete exceeds, instead of responding with 413.
+            Requires `operator:write`.
           allowEmptyValue: true
           schema: {$ref: "#/components/schemas/Flag"}
         - name: cas
@@ -813,7 +815,9 @@ paths:
       parameters:
         - name: nohistory
           in: query
-          description: Extension. Purges each retention rule whose `MaxBytes` a recursive delete exceeds, instead of responding with 413.
+          description: |
+            Extension. Purges each retention rule whose `MaxBytes` a recursive delete exceeds, instead of responding with 413.
+            Requires `operator:write`.
           allowEmptyValue: true
           schema: {$ref: "#/components/schemas/Flag"}
         - $ref: "#/components/parameters/stale"
@@ -1975,8 +1979,8 @@ components:
             See https://www.consul.io/docs/agent/config/config-files#kv_max_value_size.
     TooManyRequests:
       description: |
-        The request exceeds `limits.request_limits`, or the server has too many writes, blocking queries, streams or disk reads
-        in flight.
+        The request exceeds `limits.request_limits` or `limits.rpc_rate`, or the server has too many writes, blocking queries,
+        streams or disk reads in flight.
       headers:
         Retry-After:
           description: Seconds to wait before a retry.

@@ -110,6 +110,18 @@ tests:
           - {labels: '{alertname="LictorCertificateExpiring", job="kv", instance="a"}', value: 1}
           - {labels: '{alertname="LictorCertificateExpiring", job="kv", instance="b"}', value: 1}
 
+  - name: one client agent renews its certificate in time, and another does not
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x20}
+      - {series: 'lictor_tls_certificate_expiry_seconds{job="kv", instance="a", certificate="auto_encrypt"}', values: 53000-60x20}
+      - {series: 'lictor_tls_certificate_expiry_seconds{job="kv", instance="b", certificate="auto_encrypt"}', values: 43000-60x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorAgentCertificateNotRenewed", job="kv", instance="b"}', value: 1}
+
   - name: a server is overloaded
     interval: 1m
     input_series:

@@ -63,9 +63,15 @@ groups:
         annotations: {summary: "Only the reserve is left on the disk of {{ $labels.instance }}."}
 
       - alert: LictorCertificateExpiring
-        expr: lictor_tls_certificate_expiry_seconds < 14 * 86400
+        expr: lictor_tls_certificate_expiry_seconds{certificate!="auto_encrypt"} < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days."}
+
+      # Such a certificate is valid for 72 hours, and is renewed while more than 14 hours are left.
+      - alert: LictorAgentCertificateNotRenewed
+        expr: lictor_tls_certificate_expiry_seconds{certificate="auto_encrypt"} < 12 * 3600
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has not renewed its auto_encrypt certificate, which expires within 12 hours."}
 
       - alert: LictorRequestsRejected
         expr: rate(lictor_queue_refused_total[5m]) > 0
