@@ -15,7 +15,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use lictor_node::{Identity, Node, ProposeError};
+use lictor_node::{Node, ProposeError};
 use lictor_proto::Command;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
 use parking_lot::Mutex;
@@ -34,7 +34,7 @@ use crate::local_state::{
     LocalError, LocalState, NODE_MAINTENANCE, OUTPUT_SYNC_DELAY, RestoredStatus, SERVICE_MAINTENANCE_PREFIX,
     ScriptPolicy, Source,
 };
-use crate::node_row::node_row;
+use crate::node_row::build_self_entries;
 use crate::service_definition::{
     CheckDefinition, CheckKind, DefinitionError, Health, OUTPUT_MAX_BYTES, ServiceDefinition,
     check_copy_limit,
@@ -856,51 +856,4 @@ fn remove_stale_definitions(local: &mut LocalState, definitions: &Definitions) -
         checks.extend(local.remove_service(service).unwrap_or_default());
     }
     checks
-}
-
-/// Builds the catalog entries that an agent registers for itself. Only servers register the `consul` service.
-fn build_self_entries(identity: &Identity, config: &Config) -> SelfEntries {
-    let text = |text: &str| text.to_owned();
-    let entries = |entries: &[(&str, &str)]| {
-        entries
-            .iter()
-            .map(|(key, value)| (text(key), text(value)))
-            .collect()
-    };
-    let node = node_row(identity, config);
-    let service = ServiceRow {
-        node: identity.node.clone(),
-        id: text("consul"),
-        service: text("consul"),
-        port: identity.server_port.into(),
-        weight_passing: 1,
-        weight_warning: 1,
-        meta: entries(&[
-            ("non_voter", "false"),
-            ("raft_version", "3"),
-            ("read_replica", "false"),
-            ("serf_protocol_current", "2"),
-            ("serf_protocol_max", "5"),
-            ("serf_protocol_min", "1"),
-            ("version", &config.version),
-        ]),
-        ..ServiceRow::default()
-    };
-    let check = CheckRow {
-        node: identity.node.clone(),
-        check_id: text("serfHealth"),
-        name: text("Serf Health Status"),
-        status: text("passing"),
-        output: text("Agent alive and reachable"),
-        ..CheckRow::default()
-    };
-    SelfEntries {
-        node,
-        services: if config.is_client {
-            Vec::new()
-        } else {
-            vec![Arc::new(service)]
-        },
-        checks: vec![Arc::new(check)],
-    }
 }

@@ -1,9 +1,12 @@
-//! The catalog record of an agent's own node.
+//! The catalog record of an agent's own node, and the service and check that come with it.
+
+use std::sync::Arc;
 
 use lictor_node::Identity;
-use lictor_proto::v1::{ClientAgent, NodeRow};
+use lictor_proto::v1::{CheckRow, ClientAgent, NodeRow, ServiceRow};
 
 use crate::agent::{Config, with_builtin_meta};
+use crate::catalog_diff::SelfEntries;
 
 /// Builds the catalog row for an agent's node.
 pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
@@ -31,5 +34,52 @@ pub fn node_row(identity: &Identity, config: &Config) -> NodeRow {
                 .unwrap_or(u64::MAX),
         }),
         ..NodeRow::default()
+    }
+}
+
+/// Builds the catalog entries that an agent registers for itself. Only servers register the `consul` service.
+pub(crate) fn build_self_entries(identity: &Identity, config: &Config) -> SelfEntries {
+    let text = |text: &str| text.to_owned();
+    let entries = |entries: &[(&str, &str)]| {
+        entries
+            .iter()
+            .map(|(key, value)| (text(key), text(value)))
+            .collect()
+    };
+    let node = node_row(identity, config);
+    let service = ServiceRow {
+        node: identity.node.clone(),
+        id: text("consul"),
+        service: text("consul"),
+        port: identity.server_port.into(),
+        weight_passing: 1,
+        weight_warning: 1,
+        meta: entries(&[
+            ("non_voter", "false"),
+            ("raft_version", "3"),
+            ("read_replica", "false"),
+            ("serf_protocol_current", "2"),
+            ("serf_protocol_max", "5"),
+            ("serf_protocol_min", "1"),
+            ("version", &config.version),
+        ]),
+        ..ServiceRow::default()
+    };
+    let check = CheckRow {
+        node: identity.node.clone(),
+        check_id: text("serfHealth"),
+        name: text("Serf Health Status"),
+        status: text("passing"),
+        output: text("Agent alive and reachable"),
+        ..CheckRow::default()
+    };
+    SelfEntries {
+        node,
+        services: if config.is_client {
+            Vec::new()
+        } else {
+            vec![Arc::new(service)]
+        },
+        checks: vec![Arc::new(check)],
     }
 }
