@@ -2,10 +2,11 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
-use lictor_tests::{Cluster, Server};
+use anyhow::{Context as _, Result, ensure};
+use lictor_tests::{Cluster, Server, run_binary, wait_until};
 use serde_json::json;
 
+use crate::TIMEOUT;
 use crate::tls_settings::run;
 
 /// Starts a server and a client agent. Both read the returned file at a reload.
@@ -53,12 +54,20 @@ fn writer_above_the_limit_starves_no_renewal_release_or_read() -> Result<()> {
         ensure!(send("POST", "/mod/v2/lock/fair?ttl=60&value=v", "")? == 200);
         ensure!(send("PUT", "/mod/v2/leader/app?ttl=60&name=n", "")? == 200);
         let unlock = json!([{"KV": {"Verb": "unlock", "Key": "b", "Session": session}}]).to_string();
-        let is_limited = |method, target: &str, body| {
+        let is_limited = |method, target: &str, body: &str| {
             (0..100).try_fold(false, |found, _| {
                 Ok::<_, anyhow::Error>(found || send(method, target, body)? == 503)
             })
         };
 
+        // A transaction that fails releases nothing, and is an ordinary write.
+        for second in ["unlock", "check-session", "check-index"] {
+            let op = |verb| json!({"KV": {"Verb": verb, "Key": "b", "Session": session, "Index": 1}});
+            ensure!(
+                is_limited("PUT", "/v1/txn", &json!([op("unlock"), op(second)]).to_string())?,
+                "{second}"
+            );
+        }
         for (method, target, body) in [
             ("PUT", format!("/v1/session/renew/{session}"), ""),
             (
@@ -91,7 +100,13 @@ fn writer_above_the_limit_starves_no_renewal_release_or_read() -> Result<()> {
 fn rpc_rate_limits_the_clients_of_each_agent_and_is_reloadable() -> Result<()> {
     with_agent(|server, agent, file| {
         let session = agent.create_session(r#"{"TTL": "60s"}"#)?;
-        ensure!(agent.put(&format!("/v1/kv/a?acquire={session}"), "")?.is_true());
+        for key in ["a", "c"] {
+            ensure!(
+                agent
+                    .put(&format!("/v1/kv/{key}?acquire={session}"), "")?
+                    .is_true()
+            );
+        }
         let reload = |member: &Server, limits: &str| {
             fs::write(file, format!("limits {{ {limits} }}"))?;
             ensure!(member.put("/v1/agent/reload", "")?.status == 200);
@@ -117,8 +132,76 @@ fn rpc_rate_limits_the_clients_of_each_agent_and_is_reloadable() -> Result<()> {
         ensure!(agent.get("/v1/agent/self")?.status == 200);
         ensure!(agent.put(&format!("/v1/session/renew/{session}"), "")?.status == 200);
         ensure!(agent.put(&format!("/v1/kv/a?release={session}"), "")?.is_true());
+        let unlock = json!([{"KV": {"Verb": "unlock", "Key": "c", "Session": session}}]).to_string();
+        ensure!(agent.put("/v1/txn", unlock.as_str())?.status == 200);
+        ensure!(
+            agent
+                .put(&format!("/v1/session/destroy/{session}"), "")?
+                .is_true()
+        );
+        // Nothing is held any more.
+        for (target, body) in [
+            (&*format!("/v1/kv/a?release={session}"), ""),
+            (&format!("/v1/session/destroy/{session}"), ""),
+            ("/v1/txn", &unlock),
+            ("/v1/txn", r#"[{"KV": {"Verb": "get", "Key": "a"}}]"#),
+            ("/mod/v2/leader/app?ttl=60&name=n", ""),
+        ] {
+            ensure!(agent.put(target, body)?.status == 429, "{target}");
+        }
         reload(agent, "rpc_rate = -1")?;
         ensure!(statuses(agent)? == [200; 4]);
         Ok(())
     })
+}
+
+#[test]
+fn lock_command_retries_a_monitor_query_that_exceeds_the_rate() -> Result<()> {
+    with_agent(|server, agent, file| {
+        let done = file.with_extension("done");
+        let child = format!(
+            "for _ in $(seq 1200); do [ -e {} ] && break; sleep 0.05; done",
+            done.display()
+        );
+        let address = format!("-http-addr={}", agent.http_addr());
+        let reload = |limits: &str| {
+            fs::write(file, format!("limits {{ {limits} }}"))?;
+            agent.put("/v1/agent/reload", "")
+        };
+
+        let output = std::thread::scope(|scope| {
+            let lock = scope
+                .spawn(|| run_binary(&["lock", &address, "-verbose", "-monitor-retry=60", "app", &child]));
+            wait_until("the lock", TIMEOUT, || {
+                Ok((server.get("/v1/kv/app/.lock")?.status == 200).then_some(()))
+            })?;
+            reload("rpc_rate = 0.001 rpc_max_burst = 1")?;
+            agent.get("/v1/kv/app/.lock")?;
+            let before = refused(agent)?;
+            // Each write wakes the monitor, which sends its next query.
+            wait_until("a refused query", TIMEOUT, || {
+                server.put("/v1/kv/app/.lock", format!("{:?}", std::time::Instant::now()))?;
+                Ok((refused(agent)? > before + 1.0).then_some(()))
+            })?;
+            reload("rpc_rate = -1")?;
+            fs::write(&done, "")?;
+            lock.join().map_err(|_| anyhow::anyhow!("the thread panicked"))?
+        })?;
+
+        let log = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            log.contains("Child terminated, releasing lock") && !log.contains("Lock lost"),
+            "{log}"
+        );
+        Ok(())
+    })
+}
+
+/// Returns the number of requests that have exceeded a rate limit of `agent`.
+fn refused(agent: &Server) -> Result<f64> {
+    let page = agent.get("/v1/agent/metrics?format=prometheus")?.text();
+    let value = page
+        .lines()
+        .find_map(|line| line.strip_prefix("consul_client_rpc_exceeded "));
+    Ok(value.context("the metric is missing")?.parse()?)
 }

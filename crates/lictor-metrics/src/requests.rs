@@ -51,12 +51,14 @@ pub struct RequestMetrics {
 }
 
 /// The properties of a route that its metrics depend on.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct RouteLabel {
     /// The value of the `route` label.
     pub path: &'static str,
     /// The name of Consul's summary that includes the route's writes, or empty.
     pub write_summary: &'static str,
+    /// The supported methods other than GET.
+    pub write_methods: Vec<&'static str>,
     /// Whether Consul would make an RPC for a request.
     pub is_rpc: bool,
 }
@@ -66,6 +68,7 @@ impl RouteLabel {
     pub const UNMATCHED: Self = Self {
         path: "other",
         write_summary: "",
+        write_methods: Vec::new(),
         is_rpc: false,
     };
 }
@@ -271,7 +274,7 @@ impl RequestMetrics {
         for (name, help) in summaries {
             let mut values = DurationHistogram::default().snapshot();
             for ([(_, method), _], route, endpoint) in self.endpoints() {
-                if route.write_summary == name && matches!(method, "PUT" | "POST" | "DELETE") {
+                if route.write_summary == name && route.write_methods.contains(&method) {
                     values.merge(&endpoint.durations());
                 }
             }
@@ -333,11 +336,11 @@ impl RequestMetrics {
     /// Returns the metrics of each route and method that has received a request, with its labels.
     fn endpoints(
         &self,
-    ) -> impl Iterator<Item = ([(&'static str, &'static str); 2], RouteLabel, &EndpointMetrics)> {
+    ) -> impl Iterator<Item = ([(&'static str, &'static str); 2], &RouteLabel, &EndpointMetrics)> {
         self.endpoints.iter().enumerate().filter_map(|(at, endpoint)| {
             let (route, method) = (at / METHODS.len(), at % METHODS.len());
             let labels = [("method", METHODS[method]), ("route", self.routes[route].path)];
-            Some((labels, self.routes[route], &**endpoint.get()?))
+            Some((labels, &self.routes[route], &**endpoint.get()?))
         })
     }
 }

@@ -25,7 +25,7 @@ use crate::request::kv_extensions::invalid_param;
 use crate::request::limits::Limits;
 use crate::request::position::{Cursor, Position};
 use crate::request::query_string::Query;
-use crate::request::rate_limit::RateClass;
+use crate::request::rate_limit::{self, RateClass, X_ABOVE_RPC_RATE};
 use crate::request::response_cache::ResponseCacheKey;
 use crate::request::route::{Leader, Route};
 use crate::response::error::ApiError;
@@ -162,6 +162,8 @@ pub(crate) struct RequestContext {
     body: Option<UnreadBody>,
     /// Node name of the client agent that forwarded the request, if any.
     agent: Option<Arc<str>>,
+    /// Whether that agent has set [`X_ABOVE_RPC_RATE`].
+    is_above_rpc_rate: bool,
     /// The token of a write at a client agent that has ACLs disabled. The servers may still require it.
     unchecked_secret: Option<Box<str>>,
     /// The form encoding of the body, if it is a form.
@@ -202,6 +204,7 @@ impl RequestContext {
             authz,
             body: Some(body),
             agent: None,
+            is_above_rpc_rate: false,
             unchecked_secret: (verb != Verb::Get && !api.acl.is_enabled() && api.node.is_client())
                 .then(|| token(Query::new(query), headers).map(String::into_boxed_str))
                 .flatten(),
@@ -215,7 +218,8 @@ impl RequestContext {
     }
 
     /// Records the client agent that forwarded the request, if any.
-    pub(crate) fn forwarded_by(mut self, agent: Option<Arc<str>>) -> Self {
+    pub(crate) fn forwarded_by(mut self, agent: Option<Arc<str>>, headers: &HeaderMap) -> Self {
+        self.is_above_rpc_rate = agent.is_some() && headers.contains_key(X_ABOVE_RPC_RATE);
         self.agent = agent;
         self
     }
@@ -241,6 +245,7 @@ impl RequestContext {
             target: Arc::clone(&self.target),
             authz: self.authz.fork_for_read(),
             agent: self.agent.clone(),
+            is_above_rpc_rate: self.is_above_rpc_rate,
             unchecked_secret: None,
             form: None,
             read_meta: None,
@@ -391,22 +396,29 @@ impl RequestContext {
     ///
     /// Returns 429 or 503 if a limit is exceeded.
     pub(crate) fn admit(&self, class: RateClass) -> Result<(), ApiError> {
+        if self.is_above_rpc_rate {
+            return Err(rate_limit::rpc_rate_exceeded());
+        }
         self.api.admit_rate(self.agent.is_some(), Some(class))
     }
 
-    /// Applies the rate limits for writes, unless the request renews or releases something that `is_held` finds.
-    /// Other traffic thus cannot cost a client its lock, and a write cannot evade the limits by posing as a release.
+    /// Applies the rate limits for writes, but admits a request above them if it renews or releases something that
+    /// `is_held` finds. Other traffic thus cannot starve it, and a write cannot evade the limits by posing as a release.
     ///
     /// # Errors
     ///
     /// Returns 429 or 503 if a limit is exceeded.
     pub(crate) async fn admit_unless_held(&self, is_held: impl Fn(&State) -> bool) -> Result<(), ApiError> {
-        let is_exempt = || !self.api.options().request_limits.is_enabled() || is_held(&self.api.node.view());
-        // The lock may have been acquired through another server, and this one may lag.
-        if is_exempt() || self.read_barrier(Consistency::Default).await.is_ok() && is_exempt() {
+        let Err(exceeded) = self.admit(RateClass::Write) else {
+            return Ok(());
+        };
+        let is_held = || is_held(&self.api.node.view());
+        // The lock may have been acquired through another server, and this one may lag. Box this rarely needed
+        // future to keep that of every write small.
+        if is_held() || Box::pin(self.read_barrier(Consistency::Default)).await.is_ok() && is_held() {
             return Ok(());
         }
-        self.admit(RateClass::Write)
+        Err(exceeded)
     }
 
     /// Returns the secret of this write's token, even if this client agent does not check tokens itself.

@@ -4,10 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
+use hyper::header::HeaderName;
 use lictor_telemetry::Counter;
 
 use crate::response::error::ApiError;
 
+/// Marks a forwarded request that exceeds its client agent's `rpc_rate`. The agent cannot tell whether the request
+/// renews or releases a lock, so it leaves the rejection to the server.
+pub(crate) const X_ABOVE_RPC_RATE: HeaderName = HeaderName::from_static("x-lictor-above-rpc-rate");
 /// Burst capacity of `request_limits`, in seconds at the configured rate, as in Consul.
 const BURST_SECONDS: f64 = 10.0;
 
@@ -61,6 +65,11 @@ struct TokenBucket {
     exceeded: Counter,
 }
 
+/// Returns the error for a request above `rpc_rate`: 429 without a body, as in Consul.
+pub(crate) fn rpc_rate_exceeded() -> ApiError {
+    ApiError::new(StatusCode::TOO_MANY_REQUESTS, "")
+}
+
 impl RequestLimits {
     /// Returns whether any limit applies.
     pub(crate) fn is_enabled(&self) -> bool {
@@ -73,7 +82,7 @@ impl RateLimiter {
     ///
     /// # Errors
     ///
-    /// Returns 429 without a body, as Consul does.
+    /// Returns [`rpc_rate_exceeded`].
     pub(crate) fn admit_rpc(&self, limits: &RequestLimits) -> Result<(), ApiError> {
         let burst = limits.rpc_max_burst.into();
         if limits
@@ -83,7 +92,7 @@ impl RateLimiter {
             return Ok(());
         }
         tracing::debug!("request rate exceeds limits.rpc_rate");
-        Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, ""))
+        Err(rpc_rate_exceeded())
     }
 
     /// Applies `request_limits` to a request that this server executes.

@@ -120,10 +120,8 @@ pub(crate) enum Rate {
     RpcOnly,
     /// A GET is a read, and any other request is a write.
     ByMethod,
-    /// The handler classifies the request from its body, with [`RequestContext::admit`].
-    ByBody,
     /// Like `ByMethod`, except for the requests that the function selects. Those may renew or release a lock, and
-    /// the handler calls [`RequestContext::admit_unless_held`].
+    /// the handler applies the limits, with [`RequestContext::admit_unless_held`] or [`RequestContext::admit`].
     ExceptLocks(fn(Verb, Query<'_>) -> bool),
 }
 
@@ -167,6 +165,13 @@ impl Route {
     /// Returns whether a request with this method may change the state.
     pub(crate) fn writes(&self, verb: Verb) -> bool {
         verb != Verb::Get || self.always_writes
+    }
+}
+
+impl Rate {
+    /// Returns whether the handler applies the limits to a request, because only the state tells if it is exempt.
+    pub(crate) fn is_left_to_handler(self, verb: Verb, query: Query<'_>) -> bool {
+        matches!(self, Self::ExceptLocks(is_for_lock) if is_for_lock(verb, query))
     }
 }
 

@@ -449,11 +449,12 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = PutOptions::read(query)?;
     ctx.check_datacenter()?;
     let permit = ctx.permit(Resource::Key(ctx.param()))?;
+    let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
+    // This follows the upload, or many slow requests could pass as the release of one lock.
     if let Some(session) = &options.release {
         ctx.admit_unless_held(|state| is_holder(state, ctx.param(), session))
             .await?;
     }
-    let value = ctx.body(limit_bytes + CHUNKED_SLACK_BYTES).await?;
     let key = Bytes::copy_from_slice(ctx.param());
     let is_queued = options.is_queued;
     match ctx.with_author(options.command(key, value)) {

@@ -54,7 +54,7 @@ policies! {
     KV:           Server         Required     InPath     Writes  Plain      ExceptLocks(kv::is_release);
     RETENTION:    Server         Required     UnderPath  Writes  Plain      ByMethod;
     ANY_KEY:      Server         Required     Any        Writes  Plain      ByMethod;
-    TRANSACTION:  Server         Required     Any        Writes  Plain      ByBody;
+    TRANSACTION:  Server         Required     Any        Writes  Plain      ExceptLocks(|_, _| true);
     SNAPSHOT:     Server         Required     Any        All     Plain      ByMethod;
     RENEWAL:      Server         Authorizes   Zero       Writes  Plain      Exempt;
     DESTROY:      Server         Required     Zero       Writes  Plain      ExceptLocks(|_, _| true);
@@ -319,6 +319,12 @@ pub(crate) fn labels() -> Vec<RouteLabel> {
     let label = |route: &Route| RouteLabel {
         path: route.path,
         write_summary: route.write_summary,
+        write_methods: route
+            .verbs
+            .iter()
+            .filter(|verb| **verb != Get)
+            .map(|verb| verb.name())
+            .collect(),
         is_rpc: route.policy.leader != Leader::Optional || !matches!(route.policy.rate, Rate::Exempt),
     };
     let routes = ROUTES.iter().chain(&DEMO_ROUTES).map(label);

@@ -3,6 +3,7 @@
 //! A read-only transaction is served from a snapshot of the state. As in Consul, its response has additional
 //! fields and different headers.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lictor_node::{ProposeError, ReadMeta};
@@ -50,13 +51,21 @@ pub(crate) async fn apply(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     }
 }
 
-/// Returns whether every operation releases a lock that its session holds, or only checks a condition.
+/// Returns whether `txn` would succeed, and every operation releases a lock or checks a condition. A transaction that
+/// fails leaves its locks held, so it could be repeated without limit.
 fn only_releases(state: &State, txn: &v1::Txn) -> bool {
-    use v1::KvVerb::{CheckIndex, CheckSession, Unlock};
-
+    let mut released = BTreeSet::new();
     txn.ops.iter().all(|op| match &op.op {
-        Some(v1::txn_op::Op::Kv(op)) if op.verb() == Unlock => kv::is_holder(state, &op.key, &op.session),
-        Some(v1::txn_op::Op::Kv(op)) => matches!(op.verb(), CheckIndex | CheckSession),
+        Some(v1::txn_op::Op::Kv(op)) if !released.contains(&op.key) => match op.verb() {
+            v1::KvVerb::Unlock => {
+                kv::is_holder(state, &op.key, &op.session) && released.insert(op.key.clone())
+            }
+            v1::KvVerb::CheckSession => kv::is_holder(state, &op.key, &op.session),
+            v1::KvVerb::CheckIndex => state
+                .kv_get(&op.key)
+                .is_some_and(|row| row.modify_index() == op.index),
+            _ => false,
+        },
         _ => false,
     })
 }

@@ -91,10 +91,8 @@ fn check_rate(
 ) -> Result<(), ApiError> {
     let class = match route.policy.rate {
         Rate::Exempt => return Ok(()),
-        // The handler decides. A client agent has no state with which to verify a release, and forwards it.
-        Rate::ExceptLocks(is_for_lock) if is_for_lock(verb, query) => return Ok(()),
-        Rate::ByBody if !api.node.is_client() => return Ok(()),
-        Rate::RpcOnly | Rate::ByBody => None,
+        rate if rate.is_left_to_handler(verb, query) => return Ok(()),
+        Rate::RpcOnly => None,
         Rate::ByMethod | Rate::ExceptLocks(_) if route.writes(verb) => Some(RateClass::Write),
         Rate::ByMethod | Rate::ExceptLocks(_) => Some(RateClass::Read),
     };

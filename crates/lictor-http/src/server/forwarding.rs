@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::HeaderMap;
+use hyper::header::{HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
 use lictor_http_transport::UnreadBody;
@@ -19,6 +19,7 @@ use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::context::{self, Verb};
 use crate::request::query_string::Query;
+use crate::request::rate_limit::X_ABOVE_RPC_RATE;
 use crate::request::route::{LIST_PARAMS, Route, RunsOn};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
@@ -65,7 +66,7 @@ impl Upstream {
         api: &Arc<ApiState>,
         route: &'static Route,
         verb: Verb,
-        parts: Parts,
+        mut parts: Parts,
         body: Incoming,
     ) -> BoxFuture<'static, Response<Body>> {
         let (this, api) = (Arc::clone(self), Arc::clone(api));
@@ -73,6 +74,11 @@ impl Upstream {
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
         let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
         if verb != Verb::Get {
+            if route.policy.rate.is_left_to_handler(verb, query) && api.admit_rate(false, None).is_err() {
+                parts
+                    .headers
+                    .insert(X_ABOVE_RPC_RATE, HeaderValue::from_static("1"));
+            }
             let body = UnreadBody::new(body, &parts.headers);
             return Box::pin(async move {
                 let response = match this.admit(&api, class, caller).await {

@@ -268,7 +268,7 @@ fn dispatch(
         log_if_slow(api, timing, param, &reply);
         return api_response(api, reply, parts.headers);
     }
-    let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent());
+    let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent(), &parts.headers);
     // The handler must not retain `parts`, because they keep hyper's read buffer allocated.
     start_handler(ctx, is_stream.then_some(&parts.headers), timing)
 }

@@ -117,7 +117,11 @@ pub(super) async fn query_with_retries<'a>(
     let mut result = client.send(blocking).await;
     let deadline = Instant::now() + RETRY_INTERVAL * retries + LAST_RETRY_TIMEOUT;
     for _ in 0..retries {
-        if !result.as_ref().is_err_and(ClientError::is_retryable) {
+        let is_transient = |error: &ClientError| {
+            error.is_retryable()
+                || matches!(error, ClientError::Status { status, .. } if status.as_u16() == 429)
+        };
+        if !result.as_ref().is_err_and(is_transient) {
             break;
         }
         sleep(RETRY_INTERVAL).await;
