@@ -172,6 +172,41 @@ fn reload_of_an_unusable_certificate_is_rejected_and_the_cluster_keeps_running()
 }
 
 #[test]
+fn reload_checks_the_certificate_of_a_server_that_bootstraps_alone_or_verifies_nothing() -> Result<()> {
+    let unnamed: Change = |params| params.subject_alt_names.clear();
+    for (settings, change, reason) in [
+        (STRONG, unnamed, "server.dc1.consul"),
+        ("", EXPIRED, "expired on"),
+    ] {
+        with_servers(1, (settings, ""), |cluster, ca, files| {
+            files.write("own.pem", &ca.issue(change)?)?;
+
+            ensure_reload_fails(cluster.server(0), reason)?;
+            ensure!(expiry(cluster.server(0), "internal_rpc")? > 0.0);
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn server_with_an_expired_certificate_reloads_unless_it_would_lose_a_ca() -> Result<()> {
+    with_servers(1, (STRONG, ""), |cluster, ca, files| {
+        files.write("own.pem", &ca.issue(EXPIRED)?)?;
+        let (server, other) = (cluster.server_mut(0), Ca::new("other", VALID)?);
+        server.kill()?;
+        server.relaunch()?;
+        server.await_ready()?;
+
+        files.write("ca.pem", &other.0.pem())?;
+        ensure_reload_fails(server, "expired on")?;
+        files.write("ca.pem", &(ca.0.pem() + &other.0.pem()))?;
+        ensure!(reload(server)?.status == 200);
+        Ok(())
+    })
+}
+
+#[test]
 fn reload_checks_only_the_validity_of_an_https_certificate() -> Result<()> {
     with_servers(
         1,
@@ -247,11 +282,22 @@ fn weaker_authentication_prevents_startup_unless_it_is_announced() -> Result<()>
             Some("verify_outgoing = true"),
             "verify_outgoing = true\nverify_server_hostname = false",
         ),
-        (hostname, None, "verify_outgoing = false"),
+        (hostname, None, "verify_server_hostname = false"),
         (
             STRONG,
             Some("verify_incoming = true\nverify_outgoing = true"),
-            "verify_incoming = true\nverify_outgoing = false",
+            "verify_incoming = true\nverify_outgoing = false\nverify_server_hostname = false",
+        ),
+        // A `false` that a more specific key overrode announces nothing.
+        (
+            "verify_incoming = false\nverify_incoming_rpc = true\nverify_outgoing = true",
+            Some("verify_incoming = false\nverify_outgoing = true"),
+            "verify_outgoing = true\ntls { internal_rpc { verify_incoming = false } }",
+        ),
+        (
+            "verify_outgoing = false\ntls { internal_rpc { verify_outgoing = true } }",
+            Some("verify_outgoing = false"),
+            "tls { internal_rpc { verify_outgoing = false } }",
         ),
         (
             STRONG,

@@ -121,7 +121,7 @@ fn encryption_is_disabled_by_rolling_restarts() -> Result<()> {
 #[test]
 fn tls_is_enabled_and_disabled_by_rolling_restarts() -> Result<()> {
     let files = files("consul-ca", "consul-server");
-    let unverified = format!("{files}verify_incoming = false\nverify_outgoing = false");
+    let unverified = files.clone() + &STRONG.replace("true", "false");
     let steps = [
         "ui = true".to_owned(),
         unverified.clone(),

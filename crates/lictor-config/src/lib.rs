@@ -20,6 +20,7 @@ mod dns;
 mod duration;
 mod error;
 mod hcl;
+mod limits;
 mod load;
 mod log_file_and_socket_owner;
 mod merged_config;
@@ -40,8 +41,8 @@ pub use error::{ConfigError, SourceLocation};
 pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};
 pub use runtime_config::{
     AclConfig, AuditConfig, AutopilotSettings, DataDir, DownPolicy, KeyPairFiles, Limits, LogFileSettings,
-    LogSettings, PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin, RuntimeConfig,
-    StorageSettings, TlsFiles,
+    LogSettings, PeerAuthKeys, PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin,
+    RuntimeConfig, StorageSettings, TlsFiles,
 };
 pub use telemetry::TelemetrySettings;
 pub use tls::{CertificateLoadError, read_pem};

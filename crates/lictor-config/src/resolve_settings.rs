@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,6 +11,7 @@ use ipnet::IpNet;
 use serde_json::{Map, Value};
 use tracing::level_filters::LevelFilter;
 
+use lictor_peer::IDENTITY_TEXT_MAX_BYTES;
 use lictor_proto::limits;
 
 use crate::addr::{
@@ -19,10 +19,7 @@ use crate::addr::{
 };
 use crate::error::ConfigError;
 use crate::merged_config::MergedConfig;
-use crate::runtime_config::{
-    AutopilotSettings, DataDir, Limits, LogSettings, Ports, RateLimitMode, RequestLimits, RetryJoin,
-    RuntimeConfig,
-};
+use crate::runtime_config::{AutopilotSettings, DataDir, LogSettings, Ports, RetryJoin, RuntimeConfig};
 use crate::tls;
 use crate::watches::WatchConfig;
 use crate::{acl, audit, cors, dns, log_file_and_socket_owner, storage};
@@ -30,9 +27,6 @@ use crate::{acl, audit, cors, dns, log_file_and_socket_owner, storage};
 /// Upper bound for the configurable size limits, so that one setting cannot let requests exhaust memory. It
 /// also ensures that a KV value fits in a Raft log entry.
 pub(crate) const VALUE_MAX_BYTES: usize = limits::ENTRY_MAX_BYTES / 2;
-/// Upper bound for `limits.txn_max_ops`. All operations of a transaction are applied in one step, so a larger
-/// transaction would delay other writes for too long.
-const TXN_OPS_MAX: usize = 8192;
 const NODE_META_MAX: usize = 64;
 
 pub(crate) type Result<T> = std::result::Result<T, ConfigError>;
@@ -99,7 +93,7 @@ pub(crate) fn resolve(
         audit: audit::resolve_audit(&merged)?,
         record_modified_by: merged.is_enabled("audit.modified_by"),
         raft_kv_demo: None,
-        limits: limits(&merged)?,
+        limits: crate::limits::resolve(&merged)?,
         storage: storage::resolve_storage(&merged)?,
         telemetry: crate::telemetry::resolve(&merged, &mut warnings)?,
         raft_multiplier: merged.number("performance.raft_multiplier", (1, 10))?,
@@ -299,74 +293,6 @@ fn retry_join(merged: &MergedConfig, warnings: &mut Vec<String>) -> Result<Retry
     })
 }
 
-fn limits(merged: &MergedConfig) -> Result<Limits> {
-    let or = |value: Duration, default| if value.is_zero() { default } else { value };
-    let session_ttl_min = or(merged.duration("session_ttl_min")?, limits::SESSION_TTL_MIN);
-    if session_ttl_min > limits::SESSION_TTL_MAX {
-        return invalid("session_ttl_min: must not exceed the maximum session TTL of 24h");
-    }
-    // In Consul, an `https_handshake_timeout` of 0 disables the timeout. Lictor bounds every wait, so it uses
-    // 60 seconds instead.
-    let https_handshake_timeout = or(
-        merged.duration("limits.https_handshake_timeout")?,
-        Duration::from_secs(60),
-    );
-    let bytes = |name| merged.number(name, (1, VALUE_MAX_BYTES));
-    let kv_max_value_size = bytes("limits.kv_max_value_size")?;
-    let conns = merged.int("limits.http_max_conns_per_client").unwrap_or_default();
-    Ok(Limits {
-        // As in Consul, zero or a negative value means no limit.
-        http_max_conns_per_client: usize::try_from(conns).unwrap_or(0),
-        request_limits: RequestLimits {
-            mode: request_mode(merged)?,
-            read_rate: merged.rate("limits.request_limits.read_rate"),
-            write_rate: merged.rate("limits.request_limits.write_rate"),
-            rpc_rate: merged.rate("limits.rpc_rate").filter(|rate| *rate > 0.0),
-            rpc_max_burst: match merged.int("limits.rpc_max_burst") {
-                Some(burst @ 1..) => u32::try_from(burst).unwrap_or(u32::MAX),
-                _ => 1000,
-            },
-        },
-        https_handshake_timeout,
-        kv_max_value_size,
-        txn_max_ops: merged.number("limits.txn_max_ops", (1, TXN_OPS_MAX))?,
-        txn_max_req_len: match merged.int("limits.txn_max_req_len") {
-            None => limits::TXN_BODY_MAX_BYTES.max(kv_max_value_size),
-            Some(_) => bytes("limits.txn_max_req_len")?,
-        },
-        leave_drain_time: merged.duration("performance.leave_drain_time")?,
-        max_header_bytes: match merged.int("http_config.max_header_bytes") {
-            None | Some(..=0) => None,
-            Some(_) => Some(merged.number("http_config.max_header_bytes", (1024, 1 << 20))?),
-        },
-        state_quota_bytes: merged
-            .int("limits.state_quota_bytes")
-            .map(|bytes| u64::try_from(bytes).unwrap_or(0)),
-        value_quota_bytes: merged
-            .int("limits.value_quota_bytes")
-            .and_then(|bytes| u64::try_from(bytes).ok())
-            .filter(|bytes| *bytes > 0),
-        session_ttl_min,
-        tombstone_ttl: or(merged.duration("tombstone_ttl")?, limits::TOMBSTONE_TTL),
-        default_query_time: merged.duration("default_query_time")?,
-        max_query_time: merged.duration("max_query_time")?,
-        check_output_max_size: bytes("check_output_max_size")?,
-        check_update_interval: merged.duration("check_update_interval")?,
-    })
-}
-
-fn request_mode(merged: &MergedConfig) -> Result<RateLimitMode> {
-    const NAME: &str = "limits.request_limits.mode";
-    match merged.text(NAME).unwrap_or_default() {
-        "disabled" => Ok(RateLimitMode::Disabled),
-        "permissive" => Ok(RateLimitMode::Permissive),
-        "enforcing" => Ok(RateLimitMode::Enforcing),
-        other => invalid(format!(
-            "{NAME}: {other:?} is not one of disabled, permissive, enforcing"
-        )),
-    }
-}
-
 fn networks(texts: &[String]) -> Result<Vec<IpNet>> {
     let parsed = texts.iter().map(|text| match text.parse() {
         Ok(network) => Ok(network),
@@ -473,6 +399,11 @@ fn node_name(configured: Option<&str>) -> Result<String> {
         if name.chars().any(char::is_control) {
             return invalid("node_name must not contain control characters");
         }
+        if name.len() > IDENTITY_TEXT_MAX_BYTES {
+            return invalid(format!(
+                "node_name must not be longer than {IDENTITY_TEXT_MAX_BYTES} bytes"
+            ));
+        }
         return Ok(name.to_owned());
     }
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -570,10 +501,12 @@ fn log_level(text: &str) -> Result<LevelFilter> {
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
+    use std::time::Duration;
 
     use serde_json::json;
 
     use super::*;
+    use crate::runtime_config::RateLimitMode;
 
     fn dev(value: &Value) -> std::result::Result<RuntimeConfig, String> {
         let map = value.as_object().expect("value should be a JSON object").clone();
@@ -683,6 +616,10 @@ mod tests {
             (
                 json!({"http_config": {"response_headers": {"content-length": "1"}}}),
                 "http_config.response_headers: \"content-length\" is set by",
+            ),
+            (
+                json!({"node_name": "n".repeat(513)}),
+                "node_name must not be longer than 512 bytes",
             ),
             (
                 json!({"http_config": {"block_endpoints": [""]}}),

@@ -216,8 +216,8 @@ pub struct PeerTls {
     pub ca_file: Option<PathBuf>,
     /// This agent's certificate.
     pub identity: Option<KeyPairFiles>,
-    /// Those of `verify_incoming`, `verify_outgoing` and `verify_server_hostname` that are `false`, as opposed to absent.
-    pub declined: Vec<&'static str>,
+    /// The keys behind `policy`.
+    pub auth_keys: PeerAuthKeys,
     /// The DNS names and IP addresses that a client agent requests through `auto_encrypt`.
     pub auto_encrypt_names: Vec<String>,
     /// Validity period of the certificates that a server issues through `auto_encrypt`.
@@ -291,6 +291,16 @@ pub struct LogFileSettings {
     pub rotate_after: Option<Duration>,
     /// Number of rotated files to keep, or `None` to keep all.
     pub files_max: Option<usize>,
+}
+
+/// The configuration keys that make certificates authenticate peers. A later start can tell from them whether a
+/// setting was lost.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerAuthKeys {
+    /// The keys that turn a check on, such as `tls.defaults.verify_incoming`.
+    pub enabled: Vec<String>,
+    /// The keys whose check is in force, or is turned off by `false` in that key or a more specific one.
+    pub covered: Vec<String>,
 }
 
 /// Request rate limits of this agent (`limits.request_limits` and `limits.rpc_rate`).

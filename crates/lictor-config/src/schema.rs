@@ -544,8 +544,8 @@ const HTTP_CONFIG: &[Key] = &[
          use](#cross-origin-requests) in the `Host` header (Lictor extension)")
         .default_description("none").reloadable(),
     key("block_endpoints", Texts,
-        "path prefixes to reject with status 403; blocked keys are also rejected through `/v1/txn`, \
-         `/v1/snapshot`, `/v1/locks` and `/v1/kv-watch`")
+        "path prefixes to reject with status 403; a prefix under `/v1/kv/` also blocks every \
+         [other way](compatibility.md#http-server) to reach its keys")
         .default_description("none").reloadable(),
     key("max_header_bytes", Int, "maximum size of a request's headers in bytes").default_description("64 KiB"),
     key("response_headers", MapOf(&Text),

@@ -14,7 +14,7 @@ use rustls::{CipherSuite, SupportedCipherSuite};
 
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, invalid};
-use crate::runtime_config::{KeyPairFiles, PeerTls, RuntimeConfig, TlsFiles};
+use crate::runtime_config::{KeyPairFiles, PeerAuthKeys, PeerTls, RuntimeConfig, TlsFiles};
 
 /// The range of `auto_encrypt.cert_ttl`.
 const CERT_TTL_RANGE: (Duration, Duration) =
@@ -68,7 +68,8 @@ impl PeerTls {
             .iter()
             .chain(identity)
             .map(|path| path.display().to_string());
-        CertificateLoadError::Invalid(paths.collect::<Vec<_>>().join(", "), error)
+        let paths = paths.reduce(|all, path| format!("{all}, {path}"));
+        CertificateLoadError::Invalid(paths.unwrap_or_else(|| "no files".to_owned()), error)
     }
 }
 
@@ -136,13 +137,36 @@ fn cipher_suites(merged: &MergedConfig) -> Result<Vec<CipherSuite>> {
     Ok(allowed.into_iter().map(SupportedCipherSuite::suite).collect())
 }
 
-/// Returns the boolean TLS setting `name` from the most specific key that is set. `alias` is the deprecated
-/// top-level key for this section alone.
-fn flag(section: &str, merged: &MergedConfig, name: &str, alias: Option<&str>) -> Option<bool> {
-    let own = merged.flag(&format!("tls.{section}.{name}"));
-    own.or_else(|| merged.flag(alias?))
-        .or_else(|| merged.flag(&format!("tls.defaults.{name}")))
-        .or_else(|| merged.flag(name))
+/// Returns the keys of the boolean TLS setting `name`, the most specific first. `alias` is the deprecated top-level
+/// key for this section alone.
+fn flag_keys(section: &str, name: &str, alias: Option<&str>) -> Vec<String> {
+    let mut keys = vec![format!("tls.{section}.{name}")];
+    keys.extend(alias.map(str::to_owned));
+    keys.extend([format!("tls.defaults.{name}"), name.to_owned()]);
+    keys
+}
+
+/// Returns whether the first of `keys` that is set is `true`.
+fn is_true(merged: &MergedConfig, keys: &[String]) -> bool {
+    keys.iter().find_map(|key| merged.flag(key)) == Some(true)
+}
+
+impl PeerAuthKeys {
+    /// Adds a setting with these `keys`, the most specific first.
+    fn add(&mut self, merged: &MergedConfig, keys: &[String], is_in_force: bool) {
+        let set_at = keys.iter().position(|key| merged.flag(key).is_some());
+        if is_in_force {
+            self.enabled.extend(
+                set_at
+                    .filter(|_| is_true(merged, keys))
+                    .map(|at| keys[at].clone()),
+            );
+            self.covered.extend_from_slice(keys);
+        } else if let Some(at) = set_at.filter(|_| !is_true(merged, keys)) {
+            // A `false` in a more general key does not count. It may have been there before a specific key was lost.
+            self.covered.extend_from_slice(&keys[at..]);
+        }
+    }
 }
 
 /// Rejects `verify_incoming` without the files that it needs. Ignoring the setting instead would accept clients that
@@ -158,8 +182,10 @@ fn missing_files<T>() -> Result<T> {
 pub(crate) fn https(merged: &MergedConfig) -> Result<Option<TlsFiles>> {
     let (ca_file, identity) = files("https", merged)?;
     let has_certificate = identity.is_some() || merged.is_enabled("auto_encrypt.tls");
-    let verify_incoming =
-        flag("https", merged, "verify_incoming", Some("verify_incoming_https")) == Some(true);
+    let verify_incoming = is_true(
+        merged,
+        &flag_keys("https", "verify_incoming", Some("verify_incoming_https")),
+    );
     if verify_incoming && (ca_file.is_none() || !has_certificate) {
         return missing_files();
     }
@@ -182,19 +208,13 @@ pub(crate) fn internal_rpc(
     (node_name, datacenter): (&str, &str),
     warnings: &mut Vec<String>,
 ) -> Result<PeerTls> {
-    let flag = |name, alias| flag("internal_rpc", merged, name, alias);
-    let incoming = flag("verify_incoming", Some("verify_incoming_rpc"));
-    let (outgoing, hostname) = (
-        flag("verify_outgoing", None),
-        flag("verify_server_hostname", None),
-    );
-    let flags = [
-        ("verify_incoming", incoming),
-        ("verify_outgoing", outgoing),
-        ("verify_server_hostname", hostname),
+    let keys = [
+        ("verify_incoming", Some("verify_incoming_rpc")),
+        ("verify_outgoing", None),
+        ("verify_server_hostname", None),
     ];
-    let declined = flags.into_iter().filter(|(_, flag)| *flag == Some(false));
-    let hostname = hostname == Some(true);
+    let keys = keys.map(|(name, alias)| flag_keys("internal_rpc", name, alias));
+    let [incoming, outgoing, hostname] = keys.each_ref().map(|keys| is_true(merged, keys));
     let (ca_file, identity) = files("internal_rpc", merged)?;
     let (issues, enrolls) = (
         merged.is_enabled("auto_encrypt.allow_tls"),
@@ -211,11 +231,11 @@ pub(crate) fn internal_rpc(
         );
     }
     // A client agent accepts no connections from other agents.
-    let verify_incoming = is_server && incoming == Some(true);
+    let verify_incoming = is_server && incoming;
     if verify_incoming && (ca_file.is_none() || identity.is_none()) {
         return missing_files();
     }
-    if ca_file.is_none() && (hostname || outgoing == Some(true)) {
+    if ca_file.is_none() && (hostname || outgoing) {
         return invalid("verify_outgoing and verify_server_hostname require ca_file or ca_path");
     }
     if ca_file.is_none() && enrolls {
@@ -223,13 +243,20 @@ pub(crate) fn internal_rpc(
                     ACL token; set ca_file";
         warnings.push(text.to_owned());
     }
+    let verify_outgoing = outgoing || hostname || enrolls;
+    let verifies_servers = verify_outgoing && ca_file.is_some();
+    let mut auth_keys = PeerAuthKeys::default();
+    for (keys, is_in_force) in keys.iter().zip([verify_incoming, verifies_servers, hostname]) {
+        auth_keys.add(merged, keys, is_in_force);
+    }
+    auth_keys.add(merged, &["auto_encrypt.tls".to_owned()], verifies_servers);
     let domain = merged.text("domain").unwrap_or_default().trim_end_matches('.');
     let check_server_name = merged.text("server_name").unwrap_or(node_name).to_owned();
     Ok(PeerTls {
         policy: TlsPolicy {
             is_server,
             verify_incoming,
-            verify_outgoing: outgoing == Some(true) || hostname || enrolls,
+            verify_outgoing,
             verify_server_hostname: hostname,
             auto_encrypt: issues || enrolls,
             server_name: format!("server.{datacenter}.{domain}").to_ascii_lowercase(),
@@ -243,7 +270,7 @@ pub(crate) fn internal_rpc(
         },
         ca_file,
         identity,
-        declined: declined.map(|(name, _)| name).collect(),
+        auth_keys,
         auto_encrypt_names: auto_encrypt_names(merged, warnings),
         auto_encrypt_ttl: auto_encrypt_ttl(merged)?,
     })

@@ -142,11 +142,11 @@ impl Certificates {
     /// Returns [`SecurityError::Unusable`] with the reason.
     pub fn check_accepted_by_peers(&self) -> Result<(), SecurityError> {
         let current = self.current();
-        let Some(own) = current.configured.as_ref().filter(|_| self.policy.is_enabled()) else {
+        let Some(own) = current.configured.as_ref().filter(|_| self.is_own_in_use()) else {
             return Ok(());
         };
         tls::check_not_expired(own)?;
-        if !self.policy.is_server || !current.has_cas() {
+        if !self.policy.is_server || !self.policy.is_enabled() || !current.has_cas() {
             return Ok(());
         }
         let as_client = self.policy.verify_incoming.then_some(Usage::Client);
@@ -163,6 +163,9 @@ impl Certificates {
                     "its extended key usage must include serverAuth, and with verify_incoming also clientAuth"
                         .to_owned()
                 }
+                Err(Error::InvalidCertificate(CertificateError::Expired | CertificateError::NotValidYet)) => {
+                    "an intermediate CA in cert_file has expired, or is not valid yet".to_owned()
+                }
                 Err(Error::General(reason)) => reason,
                 Err(error) => error.to_string(),
             };
@@ -177,8 +180,8 @@ impl Certificates {
     ///
     /// # Errors
     ///
-    /// Returns [`SecurityError::Unusable`] if `newer` lacks a file that is in use, or if peers would reject it. A
-    /// certificate that is already being rejected does not prevent a reload that keeps it.
+    /// Returns the reason if `newer` lacks a file that is in use, or if peers would reject it. A reload that keeps
+    /// the certificate and all CAs cannot make matters worse, and always passes.
     pub fn check_reload(&self, newer: &Self) -> Result<(), SecurityError> {
         let (old, new) = (self.current(), newer.current());
         let has_lost_file =
@@ -190,8 +193,17 @@ impl Certificates {
             return Err(SecurityError::Unusable(text.to_owned()));
         }
         let [old_chain, new_chain] = [&old, &new].map(|set| set.configured.as_ref().map(|pair| &pair.cert));
-        if old_chain == new_chain && self.check_accepted_by_peers().is_err() {
+        let keeps_cas = old
+            .trust
+            .certificates()
+            .iter()
+            .all(|ca| new.trust.certificates().contains(ca));
+        if old_chain == new_chain && keeps_cas {
             return Ok(());
+        }
+        // A server that bootstraps alone may have started without the name.
+        if self.check_server_name().is_ok() {
+            newer.check_server_name()?;
         }
         newer.check_accepted_by_peers()
     }
@@ -281,7 +293,8 @@ impl Certificates {
                 current.agent_ca.as_ref().map(|(ca, _)| ca.trust.certificates()),
             ),
         ];
-        let in_use = kinds.into_iter().filter(|_| self.policy.is_enabled());
+        let is_in_use = |kind| self.policy.is_enabled() || kind == "internal_rpc" && self.is_own_in_use();
+        let in_use = kinds.into_iter().filter(|(kind, _)| is_in_use(*kind));
         let earliest = |all: &[CertificateDer<'_>]| all.iter().filter_map(|der| certs::expires_at(der)).min();
         in_use
             .filter_map(|(kind, all)| Some((kind, earliest(all?)?)))
@@ -349,6 +362,11 @@ impl Certificates {
             CertificateKind::Other
         };
         Ok((kind, ca.removed.clone()))
+    }
+
+    /// Returns whether peers may see the configured certificate. A server presents it to any peer that uses TLS.
+    fn is_own_in_use(&self) -> bool {
+        self.policy.is_server || self.policy.is_enabled()
     }
 
     /// Applies `change`, and notifies the connections if it replaces this agent's certificate.

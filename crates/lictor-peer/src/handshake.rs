@@ -39,7 +39,7 @@ const VERSIONS: (u8, u8) = (3, 3);
 /// Maximum size of the hello message and of its response.
 const HELLO_MAX_BYTES: usize = 4096;
 /// Maximum length of the name, address, datacenter and version in a hello message.
-const TEXT_MAX_BYTES: usize = 512;
+pub const IDENTITY_TEXT_MAX_BYTES: usize = 512;
 /// Maximum length of a rejection reason.
 const REJECTION_MAX_CHARS: usize = 512;
 /// Maximum number of resolved addresses to try for one host name.
@@ -433,7 +433,8 @@ fn parse_hello(hello: v1::PeerHello, peer: Authenticated, socket: SocketAddr) ->
         &identity.datacenter,
         &identity.version,
     ];
-    let is_valid_text = |text: &&String| text.len() <= TEXT_MAX_BYTES && !text.chars().any(char::is_control);
+    let is_valid_text =
+        |text: &&String| text.len() <= IDENTITY_TEXT_MAX_BYTES && !text.chars().any(char::is_control);
     let is_valid = identity.raft_id.0 != 0 && !identity.name.is_empty() && texts.iter().all(is_valid_text);
     is_valid.then_some(RemotePeer {
         identity,

@@ -65,6 +65,7 @@ pub use bulk_stream::{
 pub use config::{ClusterId, Config, Identity, Limits, RemotePeer, Role};
 pub use error::{AdmitError, NotSentReason, RaftSendError, ResponseLost, RpcError, SecurityError};
 pub use handler::Handler;
+pub use handshake::IDENTITY_TEXT_MAX_BYTES;
 pub use health::PeerHealth;
 pub use keyring::{CLUSTER_KEY_MIN_BYTES, KEYS_MAX};
 pub use peers::{PeerTraffic, Peers};

@@ -18,19 +18,19 @@ use lictor_watch::Registry;
 use tokio::sync::broadcast;
 use uuid::Uuid;
 
-use super::Inner;
 use crate::keyring::KeyringResponse;
 use crate::member_settings::MemberReport;
 use crate::membership::quorum::LeaderlessDiagnosis;
 use crate::metrics::entry_timings::EntryTimings;
 use crate::metrics_export::{self, QueueStats};
+use crate::node::Inner;
 use crate::node_identity::Identity;
 use crate::published_state::{Replica, Status};
 use crate::read::{Consistency, ReadError, ReadMeta};
 use crate::snapshot::backup_log_stream::{LogTail, LogUnavailable};
 use crate::subsystem_wiring::Subsystems;
 
-/// A read-only handle to a running server or client agent. A [`Node`](crate::Node) dereferences to one.
+/// A read-only handle to a running server or client agent. A [`Node`](crate::node::Node) dereferences to one.
 ///
 /// HTTP handlers use this handle without a permit. Its methods must not change the state, the membership or the
 /// credentials, and must not return a value through which the caller could.
@@ -154,11 +154,11 @@ impl NodeReader {
 
 /// Membership, backups and metrics.
 impl NodeReader {
-    /// Checks that the cluster would accept [`Node::leave_as_server`](crate::Node::leave_as_server).
+    /// Checks that the cluster would accept [`Node::leave_as_server`](crate::node::Node::leave_as_server).
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Node::remove_member`](crate::Node::remove_member).
+    /// Returns the same errors as [`Node::remove_member`](crate::node::Node::remove_member).
     pub async fn check_leave(&self) -> Result<(), ProposeError> {
         self.subsystems().members.check_leave().await
     }

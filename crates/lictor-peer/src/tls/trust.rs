@@ -113,9 +113,16 @@ impl Trust {
                 Usage::Server => KeyUsage::server_auth(),
                 Usage::Client => KeyUsage::client_auth(),
             };
+            // A trusted certificate that is not a CA is the anchor only for itself.
+            let own = self.certificates.iter().find(|trusted| *trusted == leaf);
+            let own = own.and_then(|own| webpki::anchor_from_trusted_cert(own).ok());
+            let anchors = if own.is_some() {
+                own.as_slice()
+            } else {
+                &self.anchors
+            };
             let leaf = EndEntityCert::try_from(leaf).map_err(convert)?;
-            let path =
-                leaf.verify_for_usage(algorithms, &self.anchors, intermediates, now, usage, None, None);
+            let path = leaf.verify_for_usage(algorithms, anchors, intermediates, now, usage, None, None);
             return path.map(drop).map_err(convert);
         }
         let parsed = parse(leaf)?;

@@ -250,7 +250,7 @@ async fn each_step_of_enabling_encryption_connects_to_its_neighbours() {
 fn issued(ca: &CertKeyPair) -> CertKeyPair {
     let (key, public_key) = certs::generate_key().unwrap();
     let request = AgentCertRequest {
-        node: "web-1",
+        node: "lictor-1",
         datacenter: "dc1",
         public_key: &public_key,
         names: &["server.dc1.consul".to_owned()],

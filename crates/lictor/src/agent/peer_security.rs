@@ -14,10 +14,7 @@ use lictor_store::DataDir;
 
 /// Returns how peer connections are authenticated and encrypted.
 pub(super) fn load(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Security> {
-    let (certificates, keys) = (
-        certificates(&config.peer_tls, config.bootstrap)?,
-        cluster_keys(config, dir)?,
-    );
+    let (certificates, keys) = (certificates(config)?, cluster_keys(config, dir)?);
     if let Err(error) = certificates.check_accepted_by_peers() {
         tracing::warn!(%error, "connections between agents may fail; replace cert_file or ca_file, and reload");
     }
@@ -41,19 +38,20 @@ pub(super) fn reloaded_certificates(
         policy: running.policy().clone(),
         ..config.peer_tls.clone()
     };
-    let newer = certificates(&tls, config.bootstrap)?;
+    let newer = tls.load()?;
     running.check_reload(&newer).map_err(|error| tls.invalid(error))?;
     Ok(newer)
 }
 
-fn certificates(tls: &PeerTls, bootstraps_alone: bool) -> anyhow::Result<Certificates> {
+fn certificates(config: &RuntimeConfig) -> anyhow::Result<Certificates> {
+    let tls = &config.peer_tls;
     let certificates = tls.load()?;
     match certificates
         .check_server_name()
         .map_err(|error| tls.invalid(error))
     {
         // A server that forms a cluster by itself works as long as no agent connects to it.
-        Err(error) if bootstraps_alone => {
+        Err(error) if config.bootstrap => {
             tracing::warn!(%error, "other agents will reject this server's certificate");
         }
         checked => checked?,

@@ -91,8 +91,18 @@ impl<'a> Reloader<'a> {
         if let Some((running, newer)) = peer_tls.zip(certificates) {
             running.reload(&newer);
             // The aliases of these settings are reloadable for HTTPS, so they are not in `keys` yet.
-            if *running.policy() != config.peer_tls.policy {
-                keys.push("tls.internal_rpc".to_owned());
+            let (old, new) = (running.policy(), &config.peer_tls.policy);
+            for (name, is_changed) in [
+                ("verify_incoming", old.verify_incoming != new.verify_incoming),
+                ("verify_outgoing", old.verify_outgoing != new.verify_outgoing),
+                (
+                    "verify_server_hostname",
+                    old.verify_server_hostname != new.verify_server_hostname,
+                ),
+            ] {
+                if is_changed && !keys.iter().any(|key| key.contains(name)) {
+                    keys.push(format!("tls.internal_rpc.{name}"));
+                }
             }
         }
         if !keys.is_empty() {

@@ -66,7 +66,7 @@ impl ConfigWatcher {
             if current == previous && current != self.loaded {
                 self.loaded.clone_from(&current);
                 let running = control.reloaded_config().unwrap_or_else(|| initial.clone());
-                match self.reload(running, &control).await {
+                match Box::pin(self.reload(running, &control)).await {
                     Ok(()) => tracing::info!("configuration reloaded because a file changed"),
                     Err(error) => {
                         tracing::error!(%error, "failed to reload configuration; keeping the previous configuration");
