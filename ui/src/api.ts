@@ -113,6 +113,8 @@ function describeNetworkError(): string {
 
 function describeStatus(status: number, text: string): string {
   const detail = text.trim().slice(0, 300);
+  if (/blocked by agent configuration/.test(detail)) return "The agent's http_config.block_endpoints setting blocks this request.";
+  if (status === 429 && !detail) return "Too many requests: the agent's limits.rpc_rate is exceeded. Try again later.";
   if (status === 401 || status === 403) {
     return `The server rejected the request: ${detail || "permission denied"}. Set an ACL token with the required permission in the connection settings.`;
   }

@@ -102,3 +102,18 @@ test("a 429 from a rate limit is an error, and not a list of servers", async () 
   await waitForText("server health is unavailable");
   await waitForIndicator("bad");
 });
+
+test("a request that the agent's settings reject names the setting", async () => {
+  for (const [hcl, setting] of [
+    ['http_config { block_endpoints = ["/v1/kv/"] }', "http_config.block_endpoints"],
+    ["limits { rpc_rate = 0.001 rpc_max_burst = 20 }", "limits.rpc_rate"],
+  ]) {
+    const server = await Server.start("alpha", [`-hcl=${hcl}`]);
+    servers.push(server);
+    await waitUntil(async () => (await fetch(`${server.base}/v1/kv/a`)).status !== 404);
+
+    await page.goto(`${server.base}/ui/`);
+
+    await waitForText(setting);
+  }
+});
