@@ -132,8 +132,8 @@ thread_local! {
     static SAMPLER: ThreadCell<(u32, Duration)> = const { ThreadCell::new((0, Duration::ZERO)) };
 }
 
-/// Returns the start time if this request is to be timed. If `is_sampled` is set, only one in
-/// [`SAMPLE_INTERVAL`] requests is timed.
+/// Returns the start time if this request is to be timed. If `is_sampled` is set, only one in 16 requests
+/// is timed.
 pub fn start_timer(is_sampled: bool) -> Option<Instant> {
     if !is_sampled {
         return Some(Instant::now());
