@@ -49,13 +49,11 @@ impl Ca {
         Ok(params.signed_by(&key, &self.0)?.pem() + &key.serialize_pem())
     }
 
-    /// Like [`Self::issue`], through an intermediate CA.
-    fn issue_indirectly(&self) -> Result<String> {
-        let issuer = Self(CertifiedIssuer::signed_by(
-            Self::params("intermediate"),
-            KeyPair::generate()?,
-            &self.0,
-        )?);
+    /// Like [`Self::issue`], through an intermediate CA to which `change` applies.
+    fn issue_indirectly(&self, change: Change) -> Result<String> {
+        let mut params = Self::params("intermediate");
+        change(&mut params);
+        let issuer = Self(CertifiedIssuer::signed_by(params, KeyPair::generate()?, &self.0)?);
         Ok(issuer.issue(VALID)? + &issuer.0.pem())
     }
 
@@ -216,7 +214,9 @@ fn reload_checks_only_the_validity_of_an_https_certificate() -> Result<()> {
 
             files.write("own.pem", &public.issue(EXPIRED)?)?;
             ensure_reload_fails(server, "expired on")?;
-            files.write("own.pem", &public.issue(VALID)?)?;
+            files.write("own.pem", &public.issue_indirectly(EXPIRED)?)?;
+            ensure_reload_fails(server, "issuer in cert_file expired on")?;
+            files.write("own.pem", &public.issue_indirectly(VALID)?)?;
 
             ensure!(reload(server)?.status == 200);
             Ok(())
@@ -339,6 +339,26 @@ fn weaker_authentication_prevents_startup_unless_it_is_announced() -> Result<()>
 }
 
 #[test]
+fn marker_of_an_earlier_build_still_requires_mutual_tls() -> Result<()> {
+    with_servers(1, ("", ""), |cluster, _, files| {
+        let server = cluster.server_mut(0);
+        server.kill()?;
+        fs::write(server.data_dir().join("MUTUAL_TLS"), "")?;
+
+        server.relaunch()?;
+
+        ensure!(server.await_ready().is_err());
+        await_log_line(
+            server,
+            &["refusing to start with weaker authentication", "verify_incoming"],
+        )?;
+        files.configure(STRONG)?;
+        server.relaunch()?;
+        server.await_ready()
+    })
+}
+
+#[test]
 fn chain_that_ends_in_an_unusable_ca_is_refused_but_the_bundle_works() -> Result<()> {
     let cases: [(Change, &str); 4] = [
         (EXPIRED, "has expired"),
@@ -360,11 +380,12 @@ fn chain_that_ends_in_an_unusable_ca_is_refused_but_the_bundle_works() -> Result
     let bundle: String = unusable.iter().map(|ca| ca.0.pem()).collect();
     with_servers(1, (STRONG, &bundle), |cluster, ca, _| {
         let server = cluster.server(0);
-        let member = TestPeer::connect(server, "web-1", ca.security(&ca.issue_indirectly()?)?)?;
+        let member = TestPeer::connect(server, "web-1", ca.security(&ca.issue_indirectly(VALID)?)?)?;
         let mut tunnel = member.open_tunnel()?;
 
         for (other, (_, reason)) in unusable.iter().zip(cases) {
-            let refusal = TestPeer::connect(server, "web-2", ca.security(&other.issue_indirectly()?)?).err();
+            let refusal =
+                TestPeer::connect(server, "web-2", ca.security(&other.issue_indirectly(VALID)?)?).err();
             let refusal = refusal
                 .with_context(|| format!("accepted: {reason}"))?
                 .to_string();

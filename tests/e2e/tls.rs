@@ -12,7 +12,9 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, SupportedProtocolVersion};
+use rustls::{
+    ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned, SupportedProtocolVersion,
+};
 use tempfile::TempDir;
 
 /// A certificate and its private key, in PEM format.
@@ -111,6 +113,14 @@ impl TlsServer {
         versions: &[&'static SupportedProtocolVersion],
         client_cert: Option<&Identity>,
     ) -> Result<TlsStream> {
+        self.connect_with(self.client_config(versions, client_cert)?)
+    }
+
+    fn client_config(
+        &self,
+        versions: &[&'static SupportedProtocolVersion],
+        client_cert: Option<&Identity>,
+    ) -> Result<Arc<ClientConfig>> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca.pem().as_bytes())?)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -124,9 +134,13 @@ impl TlsServer {
             )?,
             None => config.with_no_client_auth(),
         };
+        Ok(Arc::new(config))
+    }
+
+    fn connect_with(&self, config: Arc<ClientConfig>) -> Result<TlsStream> {
         let socket = TcpStream::connect(("127.0.0.1", self.port))?;
         socket.set_read_timeout(Some(Duration::from_secs(10)))?;
-        let connection = ClientConnection::new(Arc::new(config), ServerName::try_from("localhost")?)?;
+        let connection = ClientConnection::new(config, ServerName::try_from("localhost")?)?;
         Ok(StreamOwned::new(connection, socket))
     }
 }
@@ -309,6 +323,29 @@ fn verify_incoming_requires_certificate_from_the_ca() -> Result<()> {
         "v",
         "the server should keep serving after rejected handshakes"
     );
+    Ok(())
+}
+
+#[test]
+fn client_certificate_is_verified_on_every_connection() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return lictor_tests::skip("Consul resumes sessions, and checks the certificate again");
+    }
+    for (verify_incoming, expected) in [(true, HandshakeKind::Full), (false, HandshakeKind::Resumed)] {
+        let secure = start(verify_incoming)?;
+        for version in [&TLS12, &TLS13] {
+            let config = secure.client_config(&[version], Some(&secure.ca.issue()?))?;
+            send_get(
+                &mut secure.connect_with(Arc::clone(&config))?,
+                "/v1/status/leader",
+            )?;
+
+            let mut second = secure.connect_with(config)?;
+
+            assert_eq!(send_get(&mut second, "/v1/status/leader")?.status, 200);
+            assert_eq!(second.conn.handshake_kind(), Some(expected), "{version:?}");
+        }
+    }
     Ok(())
 }
 

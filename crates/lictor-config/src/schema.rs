@@ -505,7 +505,7 @@ const AUTO_ENCRYPT: &[Key] = &[
     key("ip_san", Texts, "IP addresses in a client agent's certificate, besides `127.0.0.1` and `::1`")
         .default_description("none"),
     key("tls", Bool, "on a client agent, get a certificate from the servers, and use it for them and for HTTPS")
-        .default("false"),
+        .default_description("false"),
 ];
 
 #[rustfmt::skip]

@@ -331,6 +331,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::schema;
 
     fn merged(value: Value) -> MergedConfig {
         match value {
@@ -342,6 +343,38 @@ mod tests {
     fn peer_tls(keys: &Value, is_server: bool) -> std::result::Result<PeerTls, String> {
         internal_rpc(&merged(keys.clone()), is_server, ("n1", "dc1"), &mut Vec::new())
             .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn lost_key_is_covered_only_by_an_explicit_false() {
+        let auth_keys = |keys: &Value, is_server| peer_tls(keys, is_server).unwrap().auth_keys;
+        let keys = schema::leaves().map(|(name, _)| name);
+        let keys = keys.filter(|name| name.contains("verify_") || name == "auto_encrypt.tls");
+        let mut recorded = 0;
+        for (key, is_server) in keys.map(|key| (key.clone(), key != "auto_encrypt.tls")) {
+            let with = |value: Value| {
+                let mut keys = key.rsplit('.').fold(value, |inner, name| json!({name: inner}));
+                for file in ["ca_file", "cert_file", "key_file"] {
+                    keys[file] = json!("a.pem");
+                }
+                auth_keys(&keys, is_server)
+            };
+            if with(json!(true)).enabled.contains(&key) {
+                recorded += 1;
+                assert!(
+                    with(json!(true)).covered.contains(&key) && with(json!(false)).covered.contains(&key),
+                    "{key}"
+                );
+                assert!(!with(Value::Null).covered.contains(&key), "{key}");
+            }
+        }
+        assert_eq!(recorded, 11);
+        assert!(
+            auth_keys(&json!({"auto_encrypt": {"tls": true}}), false)
+                .covered
+                .is_empty(),
+            "ca_file is lost"
+        );
     }
 
     #[test]

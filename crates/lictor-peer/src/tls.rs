@@ -206,22 +206,28 @@ pub fn key_pair(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, Sec
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
-/// Checks that the leaf certificate of `pair` is valid now.
+/// Checks that the leaf certificate of `pair` is valid now, and so is its issuer if the chain contains it. Certificates
+/// further up are not checked, because a verifier may have another path.
 ///
 /// # Errors
 ///
-/// Returns [`SecurityError::Unusable`] with the validity period if it is not.
+/// Returns [`SecurityError::Unusable`] with the validity period if one is not.
 pub fn check_not_expired(pair: &CertifiedKey) -> Result<(), SecurityError> {
-    let leaf = parse(pair.end_entity_cert()?)?;
-    trust::check_validity(&leaf, UnixTime::now()).map_err(|error| {
-        let validity = leaf.validity();
-        SecurityError::Unusable(match error {
-            CertificateError::NotValidYet => {
-                format!("the certificate is not valid until {}", validity.not_before)
-            }
-            _ => format!("the certificate expired on {}", validity.not_after),
+    let check = |name: &str, certificate: &X509Certificate<'_>| {
+        let validity = certificate.validity();
+        trust::check_validity(certificate, UnixTime::now()).map_err(|error| {
+            SecurityError::Unusable(match error {
+                CertificateError::NotValidYet => format!("{name} is not valid until {}", validity.not_before),
+                _ => format!("{name} expired on {}", validity.not_after),
+            })
         })
-    })
+    };
+    let leaf = parse(pair.end_entity_cert()?)?;
+    check("the certificate", &leaf)?;
+    let issuers = pair.cert.iter().skip(1).flat_map(|der| parse(der));
+    let issuers = issuers.filter(|issuer| issuer.subject().as_raw() == leaf.issuer().as_raw());
+    let results = issuers.map(|issuer| check("the certificate's issuer in cert_file", &issuer));
+    results.reduce(Result::or).unwrap_or(Ok(()))
 }
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {

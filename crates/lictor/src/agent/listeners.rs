@@ -15,7 +15,7 @@ use lictor_http::{AllowedHosts, HttpsConfig, Listener};
 use lictor_peer::Certificates;
 use lictor_peer::tls::{ClientVerifier, Trust, check_not_expired, key_pair};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoClientAuth, ResolvesServerCert};
+use rustls::server::{NoClientAuth, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::SingleCertAndKey;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
@@ -216,6 +216,11 @@ fn read_tls(files: &TlsFiles, agent: Option<&Certificates>) -> anyhow::Result<Ht
         .context("failed to configure the TLS versions and cipher suites for HTTPS")?
         .with_client_cert_verifier(Arc::clone(&client_verifier))
         .with_cert_resolver(resolver);
+    // A resumed session is not verified again, so it would outlast the client's certificate or its CA.
+    if files.verify_incoming {
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+    }
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(HttpsConfig {
         server: Arc::new(config),
