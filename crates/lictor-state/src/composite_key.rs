@@ -80,7 +80,15 @@ impl Key {
     }
 
     pub(crate) fn and_name(mut self, name: &str) -> Self {
-        self.push_name(name.to_lowercase().as_bytes());
+        if !name.is_ascii() {
+            self.push_name(name.to_lowercase().as_bytes());
+            return self;
+        }
+        // Most names need no temporary copy. The escapes have no letters.
+        let start = self.0.len();
+        self.0.reserve(2 * name.len() + 2 * NAME_END.len());
+        self.push_name(name.as_bytes());
+        self.0[start..].make_ascii_lowercase();
         self
     }
 

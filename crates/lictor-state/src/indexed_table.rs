@@ -53,6 +53,10 @@ pub(crate) struct IndexedTable<T: Keyed> {
 }
 
 impl<T: Keyed> IndexedTable<T> {
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }

@@ -36,6 +36,7 @@
 
 mod acl;
 mod btree;
+mod catalog_selection;
 mod cmd;
 mod command_cost;
 mod command_outcome;
@@ -62,6 +63,7 @@ mod state_hash;
 mod value;
 
 pub use btree::prefix_end;
+pub use catalog_selection::RowCounts;
 pub use command_cost::{CopyLimitExceeded, bytes_copied_per_check};
 pub use command_outcome::{
     ApplyError, Dirty, Effect, Effects, Outcome, RowWrite, TxnError, TxnOutcome, TxnResult, WatchScope,

@@ -15,6 +15,7 @@ use lictor_proto::v1::{
 
 use crate::composite_key::{Key, fold_name, queue_entry_key};
 use crate::indexed_table::{Keyed, SecondaryIndex};
+use crate::kv_and_catalog_tables::CRITICAL;
 use crate::row::{IndexedKey, KvRow};
 use crate::row_codec::{Stored, corrupt_row};
 use crate::{CodecError, HistoryRow, Loader, RetentionRule, State, ValueLoader};
@@ -202,9 +203,16 @@ impl Table {
 pub(crate) const SESSIONS_BY_NODE: usize = 0;
 pub(crate) const SESSIONS_BY_CHECK: usize = 1;
 pub(crate) const NODES_BY_ID: usize = 0;
+pub(crate) const NODES_OF_AGENTS: usize = 1;
+pub(crate) const NODES_BY_META: usize = 2;
+pub(crate) const NODES_WITH_UNINDEXED_META: usize = 3;
 pub(crate) const SERVICES_BY_NAME: usize = 0;
+pub(crate) const SERVICES_BY_TAGS: usize = 1;
 pub(crate) const CHECKS_BY_SERVICE: usize = 0;
 pub(crate) const CHECKS_BY_SERVICE_NAME: usize = 1;
+/// Has only the checks that are not passing.
+pub(crate) const CHECKS_BY_STATUS: usize = 2;
+pub(crate) const CHECKS_OF_FAILED_NODES: usize = 3;
 pub(crate) const QUERIES_BY_NAME: usize = 0;
 pub(crate) const QUERIES_BY_SESSION: usize = 1;
 pub(crate) const QUEUE_ROWS_BY_REQUEST: usize = 0;
@@ -221,6 +229,14 @@ pub(crate) const BINDINGS_BY_METHOD: usize = 0;
 type NoIndexes<T> = [SecondaryIndex<T>; 0];
 
 const ID_BYTES: usize = size_of::<SessionId>();
+
+/// The status of a healthy check.
+pub(crate) const PASSING: &str = "passing";
+/// The ID of the check that reports whether a node is alive.
+pub(crate) const SERF_HEALTH: &str = "serfHealth";
+/// Each key of [`NODES_BY_META`] repeats the node's name. These limits on the number of pairs and on the length of the name
+/// keep a small registration from filling the memory.
+const INDEXED_META_MAX: (usize, usize) = (66, 256);
 
 impl Keyed for SessionRow {
     type Indexes = [SecondaryIndex<Self>; 2];
@@ -287,7 +303,7 @@ impl Keyed for KvRetentionRow {
 }
 
 impl Keyed for NodeRow {
-    type Indexes = [SecondaryIndex<Self>; 1];
+    type Indexes = [SecondaryIndex<Self>; 4];
 
     fn key(&self) -> Key {
         Key::name(&self.node)
@@ -297,6 +313,16 @@ impl Keyed for NodeRow {
         if !self.id.is_empty() {
             each(NODES_BY_ID, Key::name(&self.id));
         }
+        if self.client.is_some() {
+            each(NODES_OF_AGENTS, self.key());
+        }
+        if self.meta.len() > INDEXED_META_MAX.0 || self.node.len() > INDEXED_META_MAX.1 {
+            return each(NODES_WITH_UNINDEXED_META, self.key());
+        }
+        for (key, value) in &self.meta {
+            let pair = Key::exact(key.as_bytes()).and_name_bytes(value.as_bytes());
+            each(NODES_BY_META, pair.and_name(&self.node));
+        }
     }
 
     fn item_count(&self) -> usize {
@@ -304,8 +330,16 @@ impl Keyed for NodeRow {
     }
 }
 
+/// Returns the common prefix, in [`SERVICES_BY_TAGS`], of the instances that have the name and the tags of `row`.
+pub(crate) fn service_tags_key(row: &ServiceRow) -> Key {
+    let name = Key::exact(row.service.as_bytes()).and_bytes(&(row.tags.len() as u64).to_be_bytes());
+    row.tags
+        .iter()
+        .fold(name, |key, tag| key.and_name_bytes(tag.as_bytes()))
+}
+
 impl Keyed for ServiceRow {
-    type Indexes = [SecondaryIndex<Self>; 1];
+    type Indexes = [SecondaryIndex<Self>; 2];
 
     fn key(&self) -> Key {
         Key::name(&self.node).and_name(&self.id)
@@ -314,6 +348,7 @@ impl Keyed for ServiceRow {
     fn index_keys(&self, each: &mut dyn FnMut(usize, Key)) {
         let key = Key::name(&self.service).and_name(&self.node).and_name(&self.id);
         each(SERVICES_BY_NAME, key);
+        each(SERVICES_BY_TAGS, service_tags_key(self).and_bytes(&self.key()));
     }
 
     fn item_count(&self) -> usize {
@@ -322,7 +357,7 @@ impl Keyed for ServiceRow {
 }
 
 impl Keyed for CheckRow {
-    type Indexes = [SecondaryIndex<Self>; 2];
+    type Indexes = [SecondaryIndex<Self>; 4];
 
     fn key(&self) -> Key {
         Key::name(&self.node).and_name(&self.check_id)
@@ -336,6 +371,15 @@ impl Keyed for CheckRow {
         if !self.service_name.is_empty() {
             let key = Key::name(&self.service_name).and_name(&self.node);
             each(CHECKS_BY_SERVICE_NAME, key.and_name(&self.check_id));
+        }
+        if self.status != PASSING {
+            each(
+                CHECKS_BY_STATUS,
+                Key::exact(self.status.as_bytes()).and_bytes(&self.key()),
+            );
+        }
+        if self.status == CRITICAL && self.check_id.eq_ignore_ascii_case(SERF_HEALTH) {
+            each(CHECKS_OF_FAILED_NODES, Key::name(&self.node));
         }
     }
 

@@ -9,10 +9,8 @@ use super::Apply;
 use crate::composite_key::Key;
 use crate::kv_and_catalog_tables::CRITICAL;
 use crate::row::IndexedKey;
+use crate::schema::SERF_HEALTH;
 use crate::{ApplyError, Table, TableRow, WatchScope};
-
-/// The ID of the check that reports whether a node is alive.
-const SERF_HEALTH: &str = "serfHealth";
 
 impl Apply<'_> {
     /// Registers a node, along with the service and checks in the command.
