@@ -211,6 +211,7 @@ const NODE_MODULES: &[&str] = &[
     "node_identity",
     "mailbox",
     "metrics",
+    "connected_agents",
     "published_state",
     "transport",
     "read",

@@ -24,6 +24,7 @@ mod failover;
 mod fair_locks;
 mod fault_injection_shim;
 mod fencing;
+mod fleet;
 mod history;
 mod identity;
 mod initial_management;

@@ -38,13 +38,14 @@ pub use acl::{AclCheck, AclCheckInputs, AclConfig, DueAclCommand};
 pub use disk_space::DiskUsage;
 pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, ProposeError, Role, StepContext};
 pub use expiry_timers::Timers;
-pub use membership::agent_heartbeats::{AGENT_ALIVE_WITHIN, AgentHeartbeats};
+pub use membership::agent_heartbeats::{AGENT_ALIVE_WITHIN, AgentHeartbeats, UNREGISTERED_AGENTS_MAX};
 pub use membership::autopilot::{
     AutopilotConfig, MemberRequest, deregister_command, describe_promotion_blocker, updated_member,
 };
 pub use membership::cluster_membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use membership::health::{
-    AutopilotInput, ClusterHealth, HEALTH_CHECK, MonitoredNodes, client_agents, former_servers,
+    AutopilotInput, ClusterHealth, HEALTH_CHECK, MonitoredNodes, client_agents, count_client_agents,
+    former_servers,
 };
 pub use membership::local_member::{
     DUPLICATE_REMEDY, DuplicateProcess, JoinObstacle, JoinSettings, Link, LocalMember, MEMBER_TICK,

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use lictor_node::ConnectionSlot;
 use parking_lot::Mutex;
 
 /// Counts open connections per IP address. Addresses without connections are removed.
@@ -21,6 +22,7 @@ pub(crate) struct ConnLimiter {
 pub(crate) struct ConnPermit {
     limiter: Arc<ConnLimiter>,
     address: IpAddr,
+    _slot: ConnectionSlot,
 }
 
 impl ConnLimiter {
@@ -37,7 +39,11 @@ impl ConnLimiter {
     }
 
     /// Acquires a permit for a new connection. Returns `None` if the address is at its limit.
-    pub(crate) fn try_acquire(limiter: &Arc<Self>, address: IpAddr) -> Option<ConnPermit> {
+    pub(crate) fn try_acquire(
+        limiter: &Arc<Self>,
+        address: IpAddr,
+        slot: ConnectionSlot,
+    ) -> Option<ConnPermit> {
         let limit = limiter.limit.load(Ordering::Relaxed);
         let mut open = limiter.open.lock();
         let count = open.entry(address).or_insert(0);
@@ -48,6 +54,7 @@ impl ConnLimiter {
         Some(ConnPermit {
             limiter: Arc::clone(limiter),
             address,
+            _slot: slot,
         })
     }
 }
@@ -73,20 +80,27 @@ impl Drop for ConnPermit {
 
 #[cfg(test)]
 mod tests {
+    use lictor_node::{ConnectionBudget, ConnectionClass};
+
     use super::*;
+
+    fn acquire(limiter: &Arc<ConnLimiter>, address: IpAddr) -> Option<ConnPermit> {
+        let slot = ConnectionBudget::new(1).try_admit(ConnectionClass::Api).unwrap();
+        ConnLimiter::try_acquire(limiter, address, slot)
+    }
 
     #[test]
     fn limit_is_per_address_and_closing_releases_a_permit() {
         let limiter = Arc::new(ConnLimiter::new(2));
         let [a, b] = [IpAddr::from([127, 0, 0, 1]), IpAddr::from([127, 0, 0, 2])];
 
-        let first = ConnLimiter::try_acquire(&limiter, a).unwrap();
-        let _second = ConnLimiter::try_acquire(&limiter, a).unwrap();
+        let first = acquire(&limiter, a).unwrap();
+        let _second = acquire(&limiter, a).unwrap();
 
-        assert!(ConnLimiter::try_acquire(&limiter, a).is_none());
-        assert!(ConnLimiter::try_acquire(&limiter, b).is_some());
+        assert!(acquire(&limiter, a).is_none());
+        assert!(acquire(&limiter, b).is_some());
         drop(first);
-        assert!(ConnLimiter::try_acquire(&limiter, a).is_some());
+        assert!(acquire(&limiter, a).is_some());
         assert_eq!(limiter.open.lock().len(), 1);
     }
 
@@ -94,7 +108,7 @@ mod tests {
     fn zero_limit_means_unlimited() {
         let limiter = Arc::new(ConnLimiter::new(0));
         let permits: Vec<_> = (0..1000)
-            .map(|_| ConnLimiter::try_acquire(&limiter, IpAddr::from([127, 0, 0, 1])))
+            .map(|_| acquire(&limiter, IpAddr::from([127, 0, 0, 1])))
             .collect();
 
         assert!(permits.iter().all(Option::is_some));

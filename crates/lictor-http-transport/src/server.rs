@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_node::Tunnel;
+use lictor_node::{ConnectionBudget, ConnectionClass, Tunnel};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
@@ -38,7 +38,7 @@ pub enum Listener {
 pub struct Limits {
     /// Maximum connections per client IP address. 0 means unlimited.
     pub connections_per_client: u32,
-    /// Maximum total connections. Always capped at about seven eighths of the open file limit; 0 selects that cap.
+    /// Maximum total connections. 0 means that only the [`ConnectionBudget`] limits them.
     pub connections_max: u32,
     /// Time allowed from the first to the last byte of the request headers.
     pub header_timeout: Duration,
@@ -55,6 +55,7 @@ pub(crate) struct Shared<S> {
     pub(crate) service: Arc<S>,
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<ConnectionMetrics>,
+    budget: ConnectionBudget,
 }
 
 /// The server's shutdown stage.
@@ -76,12 +77,19 @@ pub struct Transport<S> {
 
 impl<S: Service> Transport<S> {
     /// Creates a transport without listeners, whose connections run on `workers`.
-    pub fn new(service: Arc<S>, workers: Workers, limits: Limits, metrics: Arc<ConnectionMetrics>) -> Self {
+    pub fn new(
+        service: Arc<S>,
+        workers: Workers,
+        limits: Limits,
+        budget: ConnectionBudget,
+        metrics: Arc<ConnectionMetrics>,
+    ) -> Self {
         Self {
             server: Arc::new(Shared {
                 service,
                 limits,
                 metrics,
+                budget,
             }),
             conn_limiter: Arc::new(ConnLimiter::new(limits.connections_per_client)),
             stage: watch::Sender::new(ShutdownStage::Serve),
@@ -95,7 +103,6 @@ impl<S: Service> Transport<S> {
         let accept_loop = AcceptLoop {
             server: Arc::clone(&self.server),
             conn_limiter: Arc::clone(&self.conn_limiter),
-            connections_max: connections_max(&self.server.limits),
             stage: self.stage.subscribe(),
             tasks: self.tasks.clone(),
             workers: Arc::clone(&self.workers),
@@ -159,7 +166,6 @@ impl<S: Service> Transport<S> {
 struct AcceptLoop<S> {
     server: Arc<Shared<S>>,
     conn_limiter: Arc<ConnLimiter>,
-    connections_max: u64,
     stage: watch::Receiver<ShutdownStage>,
     tasks: TaskTracker,
     workers: Arc<Workers>,
@@ -254,15 +260,19 @@ impl<S: Service> AcceptLoop<S> {
                 tracing::debug!(%error, "failed to set TCP_NODELAY on HTTP connection");
             }
             let metrics = &self.server.metrics;
-            if metrics.connections() >= self.connections_max {
+            let configured = u64::from(self.server.limits.connections_max);
+            let slot = (configured == 0 || metrics.connections() < configured)
+                .then(|| self.server.budget.try_admit(ConnectionClass::Api));
+            let Some(slot) = slot.flatten() else {
                 metrics.refused.inc();
                 conn::reject(
                     &stream,
                     "This server has too many connections, please try again later\n",
                 );
                 continue;
-            }
-            let Some(permit) = ConnLimiter::try_acquire(&self.conn_limiter, canonical(address.ip())) else {
+            };
+            let Some(permit) = ConnLimiter::try_acquire(&self.conn_limiter, canonical(address.ip()), slot)
+            else {
                 self.server.metrics.refused.inc();
                 conn::reject(&stream, conn::PER_CLIENT_LIMIT_MESSAGE);
                 continue;
@@ -287,17 +297,6 @@ impl<S: Service> AcceptLoop<S> {
             metrics.closed.inc();
             drop(token);
         });
-    }
-}
-
-/// Returns the connection limit: the configured one, capped so that the process keeps enough file descriptors
-/// for its own use.
-fn connections_max(limits: &Limits) -> u64 {
-    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    let fd_limit = files.map_or(u64::MAX, |files| files - (files / 8).max(256).min(files / 2));
-    match limits.connections_max {
-        0 => fd_limit,
-        configured => fd_limit.min(configured.into()),
     }
 }
 

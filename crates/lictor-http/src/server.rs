@@ -83,7 +83,13 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         upstream: upstream.map(Arc::new),
     });
     let (limits, connections) = (api.limits.for_transport(), Arc::clone(&api.connections));
-    let transport = Transport::new(Arc::clone(&server), workers, limits, connections);
+    let transport = Transport::new(
+        Arc::clone(&server),
+        workers,
+        limits,
+        node.connection_budget(),
+        connections,
+    );
     for listener in listeners {
         transport.listen(listener);
     }

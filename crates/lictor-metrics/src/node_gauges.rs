@@ -1,6 +1,5 @@
 //! The gauges that describe the node: its state, watches, queues and certificates.
 
-use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use lictor_node::{NodeReader, QueueStats};
@@ -12,19 +11,12 @@ use crate::Telemetry;
 /// Adds Consul's usage gauges, which only servers report. Consul 1.14 has two names for each.
 pub(crate) fn add_usage(encoder: &mut MetricsEncoder, node: &NodeReader) {
     let view = node.view();
-    let service_names: BTreeSet<_> = view.services().map(|service| &service.service).collect();
-    let is_alive = |node: &str| {
-        view.check(node, "serfHealth")
-            .is_some_and(|check| check.status == "passing")
-    };
+    let (counts, (agents, failed_agents)) = (view.row_counts(), node.count_client_agents());
     let gauges = [
         (
             ["consul.members.clients", "consul.consul.members.clients"],
             "Number of client agents that are alive.",
-            node.client_agents()
-                .iter()
-                .filter(|agent| is_alive(&agent.node))
-                .count(),
+            agents.saturating_sub(failed_agents),
         ),
         (
             ["consul.members.servers", "consul.consul.members.servers"],
@@ -39,7 +31,7 @@ pub(crate) fn add_usage(encoder: &mut MetricsEncoder, node: &NodeReader) {
         (
             ["consul.state.nodes", "consul.consul.state.nodes"],
             "Number of nodes in the catalog.",
-            view.nodes().count(),
+            counts.nodes,
         ),
         (
             [
@@ -47,12 +39,12 @@ pub(crate) fn add_usage(encoder: &mut MetricsEncoder, node: &NodeReader) {
                 "consul.consul.state.service_instances",
             ],
             "Number of service instances in the catalog.",
-            view.services().count(),
+            counts.services,
         ),
         (
             ["consul.state.services", "consul.consul.state.services"],
             "Number of service names in the catalog.",
-            service_names.len(),
+            view.service_name_count(),
         ),
     ];
     for (names, help, count) in gauges {
@@ -137,7 +129,7 @@ pub(crate) fn add_state(encoder: &mut MetricsEncoder, node: &NodeReader) {
         (
             "consul.state.checks",
             "Number of health checks in the catalog.",
-            count(view.checks().count()),
+            count(view.row_counts().checks),
         ),
         (
             "consul.state.services.index",
@@ -147,7 +139,7 @@ pub(crate) fn add_state(encoder: &mut MetricsEncoder, node: &NodeReader) {
         (
             "consul.state.sessions",
             "Number of active sessions.",
-            count(view.sessions().count()),
+            count(view.row_counts().sessions),
         ),
     ];
     for (name, help, value) in gauges {

@@ -1,5 +1,6 @@
 //! The background task that completes each metrics interval and sends metrics to statsd servers.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -40,8 +41,10 @@ async fn sample_followers(source: &impl Source) {
 async fn complete_intervals(collector: &Collector, source: &impl Source) {
     let mut ticker = ticker(INTERVAL);
     let mut start = (SystemTime::now(), MetricsEncoder::default());
+    let mut refused = HashMap::new();
     loop {
         ticker.tick().await;
+        log_refusals(source, &mut refused);
         let end = (SystemTime::now(), collect_activity(source).await);
         let events = end.1.clone().since(&start.1);
         let (started, baseline) = std::mem::replace(&mut start, end);
@@ -51,6 +54,22 @@ async fn complete_intervals(collector: &Collector, source: &impl Source) {
             events,
         };
         collector.last_interval.store(Some(Arc::new(interval)));
+    }
+}
+
+/// Logs each limit that has refused work since `totals` were recorded, and updates them.
+fn log_refusals(source: &impl Source, totals: &mut HashMap<&'static str, u64>) {
+    for queue in source.node().queues().into_iter().chain(source.queues()) {
+        let total = queue.rejected.unwrap_or(0);
+        let refused = total.saturating_sub(totals.insert(queue.name, total).unwrap_or(0));
+        if refused > 0 {
+            tracing::warn!(
+                limit = queue.name,
+                capacity = queue.limit,
+                refused,
+                "a limit was reached and work was refused during the last 10 s; see \"Limits\" in the sizing guide"
+            );
+        }
     }
 }
 

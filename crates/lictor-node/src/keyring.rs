@@ -4,7 +4,6 @@
 //! through the Raft log or snapshots. The server that receives a request fans it out to all others and
 //! reports which ones failed. Client agents get their keys from their upstream server.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,8 +14,7 @@ use lictor_peer::{KEYS_MAX, Peers, SecurityError};
 use lictor_proto::RaftId;
 use lictor_proto::v1::keyring_request::Operation;
 use lictor_proto::v1::{KeyringReply, KeyringRequest, ServerRow};
-use lictor_state::{State, fold_name};
-use parking_lot::Mutex;
+use lictor_state::State;
 use prost::Message as _;
 
 use crate::published_state::Replica;
@@ -28,10 +26,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(7);
 const AGENT_SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval for polling the client agents' keyring status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time without a heartbeat after which a client agent no longer counts as connected to this server.
-const AGENT_CONNECTED_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of client agents whose keyring status is tracked. Further agents still receive keys.
-const AGENTS_MAX: usize = 16 * 1024;
 /// Key lengths in bytes that Consul accepts.
 const KEY_LENGTHS: [usize; 3] = [16, 24, 32];
 
@@ -102,37 +96,11 @@ pub enum KeyringChange {
     Remove(Vec<u8>),
 }
 
-/// Time of the last heartbeat and keyring digest of each client agent connected to this server.
-#[derive(Debug, Default)]
-struct AgentKeyrings(Mutex<BTreeMap<Bytes, (Instant, Bytes)>>);
-
-impl AgentKeyrings {
-    fn record(&self, agent: &str, digest: Bytes) {
-        let (name, mut known) = (fold_name(agent), self.0.lock());
-        if known.len() >= AGENTS_MAX {
-            known.retain(|_, (last_heartbeat, _)| last_heartbeat.elapsed() < AGENT_CONNECTED_WITHIN);
-        }
-        if known.len() < AGENTS_MAX || known.contains_key(&name) {
-            known.insert(name, (Instant::now(), digest));
-        }
-    }
-
-    /// Returns the number of connected agents, and how many of them have a keyring digest other than
-    /// `digest`.
-    fn count(&self, digest: &[u8]) -> (usize, usize) {
-        let mut known = self.0.lock();
-        known.retain(|_, (last_heartbeat, _)| last_heartbeat.elapsed() < AGENT_CONNECTED_WITHIN);
-        let behind = known.values().filter(|(_, theirs)| *theirs != digest).count();
-        (known.len(), behind)
-    }
-}
-
 /// Runs keyring operations, and passes the keys on to client agents.
 #[derive(Debug)]
 pub(crate) struct Keyrings {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
-    agent_keys: AgentKeyrings,
 }
 
 impl Keyrings {
@@ -140,7 +108,6 @@ impl Keyrings {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
-            agent_keys: AgentKeyrings::default(),
         })
     }
 
@@ -249,7 +216,7 @@ impl Keyrings {
         let Some(peers) = self.transport.peers().filter(|peers| peers.keys().is_some()) else {
             return Err(no_keyring_error(&operation));
         };
-        let agents = &self.agent_keys;
+        let agents = &self.replica.connected_agents;
         if let Operation::Remove(key) = &operation
             && peers
                 .keys()
@@ -257,7 +224,7 @@ impl Keyrings {
         {
             let deadline = Instant::now() + AGENT_SYNC_TIMEOUT;
             loop {
-                let (_, behind) = agents.count(&peers.keyring_hash());
+                let (_, behind) = agents.count_keyrings(&peers.keyring_hash());
                 if behind == 0 {
                     break;
                 }
@@ -277,7 +244,7 @@ impl Keyrings {
         if let Some(action) = action {
             tracing::info!("keyring changed: a key was {action}");
         }
-        let (agents, behind) = agents.count(&peers.keyring_hash());
+        let (agents, behind) = agents.count_keyrings(&peers.keyring_hash());
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         Ok(KeyringStatus {
             keys: peers.keys().unwrap_or_default(),
@@ -295,24 +262,12 @@ impl Keyrings {
 
     /// Returns the cluster keys to send to an agent, or an empty list if the agent's keyring `digest` is
     /// already current.
-    pub(crate) fn keys_for(&self, agent: &str, digest: &[u8]) -> Vec<Bytes> {
-        let Some((keys, ours)) = self
-            .transport
-            .peers()
-            .and_then(|peers| Some((peers.keys()?, peers.keyring_hash())))
-        else {
-            return Vec::new();
-        };
-        let is_current = *digest == *ours;
-        // Keep neither the RPC's buffer, of which `digest` is a slice, nor a digest of arbitrary length.
-        self.agent_keys.record(
-            agent,
-            Bytes::copy_from_slice(&digest[..digest.len().min(ours.len() + 1)]),
-        );
-        if is_current {
-            return Vec::new();
-        }
-        keys.into_iter().map(Bytes::from).collect()
+    pub(crate) fn keys_for(&self, digest: &[u8]) -> Vec<Bytes> {
+        let peers = self.transport.peers();
+        let keys = peers
+            .filter(|peers| peers.keyring_hash() != digest)
+            .and_then(Peers::keys);
+        keys.into_iter().flatten().map(Bytes::from).collect()
     }
 }
 
@@ -412,15 +367,5 @@ mod tests {
         let refused = (1..=u8::MAX).find(|byte| apply(&mut keys, &Operation::Install(key(*byte))).is_err());
 
         assert_eq!(refused.map(usize::from), Some(KEYS_MAX));
-    }
-
-    #[test]
-    fn agents_with_different_keyring_count_as_behind() {
-        let agents = AgentKeyrings::default();
-        agents.record("a", Bytes::from_static(b"new"));
-        agents.record("A", Bytes::from_static(b"old"));
-        agents.record("b", Bytes::from_static(b"new"));
-
-        assert_eq!(agents.count(b"new"), (2, 1));
     }
 }

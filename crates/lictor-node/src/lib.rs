@@ -28,6 +28,7 @@
 mod busy_poll;
 mod client_agent;
 mod clock;
+mod connected_agents;
 mod event_broadcast;
 mod keyring;
 mod lock_queue;
@@ -60,6 +61,7 @@ pub use lictor_core::{
     ClusterHealth, ClusterMembership, DiskUsage, JoinSettings, ProposeError, ReadWatermark, Volume, WriteSet,
     describe_promotion_blocker,
 };
+pub use lictor_peer::{ConnectionBudget, ConnectionClass, ConnectionSlot};
 pub use lictor_raft::DiskStatus;
 pub use lictor_watch::{Registry, TooManyWaiters, Topic, Waiter};
 pub use lock_queue::lock_attempt::{LockAttempt, LockRequest};

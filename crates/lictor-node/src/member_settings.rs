@@ -13,7 +13,6 @@ use lictor_proto::RaftId;
 use lictor_proto::v1::{
     AgentSettings, MemberSettings, MemberSettingsReply, MemberSettingsRequest, ServerRow,
 };
-use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::published_state::Replica;
@@ -21,12 +20,6 @@ use crate::transport::{Transport, rpc_kind};
 
 /// Timeout for the request to one server.
 const RPC_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time without a heartbeat after which a client agent's settings are forgotten.
-const AGENT_CONNECTED_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of client agents whose settings a server keeps. Further agents are reported as unknown.
-const AGENTS_MAX: usize = 16 * 1024;
-/// Maximum encoded size of one client agent's name and settings. Larger ones are reported as unknown.
-const AGENT_SETTINGS_MAX_BYTES: usize = 512;
 /// Interval at which a server with ACLs disabled checks whether other servers have them enabled.
 const ACL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay before the first such check, and after one that no server responded to.
@@ -48,8 +41,6 @@ pub struct MemberReport {
 pub(crate) struct SettingsCollector {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
-    /// The time of the last heartbeat and the settings of each client agent, by node name.
-    agents: Mutex<BTreeMap<String, (Instant, MemberSettings)>>,
 }
 
 impl SettingsCollector {
@@ -57,24 +48,7 @@ impl SettingsCollector {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
-            agents: Mutex::default(),
         })
-    }
-
-    /// Records the settings from a client agent's heartbeat.
-    pub(crate) fn record(&self, agent: &str, settings: Option<MemberSettings>) {
-        let fits =
-            |settings: &MemberSettings| agent.len() + settings.encoded_len() <= AGENT_SETTINGS_MAX_BYTES;
-        let Some(settings) = settings.filter(fits) else {
-            return;
-        };
-        let mut agents = self.agents.lock();
-        if agents.len() >= AGENTS_MAX {
-            agents.retain(|_, (at, _)| at.elapsed() < AGENT_CONNECTED_WITHIN);
-        }
-        if agents.len() < AGENTS_MAX || agents.contains_key(agent) {
-            agents.insert(agent.to_owned(), (Instant::now(), settings));
-        }
     }
 
     /// Handles [`rpc_kind::MEMBER_SETTINGS`].
@@ -122,13 +96,16 @@ impl SettingsCollector {
     }
 
     fn local_reply(&self, request: MemberSettingsRequest) -> MemberSettingsReply {
-        let mut agents = self.agents.lock();
-        agents.retain(|_, (at, _)| at.elapsed() < AGENT_CONNECTED_WITHIN);
-        let requested = agents.iter().filter(|_| request.include_agents);
-        let requested = requested.map(|(node, (_, settings))| AgentSettings {
-            node: node.clone(),
-            settings: Some(settings.clone()),
-        });
+        let agents = request
+            .include_agents
+            .then(|| self.replica.connected_agents.settings());
+        let requested = agents
+            .into_iter()
+            .flatten()
+            .map(|(node, settings)| AgentSettings {
+                node,
+                settings: Some(settings),
+            });
         MemberSettingsReply {
             server: self.replica.settings.get(),
             agents: requested.collect(),

@@ -22,7 +22,7 @@ use lictor_core::{
 };
 use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, ProbeReply, Removal, RemovalKind, ServerRow};
-use lictor_state::Outcome;
+use lictor_state::{Outcome, State};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -196,11 +196,11 @@ impl Members {
     }
 
     /// Spawns a task that collects the input for an autopilot run. Does nothing if the server has no peer
-    /// transport. `since_heartbeat` returns the time since the last heartbeat of the named client agent.
+    /// transport. `monitored_nodes` selects the nodes whose health the run examines.
     pub(crate) fn collect_health(
         self: &Arc<Self>,
         epoch: LeadershipEpoch,
-        since_heartbeat: impl Fn(&str) -> Option<Duration> + Send + 'static,
+        monitored_nodes: impl FnOnce(&State, &ClusterMembership) -> MonitoredNodes + Send + 'static,
     ) {
         let Some(transport) = self.transport.link.get().cloned() else {
             return;
@@ -236,7 +236,7 @@ impl Members {
                     .collect()
             });
             let input = AutopilotInput {
-                nodes: MonitoredNodes::collect(&view, &membership, since_heartbeat),
+                nodes: monitored_nodes(&view, &membership),
                 autopilot: members.autopilot_config(),
                 failure_timeout: members.failure_timeout(),
                 replaced_at: view.replaced_at(),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lictor_core::{ClusterHealth, ClusterMembership};
 use lictor_peer::PeerTraffic;
+use lictor_peer::{ConnectionClass, ConnectionUsage, Peers};
 use lictor_proto::RaftId;
 use lictor_state::ValueStoreStats;
 use lictor_telemetry::{MetricKind, MetricsEncoder};
@@ -32,7 +33,7 @@ pub struct QueueStats {
 }
 
 /// Returns the usage of all queues. `stages` is `None` until the pipeline starts.
-pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) -> [QueueStats; 7] {
+pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) -> Vec<QueueStats> {
     let Subsystems {
         replica,
         proposer,
@@ -48,7 +49,25 @@ pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) ->
         limit: None,
         rejected: None,
     };
-    [
+    let connections = |name, usage: ConnectionUsage| QueueStats {
+        name,
+        depth: usage.open,
+        limit: Some(usage.limit),
+        rejected: Some(usage.refused),
+    };
+    let budget = |name, class| connections(name, replica.connections.usage(class));
+    let handshakes = subsystems.transport.peers().map(Peers::pending_handshakes);
+    let unregistered = subsystems.agents.heartbeats.unregistered();
+    let queues = [
+        budget("heartbeat_connections", ConnectionClass::Heartbeat),
+        budget("tunnel_connections", ConnectionClass::FirstTunnel),
+        budget("api_connections", ConnectionClass::Api),
+        QueueStats {
+            name: "unregistered_agents",
+            depth: unregistered.0,
+            limit: Some(unregistered.1),
+            rejected: Some(unregistered.2),
+        },
         QueueStats {
             name: "proposals",
             depth: in_flight,
@@ -82,7 +101,9 @@ pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) ->
             limit: Some(watches.limit()),
             rejected: Some(watches.rejected_total()),
         },
-    ]
+    ];
+    let handshakes = handshakes.map(|usage| connections("handshakes", usage));
+    queues.into_iter().chain(handshakes).collect()
 }
 
 /// Encodes all metrics except the queue depths and the slow operation counts. Cancel safe.

@@ -25,6 +25,7 @@ use lictor_watch::Registry;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
+use crate::client_agent::heartbeat_relay::run_heartbeat_batches;
 use crate::client_agent::server_connection::Upstream;
 use crate::clock::Clock;
 use crate::lock_queue::lock_attempt::{LockAttempt, LockRequest};
@@ -101,8 +102,10 @@ impl Node {
 
     pub(crate) fn with_clock(options: NodeOptions, clock: Clock) -> Result<Self, StartError> {
         let watches = match clock {
-            Clock::System(_) => Registry::new(options.limit_watches).map_err(StartError::Thread)?,
-            Clock::Simulated(..) => Registry::without_thread(options.limit_watches),
+            Clock::System(_) if options.limit_watches > 0 => {
+                Registry::new(options.limit_watches).map_err(StartError::Thread)?
+            }
+            _ => Registry::without_thread(options.limit_watches),
         };
         let replica = Replica::new(options.identity, options.raft_id, clock, watches);
         let inner = Arc::new(Inner {
@@ -191,6 +194,9 @@ impl Node {
         tokio::spawn(run_consistency_checks(Arc::downgrade(&subsystems.consistency)));
         tokio::spawn(run_waiter_reporter(Arc::downgrade(&subsystems.lock_queues)));
         tokio::spawn(run_acl_mismatch_checks(Arc::downgrade(&subsystems.settings)));
+        tokio::spawn(run_heartbeat_batches(Arc::downgrade(
+            &subsystems.agents.heartbeats,
+        )));
         tokio::spawn(run_quorum_checks(Arc::downgrade(&subsystems.members)));
         peers
     }

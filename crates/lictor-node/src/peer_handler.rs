@@ -117,7 +117,14 @@ impl PeerHandler {
                 None => empty_response(),
             },
             rpc_kind::AGENT_ALIVE => respond(body, |alive| {
-                ready(leader_reply::encode(subsystems.agents.handle_agent_alive(alive)))
+                ready(leader_reply::encode(
+                    subsystems.agents.heartbeats.handle_alive(alive),
+                ))
+            }),
+            rpc_kind::AGENT_ALIVE_BATCH => respond(body, |batch| {
+                ready(leader_reply::encode(
+                    subsystems.agents.heartbeats.handle_batch(batch),
+                ))
             }),
             rpc_kind::AGENT_LEAVE => {
                 let agent = Arc::clone(from);

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use lictor_core::{ClusterMembership, Event, ProposeError, ReadWatermark, Role, Timers};
+use lictor_peer::ConnectionBudget;
 use lictor_proto::v1::MemberSettings;
 use lictor_proto::{LogIndex, RaftId, Term};
 use lictor_raft::{Input, LogPosition};
@@ -18,6 +19,7 @@ use lictor_state::{State, ValueStore};
 use lictor_watch::Registry;
 
 use crate::clock::Clock;
+use crate::connected_agents::ConnectedAgents;
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
 use crate::node_identity::Identity;
@@ -78,6 +80,9 @@ pub(crate) struct Replica {
     pub(crate) inbox: Mailbox<Event>,
     pub(crate) metrics: Metrics,
     pub(crate) settings: SettingsSource,
+    pub(crate) connected_agents: ConnectedAgents,
+    /// The limit on the inbound connections of the peer transport and the HTTP server.
+    pub(crate) connections: ConnectionBudget,
 }
 
 /// Provides this member's current security settings, some of which change at run time.
@@ -121,6 +126,8 @@ impl Replica {
             me,
             clock,
             settings: SettingsSource::default(),
+            connected_agents: ConnectedAgents::default(),
+            connections: ConnectionBudget::default(),
             view: ArcSwap::default(),
             membership: ArcSwap::default(),
             raft_status: RaftStatus::new(),

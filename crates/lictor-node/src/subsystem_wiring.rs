@@ -59,15 +59,7 @@ impl Subsystems {
         let keyrings = Keyrings::new(&replica, &transport);
         let settings = SettingsCollector::new(&replica, &transport);
         let broadcasts = Broadcasts::new(&transport);
-        let agents = AgentService::new(
-            &replica,
-            &transport,
-            &reads,
-            &proposer,
-            &keyrings,
-            &settings,
-            &broadcasts,
-        );
+        let agents = AgentService::new(&replica, &transport, &reads, &proposer, &keyrings, &broadcasts);
         let issuer = CertificateIssuer::new(&replica, &transport, &reads, &agents);
         Self {
             replica,

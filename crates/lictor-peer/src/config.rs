@@ -7,6 +7,7 @@ use std::time::Duration;
 use lictor_proto::RaftId;
 use uuid::Uuid;
 
+use crate::connection_budget::{ConnectionBudget, open_files_max};
 use crate::security::Security;
 
 /// The ID of a cluster, generated at bootstrap. Servers of different clusters cannot communicate.
@@ -138,12 +139,15 @@ pub struct Limits {
     /// Maximum number of concurrent bulk streams (dedicated connections for large transfers) from one peer. A
     /// client agent opens one stream for every few thousand requests that it is forwarding.
     pub bulk_streams_max: usize,
-    /// Maximum number of inbound connections that have not completed the handshake.
+    /// Maximum number of inbound connections that have not completed the handshake. The addresses of the other servers
+    /// are exempt. Each live client agent raises this limit and the next by one, because the agents of a failed server
+    /// connect to the others at once. Those additional handshakes count against [`Self::connections`].
     pub pending_handshakes_max: usize,
     /// Maximum number of inbound connections from one IP address that have not completed the handshake.
     pub pending_handshakes_max_per_ip: usize,
-    /// Maximum total number of inbound connections.
-    pub connections_max: usize,
+    /// The limit on the inbound connections that have completed the handshake, which the HTTP server shares. The other
+    /// servers of the cluster are exempt.
+    pub connections: ConnectionBudget,
     /// Timeout for establishing a TCP connection, including name resolution.
     pub connect_timeout: Duration,
     /// Timeout for the handshake, counted from when the TCP connection is established.
@@ -163,6 +167,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         const MIB: usize = 1024 * 1024;
+        let pending_handshakes_max = (open_files_max() / 32).clamp(128, 2048);
         Self {
             raft_message_max_bytes: 8 * MIB,
             raft_queue_max_len: 4096,
@@ -171,9 +176,9 @@ impl Default for Limits {
             inflight_rpcs_max: 4096,
             rpc_queue_max_bytes: 32 * MIB,
             bulk_streams_max: 48,
-            pending_handshakes_max: 128,
-            pending_handshakes_max_per_ip: 32,
-            connections_max: 4096,
+            pending_handshakes_max,
+            pending_handshakes_max_per_ip: pending_handshakes_max / 4,
+            connections: ConnectionBudget::default(),
             connect_timeout: Duration::from_secs(1),
             handshake_timeout: Duration::from_secs(5),
             ping_interval: Duration::from_millis(500),

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant};
 
 use lictor_proto::RaftId;
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use crate::config::{Limits, RemotePeer, Role};
+use crate::connection_budget::{ConnectionClass, ConnectionSlot};
 use crate::error::HandshakeError;
 use crate::handshake::{StreamKind, accept};
 use crate::peers::Shared;
@@ -27,8 +28,10 @@ const ONE_SHOT_RPC_TIMEOUT: Duration = Duration::from_secs(60);
 const ENROLLMENT_MAX_BYTES: usize = 512 << 10;
 /// Minimum interval between identical warnings about the same IP address.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of recent warnings remembered for deduplication.
+/// Maximum number of warnings in that interval. Thousands of client agents may be refused at once.
 const RECENT_WARNINGS_MAX: usize = 64;
+/// Maximum number of connections that wait to be accepted. Linux caps it at `net.core.somaxconn`, by default 4,096.
+const ACCEPT_BACKLOG: u32 = 65_535;
 /// Delay before retrying a failed `accept`. The most likely cause is file descriptor exhaustion.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -47,8 +50,8 @@ pub(crate) struct InboundConnections {
 
 #[derive(Debug, Default)]
 struct ConnectionCounts {
-    total: usize,
     handshakes: usize,
+    refused_handshakes: u64,
     handshakes_by_ip: HashMap<IpAddr, usize>,
     bulk_streams_by_peer: HashMap<PeerKey, usize>,
     /// Total number of peer streams registered so far. Used to assign each a unique ID.
@@ -59,59 +62,88 @@ struct ConnectionCounts {
 struct ConnectionPermit<'a> {
     incoming: &'a InboundConnections,
     kind: LimitKind,
+    _slot: Option<ConnectionSlot>,
 }
 
 #[derive(Clone, Copy)]
 enum LimitKind {
-    Total,
     Handshake(IpAddr),
     Bulk(PeerKey),
 }
 
 impl InboundConnections {
-    /// Acquires a permit, or returns `None` if the limit for `kind` is reached.
-    fn try_acquire(&self, kind: LimitKind, limits: &Limits) -> Option<ConnectionPermit<'_>> {
+    /// Returns the number of pending handshakes, and of the connections that were refused for exceeding their limit.
+    pub(crate) fn handshakes(&self) -> (usize, u64) {
+        let counts = self.counts.lock();
+        (counts.handshakes, counts.refused_handshakes)
+    }
+
+    /// Admits a handshake, or returns `None` if there are too many. `is_member` tells whether `from` is the address of
+    /// another server.
+    fn admit_handshake(
+        &self,
+        from: IpAddr,
+        limits: &Limits,
+        is_member: impl FnOnce() -> bool,
+    ) -> Option<ConnectionPermit<'_>> {
         let mut counts = self.counts.lock();
-        match kind {
-            LimitKind::Total => counts.total = increment_if_below(counts.total, limits.connections_max)?,
-            LimitKind::Handshake(from) => {
-                let pending_total = increment_if_below(counts.handshakes, limits.pending_handshakes_max)?;
-                let count = counts.handshakes_by_ip.get(&from).copied().unwrap_or(0);
-                let count = increment_if_below(count, limits.pending_handshakes_max_per_ip)?;
-                counts.handshakes_by_ip.insert(from, count);
-                counts.handshakes = pending_total;
-            }
-            LimitKind::Bulk(from) => {
-                let count = counts.bulk_streams_by_peer.get(&from).copied().unwrap_or(0);
-                let count = increment_if_below(count, limits.bulk_streams_max)?;
-                counts.bulk_streams_by_peer.insert(from, count);
-            }
+        let from_there = counts.handshakes_by_ip.get(&from).copied().unwrap_or(0);
+        let excess = |count: usize, max| (count + 1).saturating_sub(max);
+        let mut total_excess = excess(counts.handshakes, limits.pending_handshakes_max);
+        if total_excess > 0 && is_member() {
+            total_excess = 0;
         }
-        Some(ConnectionPermit { incoming: self, kind })
+        let excess = total_excess.max(excess(from_there, limits.pending_handshakes_max_per_ip));
+        let budget = &limits.connections;
+        let slot =
+            (excess > 0 && excess <= budget.agents()).then(|| budget.try_admit(ConnectionClass::Heartbeat));
+        let slot = slot.flatten();
+        if excess > 0 && slot.is_none() {
+            counts.refused_handshakes += 1;
+            return None;
+        }
+        counts.handshakes_by_ip.insert(from, from_there + 1);
+        counts.handshakes += 1;
+        let kind = LimitKind::Handshake(from);
+        Some(ConnectionPermit {
+            incoming: self,
+            kind,
+            _slot: slot,
+        })
+    }
+
+    /// Admits a bulk stream, and returns whether it is the peer's only one. Returns `None` if the peer has too many.
+    fn admit_bulk_stream(&self, from: PeerKey, limits: &Limits) -> Option<(ConnectionPermit<'_>, bool)> {
+        let mut counts = self.counts.lock();
+        let count = counts.bulk_streams_by_peer.get(&from).copied().unwrap_or(0);
+        if count >= limits.bulk_streams_max {
+            return None;
+        }
+        counts.bulk_streams_by_peer.insert(from, count + 1);
+        let kind = LimitKind::Bulk(from);
+        Some((
+            ConnectionPermit {
+                incoming: self,
+                kind,
+                _slot: None,
+            },
+            count == 0,
+        ))
     }
 
     /// Returns `true` if a rejected connection should be logged as a warning, and remembers it. Returns
-    /// `false` if the same reason was recently logged for this IP address.
+    /// `false` if the same reason was recently logged for this IP address, or if there were too many warnings.
     fn should_warn(&self, from: IpAddr, text: &str) -> bool {
         let mut recent = self.recent_warnings.lock();
         let now = Instant::now();
         recent.retain(|(_, _, logged_at)| now.duration_since(*logged_at) < WARNING_REPEAT_INTERVAL);
-        if recent
-            .iter()
-            .any(|(address, reason, _)| *address == from && reason == text)
-        {
+        let is_repeated = |(address, reason, _): &(_, String, _)| *address == from && reason == text;
+        if recent.len() >= RECENT_WARNINGS_MAX || recent.iter().any(is_repeated) {
             return false;
-        }
-        if recent.len() >= RECENT_WARNINGS_MAX {
-            recent.pop_front();
         }
         recent.push_back((from, text.to_owned(), now));
         true
     }
-}
-
-fn increment_if_below(count: usize, max: usize) -> Option<usize> {
-    (count < max).then_some(count + 1)
 }
 
 impl Drop for ConnectionPermit<'_> {
@@ -126,7 +158,6 @@ impl Drop for ConnectionPermit<'_> {
         }
         let mut counts = self.incoming.counts.lock();
         match self.kind {
-            LimitKind::Total => counts.total -= 1,
             LimitKind::Handshake(from) => {
                 counts.handshakes -= 1;
                 decrement(&mut counts.handshakes_by_ip, &from);
@@ -134,6 +165,22 @@ impl Drop for ConnectionPermit<'_> {
             LimitKind::Bulk(from) => decrement(&mut counts.bulk_streams_by_peer, &from),
         }
     }
+}
+
+/// Listens on `address` like [`TcpListener::bind`], but lets thousands of connections wait to be accepted instead of 128.
+/// The kernel drops any further attempt, and its client repeats it only after a second.
+///
+/// # Errors
+///
+/// Returns an error if the address is in use or not available.
+pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(ACCEPT_BACKLOG)
 }
 
 /// Accepts connections until the transport stops.
@@ -157,11 +204,9 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: TcpListener) {
 async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketAddr) {
     let (local, incoming) = (&shared.local, &shared.incoming);
     let limits = &local.limits;
-    let (Some(_permit), Some(handshake_permit)) = (
-        incoming.try_acquire(LimitKind::Total, limits),
-        incoming.try_acquire(LimitKind::Handshake(from.ip()), limits),
-    ) else {
-        log_rejection(incoming, from, "too many inbound connections");
+    let is_member = || shared.has_peer_at(from.ip());
+    let Some(handshake_permit) = incoming.admit_handshake(from.ip(), limits, is_member) else {
+        log_rejection(incoming, from, "too many handshakes are in progress");
         return;
     };
     let accepted = timeout(limits.handshake_timeout, accept(local, socket, from)).await;
@@ -179,7 +224,11 @@ async fn handle_connection(shared: Arc<Shared>, socket: TcpStream, from: SocketA
             let _ = timeout(limits.handshake_timeout, served).await;
         }
         Ok((stream, stream_kind, remote)) => {
-            drop(handshake_permit);
+            // Without room, a one-shot RPC stays within the limits of a handshake. A client agent can thus still deliver
+            // its heartbeats to a server that is full.
+            let is_one_shot = stream_kind == StreamKind::OneShotRpc;
+            let slot = is_one_shot.then(|| limits.connections.try_admit(ConnectionClass::Heartbeat));
+            let _handshake_permit = matches!(slot, Some(None)).then_some(handshake_permit);
             let removed = stream.key_watch().removed;
             let served = serve(&shared, stream, stream_kind, Arc::new(remote));
             if removed.run_until_cancelled(served).await.is_none() {
@@ -204,12 +253,13 @@ fn log_rejection(incoming: &InboundConnections, from: SocketAddr, reason: &str) 
 async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote: Arc<RemotePeer>) {
     let (local, from) = (&shared.local, remote.identity.raft_id);
     debug!(peer = %remote.identity.name, address = %remote.socket, raft_id = from.0, ?stream_kind, "accepted peer connection");
-    if stream_kind == StreamKind::Bulk {
-        return serve_bulk(shared, stream, &remote).await;
-    }
     // A client agent that presents a server's Raft ID does not update the last-contact time of that server.
     let peer = shared.peer(from).filter(|_| remote.role == Role::Server);
+    if stream_kind == StreamKind::Bulk {
+        return serve_bulk(shared, stream, &remote, peer.is_some()).await;
+    }
     if let Some(peer) = &peer {
+        *peer.source_ip.lock() = Some(remote.socket.ip());
         peer.retry_now();
     }
     let record_contact = || {
@@ -231,6 +281,13 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         return;
     }
 
+    let Ok(_slot) = admit(
+        shared,
+        &remote,
+        peer.is_none().then_some(ConnectionClass::Heartbeat),
+    ) else {
+        return;
+    };
     let registration = StreamRegistration::new(&shared.incoming, ((remote.role, from), stream_kind));
     let served = async {
         if stream_kind == StreamKind::Rpc {
@@ -261,15 +318,41 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     debug!(peer = %remote.identity.name, address = %remote.socket, raft_id = from.0, ?stream_kind, reason = %reason, "inbound peer connection closed");
 }
 
+/// The connection budget has no room for a connection.
+struct NoRoom;
+
+/// Counts a connection against the budget, unless it has no class because it comes from another server of the cluster.
+fn admit(
+    shared: &Shared,
+    remote: &RemotePeer,
+    class: Option<ConnectionClass>,
+) -> Result<Option<ConnectionSlot>, NoRoom> {
+    let Some(class) = class else { return Ok(None) };
+    let slot = shared.local.limits.connections.try_admit(class);
+    if slot.is_none() {
+        let reason = "too many connections; raise this server's open file limit";
+        log_rejection(&shared.incoming, remote.socket, reason);
+    }
+    slot.map(Some).ok_or(NoRoom)
+}
+
 /// Passes a bulk stream to the handler, unless the peer already has too many open.
-async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>) {
+async fn serve_bulk(shared: &Shared, stream: Stream, remote: &Arc<RemotePeer>, is_member: bool) {
     let (local, from) = (&shared.local, (remote.role, remote.identity.raft_id));
-    let Some(_permit) = shared.incoming.try_acquire(LimitKind::Bulk(from), &local.limits) else {
+    let Some((_permit, is_first)) = shared.incoming.admit_bulk_stream(from, &local.limits) else {
         log_rejection(
             &shared.incoming,
             remote.socket,
             "too many concurrent bulk streams from this peer",
         );
+        return;
+    };
+    let class = if is_first {
+        ConnectionClass::FirstTunnel
+    } else {
+        ConnectionClass::Api
+    };
+    let Ok(_slot) = admit(shared, remote, (!is_member).then_some(class)) else {
         return;
     };
     if let Ok(Ok((kind, head, stream))) =

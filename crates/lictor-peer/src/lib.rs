@@ -41,6 +41,7 @@ mod authentication;
 mod bulk_stream;
 pub mod certs;
 mod config;
+mod connection_budget;
 mod error;
 mod handler;
 mod handshake;
@@ -63,10 +64,12 @@ pub use bulk_stream::{
     BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, BulkReader, BulkStream, BulkWriter, RawStream,
 };
 pub use config::{ClusterId, Config, Identity, Limits, RemotePeer, Role};
+pub use connection_budget::{ConnectionBudget, ConnectionClass, ConnectionSlot, ConnectionUsage};
 pub use error::{AdmitError, NotSentReason, RaftSendError, ResponseLost, RpcError, SecurityError};
 pub use handler::Handler;
 pub use handshake::IDENTITY_TEXT_MAX_BYTES;
 pub use health::PeerHealth;
+pub use inbound::bind;
 pub use keyring::{CLUSTER_KEY_MIN_BYTES, KEYS_MAX};
 pub use peers::{PeerTraffic, Peers};
 pub use policy::{KeyPolicy, TlsPolicy, Weakness};

@@ -4,6 +4,7 @@
 //! After a disconnect, sends fail immediately until the stream reconnects, so that stale messages are not
 //! delivered late.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -36,6 +37,10 @@ const ONE_SHOT_ROUND_TRIPS: u32 = 4;
 pub(crate) struct Peer {
     pub(crate) raft_id: RaftId,
     target: watch::Sender<DialTarget>,
+    /// The IP address of the last connection to or from the peer.
+    pub(crate) source_ip: Mutex<Option<IpAddr>>,
+    /// Whether the RPC connection is tested with pings.
+    is_pinged: bool,
     pub(crate) urgent: SendQueue<Bytes>,
     pub(crate) append: SendQueue<Bytes>,
     pub(crate) rpc_client: rpc::RpcClient,
@@ -65,7 +70,7 @@ struct DialTarget {
 }
 
 impl Peer {
-    pub(crate) fn new(raft_id: RaftId, address: &str, limits: &Limits) -> Self {
+    pub(crate) fn new(raft_id: RaftId, address: &str, is_pinged: bool, limits: &Limits) -> Self {
         let target = DialTarget {
             address: address.into(),
             disconnects: 0,
@@ -75,6 +80,8 @@ impl Peer {
         Self {
             raft_id,
             target: watch::Sender::new(target),
+            source_ip: Mutex::new(None),
+            is_pinged,
             urgent: queue(),
             append: queue(),
             rpc_client: rpc::RpcClient::new(limits),
@@ -193,6 +200,10 @@ async fn connect_once(
             Some(ended)
         }
         Err(error) => {
+            if !peer.is_pinged {
+                // Thousands of client agents may be dialing this server, and each has others to turn to.
+                backoff.next = backoff.max;
+            }
             let text = error.to_string();
             let reason = NotSentReason::from(error);
             // Log each distinct error once, not once per stream and attempt.
@@ -258,9 +269,17 @@ async fn drive_connection(
 ) -> CloseReason {
     if stream_kind == StreamKind::Rpc {
         *peer.last_error.lock() = None;
+        *peer.source_ip.lock() = Some(remote.socket.ip());
         peer.health.set_connected(true);
         info!(peer = %remote.identity.name, address = %remote.socket, raft_id = peer.raft_id.0, "connected to peer");
-        let ended = rpc::drive(stream, &peer.rpc_client, &peer.health, &local.limits, true).await;
+        let ended = rpc::drive(
+            stream,
+            &peer.rpc_client,
+            &peer.health,
+            &local.limits,
+            peer.is_pinged,
+        )
+        .await;
         let CloseReason::Lost(reason) = &ended else {
             return ended;
         };

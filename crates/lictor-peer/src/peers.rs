@@ -1,6 +1,7 @@
 //! [`Peers`], the public handle of the transport.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -16,6 +17,7 @@ use tracing::warn;
 use crate::agent_certificates::Certificates;
 use crate::bulk_stream::{self, BULK_HEADER_MAX_BYTES, BulkStream};
 use crate::config::{ClusterId, Config, Identity, RemotePeer};
+use crate::connection_budget::ConnectionUsage;
 use crate::error::{HandshakeError, NotSentReason, RaftSendError, RpcError, SecurityError};
 use crate::handler::Handler;
 use crate::handshake::{LocalPeer, StreamKind, dial};
@@ -64,6 +66,12 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn peer(&self, id: RaftId) -> Option<Arc<Peer>> {
         self.peers.read().get(&id).cloned()
+    }
+
+    /// Returns whether a known peer has connected from `ip`.
+    pub(crate) fn has_peer_at(&self, ip: IpAddr) -> bool {
+        let peers = self.peers.read();
+        peers.values().any(|peer| *peer.source_ip.lock() == Some(ip))
     }
 
     /// Spawns a task that runs `work` until it completes or the transport stops.
@@ -216,8 +224,8 @@ impl Peers {
         self.ensure_peer(peer, address, &PERSISTENT_STREAMS);
     }
 
-    /// Like [`set_address`](Self::set_address), but keeps only an RPC connection. Use it for a peer that
-    /// receives no Raft messages from this node.
+    /// Like [`set_address`](Self::set_address), but keeps only an RPC connection, and sends no pings on it.
+    /// A client agent uses it for its server, whose failure it detects through its own heartbeats.
     pub fn set_rpc_only_address(&self, peer: RaftId, address: &str) {
         self.ensure_peer(peer, address, &[StreamKind::Rpc]);
     }
@@ -229,7 +237,8 @@ impl Peers {
             return;
         }
         let local = &self.0.local;
-        let new = Arc::new(Peer::new(peer, address, &local.limits));
+        let is_pinged = stream_kinds == PERSISTENT_STREAMS;
+        let new = Arc::new(Peer::new(peer, address, is_pinged, &local.limits));
         for stream_kind in stream_kinds {
             self.0
                 .spawn(maintain_stream(Arc::clone(local), Arc::clone(&new), *stream_kind));
@@ -256,6 +265,14 @@ impl Peers {
     /// Returns the connection health of `peer`, or `None` if the peer is unknown.
     pub fn health_of(&self, peer: RaftId) -> Option<PeerHealth> {
         self.0.peer(peer).map(|peer| peer.health.health())
+    }
+
+    /// Returns the use of [`Limits::pending_handshakes_max`](crate::Limits::pending_handshakes_max).
+    pub fn pending_handshakes(&self) -> ConnectionUsage {
+        let (open, refused) = self.0.incoming.handshakes();
+        let limits = &self.0.local.limits;
+        let limit = limits.pending_handshakes_max + limits.connections.agents();
+        ConnectionUsage { open, limit, refused }
     }
 
     /// Returns the outbound traffic statistics of every peer.

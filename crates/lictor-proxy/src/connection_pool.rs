@@ -11,9 +11,13 @@
 //! all stream windows, so an API client that stops reading stalls only its own response. The pool enforces
 //! each connection's stream limit itself. The `h2` library would queue requests above the limit, and would
 //! send them even after their clients had disconnected.
+//!
+//! A server reserves room for one connection of each agent. If it refuses another, small requests use that one, so that
+//! sessions can still be renewed. Idle connections are closed.
 
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -30,6 +34,8 @@ use crate::{AttemptError, ConnectionError, ProxyMetrics};
 
 /// Ping interval for connections in use, and also the ping timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// Time without a request after which a connection is closed. It exceeds the usual interval of session renewals.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Ping interval for a server that the agent has left. Such a server has probably failed, but its requests
 /// are abandoned only once a ping confirms that.
 const FORMER_SERVER_PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -132,6 +138,8 @@ struct ConnUsage {
     /// Number of requests in flight on this connection. Incremented only while `ClassPool::conns` is locked,
     /// or before the connection is added to that list.
     open: AtomicUsize,
+    /// Whether a request has ended since the last check for idleness.
+    was_used: AtomicBool,
     is_closed: AtomicBool,
 }
 
@@ -172,6 +180,7 @@ impl StreamPermit {
 impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.pool.metrics.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.conn.usage.was_used.store(true, Ordering::Relaxed);
         if self.conn.usage.open.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.pool.close_idle(self.conn.class);
         }
@@ -270,16 +279,22 @@ impl ConnPool {
             self.metrics.refused.inc();
             return Err(AttemptError::Busy);
         }
-        let connecting = self
-            .runtime
-            .spawn(connect(self.node.clone(), class, self.stopping.clone()));
+        let connecting = self.runtime.spawn(connect(Arc::clone(self), class));
         let connected = connecting.await.unwrap_or_else(|error| {
             Err(ConnectionError {
                 reason: error.to_string(),
                 server: None,
             })
         });
-        let conn = Arc::new(connected.map_err(AttemptError::Connection)?);
+        let conn = match connected {
+            Ok(conn) => Arc::new(conn),
+            Err(error) => {
+                let others = [RequestClass::Large, RequestClass::Blocking];
+                let mut others = others.into_iter().filter(|_| class == RequestClass::Small);
+                let borrowed = others.find_map(|other| self.try_acquire(other));
+                return borrowed.ok_or(AttemptError::Connection(error));
+            }
+        };
         let permit = self.permit_on(&conn);
         class_pool.conns.lock().push(conn);
         Ok(permit)
@@ -299,11 +314,9 @@ impl ConnPool {
     }
 }
 
-async fn connect(
-    node: Node,
-    class: RequestClass,
-    stopping: CancellationToken,
-) -> Result<PooledConn, ConnectionError> {
+async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn, ConnectionError> {
+    let (node, stopping) = (pool.node.clone(), pool.stopping.clone());
+    let pool = Arc::downgrade(&pool);
     let key_generation = node.key_generation();
     let (server, stream) = node.open_tunnel().await.map_err(|error| ConnectionError {
         reason: error.to_string(),
@@ -331,6 +344,7 @@ async fn connect(
         let cause = tokio::select! {
             ended = connection => ended.err().map_or_else(|| "connection closed".to_owned(), |error| error.to_string()),
             () = ping_failure(pings, &in_use, &node, server) => "ping timeout".to_owned(),
+            never = retire_when_idle(pool, class, &in_use) => match never {},
             () = stopping.cancelled(), if class == RequestClass::Blocking => "agent is shutting down".to_owned(),
             () = closing.cancelled() => "connection is no longer needed".to_owned(),
         };
@@ -345,6 +359,21 @@ async fn connect(
         sender,
         _close_guard: close_token.drop_guard(),
     })
+}
+
+/// Removes a connection from the pool once it has been idle for [`IDLE_TIMEOUT`]. That closes it, unless a request has
+/// just acquired it.
+async fn retire_when_idle(pool: Weak<ConnPool>, class: RequestClass, usage: &Arc<ConnUsage>) -> Infallible {
+    loop {
+        tokio::time::sleep(IDLE_TIMEOUT).await;
+        if !usage.was_used.swap(false, Ordering::Relaxed)
+            && usage.open() == 0
+            && let Some(pool) = pool.upgrade()
+        {
+            let mut conns = pool.classes[class as usize].conns.lock();
+            conns.retain(|conn| !Arc::ptr_eq(&conn.usage, usage));
+        }
+    }
 }
 
 /// Completes when a ping fails or times out. Idle connections are not pinged.

@@ -178,6 +178,8 @@ pub struct ServerOptions {
     pub dev: bool,
     /// Extra environment variables.
     pub env: Vec<(String, String)>,
+    /// The hard limit on open files. Default: that of the test.
+    pub open_files_max: Option<u64>,
     /// Whether to run a client agent instead of a server.
     pub client: bool,
     /// The ACL token used for readiness checks.
@@ -641,6 +643,12 @@ fn spawn(args: &[String], node_config: &NodeConfig, options: &ServerOptions, dir
         }
         None => Command::new(&binary),
     };
+    if let Some(files) = options.open_files_max {
+        // The shell also replaces itself.
+        let inner = std::mem::replace(&mut command, Command::new("sh"));
+        command.args(["-c", &format!("ulimit -n {files} && exec \"$@\""), "sh"]);
+        command.arg(inner.get_program()).args(inner.get_args());
+    }
     command
         .args(args)
         .current_dir(options.working_dir.as_deref().unwrap_or(dir))

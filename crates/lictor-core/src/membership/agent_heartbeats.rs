@@ -2,20 +2,29 @@
 //!
 //! A copy of an agent's data directory has the same name and node ID as the original, and so does a restarted agent.
 //! The two differ only in whether the previous process is still running.
+//!
+//! Every agent in the catalog is tracked, so the state quota bounds the record. An entry leaves with its node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proto::v1::{AgentAlive, AgentAliveReply};
-use lictor_state::fold_name;
+use lictor_proto::v1::{AgentAlive, AgentAliveReply, CheckRow, NodeRow};
+use lictor_state::{State, fold_name};
 use prost::bytes::Bytes;
+
+use super::health::HEALTH_CHECK;
 
 /// A client agent is considered alive if its last heartbeat is more recent than this.
 pub const AGENT_ALIVE_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum number of client agents that the leader tracks. Heartbeats from further agents are ignored.
-const AGENTS_MAX: usize = 16 * 1024;
-/// Silence after which an agent is forgotten, if another needs its place.
-const FORGET_AFTER: Duration = Duration::from_secs(10 * 60);
+/// The number of agents that the leader tracks in addition to those in the catalog. Further ones are ignored until they
+/// have registered.
+pub const UNREGISTERED_AGENTS_MAX: usize = 16 * 1024;
+/// The number of autopilot runs over which one review of all agents is spread. They take 8 s, so a new leader finds an
+/// agent that never reports before its failure timeout ends.
+const REVIEW_RUNS: usize = 32;
+/// Minimum number of agents that one run reviews.
+const REVIEWED_MIN: usize = 16;
 /// Maximum length of an agent's address. Heartbeats with a longer one are ignored.
 const ADDRESS_MAX_BYTES: usize = 512;
 /// How long a node is reserved against a known copy after the original's last heartbeat. An agent leaves when it restarts.
@@ -28,7 +37,14 @@ pub struct AgentHeartbeats {
     holders: BTreeMap<Bytes, Holder>,
     /// The time of the first report to this leader. A node without a holder has been silent since then.
     first_report: Option<Duration>,
+    /// The silent agents that have not been declared failed, by lowercase node name. Each run examines them.
+    suspects: BTreeSet<Bytes>,
+    /// The name at which the review of all agents continues.
+    review_from: String,
 }
+
+/// A client agent's node, its [`HEALTH_CHECK`], and the time since its last heartbeat if this leader has received one.
+pub(super) type MonitoredAgent = (Arc<NodeRow>, Option<Arc<CheckRow>>, Option<Duration>);
 
 #[derive(Debug)]
 struct Holder {
@@ -40,34 +56,89 @@ struct Holder {
     /// The time of the heartbeat before the last.
     previous_heartbeat: Option<Duration>,
     has_disconnected: bool,
+    /// Whether the node had failed or was missing at the last heartbeat.
+    is_node_vacant: bool,
+    /// Whether a run has noticed the silence since the last heartbeat.
+    is_silence_noticed: bool,
     /// The address of one running copy, and the time of its last heartbeat.
     duplicate: Option<(String, Duration)>,
 }
 
 impl AgentHeartbeats {
     /// Returns the time since the last accepted heartbeat for the node `name`.
-    pub fn since_heartbeat(&self, name: &str, now: Duration) -> Option<Duration> {
+    fn since_heartbeat(&self, name: &str, now: Duration) -> Option<Duration> {
         Some(now.saturating_sub(self.holders.get(&fold_name(name))?.last_heartbeat))
     }
 
+    /// Returns how many more agents are tracked than the catalog has.
+    pub fn unregistered(&self, state: &State) -> usize {
+        self.holders.len().saturating_sub(state.row_counts().agents)
+    }
+
+    /// Returns the agents whose health may need an update. Call it once per autopilot run.
+    ///
+    /// These are the agents that have fallen silent or returned, and the unhealthy ones among a part of the catalog. That
+    /// review finds the agents that have never reported to this leader, and the failed ones that are due for removal.
+    pub(super) fn unhealthy(&mut self, state: &State, now: Duration) -> Vec<MonitoredAgent> {
+        let mut names = std::mem::take(&mut self.suspects);
+        for (name, holder) in &mut self.holders {
+            let is_due = if now.saturating_sub(holder.last_heartbeat) < AGENT_ALIVE_WITHIN {
+                holder.is_node_vacant
+            } else {
+                !std::mem::replace(&mut holder.is_silence_noticed, true)
+            };
+            if is_due {
+                names.insert(name.clone());
+            }
+        }
+        names.extend(self.review(state, now));
+        let unhealthy = names.into_iter().filter_map(|name| {
+            let node = node_named(state, &name).filter(|node| node.client.is_some())?;
+            let check = state.check(&node.node, HEALTH_CHECK);
+            let silence = self.since_heartbeat(&node.node, now);
+            if check.is_some_and(|check| check.status == "passing") {
+                if silence.is_some_and(|silence| silence < AGENT_ALIVE_WITHIN) {
+                    return None;
+                }
+                self.suspects.insert(name);
+            }
+            Some((Arc::clone(node), check.cloned(), silence))
+        });
+        unhealthy.collect()
+    }
+
+    /// Returns the next names of the review. At its end, forgets the agents that are silent and have no node.
+    fn review(&mut self, state: &State, now: Duration) -> Vec<Bytes> {
+        let count = state.row_counts().agents.div_ceil(REVIEW_RUNS).max(REVIEWED_MIN);
+        let mut agents = state.agent_nodes(&self.review_from);
+        let names = agents.by_ref().take(count).map(|node| fold_name(&node.node));
+        let names = names.collect();
+        self.review_from = agents.next().map(|node| node.node.clone()).unwrap_or_default();
+        if self.review_from.is_empty() {
+            self.holders.retain(|name, holder| {
+                now < holder.last_heartbeat + RESERVED_FOR || node_named(state, name).is_some()
+            });
+        }
+        names
+    }
+
     /// Records a heartbeat or a disconnect, and decides whether its process holds the node. Returns `None` if the
-    /// leader cannot track another agent.
-    pub fn record(&mut self, alive: AgentAlive, now: Duration) -> Option<AgentAliveReply> {
+    /// agent is not in the catalog of `state` and the leader cannot track another such agent.
+    pub fn record(&mut self, alive: AgentAlive, state: &State, now: Duration) -> Option<AgentAliveReply> {
         let (name, held_for) = (fold_name(&alive.node), Duration::from_millis(alive.held_for_ms));
         if alive.address.len() > ADDRESS_MAX_BYTES {
             return None;
         }
-        if self.holders.len() >= AGENTS_MAX && !self.holders.contains_key(&name) {
-            self.holders
-                .retain(|_, holder| now < holder.last_heartbeat + FORGET_AFTER);
-        }
-        let is_full = self.holders.len() >= AGENTS_MAX;
+        let is_full =
+            self.unregistered(state) >= UNREGISTERED_AGENTS_MAX && state.node(&alive.node).is_none();
         let observed_for = now.saturating_sub(*self.first_report.get_or_insert(now));
+        let sent = now.saturating_sub(Duration::from_millis(alive.age_ms));
         match self.holders.get_mut(&name) {
             Some(holder) if holder.process_id == alive.process_id => {
                 holder.has_disconnected = alive.has_disconnected;
                 if !alive.has_disconnected {
-                    return Some(holder.renew(held_for, now));
+                    holder.is_node_vacant = alive.is_node_vacant;
+                    return Some(holder.renew(held_for, sent));
                 }
             }
             _ if alive.has_disconnected || name.is_empty() => {}
@@ -86,9 +157,11 @@ impl AgentHeartbeats {
                     process_id: alive.process_id,
                     address: alive.address,
                     held_for,
-                    last_heartbeat: now,
+                    last_heartbeat: sent,
                     previous_heartbeat: None,
                     has_disconnected: false,
+                    is_node_vacant: alive.is_node_vacant,
+                    is_silence_noticed: false,
                     duplicate: None,
                 };
                 self.holders.insert(name, holder);
@@ -96,6 +169,10 @@ impl AgentHeartbeats {
         }
         Some(AgentAliveReply::default())
     }
+}
+
+fn node_named<'a>(state: &'a State, name: &[u8]) -> Option<&'a Arc<NodeRow>> {
+    state.node(std::str::from_utf8(name).ok()?)
 }
 
 /// Returns whether a known copy must stay out of a node whose original has been silent for `silence`.
@@ -116,8 +193,11 @@ impl Holder {
     }
 
     fn renew(&mut self, held_for: Duration, now: Duration) -> AgentAliveReply {
-        self.previous_heartbeat = Some(std::mem::replace(&mut self.last_heartbeat, now));
-        self.held_for = held_for;
+        // A batch from the agent's former server can arrive after a newer heartbeat.
+        if now >= self.last_heartbeat {
+            self.previous_heartbeat = Some(std::mem::replace(&mut self.last_heartbeat, now));
+            (self.held_for, self.is_silence_noticed) = (held_for, false);
+        }
         self.duplicate.take_if(|(_, at)| now > *at + AGENT_ALIVE_WITHIN);
         AgentAliveReply {
             is_refused: false,
@@ -152,7 +232,12 @@ impl Holder {
 
 #[cfg(test)]
 mod tests {
+    use lictor_proto::v1::{ClientAgent, Register};
+    use lictor_proto::{Command, LogIndex, Term};
+    use lictor_state::Effects;
+
     use super::*;
+    use crate::deregister_command;
 
     /// Returns a heartbeat at the second `now` from a process that was first accepted at the second `started`, which is
     /// its ID.
@@ -177,7 +262,9 @@ mod tests {
 
     /// Returns whether the heartbeat is refused, and the address of a proven duplicate.
     fn send(leader: &mut AgentHeartbeats, alive: AgentAlive, now: u64) -> (bool, Option<String>) {
-        let reply = leader.record(alive, Duration::from_secs(now)).unwrap();
+        let reply = leader
+            .record(alive, &State::default(), Duration::from_secs(now))
+            .unwrap();
         (
             reply.is_refused,
             reply.has_duplicate.then_some(reply.other_address),
@@ -242,23 +329,128 @@ mod tests {
         }
     }
 
+    fn apply(state: &mut State, command: &Command) {
+        let index = LogIndex(state.applied().0.0 + 1);
+        state.apply(index, Term(1), command, &mut Effects::default());
+    }
+
+    fn register(state: &mut State, node: usize, status: &str) {
+        let node = node.to_string();
+        let registration = Register {
+            checks: vec![CheckRow {
+                node: node.clone(),
+                check_id: HEALTH_CHECK.to_owned(),
+                status: status.to_owned(),
+                ..CheckRow::default()
+            }],
+            node: Some(NodeRow {
+                node,
+                client: Some(ClientAgent::default()),
+                ..NodeRow::default()
+            }),
+            ..Register::default()
+        };
+        apply(state, &Command::Register(registration));
+    }
+
+    fn is_tracked(leader: &mut AgentHeartbeats, state: &State, node: usize, now: u64) -> bool {
+        let alive = AgentAlive {
+            node: node.to_string(),
+            is_node_vacant: state
+                .check(&node.to_string(), HEALTH_CHECK)
+                .is_none_or(|check| check.status == "critical"),
+            ..heartbeat(0, now)
+        };
+        leader.record(alive, state, Duration::from_secs(now)).is_some()
+    }
+
+    fn unhealthy(leader: &mut AgentHeartbeats, state: &State, now: u64) -> Vec<String> {
+        let agents = leader.unhealthy(state, Duration::from_secs(now));
+        agents.iter().map(|(node, ..)| node.node.clone()).collect()
+    }
+
     #[test]
-    fn memory_is_bounded_and_long_silent_agents_make_way() {
-        let mut leader = AgentHeartbeats::default();
-        let mut is_tracked = |node: usize, address_len, now| {
-            let alive = AgentAlive {
-                node: node.to_string(),
-                address: "a".repeat(address_len),
-                ..heartbeat(0, now)
-            };
-            leader.record(alive, Duration::from_secs(now)).is_some()
+    fn limit_applies_only_to_agents_outside_the_catalog() {
+        let (mut leader, mut state) = (AgentHeartbeats::default(), State::default());
+        let long = AgentAlive {
+            address: "a".repeat(ADDRESS_MAX_BYTES + 1),
+            ..heartbeat(0, 0)
+        };
+        assert!(leader.record(long, &state, Duration::ZERO).is_none());
+        assert!((0..UNREGISTERED_AGENTS_MAX).all(|node| is_tracked(&mut leader, &state, node, 0)));
+        assert!(!is_tracked(&mut leader, &state, UNREGISTERED_AGENTS_MAX, 0));
+
+        register(&mut state, UNREGISTERED_AGENTS_MAX, "passing");
+
+        assert!(is_tracked(&mut leader, &state, UNREGISTERED_AGENTS_MAX, 0));
+    }
+
+    #[test]
+    fn entries_leave_with_their_nodes() {
+        let (mut leader, mut state) = (AgentHeartbeats::default(), State::default());
+        for node in 0..2 {
+            register(&mut state, node, "critical");
+            assert!(is_tracked(&mut leader, &state, node, 0));
+        }
+
+        apply(&mut state, &deregister_command("0"));
+
+        let tracked_after = |now| {
+            unhealthy(&mut leader, &state, now);
+            leader.holders.len()
+        };
+        assert_eq!([9, 10, 100_000].map(tracked_after), [2, 1, 1]);
+    }
+
+    #[test]
+    fn each_run_examines_the_agents_that_fell_silent_or_returned_but_few_others() {
+        let (mut leader, mut state) = (AgentHeartbeats::default(), State::default());
+        // The first 500 agents failed long ago. Agent 998 never reports to this leader.
+        for node in 0..1000 {
+            register(&mut state, node, if node < 500 { "critical" } else { "passing" });
+        }
+        let mut run = |now, also_alive: &[usize]| {
+            for node in (500..998).chain(also_alive.iter().copied()) {
+                is_tracked(&mut leader, &state, node, now);
+            }
+            unhealthy(&mut leader, &state, now)
         };
 
-        assert!(!is_tracked(0, ADDRESS_MAX_BYTES + 1, 0));
-        assert!((0..AGENTS_MAX).all(|node| is_tracked(node, ADDRESS_MAX_BYTES, 0)));
+        let review: Vec<_> = (0..REVIEW_RUNS).map(|_| run(0, &[999])).collect();
+
+        assert!(review.iter().all(|names| names.len() <= 32));
+        assert_eq!(review.concat().into_iter().collect::<BTreeSet<_>>().len(), 501);
+        let has = |names: &[String]| ["499", "998", "999"].map(|name| names.iter().any(|own| own == name));
+        assert_eq!(has(&run(2, &[])), [false, true, false]);
+        assert_eq!(has(&run(3, &[499])), [true, true, true]);
+        assert_eq!(has(&run(4, &[998])), [true, false, true]);
+    }
+
+    #[test]
+    fn batched_heartbeat_counts_from_its_arrival_at_the_follower() {
+        let mut leader = AgentHeartbeats::default();
+        let mut silence_after = |age_ms, now| {
+            send(
+                &mut leader,
+                AgentAlive {
+                    age_ms,
+                    ..heartbeat(0, now)
+                },
+                now,
+            );
+            leader
+                .since_heartbeat("web", Duration::from_secs(now))
+                .unwrap()
+                .as_millis()
+        };
+
         assert_eq!(
-            [599, 600].map(|now| is_tracked(AGENTS_MAX, 1, now)),
-            [false, true]
+            [
+                silence_after(900, 10),
+                silence_after(0, 11),
+                silence_after(900, 11)
+            ],
+            [900, 0, 0]
         );
     }
 

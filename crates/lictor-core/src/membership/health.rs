@@ -10,7 +10,7 @@ use lictor_proto::{LogIndex, MonoTime, RaftId};
 use lictor_raft::{DiskStatus, PeerProgress, ReplicationState, Status};
 use lictor_state::State;
 
-use super::agent_heartbeats::AGENT_ALIVE_WITHIN;
+use super::agent_heartbeats::AgentHeartbeats;
 use crate::{AutopilotConfig, ClusterMembership, Survey};
 
 /// ID of the check that reports whether a node is alive. In Consul, the gossip layer maintains it.
@@ -102,12 +102,12 @@ pub(crate) enum NodeKind {
 }
 
 impl MonitoredNodes {
-    /// Scans the whole catalog. `since_heartbeat` returns the time since this leader last heard from the
-    /// named client agent.
+    /// Returns the servers, and the client agents that `heartbeats` selects at the time `now`.
     pub fn collect(
         state: &State,
         membership: &ClusterMembership,
-        since_heartbeat: impl Fn(&str) -> Option<Duration>,
+        heartbeats: &mut AgentHeartbeats,
+        now: Duration,
     ) -> Self {
         let members = membership.servers();
         let members = members.filter_map(|server| {
@@ -125,16 +125,15 @@ impl MonitoredNodes {
                     .any(|session| session.ttl_ms > 0)
             })
             .map(|node| (NodeKind::FormerServer, node));
-        let agents =
-            client_agents(state, membership).map(|node| (NodeKind::Agent(since_heartbeat(&node.node)), node));
-        let monitored = members.chain(former).chain(agents).filter_map(|(kind, node)| {
+        let servers = members.chain(former).map(|(kind, node)| {
             let check = state.check(&node.node, HEALTH_CHECK);
-            // Skip healthy agents: they are the common case, and there may be thousands.
-            let is_healthy = matches!(kind, NodeKind::Agent(Some(elapsed)) if elapsed < AGENT_ALIVE_WITHIN)
-                && check.is_some_and(|check| check.status == "passing");
-            (!is_healthy).then(|| (kind, Arc::clone(node), check.cloned()))
+            (kind, Arc::clone(node), check.cloned())
         });
-        Self(monitored.collect())
+        let agents = heartbeats.unhealthy(state, now).into_iter();
+        let agents = agents
+            .filter(|(node, ..)| !membership.has_name(&node.node))
+            .map(|(node, check, silence)| (NodeKind::Agent(silence), node, check));
+        Self(servers.chain(agents).collect())
     }
 }
 
@@ -160,6 +159,19 @@ pub fn client_agents<'a>(
     membership: &ClusterMembership,
 ) -> impl Iterator<Item = &'a Arc<NodeRow>> {
     state
-        .nodes()
-        .filter(|node| node.client.is_some() && !membership.has_name(&node.node))
+        .agent_nodes("")
+        .filter(|node| !membership.has_name(&node.node))
+}
+
+/// Returns the number of client agents in the catalog, and how many of them have failed.
+pub fn count_client_agents(state: &State, membership: &ClusterMembership) -> (usize, usize) {
+    let servers = membership.servers().filter_map(|server| state.node(&server.name));
+    let former_agents = servers.filter(|node| node.client.is_some()).count();
+    let failed = state
+        .failed_nodes()
+        .filter(|node| node.client.is_some() && !membership.has_name(&node.node));
+    (
+        state.row_counts().agents.saturating_sub(former_agents),
+        failed.count(),
+    )
 }

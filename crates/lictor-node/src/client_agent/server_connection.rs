@@ -1,12 +1,16 @@
 //! A client agent's connection to the servers. The agent sends heartbeats and catalog updates to one upstream
 //! server, and fails over to another if that server becomes unreachable. See `server_side` for the other end.
 //!
+//! Each agent ranks the servers at random. It fails over in that order, and returns to its first choice after a minute or
+//! two. The agents thus spread evenly over the servers, also after one has restarted.
+//!
 //! A client agent has no Raft log and no replicated state. Its local state contains only its own node, as of
 //! the last heartbeat response, so that anti-entropy can determine which registrations are missing.
 
 mod server_search;
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,6 +33,7 @@ use uuid::Uuid;
 
 use crate::client_agent::enrollment::Enrollment;
 use crate::client_agent::event_deduplicator::EventDeduplicator;
+use crate::client_agent::heartbeat_relay::HEARTBEAT_DELAY_MS;
 use crate::client_agent::large_reply;
 use crate::client_agent::local_node::{LocalNode, state_from_rows};
 use crate::client_agent::server_side::member_address;
@@ -38,9 +43,9 @@ use crate::membership::join_command::join_each_address;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
 use crate::write::forward::decode_write_reply;
-use server_search::{Candidate, SearchState};
+use server_search::{Candidate, SearchState, random_up_to};
 
-/// Interval between heartbeats to the upstream server.
+/// Interval between heartbeats to the upstream server. That server may shift them a little.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a heartbeat RPC.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -54,6 +59,9 @@ const UNRELAYED_HEARTBEATS_MAX: u32 = 3;
 const LEADER_CONTACT_TIMEOUT: Duration = RPC_HOLD_TIMEOUT.saturating_add(Duration::from_millis(500));
 /// Delay after all known servers have been tried without success.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Minimum time that an agent stays with a server before it returns to its first choice. Each agent adds up to the same
+/// time at random.
+const REBALANCE_DELAY: Duration = Duration::from_secs(60);
 /// Minimum interval between warnings that no server was found.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed RPC.
@@ -106,6 +114,8 @@ pub(crate) struct Upstream {
     search: Mutex<SearchState>,
     /// The server list from the latest heartbeat response.
     servers: Mutex<BTreeMap<u64, ServerRow>>,
+    /// Hashes a server's Raft ID to its rank.
+    ranking: RandomState,
     /// The current upstream server.
     pub(super) current: watch::Sender<Option<RaftId>>,
     /// Whether the last attempt to connect to each known server failed.
@@ -124,6 +134,14 @@ pub(crate) struct Upstream {
     token_fetch: tokio::sync::Mutex<()>,
     events: Mutex<EventDeduplicator>,
     has_left: watch::Sender<bool>,
+}
+
+/// The reason why an agent leaves its upstream server.
+enum Departure {
+    /// The server has failed, for this reason. The agent may already have found a replacement.
+    Failure(&'static str, Option<Candidate>),
+    /// The agent's first choice is available again.
+    Rebalance(Candidate),
 }
 
 /// Rejects all incoming connections, because a client agent serves no RPCs.
@@ -169,6 +187,7 @@ impl Upstream {
             contacts: Mutex::default(),
             search: Mutex::default(),
             servers: Mutex::default(),
+            ranking: RandomState::new(),
             current: watch::Sender::new(None),
             is_isolated: watch::Sender::new(false),
             leader_contact: watch::Sender::new(Instant::now()),
@@ -423,35 +442,41 @@ impl Upstream {
     /// Sends heartbeats to an upstream server and fails over when necessary. Runs until the node stops.
     async fn run(&self) {
         let mut last_warning = None;
-        // Start at a position in the server list that depends on this agent's ID, to spread agents across
-        // servers.
-        let mut offset = usize::try_from(self.peers.identity().raft_id.0 % 64).unwrap_or_default();
-        let mut replacement = None;
+        let (mut previous, mut replacement) = (None, None);
         while !self.replica.raft_status.is_stopping() {
             let found = match replacement.take() {
                 Some(candidate) => Ok(candidate),
-                None => self.find_server(offset, None).await,
+                None => self.find_server(previous, None).await,
             };
-            offset = offset.wrapping_add(1);
             match found {
                 Ok(candidate) => {
-                    let server = self.connect(candidate).await;
+                    let (probed, server) = (candidate.sent, self.connect(candidate).await);
                     tracing::info!(
                         server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
                         server_id = %server,
                         "connected to upstream server"
                     );
                     last_warning = None;
-                    let reason;
-                    (reason, replacement) = self.send_heartbeats(server, offset).await;
-                    tracing::warn!(
-                        server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
-                        server_id = %server,
-                        reason,
-                        "upstream server is unreachable or has no leader; looking for another server"
-                    );
+                    replacement = match self.send_heartbeats(server).await {
+                        Departure::Rebalance(candidate) => Some(candidate),
+                        Departure::Failure(reason, candidate) => {
+                            tracing::warn!(
+                                server = self.servers.lock().get(&server.0).map(|row| row.name.clone()),
+                                server_id = %server,
+                                reason,
+                                "upstream server is unreachable or has no leader; looking for another server"
+                            );
+                            candidate
+                        }
+                    };
+                    previous = Some(server);
                     self.current.send_replace(None);
                     self.peers.remove(server);
+                    if replacement.is_none() {
+                        // A server that is full responds to the search, but closes the connection that follows.
+                        let earliest = Instant::now().max(probed + RECONNECT_DELAY);
+                        tokio::time::sleep_until((earliest + self.search_jitter()).into()).await;
+                    }
                 }
                 Err(reason) => {
                     self.is_isolated.send_replace(true);
@@ -461,7 +486,11 @@ impl Upstream {
                     }
                     // Pause before trying all server addresses again. A failover request ends the pause
                     // early.
-                    let _ = tokio::time::timeout(RECONNECT_DELAY, self.failover.notified()).await;
+                    let _ = tokio::time::timeout(
+                        RECONNECT_DELAY + self.search_jitter(),
+                        self.failover.notified(),
+                    )
+                    .await;
                 }
             }
         }
@@ -482,11 +511,10 @@ impl Upstream {
     }
 
     /// Sends heartbeats to `server` until it fails, a failover is requested, or a better server is found.
-    /// Returns the reason, and the better server.
     ///
     /// A server that has no leader is kept until another one has: it still serves stale reads, and during an
     /// election no server is better.
-    async fn send_heartbeats(&self, server: RaftId, offset: usize) -> (&'static str, Option<Candidate>) {
+    async fn send_heartbeats(&self, server: RaftId) -> Departure {
         let (mut misses, mut unrelayed) = (0, 0);
         let suspect = Notify::new();
         let heartbeats = async {
@@ -505,8 +533,9 @@ impl Upstream {
                     }
                     misses = 0;
                     unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
+                    let delay_ms = Some(reply.next_heartbeat_ms).filter(|ms| HEARTBEAT_DELAY_MS.contains(ms));
                     self.handle_heartbeat_reply(reply, sent).await;
-                    HEARTBEAT_INTERVAL
+                    delay_ms.map_or(HEARTBEAT_INTERVAL, |ms| Duration::from_millis(ms.into()))
                 } else {
                     misses += 1;
                     RETRY_PAUSE
@@ -532,14 +561,43 @@ impl Upstream {
         let search = async {
             loop {
                 suspect.notified().await;
-                if let Ok(candidate) = self.find_server(offset, Some(server)).await {
+                let responses = self.search.lock().responses;
+                tokio::time::sleep(self.search_jitter()).await;
+                // A server that was only slow has responded meanwhile. A search would add to its load.
+                if self.search.lock().responses > responses {
+                    continue;
+                }
+                if let Ok(candidate) = self.find_server(Some(server), Some(server)).await {
                     return candidate;
                 }
             }
         };
         tokio::select! {
-            reason = heartbeats => (reason, None),
-            candidate = search => ("heartbeats reach the leader only through another server", Some(candidate)),
+            reason = heartbeats => Departure::Failure(reason, None),
+            candidate = search => {
+                Departure::Failure("heartbeats reach the leader only through another server", Some(candidate))
+            }
+            candidate = self.find_better_server(server) => Departure::Rebalance(candidate),
+        }
+    }
+
+    /// Returns the known servers, starting with this agent's first choice.
+    fn ranked_servers(&self) -> Vec<ServerRow> {
+        let mut servers = self.known_servers();
+        servers.sort_by_key(|server| self.ranking.hash_one(server.raft_id));
+        servers
+    }
+
+    /// Waits until a server that this agent ranks above `current` has a leader and has caught up.
+    async fn find_better_server(&self, current: RaftId) -> Candidate {
+        loop {
+            tokio::time::sleep(REBALANCE_DELAY + random_up_to(REBALANCE_DELAY)).await;
+            let servers = self.ranked_servers();
+            for server in servers.iter().take_while(|server| server.raft_id != current.0) {
+                if let Some(candidate) = self.probe_caught_up(&address(server)).await {
+                    return candidate;
+                }
+            }
         }
     }
 
@@ -598,7 +656,7 @@ impl Upstream {
             // The server is stopping, and has sent an empty response.
             return;
         }
-        self.search.lock().record_contact();
+        self.search.lock().record_response(&reply);
         if reply.leader_notified {
             self.search.lock().record_acceptance();
             self.report_duplicate(&reply.duplicate_address);

@@ -2,19 +2,18 @@
 //! server.
 //!
 //! A client agent sends a heartbeat to its upstream server every second ([`rpc_kind::AGENT_HEARTBEAT`]). That
-//! server relays the heartbeat to the leader. Only the leader decides whether an agent is alive. After the
-//! failure timeout, the leader sets the agent's `serfHealth` check to critical, which invalidates
+//! server relays the heartbeat to the leader (see `heartbeat_relay`). Only the leader decides whether an agent
+//! is alive. After the failure timeout, the leader sets the agent's `serfHealth` check to critical, which invalidates
 //! the node's sessions. A new leader gives every agent the full timeout. All other data about an agent is
 //! stored in its catalog node.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_core::{AgentHeartbeats, HEALTH_CHECK, ProposeError, client_agents, deregister_command};
+use lictor_core::{HEALTH_CHECK, ProposeError, client_agents, deregister_command};
 use lictor_peer::{BulkStream, Identity, Peers, RawStream, RemotePeer};
 use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
@@ -26,23 +25,21 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::client_agent::heartbeat_relay::{HeartbeatRelay, next_heartbeat_ms};
 use crate::client_agent::large_reply;
 use crate::client_agent::ownership::{self, AgentId, Conflict, Ownership};
 use crate::event_broadcast::Broadcasts;
 use crate::keyring::Keyrings;
-use crate::member_settings::SettingsCollector;
 use crate::membership::discovery::Discovery;
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::{Transport, leader_reply, rpc_kind};
 use crate::write::Proposer;
 
-/// Timeout for relaying a client agent's heartbeat to the leader.
-const HEARTBEAT_RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of departed client agents that are kept for the member list.
 const LEFT_MAX: usize = 256;
 /// Maximum number of tunnels (streams that carry a client agent's HTTP API requests) waiting to be accepted
-/// by the HTTP server.
+/// by the HTTP server. Further ones wait for a place.
 const TUNNEL_BACKLOG: usize = 64;
 
 /// Checks that the ACL token with the given secret permits a client agent's command.
@@ -62,8 +59,6 @@ pub struct AgentDenied(pub String);
 
 /// A server's in-memory state about client agents, in addition to the catalog.
 pub(crate) struct AgentRegistry {
-    /// Used only on the leader.
-    last_heartbeats: Mutex<AgentHeartbeats>,
     /// Agents that left gracefully, oldest first.
     left: Mutex<VecDeque<NodeRow>>,
 
@@ -92,9 +87,7 @@ pub struct Tunnel {
 
 impl fmt::Debug for AgentRegistry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AgentRegistry")
-            .field("last_heartbeats", &self.last_heartbeats)
-            .finish_non_exhaustive()
+        f.debug_struct("AgentRegistry").finish_non_exhaustive()
     }
 }
 
@@ -102,7 +95,6 @@ impl Default for AgentRegistry {
     fn default() -> Self {
         let (tunnels, tunnel_receiver) = mpsc::channel(TUNNEL_BACKLOG);
         Self {
-            last_heartbeats: Mutex::default(),
             left: Mutex::default(),
 
             authorizer: OnceLock::new(),
@@ -119,11 +111,6 @@ impl AgentRegistry {
         self.authorizer
             .get()
             .map_or(Ok(()), |authorizer| authorizer(token, command))
-    }
-
-    /// Discards all heartbeat times. Called when this server is not the leader.
-    pub(crate) fn clear(&self) {
-        *self.last_heartbeats.lock() = AgentHeartbeats::default();
     }
 
     fn record_left(&self, node: NodeRow) {
@@ -145,7 +132,7 @@ impl AgentRegistry {
             stream,
             open,
         };
-        if self.tunnels.try_send(tunnel).is_ok() {
+        if self.tunnels.send(tunnel).await.is_ok() {
             // The HTTP server drops the sender when the tunnel closes, so an error is the expected result.
             let _ = closed.await;
         }
@@ -160,9 +147,9 @@ pub(crate) struct AgentService {
     reads: Arc<Reads>,
     proposer: Arc<Proposer>,
     keyrings: Arc<Keyrings>,
-    settings: Arc<SettingsCollector>,
     broadcasts: Arc<Broadcasts>,
     pub(crate) registry: AgentRegistry,
+    pub(crate) heartbeats: Arc<HeartbeatRelay>,
 }
 
 impl AgentService {
@@ -172,7 +159,6 @@ impl AgentService {
         reads: &Arc<Reads>,
         proposer: &Arc<Proposer>,
         keyrings: &Arc<Keyrings>,
-        settings: &Arc<SettingsCollector>,
         broadcasts: &Arc<Broadcasts>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -181,9 +167,9 @@ impl AgentService {
             reads: Arc::clone(reads),
             proposer: Arc::clone(proposer),
             keyrings: Arc::clone(keyrings),
-            settings: Arc::clone(settings),
             broadcasts: Arc::clone(broadcasts),
             registry: AgentRegistry::default(),
+            heartbeats: HeartbeatRelay::new(replica, transport),
         })
     }
 
@@ -333,27 +319,6 @@ impl AgentService {
         Ok(())
     }
 
-    /// Returns the time since this leader last received a heartbeat from the named agent.
-    pub(crate) fn since_heartbeat(&self, name: &str) -> Option<Duration> {
-        self.registry
-            .last_heartbeats
-            .lock()
-            .since_heartbeat(name, self.replica.clock.elapsed())
-    }
-
-    /// Handles [`rpc_kind::AGENT_ALIVE`]: records, on the leader, a client agent's heartbeat or disconnect.
-    pub(crate) fn handle_agent_alive(&self, alive: AgentAlive) -> Result<AgentAliveReply, ProposeError> {
-        if !self.replica.raft_status.is_serving() {
-            return Err(ProposeError::NoLeader);
-        }
-        let reply = self
-            .registry
-            .last_heartbeats
-            .lock()
-            .record(alive, self.replica.clock.elapsed());
-        reply.ok_or(ProposeError::Overloaded)
-    }
-
     /// Notifies the leader that a client agent's process has closed its connection, so that a successor need not wait.
     pub(crate) fn report_disconnect(self: &Arc<Self>, remote: &RemotePeer) {
         if self.replica.membership().get(remote.identity.raft_id).is_some() {
@@ -366,7 +331,8 @@ impl AgentService {
             ..AgentAlive::default()
         };
         let this = Arc::clone(self);
-        self.transport.spawn(async move { drop(this.relay(alive).await) });
+        self.transport
+            .spawn(async move { drop(this.heartbeats.relay(alive).await) });
     }
 
     /// Relays the heartbeat of an agent that may use its name to the leader. Returns the leader's decision, if it was
@@ -414,8 +380,9 @@ impl AgentService {
             is_duplicate: heartbeat.is_duplicate,
             is_node_vacant: !is_alive,
             has_disconnected: false,
+            age_ms: 0,
         };
-        let decision = self.relay(alive).await;
+        let decision = self.heartbeats.relay(alive).await;
         // Without the leader's decision, a known copy must not take a node that may only be restarting.
         if !decision
             .as_ref()
@@ -479,20 +446,23 @@ impl AgentService {
             settings,
             ..
         } = heartbeat;
-        self.settings.record(&agent.node, settings);
-        let keys = if remote.has_cluster_key {
-            self.keyrings.keys_for(&agent.node, &keys_digest)
-        } else {
-            Vec::new()
-        };
+        let keys_digest = remote.has_cluster_key.then_some(&*keys_digest);
+        let confirmed = (decision == Some(AgentAliveReply::default())).then_some(remote.process_id);
+        self.replica
+            .connected_agents
+            .record(&agent.node, confirmed, settings, keys_digest);
+        let keys = keys_digest.map_or_else(Vec::new, |digest| self.keyrings.keys_for(digest));
         // Load the state after the RPC to the leader, so that the response is current.
         let view = self.replica.view();
         let indexes = indexes(&view, &agent.node);
         let rows = (indexes.node_index != node_index).then(|| inline_rows(&view, &agent.node));
+        let agents = self.replica.connections.agents();
         let reply = AgentHeartbeatReply {
             cluster_id: cluster.cluster_id,
             servers: self.replica.membership().servers().cloned().collect(),
             leader_notified: decision.is_some(),
+            agents: u32::try_from(agents).unwrap_or(u32::MAX),
+            next_heartbeat_ms: next_heartbeat_ms(remote.process_id, agents, self.replica.clock.elapsed()),
             duplicate_address: decision
                 .filter(|decision| decision.has_duplicate)
                 .unwrap_or_default()
@@ -504,21 +474,6 @@ impl AgentService {
             ..indexes
         };
         reply.encode_to_vec().into()
-    }
-
-    /// Passes a report about a client agent to the leader. Returns `None` if the leader did not record it.
-    async fn relay(&self, alive: AgentAlive) -> Option<AgentAliveReply> {
-        if self.replica.raft_status.is_serving() {
-            return self.handle_agent_alive(alive).ok();
-        }
-        let (leader, deadline) = (self.replica.leader()?, Instant::now() + HEARTBEAT_RELAY_TIMEOUT);
-        let response = self.transport.call_leader(
-            leader,
-            rpc_kind::AGENT_ALIVE,
-            alive.encode_to_vec().into(),
-            deadline,
-        );
-        response.await.ok()
     }
 
     /// Returns the catalog nodes that are client agents.
@@ -589,7 +544,7 @@ impl AgentService {
                     .unwrap_or_default(),
                 ..AgentAlive::default()
             };
-            self.relay(alive).await;
+            self.heartbeats.relay(alive).await;
         }
         Ok(outcome)
     }

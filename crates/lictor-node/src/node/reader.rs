@@ -316,6 +316,16 @@ impl NodeReader {
         self.subsystems().agents.client_agents()
     }
 
+    /// Returns the number of client agents in the catalog, and how many of them have failed.
+    pub fn count_client_agents(&self) -> (usize, usize) {
+        lictor_core::count_client_agents(&self.view(), &self.membership())
+    }
+
+    /// Returns the limit on inbound connections, which the peer transport and the HTTP server must share.
+    pub fn connection_budget(&self) -> lictor_peer::ConnectionBudget {
+        self.subsystems().replica.connections.clone()
+    }
+
     /// Returns whether this server has a cluster key, or uses certificates between agents.
     pub fn is_authenticated(&self) -> bool {
         self.subsystems()

@@ -229,7 +229,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::SetRole(role) => {
                 subsystems.replica.raft_status.set_role(role);
                 if role != Role::Leader {
-                    subsystems.agents.registry.clear();
+                    subsystems.agents.heartbeats.clear();
                 }
             }
             Action::CompleteProposal(id, result) => subsystems
@@ -243,10 +243,12 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::ReadIndexFinished(id, index) => subsystems.reads.waiters.finish(id, index),
             Action::ArmTimers(epoch) => expect_sent(self.apply.send(ApplyWork::ArmTimers(epoch))),
             Action::CollectHealth(epoch) => {
-                let agents = Arc::clone(&subsystems.agents);
+                let heartbeats = Arc::clone(&subsystems.agents.heartbeats);
                 subsystems
                     .members
-                    .collect_health(epoch, move |name| agents.since_heartbeat(name));
+                    .collect_health(epoch, move |state, membership| {
+                        heartbeats.monitored_nodes(state, membership)
+                    });
             }
             Action::CheckAcls(check) => {
                 let replica = &subsystems.replica;

@@ -51,6 +51,8 @@ pub(crate) const AGENT_HEARTBEAT: u16 = 60;
 pub(crate) const AGENT_PROPOSE: u16 = 61;
 /// Relays a client agent's heartbeat to the leader. Request: `AgentAlive`. Result: `AgentAliveReply`.
 pub(crate) const AGENT_ALIVE: u16 = 62;
+/// Relays a second's heartbeats to the leader. Request: `AgentAliveBatch`. Result: `AgentAliveBatchReply`.
+pub(crate) const AGENT_ALIVE_BATCH: u16 = 87;
 /// Graceful leave of a client agent. Request: the agent's `NodeRow`. The result is empty.
 pub(crate) const AGENT_LEAVE: u16 = 63;
 /// Notifies a server that a client agent has left. Request: the agent's `NodeRow`. The response is empty.
@@ -120,6 +122,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (AGENT_HEARTBEAT, Channel::Rpc, Callers::Member),
     (AGENT_PROPOSE, Channel::Rpc, Callers::Member),
     (AGENT_ALIVE, Channel::Rpc, Callers::Server),
+    (AGENT_ALIVE_BATCH, Channel::Rpc, Callers::Server),
     (AGENT_LEAVE, Channel::Rpc, Callers::Member),
     (AGENT_LEFT, Channel::Rpc, Callers::Server),
     (AGENT_TUNNEL, Channel::Stream, Callers::Member),

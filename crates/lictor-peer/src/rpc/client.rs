@@ -246,6 +246,7 @@ impl ClientConnection<'_> {
             } else {
                 next_ping.min(next_sweep)
             };
+            let needs_timer = send_pings || !has_capacity || !self.pending.is_empty();
             tokio::select! {
                 read = read_more(&mut reader, &mut incoming) => {
                     read?;
@@ -253,10 +254,19 @@ impl ClientConnection<'_> {
                     self.unacked_pings = 0;
                     self.process_responses(&mut incoming, limits)?;
                 }
-                () = send_queue.wait_non_empty(), if has_capacity => self.process_commands(send_queue, limits),
+                () = send_queue.wait_non_empty(), if has_capacity => {
+                    if self.pending.is_empty() {
+                        // Most responses arrive before the sweep, so that the task need not wake for it.
+                        next_sweep = Instant::now() + SWEEP_INTERVAL;
+                        if !send_pings {
+                            next_ping = next_sweep;
+                        }
+                    }
+                    self.process_commands(send_queue, limits);
+                }
                 written = writer.step(&mut self.out), if writer.has_work(&self.out) => self.written_bytes += written? as u64,
                 () = &mut key_changed, if draining_since.is_none() => draining_since = Some(Instant::now()),
-                () = sleep_until(wake) => {
+                () = sleep_until(wake), if needs_timer => {
                     let now = Instant::now();
                     if now >= next_ping {
                         next_ping = now + limits.ping_interval;

@@ -95,7 +95,7 @@ impl ServerConnection<'_> {
         let (mut reader, mut writer) = split(stream);
         let mut incoming = BytesMut::new();
         let mut next_sweep = Instant::now();
-        let mut is_closing = false;
+        let (mut closing, mut is_closing) = (std::pin::pin!(closing.cancelled()), false);
         while !(is_closing && self.running.is_empty()) {
             let has_capacity = self.out.remaining() < WRITE_HIGH_BYTES;
             tokio::select! {
@@ -113,7 +113,7 @@ impl ServerConnection<'_> {
                     next_sweep = now + SWEEP_INTERVAL;
                     self.aborts.values().filter(|abort| abort.deadline <= now).for_each(|stop| stop.handle.abort());
                 }
-                () = closing.cancelled(), if !is_closing => is_closing = true,
+                () = &mut closing, if !is_closing => is_closing = true,
             }
         }
         Frame::Closing {
@@ -161,12 +161,22 @@ impl ServerConnection<'_> {
             Frame::Failure { id, reason }.encode(&mut self.out);
             return Ok(());
         }
-        let (handle, registration) = AbortHandle::new_pair();
-        let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
-        if self.aborts.insert(id, RpcAbort { handle, deadline }).is_some() {
+        if self.aborts.contains_key(&id) {
             return Err(invalid("peer reused the ID of an in-flight RPC"));
         }
-        let call = Abortable::new(self.handler.on_rpc(self.remote, kind, body), registration);
+        let mut call = self.handler.on_rpc(self.remote, kind, body);
+        // A heartbeat completes at once. It then needs no timer, and the task is not scheduled a second time.
+        if self.running.is_empty()
+            && self.out.remaining() < WRITE_HIGH_BYTES
+            && let Some(response) = (&mut call).now_or_never()
+        {
+            self.encode_responses((id, Some(response)));
+            return Ok(());
+        }
+        let (handle, registration) = AbortHandle::new_pair();
+        let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
+        self.aborts.insert(id, RpcAbort { handle, deadline });
+        let call = Abortable::new(call, registration);
         self.running.push(RunningRpc { id, call });
         Ok(())
     }

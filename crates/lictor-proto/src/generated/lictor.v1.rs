@@ -1971,6 +1971,22 @@ pub struct AgentAlive {
     /// As in `AgentHeartbeat`.
     #[prost(uint64, tag = "8")]
     pub refused_for_ms: u64,
+    /// How long the heartbeat has waited for its batch.
+    #[prost(uint64, tag = "9")]
+    pub age_ms: u64,
+}
+/// The heartbeats that a follower has received during the last second.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AgentAliveBatch {
+    #[prost(message, repeated, tag = "1")]
+    pub heartbeats: ::prost::alloc::vec::Vec<AgentAlive>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AgentAliveBatchReply {
+    /// The positions of the heartbeats that the leader has refused or has a remark on. The follower relays the next
+    /// heartbeat of these agents by itself.
+    #[prost(uint32, repeated, tag = "1")]
+    pub unconfirmed: ::prost::alloc::vec::Vec<u32>,
 }
 /// The leader's decision on a client agent's heartbeat.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2024,6 +2040,12 @@ pub struct AgentHeartbeatReply {
     /// original. Otherwise it is a copy.
     #[prost(string, tag = "12")]
     pub duplicate_address: ::prost::alloc::string::String,
+    /// The number of live client agents in the cluster. The more there are, the more they spread their connection attempts.
+    #[prost(uint32, tag = "13")]
+    pub agents: u32,
+    /// The time after which the agent should send its next heartbeat. About a second; 0 if the responder has no preference.
+    #[prost(uint32, tag = "14")]
+    pub next_heartbeat_ms: u32,
 }
 /// A command that a client agent proposes for its own node, with the token that authorizes it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10,7 +10,6 @@ use lictor_node::{
 use lictor_peer::{ClusterId, Peers};
 use lictor_proto::v1::{BootstrapRecord, NodeRow};
 use lictor_store::DataDir;
-use tokio::net::TcpListener;
 use uuid::Uuid;
 
 use super::retry_join::RetryJoinAddresses;
@@ -37,11 +36,7 @@ pub(super) struct PendingServer {
 
 impl PendingServer {
     /// Starts listening for peer connections.
-    pub(super) async fn open(
-        config: &RuntimeConfig,
-        dir: &DataDir,
-        backend: Backend,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn open(config: &RuntimeConfig, dir: &DataDir, backend: Backend) -> anyhow::Result<Self> {
         let me = dir.identity().raft_id;
         let node = Node::new(NodeOptions {
             identity: identity(config, dir),
@@ -85,7 +80,7 @@ impl PendingServer {
         }
         node.load_bootstrap_record(join_settings(config), store)
             .with_context(read_failed)?;
-        let peers = match connect(config, dir, &node).await {
+        let peers = match connect(config, dir, &node) {
             Ok(peers) => Some(peers),
             Err(error) if config.dev => {
                 tracing::warn!(
@@ -161,7 +156,7 @@ pub(super) fn start_client(
     Ok((node, peers))
 }
 
-async fn connect(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result<Peers> {
+fn connect(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::Result<Peers> {
     let mut listeners = Vec::new();
     let addresses = [
         (config.bind_addr, Some(config.ports.server)),
@@ -170,7 +165,7 @@ async fn connect(config: &RuntimeConfig, dir: &DataDir, node: &Node) -> anyhow::
     for (address, port) in addresses {
         let Some(port) = port else { continue };
         let address = std::net::SocketAddr::new(address, port);
-        let bound = TcpListener::bind(address).await;
+        let bound = lictor_peer::bind(address);
         listeners.push(bound.with_context(|| {
             format!(
                 "failed to listen for peer connections on {address}; choose other ports (ports.server, \
@@ -210,7 +205,10 @@ pub(super) fn peers_config(
         },
         cluster: None,
         security: peer_security::load(config, dir)?,
-        limits: lictor_peer::Limits::default(),
+        limits: lictor_peer::Limits {
+            connections: node.connection_budget(),
+            ..lictor_peer::Limits::default()
+        },
     })
 }
 

@@ -28,11 +28,11 @@ pub(super) type TlsConfigSender = watch::Sender<HttpsConfig>;
 /// # Errors
 ///
 /// Returns a one-line error if an address cannot be bound or a certificate cannot be loaded.
-pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener>, Option<TlsConfigSender>)> {
+pub(super) fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener>, Option<TlsConfigSender>)> {
     let mut listeners = Vec::new();
     for listen in &config.http {
         listeners.push(match listen {
-            ListenAddr::Tcp(address) => Listener::Plain(bind_tcp(address).await?),
+            ListenAddr::Tcp(address) => Listener::Plain(bind_tcp(address)?),
             ListenAddr::Unix(path) => Listener::Unix(bind_unix(path, config)?),
         });
     }
@@ -43,7 +43,7 @@ pub(super) async fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener
     for listen in &config.https {
         match listen {
             ListenAddr::Tcp(address) => {
-                listeners.push(Listener::Tls(bind_tcp(address).await?, tls_sender.subscribe()));
+                listeners.push(Listener::Tls(bind_tcp(address)?, tls_sender.subscribe()));
             }
             ListenAddr::Unix(path) => bail!(
                 "addresses.https: {} is a Unix socket, but HTTPS requires a TCP address",
@@ -74,8 +74,8 @@ pub(super) fn hosts(config: &RuntimeConfig) -> AllowedHosts {
     )
 }
 
-async fn bind_tcp(address: &std::net::SocketAddr) -> anyhow::Result<TcpListener> {
-    let bound = TcpListener::bind(address).await;
+fn bind_tcp(address: &std::net::SocketAddr) -> anyhow::Result<TcpListener> {
+    let bound = lictor_peer::bind(*address);
     bound.with_context(|| format!("failed to listen on {address}; choose another address or port"))
 }
 

@@ -37,7 +37,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     let new_identity = || generate_identity(config, &context.data_dir);
     let dir = DataDir::open(&context.data_dir, new_identity)?;
     consul_import::run(config, &dir)?;
-    let (listeners, tls_sender) = listeners::bind(config).await?;
+    let (listeners, tls_sender) = listeners::bind(config)?;
     if !config.server {
         return run_client(&context, &dir, listeners, tls_sender, audit).await;
     }
@@ -48,7 +48,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     };
     let dns_listeners = dns::bind(&config.dns).await?;
     let value_repair = backend.value_repair();
-    let server = PendingServer::open(config, &dir, backend).await?;
+    let server = PendingServer::open(config, &dir, backend)?;
     let (node, join_addresses) = (server.node.clone(), server.join_addresses.clone());
     node.set_slow_threshold(config.log.slow_threshold);
     let agent = Agent::start(node.clone(), agent_config(&context, &dir)?)?;
@@ -141,7 +141,7 @@ async fn open_storage(
         repaired = super::self_repair::repair(config, &mut dir, new_raft_id(), &detail) => repaired?,
         _ = context.control.stop_requested() => return Ok(None),
     }
-    let bound = listeners::bind(config).await?;
+    let bound = listeners::bind(config)?;
     let backend = Backend::open(config, &dir)?;
     Ok(Some((dir, backend, bound)))
 }

@@ -4,6 +4,7 @@ use hyper::header::{HeaderName, HeaderValue};
 use lictor_filter::{Field, FieldType, Filter, Row, Validate, Value};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{CheckRow, NodeRow, ServerRow};
+use std::sync::Arc;
 
 use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
@@ -90,6 +91,11 @@ pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
 
 /// Returns this agent, the other servers and the client agents, including those that left gracefully.
 fn all_members(ctx: &RequestContext) -> Vec<Member> {
+    members_with(ctx, &ctx.api.node.client_agents())
+}
+
+/// Like [`all_members`], but includes only `agents` of the client agents in the catalog.
+fn members_with(ctx: &RequestContext, agents: &[Arc<NodeRow>]) -> Vec<Member> {
     let node = &ctx.api.node;
     let membership = node.membership();
     let unreachable = node.diagnose_leaderless().map(|diagnosis| diagnosis.unreachable);
@@ -100,7 +106,6 @@ fn all_members(ctx: &RequestContext) -> Vec<Member> {
         .chain(lost)
         .filter(|server| server.raft_id != node.raft_id().0);
     let others = others.map(|server| other_member(ctx, server, unreachable.as_deref()));
-    let agents = node.client_agents();
     let agents = agents.iter().map(|agent| {
         let status = if is_failed(ctx, &agent.node) {
             FAILED
@@ -121,20 +126,14 @@ fn all_members(ctx: &RequestContext) -> Vec<Member> {
 /// Builds the `Stats.serf_lan` object of `/v1/agent/self`. The member count includes members that have failed
 /// or left.
 pub(super) fn lan_stats(ctx: &RequestContext) -> serde_json::Value {
-    let members = all_members(ctx);
-    let count = |status| {
-        members
-            .iter()
-            .filter(|member| member.status == status)
-            .count()
-            .to_string()
-    };
+    let (members, (agents, failed_agents)) = (members_with(ctx, &[]), ctx.api.node.count_client_agents());
+    let count = |status| members.iter().filter(|member| member.status == status).count();
     let is_encrypted = ctx.api.node.is_authenticated();
     serde_json::json!({
         "encrypted": is_encrypted.to_string(),
-        "members": members.len().to_string(),
-        "failed": count(FAILED),
-        "left": count(LEFT),
+        "members": (members.len() + agents).to_string(),
+        "failed": (count(FAILED) + failed_agents).to_string(),
+        "left": count(LEFT).to_string(),
     })
 }
 

@@ -7,8 +7,12 @@
 //!   agent's name and ID. That cluster was rebuilt from a snapshot.
 //!
 //! It never returns to a cluster that it has left.
+//!
+//! All agents of a failed server search at the same time. In a large cluster, each therefore waits for a random time first,
+//! and gives each address longer to respond. Otherwise their attempts would time out and be repeated without end.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -23,6 +27,13 @@ use crate::client_agent::server_connection::{CONTACTS_MAX, HEARTBEAT_TIMEOUT, Up
 
 /// How long the agent waits for one address to respond before it also tries the next.
 const PROBE_STAGGER: Duration = Duration::from_millis(200);
+/// The time that each agent of the cluster adds to the interval over which searches are spread, and the longest such
+/// interval. It must leave enough of the failure timeout to notice the failure and to find another server.
+const SPREAD_PER_AGENT: Duration = Duration::from_micros(250);
+const SPREAD_MAX: Duration = Duration::from_millis(2500);
+/// For each multiple of this many agents, one more search for a replacement omits the join addresses. They usually lead to
+/// the known servers again, and all agents repeat that search while there is no leader.
+const AGENTS_PER_SHORT_SEARCH: u32 = 1000;
 /// Time without a response from any server of its cluster after which the agent may join a rebuilt one.
 const CLUSTER_LOST_AFTER: Duration = Duration::from_secs(10);
 /// Maximum number of former clusters that the agent remembers.
@@ -45,6 +56,14 @@ pub(super) struct SearchState {
     unjoined: BTreeSet<String>,
     /// The time of the latest response from a server of the agent's cluster.
     last_contact: Option<Instant>,
+    /// The applied index in the latest response of the upstream server.
+    applied: u64,
+    /// The number of live agents in the cluster, according to that response.
+    agents: u32,
+    /// The number of responses whose heartbeat has reached the leader.
+    pub(super) responses: u64,
+    /// The number of consecutive searches that have omitted the join addresses.
+    short_searches: u32,
     /// The clusters that the agent has left, oldest first.
     former_clusters: VecDeque<ClusterId>,
     /// Whether the leader has found that this process is a copy of a running agent.
@@ -58,8 +77,31 @@ pub(super) struct SearchState {
 }
 
 impl SearchState {
-    pub(super) fn record_contact(&mut self) {
+    fn record_contact(&mut self) {
         self.last_contact = Some(Instant::now());
+    }
+
+    /// Records a response of the upstream server.
+    pub(super) fn record_response(&mut self, reply: &AgentHeartbeatReply) {
+        self.record_contact();
+        self.applied = reply.applied;
+        self.responses += u64::from(reply.leader_notified);
+        // A server that has just started has not counted the agents yet.
+        if reply.leader_notified || reply.agents > self.agents {
+            self.agents = reply.agents;
+        }
+    }
+
+    /// Returns the interval over which the agents of this cluster spread their searches.
+    fn spread(&self) -> Duration {
+        SPREAD_PER_AGENT.saturating_mul(self.agents).min(SPREAD_MAX)
+    }
+
+    /// Returns whether the next search omits the join addresses.
+    fn is_short_search(&mut self, is_for_replacement: bool) -> bool {
+        let is_short = is_for_replacement && self.short_searches < self.agents / AGENTS_PER_SHORT_SEARCH;
+        self.short_searches = if is_short { self.short_searches + 1 } else { 0 };
+        is_short
     }
 
     /// Records that a leader has accepted a heartbeat.
@@ -94,24 +136,50 @@ enum Failure {
     Refused(String),
 }
 
+/// Returns a random duration of at most `max`.
+pub(super) fn random_up_to(max: Duration) -> Duration {
+    let fraction = RandomState::new().hash_one(()) % 1000;
+    max / 1000 * u32::try_from(fraction).unwrap_or_default()
+}
+
 impl Upstream {
-    /// Tries the known addresses, and returns the first server that accepts this agent. A replacement for the server
-    /// `instead_of` must also have a leader.
+    /// Returns the random time to wait before a search.
+    pub(super) fn search_jitter(&self) -> Duration {
+        random_up_to(self.search.lock().spread())
+    }
+
+    /// Tries the known addresses, and returns the first server that accepts this agent. The search starts with
+    /// the server that is ranked after `previous`. A replacement for the server `instead_of` must also have a leader.
     pub(super) async fn find_server(
         &self,
-        offset: usize,
+        previous: Option<RaftId>,
         instead_of: Option<RaftId>,
     ) -> Result<Candidate, String> {
         let mut join_addresses = self.configured.resolve().await;
         join_addresses.extend(self.contacts.lock().iter().cloned());
-        let mut addresses: Vec<String> = self.servers.lock().values().map(address).collect();
-        for contact in &join_addresses {
+        let mut servers = self.ranked_servers();
+        let at = servers
+            .iter()
+            .position(|server| Some(RaftId(server.raft_id)) == previous);
+        servers.rotate_left(at.map_or(0, |at| at + 1));
+        let mut addresses: Vec<String> = servers.iter().map(address).collect();
+        let (is_short, stagger) = {
+            let mut search = self.search.lock();
+            (
+                search.is_short_search(instead_of.is_some()),
+                PROBE_STAGGER + search.spread() / 4,
+            )
+        };
+        if is_short {
+            servers.retain(|server| Some(RaftId(server.raft_id)) != instead_of);
+            addresses = servers.iter().map(address).collect();
+        }
+        for contact in join_addresses.iter().filter(|_| !is_short) {
             if !addresses.contains(contact) {
                 addresses.push(contact.clone());
             }
         }
-        let count = addresses.len().max(1);
-        addresses.rotate_left(offset % count);
+        addresses[servers.len()..].sort_by_key(|address| self.ranking.hash_one(address));
         let is_suitable = |found: &Candidate| {
             self.peers
                 .cluster()
@@ -127,7 +195,7 @@ impl Upstream {
                     .next()
                     .map(|at| async { (self.probe(&at, None).await, at) }),
             );
-            match tokio::time::timeout(PROBE_STAGGER, probes.next()).await {
+            match tokio::time::timeout(stagger, probes.next()).await {
                 Ok(Some((Ok(found), _))) if is_suitable(&found) => return Ok(found),
                 Ok(Some((Err(failure), at))) => failures.push((at, failure)),
                 Ok(None) => break,
@@ -147,6 +215,14 @@ impl Upstream {
             }
         }
         Err(self.record_failures(&failures))
+    }
+
+    /// Returns the server at `address` if it has a leader, and has applied as much as the upstream server.
+    pub(super) async fn probe_caught_up(&self, address: &str) -> Option<Candidate> {
+        let applied = self.search.lock().applied;
+        let found = self.probe(address, None).await.ok()?;
+        let is_caught_up = found.reply.leader_notified && found.reply.applied >= applied;
+        (is_caught_up && self.peers.cluster() == Some(found.cluster)).then_some(found)
     }
 
     /// Returns the description of a failed search.

@@ -1,0 +1,207 @@
+//! Passes the heartbeats of client agents to the leader, which alone decides whether an agent is alive.
+//!
+//! A follower relays an agent's first heartbeat at once, and responds with the leader's decision. It responds to later
+//! ones by itself, and sends them to the leader in one batch per second, each with its age. It returns to single
+//! relays for an agent if a batch fails or if the leader has a remark, for example about a copy of the agent.
+//!
+//! Waking a server costs several times as much as a heartbeat. Each server therefore times its agents' heartbeats, so that
+//! they arrive in groups.
+
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use lictor_core::{
+    AgentHeartbeats, ClusterMembership, MonitoredNodes, ProposeError, UNREGISTERED_AGENTS_MAX,
+};
+use lictor_proto::v1::{AgentAlive, AgentAliveBatch, AgentAliveBatchReply, AgentAliveReply};
+use lictor_state::State;
+use lictor_telemetry::Counter;
+use parking_lot::Mutex;
+use prost::Message;
+
+use crate::published_state::Replica;
+use crate::transport::{Transport, rpc_kind};
+
+/// Timeout for relaying heartbeats to the leader.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between a follower's batches.
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of heartbeats in one RPC. With the longest names and addresses, they fill half of it.
+const BATCH_MAX: usize = 8192;
+/// The number of the cluster's agents that share a point in time for their heartbeats, and the maximum number of such points.
+const AGENTS_PER_GROUP: usize = 192;
+const GROUPS_MAX: usize = 100;
+/// The range of the time between two heartbeats, in milliseconds. Once an agent is in step with its group, it is a second.
+pub(super) const HEARTBEAT_DELAY_MS: Range<u32> = 200..1200;
+
+/// Returns the time from `now` to the next heartbeat of the agent with this process ID, in a cluster with `agents` agents.
+pub(super) fn next_heartbeat_ms(process_id: u64, agents: usize, now: Duration) -> u32 {
+    let groups = agents.div_ceil(AGENTS_PER_GROUP).clamp(1, GROUPS_MAX) as u64;
+    let phase_ms = u32::try_from(process_id % groups * 1000 / groups).unwrap_or_default();
+    let earliest_ms = now.subsec_millis() + HEARTBEAT_DELAY_MS.start;
+    HEARTBEAT_DELAY_MS.start + (phase_ms + 2000 - earliest_ms) % 1000
+}
+
+/// Relays heartbeats on a follower, and records them on the leader.
+#[derive(Debug)]
+pub(crate) struct HeartbeatRelay {
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+    /// Used only on the leader.
+    heartbeats: Mutex<AgentHeartbeats>,
+    refused: Counter,
+}
+
+impl HeartbeatRelay {
+    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(transport),
+            heartbeats: Mutex::default(),
+            refused: Counter::default(),
+        })
+    }
+
+    /// Discards all heartbeat times. Called when this server is not the leader.
+    pub(crate) fn clear(&self) {
+        *self.heartbeats.lock() = AgentHeartbeats::default();
+    }
+
+    /// Returns the nodes whose health the leader must examine in this autopilot run.
+    pub(crate) fn monitored_nodes(&self, state: &State, membership: &ClusterMembership) -> MonitoredNodes {
+        let mut heartbeats = self.heartbeats.lock();
+        MonitoredNodes::collect(state, membership, &mut heartbeats, self.replica.clock.elapsed())
+    }
+
+    /// Returns how many more agents the leader tracks than the catalog has, the limit of that number, and the number
+    /// of heartbeats that the leader has refused.
+    pub(crate) fn unregistered(&self) -> (usize, usize, u64) {
+        let count = self.heartbeats.lock().unregistered(&self.replica.view());
+        (count, UNREGISTERED_AGENTS_MAX, self.refused.get())
+    }
+
+    /// Handles [`rpc_kind::AGENT_ALIVE`]: records, on the leader, a client agent's heartbeat or disconnect.
+    pub(crate) fn handle_alive(&self, alive: AgentAlive) -> Result<AgentAliveReply, ProposeError> {
+        if !self.replica.raft_status.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let (view, mut heartbeats) = (self.replica.view(), self.heartbeats.lock());
+        let reply = heartbeats.record(alive, &view, self.replica.clock.elapsed());
+        reply
+            .ok_or(ProposeError::Overloaded)
+            .inspect_err(|_| self.refused.inc())
+    }
+
+    /// Handles [`rpc_kind::AGENT_ALIVE_BATCH`].
+    pub(crate) fn handle_batch(&self, batch: AgentAliveBatch) -> Result<AgentAliveBatchReply, ProposeError> {
+        if !self.replica.raft_status.is_serving() {
+            return Err(ProposeError::NoLeader);
+        }
+        let (view, mut heartbeats) = (self.replica.view(), self.heartbeats.lock());
+        let now = self.replica.clock.elapsed();
+        let unconfirmed = (0..).zip(batch.heartbeats).filter_map(|(position, alive)| {
+            (heartbeats.record(alive, &view, now) != Some(AgentAliveReply::default())).then_some(position)
+        });
+        Ok(AgentAliveBatchReply {
+            unconfirmed: unconfirmed.collect(),
+        })
+    }
+
+    /// Passes a report about a client agent to the leader, at once or with the next batch. Returns the leader's decision,
+    /// or `None` if the leader did not record the report.
+    pub(crate) async fn relay(&self, alive: AgentAlive) -> Option<AgentAliveReply> {
+        if self.replica.raft_status.is_serving() {
+            return self.handle_alive(alive).ok();
+        }
+        let connected = &self.replica.connected_agents;
+        if self.replica.leader().is_none() {
+            connected.unconfirm([&*alive.node]);
+        }
+        match connected.defer(alive) {
+            Some(alive) => self.call_leader(rpc_kind::AGENT_ALIVE, &alive).await,
+            None => Some(AgentAliveReply::default()),
+        }
+    }
+
+    async fn send_batch(&self, heartbeats: &[AgentAlive]) {
+        let batch = AgentAliveBatch {
+            heartbeats: heartbeats.to_vec(),
+        };
+        let reply = if self.replica.raft_status.is_serving() {
+            self.handle_batch(batch).ok()
+        } else {
+            self.call_leader(rpc_kind::AGENT_ALIVE_BATCH, &batch).await
+        };
+        let connected = &self.replica.connected_agents;
+        match reply {
+            Some(AgentAliveBatchReply { unconfirmed }) => {
+                let unconfirmed = unconfirmed.iter().filter_map(|at| heartbeats.get(*at as usize));
+                connected.unconfirm(unconfirmed.map(|alive| &*alive.node));
+            }
+            None => connected.unconfirm(heartbeats.iter().map(|alive| &*alive.node)),
+        }
+    }
+
+    async fn call_leader<R: Message + Default>(&self, kind: u16, request: &impl Message) -> Option<R> {
+        let (leader, deadline) = (self.replica.leader()?, Instant::now() + RELAY_TIMEOUT);
+        let response = self
+            .transport
+            .call_leader(leader, kind, request.encode_to_vec().into(), deadline);
+        response.await.ok()
+    }
+
+    /// Reserves connections for the cluster's live agents. Returns their number if the open file limit is too low.
+    fn reserve_connections(&self) -> Option<usize> {
+        let counts = self.replica.view().row_counts();
+        let agents = counts.agents.saturating_sub(counts.failed_nodes);
+        (!self.replica.connections.reserve_for_agents(agents)).then_some(agents)
+    }
+}
+
+/// Sends a follower's batches, and adapts the reserved connections to the number of agents. Returns when the node is
+/// dropped.
+pub(crate) async fn run_heartbeat_batches(relay: Weak<HeartbeatRelay>) {
+    let mut ticker = tokio::time::interval(BATCH_INTERVAL);
+    ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut has_warned = false;
+    loop {
+        ticker.tick().await;
+        let Some(relay) = relay.upgrade() else { return };
+        let too_many = relay.reserve_connections();
+        if let Some(agents) = too_many.filter(|_| !has_warned) {
+            tracing::warn!(
+                agents,
+                "the open file limit is too low to reserve connections for all client agents, so some may be refused when \
+                 another server fails; raise it to at least four files per agent"
+            );
+        }
+        has_warned = too_many.is_some();
+        for batch in relay.replica.connected_agents.take_deferred().chunks(BATCH_MAX) {
+            relay.send_batch(batch).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn heartbeats_arrive_in_groups_about_a_second_apart() {
+        for (agents, groups) in [(0, 1), (100, 1), (1000, 6), (100_000, GROUPS_MAX)] {
+            let arrivals = (0..2000).map(|process_id| {
+                let now = Duration::from_millis(process_id * 7);
+                let delay_ms = next_heartbeat_ms(process_id, agents, now);
+                assert!(HEARTBEAT_DELAY_MS.contains(&delay_ms));
+                let arrival = now + Duration::from_millis(delay_ms.into());
+                assert_eq!(next_heartbeat_ms(process_id, agents, arrival), 1000);
+                arrival.subsec_millis()
+            });
+
+            assert_eq!(arrivals.collect::<BTreeSet<_>>().len(), groups);
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! Thousands of client agents: no limit makes a live agent look dead, and the agents spread over the servers.
+
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use lictor_peer::{Config, Limits, Peers, Security};
+use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, ClientAgent, NodeRow};
+use lictor_tests::{Cluster, Server, exchange, join_address, skip, wait_until};
+use prost::Message as _;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+
+use crate::test_peer::{AGENT_HEARTBEAT, AGENT_TUNNEL, FixedReply};
+use crate::{TIMEOUT, with_cluster};
+
+/// Longer than the time after which the leader declares a silent agent failed.
+const BEYOND_FAILURE_TIMEOUT: &str = "15s";
+
+/// Returns the transport of the agent with this number, and its heartbeat.
+fn fake_agent(number: usize) -> (Peers, Bytes) {
+    let identity = lictor_peer::Identity {
+        node_id: uuid::Uuid::new_v4(),
+        raft_id: lictor_proto::RaftId(number as u64 + 1),
+        name: format!("fake-{number}"),
+        address: "127.0.0.1:1".to_owned(),
+        datacenter: "dc1".to_owned(),
+        version: "test".to_owned(),
+    };
+    let heartbeat = AgentHeartbeat {
+        node: Some(NodeRow {
+            node: identity.name.clone(),
+            id: identity.node_id.to_string(),
+            client: Some(ClientAgent::default()),
+            ..NodeRow::default()
+        }),
+        ..AgentHeartbeat::default()
+    };
+    let config = Config {
+        identity,
+        cluster: None,
+        security: Security::plaintext(),
+        limits: Limits::default(),
+    };
+    let peers = Peers::new(config, Arc::<FixedReply>::default());
+    (peers, heartbeat.encode_to_vec().into())
+}
+
+/// Runs `start` for `count` agents, a few at a time, and returns the results.
+fn start_agents<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+    runtime: &Runtime,
+    count: usize,
+    start: impl Fn(usize) -> F,
+) -> Result<Vec<T>> {
+    runtime.block_on(async {
+        let (mut started, mut starting) = (Vec::new(), JoinSet::new());
+        while started.len() < count {
+            while starting.len() < 8 && started.len() + starting.len() < count {
+                starting.spawn(start(started.len() + starting.len()));
+            }
+            let result = starting.join_next().await.context("no agent is starting")??;
+            started.push(result.with_context(|| format!("failed after {} agents", started.len()))?);
+        }
+        Ok(started)
+    })
+}
+
+/// Raises this process's open file limit, and returns whether it is at least `files`.
+fn has_open_files(files: u64) -> bool {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let raised = Rlimit {
+        current: maximum,
+        maximum,
+    };
+    setrlimit(Resource::Nofile, raised).is_ok() && maximum.is_none_or(|maximum| maximum >= files)
+}
+
+/// Fails if `session` ends within the time in which the leader would declare its agent failed.
+fn ensure_session_survives(server: &Server, session: &str) -> Result<()> {
+    let target = format!("/v1/session/info/{session}");
+    let index = server.get(&target)?.index()?;
+    let waited = server.get(&format!("{target}?index={index}&wait={BEYOND_FAILURE_TIMEOUT}"))?;
+    ensure!(waited.text().contains(session), "the session has ended");
+    Ok(())
+}
+
+fn gauge(server: &Server, series: &str) -> Result<usize> {
+    let page = server.get("/v1/agent/metrics?format=prometheus")?.text();
+    let value = page
+        .lines()
+        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    Ok(value.with_context(|| format!("{series} is missing"))?.parse()?)
+}
+
+const HEARTBEAT_CONNECTIONS: &str = "lictor_queue_depth{queue=\"heartbeat_connections\"}";
+const TUNNEL_CONNECTIONS: &str = "lictor_queue_depth{queue=\"tunnel_connections\"}";
+
+#[test]
+fn one_server_accepts_1100_agents_with_three_tunnels_each() -> Result<()> {
+    if !has_open_files(8192) {
+        return skip("the test needs a limit of at least 8,192 open files");
+    }
+    with_cluster(1, |cluster| {
+        let (runtime, address) = (Runtime::new()?, join_address(cluster.server(0).node_config()));
+
+        let agents = start_agents(&runtime, 1100, |number| {
+            let ((peers, heartbeat), address) = (fake_agent(number), address.clone());
+            async move {
+                let deadline = Instant::now() + TIMEOUT;
+                let probe = peers.call_address(&address, AGENT_HEARTBEAT, heartbeat.clone(), deadline);
+                let (remote, _) = probe.await?;
+                let server = remote.identity.raft_id;
+                peers.set_cluster(remote.cluster.context("the server has no cluster")?);
+                peers.set_rpc_only_address(server, &address);
+                peers.call(server, AGENT_HEARTBEAT, heartbeat, deadline).await?;
+                let mut tunnels = Vec::new();
+                for _ in 0..3 {
+                    let mut tunnel = peers
+                        .open_bulk_stream(server, AGENT_TUNNEL, &[])
+                        .await?
+                        .into_raw();
+                    tunnel.wait_for_data().await?;
+                    tokio::io::AsyncWriteExt::write_all(
+                        &mut tunnel,
+                        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
+                    )
+                    .await?;
+                    tunnels.push(tunnel);
+                }
+                Ok((peers, tunnels))
+            }
+        })?;
+
+        ensure!(
+            cluster
+                .start_client_agent("web-1")?
+                .put("/v1/kv/a", "1")?
+                .is_true()
+        );
+        drop(agents);
+        Ok(())
+    })
+}
+
+#[test]
+fn new_agent_stays_alive_after_many_names_have_come_and_gone() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let (runtime, address) = (Runtime::new()?, join_address(cluster.server(0).node_config()));
+        start_agents(&runtime, 16 * 1024 + 100, |number| {
+            let ((peers, heartbeat), address) = (fake_agent(number), address.clone());
+            async move {
+                let probe =
+                    peers.call_address(&address, AGENT_HEARTBEAT, heartbeat, Instant::now() + TIMEOUT);
+                ensure!(!AgentHeartbeatReply::decode(probe.await?.1)?.cluster_id.is_empty());
+                Ok(())
+            }
+        })?;
+
+        let agent = cluster.start_client_agent("web-1")?;
+        let session = agent.create_session("{}")?;
+
+        ensure_session_survives(cluster.server(0), &session)?;
+        let unregistered = "lictor_queue_depth{queue=\"unregistered_agents\"}";
+        cluster.server(0).await_gauge(unregistered, |count| count == 0)
+    })
+}
+
+/// Opens HTTP connections to `server` until it refuses one.
+fn fill_with_clients(server: &Server) -> Result<Vec<TcpStream>> {
+    let mut held = Vec::new();
+    while held.len() < 2000 {
+        let mut stream = server.client().connect()?;
+        let response = exchange(
+            &mut stream,
+            b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        );
+        if !response.is_ok_and(|response| response.status == 200) {
+            return Ok(held);
+        }
+        held.push(stream);
+    }
+    anyhow::bail!("the server accepted more connections than it may open files")
+}
+
+#[test]
+fn servers_full_of_api_clients_accept_the_agents_and_the_return_of_a_failed_server() -> Result<()> {
+    if lictor_tests::is_consul()? || !has_open_files(4096) {
+        return skip("the test needs Lictor, and a limit of at least 4,096 open files");
+    }
+    let cluster = Cluster::new(3, 3)?.with_hcl("limits { http_max_conns_per_client = 900 }");
+    cluster.run_test(|cluster| {
+        for number in 0..3 {
+            cluster.launch_with(number, |options| options.open_files_max = Some(1024))?;
+        }
+        cluster.await_ready()?;
+        let agent = cluster.start_client_agent("web-1")?;
+        let session = agent.create_session(r#"{"TTL":"10s"}"#)?;
+        let upstream = upstream_of_only_agent(cluster)?;
+        let survivors = cluster.others(upstream);
+        let mut clients = cluster.server(survivors[0]).client();
+        let index = clients.get(&format!("/v1/session/info/{session}"))?.index()?;
+        let held: Vec<_> = survivors
+            .iter()
+            .map(|at| fill_with_clients(cluster.server(*at)))
+            .collect::<Result<_>>()?;
+
+        cluster.server_mut(upstream).kill()?;
+
+        // A blocking query takes the one tunnel for which the server has reserved room. Renewals must share it.
+        let watch = agent.spawn_get(format!("/v1/session/info/{session}?index={index}&wait=25s"));
+        while !watch.is_finished() {
+            wait_until("a renewal", TIMEOUT, || {
+                let renewed = agent.put(&format!("/v1/session/renew/{session}"), "")?;
+                Ok((renewed.status == 200).then_some(()))
+            })?;
+            let info = clients.get(&format!("/v1/session/info/{session}?index={index}&wait=2s"))?;
+            ensure!(info.text().contains(&session), "the session has ended");
+        }
+        cluster.server_mut(upstream).relaunch()?;
+        cluster.server_mut(upstream).await_ready()?;
+        wait_until("the log line about the limit", TIMEOUT, || {
+            Ok(cluster
+                .server(survivors[0])
+                .log()
+                .contains("limit=api_connections")
+                .then_some(()))
+        })?;
+        drop(held);
+        Ok(())
+    })
+}
+
+fn upstream_of_only_agent(cluster: &Cluster) -> Result<usize> {
+    wait_until("one heartbeat connection", TIMEOUT, || {
+        let counts = cluster
+            .all()
+            .into_iter()
+            .map(|at| gauge(cluster.server(at), HEARTBEAT_CONNECTIONS));
+        let counts: Vec<_> = counts.collect::<Result<_>>()?;
+        Ok(counts
+            .iter()
+            .position(|count| *count == 1)
+            .filter(|_| counts.iter().sum::<usize>() == 1))
+    })
+}
+
+/// Both take more than a minute, so they share their servers.
+#[test]
+fn idle_tunnels_close_and_agents_return_to_a_restarted_server() -> Result<()> {
+    /// The chance that none of them ranks the restarted server above its own is below one in a million.
+    const AGENTS: usize = 35;
+    with_cluster(3, |cluster| {
+        cluster.server_mut(0).kill()?;
+        let agents = (0..AGENTS).map(|number| cluster.launch_client_agent(&format!("web-{number}"), ""));
+        let mut agents: Vec<_> = agents.collect::<Result<_>>()?;
+        cluster.server_mut(0).relaunch()?;
+        for agent in &mut agents {
+            agent.await_ready()?;
+            agent.create_session("{}")?;
+        }
+        let total = |series| -> Result<usize> {
+            cluster
+                .all()
+                .into_iter()
+                .map(|at| gauge(cluster.server(at), series))
+                .sum()
+        };
+        ensure!(total(TUNNEL_CONNECTIONS)? > 0);
+        let sessions = cluster.server(1).get("/v1/session/list")?;
+        let before = gauge(cluster.server(0), HEARTBEAT_CONNECTIONS)?;
+
+        wait_until(
+            "the tunnels to close and an agent to return",
+            Duration::from_secs(300),
+            || {
+                let has_returned = gauge(cluster.server(0), HEARTBEAT_CONNECTIONS)? > before;
+                Ok((has_returned && total(TUNNEL_CONNECTIONS)? == 0).then_some(()))
+            },
+        )?;
+
+        ensure!(cluster.server(1).get("/v1/session/list")?.body == sessions.body);
+        for agent in &agents {
+            ensure!(agent.get("/v1/kv/none")?.status == 404);
+        }
+        Ok(())
+    })
+}
