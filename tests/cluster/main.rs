@@ -32,6 +32,7 @@ mod join_command;
 mod keyring;
 mod kubernetes_probes;
 mod large_sessions;
+mod list_deltas;
 mod lock_queues;
 mod lock_retries;
 mod member_settings;

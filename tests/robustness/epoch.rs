@@ -91,16 +91,26 @@ impl Epoch {
 
     /// Returns the number of reads that a server's value store has served since the process started.
     fn store_reads(&self, server: usize) -> Option<u64> {
+        self.sum_of_counters(
+            server,
+            &["lictor_values_cache_hits", "lictor_values_cache_misses"],
+        )
+    }
+
+    /// Returns whether the client agent at `endpoint` has received a list as a delta since it started.
+    pub(crate) fn has_received_delta(&self, endpoint: usize) -> bool {
+        self.sum_of_counters(endpoint, &["lictor_client_lists_total{result=\"delta\"}"]) > Some(0)
+    }
+
+    fn sum_of_counters(&self, endpoint: usize, names: &[&str]) -> Option<u64> {
         let page = self
-            .client(server)
+            .client(endpoint)
             .get("/v1/agent/metrics?format=prometheus")
             .ok()?
             .text();
-        let counters = page.lines().filter(|line| {
-            ["lictor_values_cache_hits", "lictor_values_cache_misses"]
-                .iter()
-                .any(|name| line.starts_with(name))
-        });
+        let counters = page
+            .lines()
+            .filter(|line| names.iter().any(|name| line.starts_with(name)));
         counters
             .map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
             .sum()

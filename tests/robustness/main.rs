@@ -45,7 +45,7 @@ const HCL: &str = r#"
 const VALUE_CACHE_BYTES: [usize; 3] = [0, 64 << 10, 64 << 10];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 17] = [
+const REQUIRED: [&str; 18] = [
     "get",
     "put",
     "cas",
@@ -61,6 +61,7 @@ const REQUIRED: [&str; 17] = [
     "watch ?stale",
     "colliding index",
     "tombstone GC",
+    "agent with list deltas",
     "watcher notified of a cut-off",
     "wait at a healthy endpoint",
 ];
@@ -187,6 +188,9 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
         result
     })?;
     SERVERS.for_each(|server| epoch.count_store_reads(server));
+    AGENTS
+        .filter(|agent| epoch.has_received_delta(*agent))
+        .for_each(|_| epoch.count("agent with list deltas"));
     // If this request fails, the keys only take up some space.
     let _ = epoch
         .client(0)

@@ -44,8 +44,8 @@ pub enum TokenError {
 pub struct ResolvedToken {
     token: Option<Arc<AclTokenRow>>,
     authorizer: Authorizer,
-    /// The boundaries of [`Self::hidden_keys`], computed on first use.
-    hidden_keys: OnceLock<Box<[Bytes]>>,
+    /// The results of [`Self::hidden_names`] by resource, each computed on first use.
+    hidden_names: [OnceLock<Arc<[Bytes]>>; Resource::ALL.len()],
     policies_index: u64,
     replaced_at: LogIndex,
     /// Modify index of the ACL token table when this cached token was last confirmed to be unchanged.
@@ -70,24 +70,16 @@ impl ResolvedToken {
 
     /// Returns the keys that the token may not read.
     pub fn hidden_keys(&self) -> KeyMask<'_> {
-        KeyMask(self.hidden_keys.get_or_init(|| {
-            let boundaries = self.authorizer.denied_boundaries(Resource::Key, Access::Read);
+        KeyMask(self.hidden_names(Resource::Key))
+    }
+
+    /// Returns the names of this kind of resource that the token may not read, as boundaries like those of a [`KeyMask`].
+    /// Tokens that may read the same names have the same boundaries, whatever their policies.
+    pub fn hidden_names(&self, resource: Resource) -> &Arc<[Bytes]> {
+        self.hidden_names[resource as usize].get_or_init(|| {
+            let boundaries = self.authorizer.denied_boundaries(resource, Access::Read);
             boundaries.into_iter().map(Bytes::from).collect()
-        }))
-    }
-
-    /// Returns the modify index that the ACL policy table had when the permissions were compiled, or 0 if
-    /// they were not compiled from the local state.
-    #[inline]
-    pub fn policies_index(&self) -> u64 {
-        self.policies_index
-    }
-
-    /// Returns [`State::replaced_at`] of the state from which the permissions were compiled, or 0 if they were
-    /// not compiled from the local state.
-    #[inline]
-    pub fn replaced_at(&self) -> LogIndex {
-        self.replaced_at
+        })
     }
 
     /// Creates a resolved token for a server's token cache. It stays valid until the token or a policy in
@@ -96,7 +88,7 @@ impl ResolvedToken {
         Self {
             token,
             authorizer,
-            hidden_keys: OnceLock::new(),
+            hidden_names: Default::default(),
             policies_index: state.scope_index(WatchScope::AclPolicies).0,
             replaced_at: state.replaced_at(),
             tokens_index: AtomicU64::new(state.scope_index(WatchScope::AclTokens).0),
@@ -137,7 +129,7 @@ impl ResolvedToken {
         Self {
             token: token.map(Arc::new),
             authorizer,
-            hidden_keys: OnceLock::new(),
+            hidden_names: Default::default(),
             policies_index: 0,
             replaced_at: LogIndex(0),
             tokens_index: AtomicU64::new(0),

@@ -20,6 +20,8 @@ const UNSENT_MAX_BYTES: usize = 4 * 1024 * 1024;
 /// Minimum size of a response that counts towards the connection's unsent bytes. The total size of smaller
 /// ones is already bounded by the limit of a few hundred HTTP/2 streams per connection.
 const TRACKED_MIN_BYTES: usize = 4 * 1024;
+/// Maximum size of the chunks in which a body is passed on. Each one that the client reads counts as progress.
+const CHUNK_MAX_BYTES: usize = 256 * 1024;
 
 /// Tracks the unsent response bytes of one HTTP/2 connection.
 #[derive(Debug, Default)]
@@ -69,7 +71,11 @@ impl Backpressure {
             let backpressure = Arc::clone(self);
             Arc::new(Reservation { backpressure, bytes })
         });
-        TrackedBody { body, reservation }
+        TrackedBody {
+            body,
+            rest: Bytes::new(),
+            reservation,
+        }
     }
 }
 
@@ -91,6 +97,8 @@ impl Drop for Reservation {
 /// A response body that counts towards its connection's unsent bytes until its last byte is sent.
 pub(crate) struct TrackedBody<B> {
     body: B,
+    /// The part of the last frame that exceeded [`CHUNK_MAX_BYTES`].
+    rest: Bytes,
     reservation: Option<Arc<Reservation>>,
 }
 
@@ -115,22 +123,39 @@ impl<B: Body<Data = Bytes> + Unpin> Body for TrackedBody<B> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let Some(reservation) = &self.reservation else {
+        let frame = if self.rest.is_empty() {
+            ready!(Pin::new(&mut self.body).poll_frame(cx))
+        } else {
+            Some(Ok(Frame::data(std::mem::take(&mut self.rest))))
+        };
+        let Self {
+            rest,
+            reservation: Some(reservation),
+            ..
+        } = &mut *self
+        else {
             return Poll::Ready(frame);
         };
         // hyper polls for the next frame only when the client has capacity, so this counts as progress.
         reservation.backpressure.progress.fetch_add(1, Ordering::Relaxed);
-        let attach = |data| Bytes::from_owner(TrackedChunk(data, Arc::clone(reservation)));
+        let attach = |mut data: Bytes| {
+            *rest = data.split_off(data.len().min(CHUNK_MAX_BYTES));
+            Bytes::from_owner(TrackedChunk(data, Arc::clone(reservation)))
+        };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(attach))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.rest.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let (mut hint, rest) = (self.body.size_hint(), self.rest.len() as u64);
+        if let Some(upper) = hint.upper() {
+            hint.set_upper(upper + rest);
+        }
+        hint.set_lower(hint.lower() + rest);
+        hint
     }
 }
 

@@ -3,6 +3,7 @@
 mod admission;
 mod audit;
 mod forwarding;
+mod list_bases;
 pub(crate) mod request_dispatch;
 mod request_log;
 mod request_timing;
@@ -100,14 +101,27 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
         let initial_management = access.initial_management.clone();
         node.enable_acl_tasks(lictor_node::AclConfig { initial_management });
     }
+    let upstream = server.upstream.clone();
     transport.spawn_until_drain(async move {
         tokio::join!(
+            expire_lists(&api, upstream.as_deref()),
             event::receive_events(&api, &agent),
             blocking_query::wake_on_leader_loss(&api),
             api.collector.run(&*api),
         );
     });
     Ok(Handle { server, transport })
+}
+
+/// Frees the cached lists that are no longer used. Never returns.
+async fn expire_lists(api: &ApiState, upstream: Option<&Upstream>) {
+    loop {
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        api.response_cache.expire();
+        if let Some(upstream) = upstream {
+            upstream.bases.expire();
+        }
+    }
 }
 
 impl Handle {

@@ -73,6 +73,14 @@ impl TestServer {
     }
 }
 
+/// Returns limits under which the lists that exceed one buffer are streamed, instead of cached.
+fn streaming_limits() -> Limits {
+    Limits {
+        cached_list_max_bytes: 256 * 1024,
+        ..Limits::default()
+    }
+}
+
 fn serve((node, agent): (Node, Agent), listener: Listener, limits: Limits) -> Handle {
     let api = Api {
         node,

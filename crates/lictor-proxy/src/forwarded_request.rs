@@ -1,6 +1,6 @@
 //! Builds the requests that a client agent sends upstream. Reads are stored in a form that can be retried.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -41,6 +41,9 @@ pub struct ForwardedRead {
     target: Box<str>,
     /// Header values, each with the index of its name in [`READ_HEADERS`].
     headers: Box<[(u8, Box<[u8]>)]>,
+    extra_header: Option<Box<(HeaderName, HeaderValue)>>,
+    /// The time from which all attempts count their wait.
+    pub(crate) arrived: Instant,
     pub(crate) wait: Option<Duration>,
     pub(crate) is_stale: bool,
 }
@@ -62,9 +65,19 @@ impl ForwardedRead {
                 .map_or("/", PathAndQuery::as_str)
                 .into(),
             headers: headers.collect(),
+            extra_header: None,
+            arrived: Instant::now(),
             wait,
             is_stale,
         }
+    }
+
+    /// Sets or removes the one header that the agent adds itself. Returns the previous one.
+    pub fn set_extra_header(
+        &mut self,
+        header: Option<(HeaderName, HeaderValue)>,
+    ) -> Option<(HeaderName, HeaderValue)> {
+        std::mem::replace(&mut self.extra_header, header.map(Box::new)).map(|header| *header)
     }
 
     pub(crate) fn to_request(&self) -> Request<()> {
@@ -74,7 +87,11 @@ impl ForwardedRead {
             Some((READ_HEADERS[usize::from(*index)].clone(), value))
         });
         let target = PathAndQuery::try_from(&*self.target).ok();
-        build_request(Method::GET, target, headers.collect())
+        build_request(
+            Method::GET,
+            target,
+            headers.chain(self.extra_header.as_deref().cloned()).collect(),
+        )
     }
 }
 

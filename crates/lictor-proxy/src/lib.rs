@@ -205,7 +205,7 @@ impl Proxy {
         request: &ForwardedRead,
         guard: Guard,
     ) -> Result<Response<Body>, ForwardError> {
-        let arrived = Instant::now();
+        let arrived = request.arrived;
         // The usual read needs no timer: its server responds within the RPC hold timeout, or else misses
         // heartbeats and is replaced.
         if class != RequestClass::Blocking
@@ -251,7 +251,13 @@ impl Proxy {
         request: &ForwardedRead,
         arrived: Instant,
     ) -> Result<Response<UpstreamBody>, ForwardError> {
-        let mut give_up = arrived + RETRY_TIMEOUT;
+        // A blocking query that is repeated has spent its time on a server, not looking for one.
+        let started = if class == RequestClass::Blocking {
+            Instant::now()
+        } else {
+            arrived
+        };
+        let mut give_up = started + RETRY_TIMEOUT;
         let cluster = self
             .node
             .upstream_cluster()

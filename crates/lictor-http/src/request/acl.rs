@@ -24,7 +24,7 @@ mod permit;
 mod visibility;
 
 pub(crate) use permit::Permit;
-pub(crate) use visibility::KeyFilter;
+pub(crate) use visibility::{KeyFilter, ReadScope, Visibility};
 
 /// Time after which a request without a body synchronizes with the cluster again before it relies on its permissions.
 const SYNC_MAX_AGE: Duration = Duration::from_millis(5);
@@ -581,7 +581,7 @@ impl RequestAuthorizer {
     }
 
     /// Returns `true` if ACLs have caused any result to be omitted from the response so far.
-    fn has_filtered_rows(&self) -> bool {
+    pub(crate) fn has_filtered_rows(&self) -> bool {
         self.0
             .as_ref()
             .is_some_and(|inner| inner.has_filtered.load(Ordering::Relaxed))

@@ -187,8 +187,8 @@ impl ApiState {
         Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
     }
 
-    /// Reads values from disk until the body of `reply` is complete, or long enough to be streamed. The future is
-    /// small and allocates only if the reply needs the disk.
+    /// Starts a list, and reads values from disk until the body of `reply` is complete, or long enough to be
+    /// streamed. The future is small and allocates only if the reply needs the disk.
     ///
     /// # Errors
     ///
@@ -198,6 +198,7 @@ impl ApiState {
         reply: Reply,
         reader: &'a RequestAuthorizer,
     ) -> impl Future<Output = Result<Reply, ApiError>> + Send + 'a {
+        let reply = reply.started();
         if reply.waiting_bytes().is_none() {
             return Either::Left(ready(Ok(reply)));
         }

@@ -15,8 +15,9 @@ use lictor_proxy::X_WAITED_MS;
 use lictor_state::State;
 use smallvec::SmallVec;
 use tokio::time::Instant;
+use uuid::Uuid;
 
-use crate::request::acl::{Access, Acl, Permit, RequestAuthorizer, Resource};
+use crate::request::acl::{Access, Acl, Permit, ReadScope, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::enterprise_params::{EnterpriseCheck, EnterpriseHeaders};
@@ -26,9 +27,10 @@ use crate::request::limits::Limits;
 use crate::request::position::{Cursor, Position};
 use crate::request::query_string::Query;
 use crate::request::rate_limit::{self, RateClass, X_ABOVE_RPC_RATE};
-use crate::request::response_cache::ResponseCacheKey;
+use crate::request::response_cache::{Lookup, QueryKey, Version};
 use crate::request::route::{Leader, Route};
 use crate::response::error::ApiError;
+use crate::response::rendering::X_BASE;
 use crate::response::reply::{BodyFormat, Indent};
 use lictor_proto::v1::Author;
 use lictor_proto::{Command, go_compat};
@@ -164,6 +166,8 @@ pub(crate) struct RequestContext {
     agent: Option<Arc<str>>,
     /// Whether that agent has set [`X_ABOVE_RPC_RATE`].
     is_above_rpc_rate: bool,
+    /// The value of that agent's [`X_BASE`]. Boxed to keep other requests small.
+    base: Option<Box<Uuid>>,
     /// The token of a write at a client agent that has ACLs disabled. The servers may still require it.
     unchecked_secret: Option<Box<str>>,
     /// The form encoding of the body, if it is a form.
@@ -205,6 +209,7 @@ impl RequestContext {
             body: Some(body),
             agent: None,
             is_above_rpc_rate: false,
+            base: None,
             unchecked_secret: (verb != Verb::Get && !api.acl.is_enabled() && api.node.is_client())
                 .then(|| token(Query::new(query), headers).map(String::into_boxed_str))
                 .flatten(),
@@ -220,6 +225,8 @@ impl RequestContext {
     /// Records the client agent that forwarded the request, if any.
     pub(crate) fn forwarded_by(mut self, agent: Option<Arc<str>>, headers: &HeaderMap) -> Self {
         self.is_above_rpc_rate = agent.is_some() && headers.contains_key(X_ABOVE_RPC_RATE);
+        let base = agent.as_ref().and_then(|_| headers.get(X_BASE));
+        self.base = base.and_then(|base| Uuid::try_parse_ascii(base.as_bytes()).ok().map(Box::new));
         self.agent = agent;
         self
     }
@@ -246,6 +253,7 @@ impl RequestContext {
             authz: self.authz.fork_for_read(),
             agent: self.agent.clone(),
             is_above_rpc_rate: self.is_above_rpc_rate,
+            base: None,
             unchecked_secret: None,
             form: None,
             read_meta: None,
@@ -277,21 +285,34 @@ impl RequestContext {
         (Arc::clone(&self.target), self.query_at)
     }
 
-    /// Returns the response cache key for this request's result in `state`, which has the given `index`.
-    /// Requests with equal keys get identical responses.
-    pub(crate) fn cache_key(&self, state: &State, index: u64, since: u64) -> ResponseCacheKey {
-        ResponseCacheKey {
-            route: self.route.path,
-            target: self.shared_target(),
-            format: self.body_format(),
-            visibility: self.authz.visibility(),
-            since,
-            replaced_at: state.replaced_at(),
-            history_floor: state
-                .kv_history(self.param())
-                .map(|history| history.rule().floor()),
-            index,
+    /// Describes this request's result in `state` to the response cache. Returns `None` if the token does not exist.
+    pub(crate) fn cache_lookup(
+        &self,
+        state: &State,
+        scope: ReadScope<'_>,
+        version: Version,
+        is_woken: bool,
+    ) -> Option<Lookup<'_>> {
+        let (query, format) = (self.query(), self.body_format());
+        let mut target = query.canonical_target(self.param());
+        if query.get("near").is_some_and(|near| *near == *b"_agent") {
+            target.extend(Query::new(b"").canonical_target(self.agent_node().as_bytes()));
         }
+        Some(Lookup {
+            key: QueryKey {
+                route: self.route.path,
+                target,
+                indent: format.indent,
+                visibility: self.authz.visibility(scope)?,
+                replaced_at: state.replaced_at(),
+            },
+            version,
+            reader: &self.authz,
+            is_woken,
+            accepts_gzip: format.gzip,
+            base: self.base.as_deref().copied(),
+            max_bytes: self.api.limits.cached_list_max_bytes,
+        })
     }
 
     pub(crate) fn body_format(&self) -> BodyFormat {

@@ -7,9 +7,10 @@ use std::time::Duration;
 pub struct Limits {
     /// Maximum connections per client IP address (Consul's `http_max_conns_per_client`). 0 means unlimited.
     pub connections_per_client: u32,
-    /// Maximum total connections. Always capped at about seven eighths of the open file limit; 0 selects that
-    /// cap.
+    /// Maximum total connections. 0 means that only the open file limit restricts them.
     pub connections_max: u32,
+    /// Size of a list above which each response encodes and streams its own copy, instead of sharing one.
+    pub cached_list_max_bytes: usize,
     /// Maximum number of large responses that are streamed concurrently. Further requests for one get 429.
     pub streamed_responses_max: usize,
     /// Maximum bytes of streamed responses buffered for slow clients. Above it, new streamed responses
@@ -46,6 +47,7 @@ impl Default for Limits {
         Self {
             connections_per_client: 200,
             connections_max: 0,
+            cached_list_max_bytes: 8 * 1024 * 1024,
             streamed_responses_max: 4096,
             unsent_max_bytes: 256 * 1024 * 1024,
             header_timeout: Duration::from_secs(10),

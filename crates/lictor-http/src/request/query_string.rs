@@ -64,6 +64,33 @@ impl<'a> Query<'a> {
             .map(|(key, value)| (unescape(key), unescape(value)))
     }
 
+    /// Returns `path` and the parameters that can affect the body of a read, each preceded by its length. Reads that differ
+    /// only in their token, or in the state for which they wait, get the same result.
+    pub(crate) fn canonical_target(self, path: &[u8]) -> Vec<u8> {
+        const IGNORED: [&[u8]; 9] = [
+            b"token",
+            b"index",
+            b"position",
+            b"wait",
+            b"stale",
+            b"max_stale",
+            b"consistent",
+            b"cached",
+            b"dc",
+        ];
+        let mut target = Vec::with_capacity(path.len() + 64);
+        let mut push = |part: &[u8]| {
+            target.extend_from_slice(&part.len().to_le_bytes());
+            target.extend_from_slice(part);
+        };
+        push(path);
+        for (name, value) in self.pairs().filter(|(name, _)| !IGNORED.contains(&&**name)) {
+            push(&name);
+            push(&value);
+        }
+        target
+    }
+
     fn raw_pairs(self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         self.0
             .split(|b| *b == b'&')

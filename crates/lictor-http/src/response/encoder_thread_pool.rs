@@ -17,9 +17,9 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::body::ChunkReceiver;
-use super::compress::{CachedChunk, ChunkCache, ChunkEncoder};
+use super::compress::ChunkEncoder;
 use super::json_list_encoder::{CHUNK_BYTES, ListEncoder, ListStep};
-use super::quota::{CallerId, Charge, Quota};
+use super::quota::{Charge, Quota};
 use super::reply::BodyFormat;
 use super::value_reader::ValueReader;
 
@@ -28,7 +28,7 @@ use super::value_reader::ValueReader;
 pub(crate) struct WriterPool {
     /// The pool's tokio runtime. `None` only while the pool is being dropped.
     runtime: Option<Runtime>,
-    load: Arc<StreamingLoad>,
+    load: StreamingLoad,
     values: Arc<ValueReader>,
 }
 
@@ -39,8 +39,6 @@ pub(crate) struct StreamingLoad {
     pub(crate) responses: Quota,
     /// Bytes that have been encoded but not yet sent.
     pub(crate) unsent_bytes: Quota,
-    /// Encoded chunks that several responses can share.
-    cache: ChunkCache,
 }
 
 impl WriterPool {
@@ -58,7 +56,7 @@ impl WriterPool {
         Ok(Self {
             values: Arc::new(ValueReader::new(runtime.handle().clone())),
             runtime: Some(runtime),
-            load: Arc::default(),
+            load: StreamingLoad::default(),
         })
     }
 
@@ -68,6 +66,10 @@ impl WriterPool {
 
     pub(crate) fn values(&self) -> &ValueReader {
         &self.values
+    }
+
+    pub(crate) fn shared_values(&self) -> Arc<ValueReader> {
+        Arc::clone(&self.values)
     }
 
     /// Streams a list at the client's pace. The stream is aborted if a value is unreadable, or if the client reads
@@ -82,13 +84,11 @@ impl WriterPool {
         // truncated list for a complete one.
         let (chunks, receiver) = mpsc::channel(2);
         let task = ListStreamTask {
-            in_flight: InFlightGuard::new(&self.load, list.caller),
+            _in_flight: self.load.responses.charge(list.caller, 1),
+            unsent_bytes: self.load.unsent_bytes.clone(),
             values: Arc::clone(&self.values),
             list,
-            format,
             encoder: ChunkEncoder::new(format),
-            written: 0,
-            sent: 0,
         };
         if let Some(runtime) = &self.runtime {
             runtime.spawn(task.run(chunks, stall_timeout));
@@ -105,9 +105,16 @@ impl WriterPool {
         let task = AbortOnDropHandle::new(self.runtime.as_ref()?.spawn(work));
         task.await.ok()
     }
-}
 
-impl WriterPool {
+    /// Like [`Self::run`], but the work starts at once and continues if the returned future is dropped.
+    pub(crate) fn spawn<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Option<T>> + Send + use<T, F> {
+        let task = self.runtime.as_ref().map(|runtime| runtime.spawn(work));
+        async move { task?.await.ok() }
+    }
+
     /// Runs a blocking function on the pool's blocking threads.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
@@ -130,7 +137,8 @@ impl WriterPool {
                 chunks,
                 stall_timeout,
                 buffer: Vec::with_capacity(CHUNK_BYTES),
-                in_flight: InFlightGuard::new(&self.load, None),
+                unsent_bytes: self.load.unsent_bytes.clone(),
+                _in_flight: self.load.responses.charge(None, 1),
             };
             runtime.spawn_blocking(move || {
                 if let Err(error) = write(&mut writer) {
@@ -154,42 +162,12 @@ impl Drop for WriterPool {
     }
 }
 
-/// Guard that counts one streamed response as in flight.
-#[derive(Debug)]
-struct InFlightGuard {
-    load: Arc<StreamingLoad>,
-    /// `None` only while the guard is being dropped.
-    charge: Option<Charge>,
-}
-
-impl InFlightGuard {
-    fn new(load: &Arc<StreamingLoad>, caller: Option<CallerId>) -> Self {
-        Self {
-            load: Arc::clone(load),
-            charge: Some(load.responses.charge(caller, 1)),
-        }
-    }
-}
-
-impl Drop for InFlightGuard {
-    fn drop(&mut self) {
-        drop(self.charge.take());
-        if self.load.responses.total() == 0 {
-            self.load.cache.clear();
-        }
-    }
-}
-
 struct ListStreamTask {
     list: ListEncoder,
     values: Arc<ValueReader>,
-    format: BodyFormat,
     encoder: ChunkEncoder,
-    /// Number of chunks that `list` has produced.
-    written: usize,
-    /// Number of chunks sent to the client, including those taken from the chunk cache.
-    sent: usize,
-    in_flight: InFlightGuard,
+    unsent_bytes: Quota,
+    _in_flight: Charge,
 }
 
 impl ListStreamTask {
@@ -230,19 +208,6 @@ impl ListStreamTask {
     }
 
     async fn next(&mut self) -> Result<(Bytes, bool), ValueError> {
-        let load = Arc::clone(&self.in_flight.load);
-        let name = self.list.cache_key.clone();
-        let cache_key = name.map(|name| (name, self.format, self.sent));
-        if let Some(chunk) = cache_key.as_ref().and_then(|cache_key| load.cache.get(cache_key)) {
-            self.sent += 1;
-            // The chunk came from the shared cache, so discard this response's own copy of it. Otherwise the
-            // copy would stay in memory if the client stalls.
-            if let Some(text) = self.list.pop_ready_chunk() {
-                self.written += 1;
-                self.encoder.skip(text);
-            }
-            return Ok((chunk.bytes, chunk.is_last));
-        }
         loop {
             let (text, is_last) = match self.list.step() {
                 ListStep::Chunk(text) => (text, false),
@@ -254,21 +219,8 @@ impl ListStreamTask {
                     continue;
                 }
             };
-            self.written += 1;
-            if self.written <= self.sent {
-                self.encoder.skip(text);
-                tokio::task::yield_now().await;
-                continue;
-            }
-            self.sent += 1;
-            let mut bytes = track_unsent(self.encoder.encode(text, is_last), &load, self.list.caller);
-            // Cache the chunk only if another response is in flight that could use it.
-            if let Some(cache_key) = cache_key.filter(|_| load.responses.total() > 1) {
-                bytes = load
-                    .cache
-                    .get_or_insert(cache_key, CachedChunk { bytes, is_last });
-            }
-            return Ok((bytes, is_last));
+            let chunk = self.encoder.encode(text, is_last).into();
+            return Ok((self.unsent_bytes.track(self.list.caller, chunk), is_last));
         }
     }
 }
@@ -279,7 +231,8 @@ pub(crate) struct ChunkWriter {
     chunks: mpsc::Sender<io::Result<Bytes>>,
     stall_timeout: Duration,
     buffer: Vec<u8>,
-    in_flight: InFlightGuard,
+    unsent_bytes: Quota,
+    _in_flight: Charge,
 }
 
 impl io::Write for ChunkWriter {
@@ -307,69 +260,8 @@ impl io::Write for ChunkWriter {
             }
         }
         let chunk = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        let chunk = track_unsent(chunk, &self.in_flight.load, None);
+        let chunk = self.unsent_bytes.track(None, chunk.into());
         let sent = self.chunks.try_send(Ok(chunk));
         sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-}
-
-/// Wraps a chunk so that it counts towards `unsent_bytes` until it is dropped.
-fn track_unsent(bytes: Vec<u8>, load: &StreamingLoad, caller: Option<CallerId>) -> Bytes {
-    struct Unsent {
-        bytes: Vec<u8>,
-        _charge: Charge,
-    }
-
-    impl AsRef<[u8]> for Unsent {
-        fn as_ref(&self) -> &[u8] {
-            &self.bytes
-        }
-    }
-
-    Bytes::from_owner(Unsent {
-        _charge: load.unsent_bytes.charge(caller, bytes.len()),
-        bytes,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::response::json_list_encoder::{ListWriter, json_array};
-
-    /// Returns a response whose list yields before its first chunk, as it does for a value on disk.
-    fn slow_response(load: &Arc<StreamingLoad>) -> ListStreamTask {
-        let reply = json_array(async |mut writer: ListWriter| {
-            writer.yield_now().await;
-            writer.yield_now().await;
-            writer.entry(|out| out.extend_from_slice(b"1")).await;
-            writer
-        });
-        let mut list = reply.into_list().unwrap();
-        list.cache_key = Some(crate::response::cache_key::ListKey::Shared(
-            std::num::NonZeroU64::MIN,
-        ));
-        ListStreamTask {
-            list,
-            values: Arc::new(ValueReader::new(Handle::current())),
-            format: BodyFormat::default(),
-            encoder: ChunkEncoder::new(BodyFormat::default()),
-            written: 0,
-            sent: 0,
-            in_flight: InFlightGuard::new(load, None),
-        }
-    }
-
-    #[tokio::test]
-    async fn responses_that_encode_a_chunk_concurrently_keep_one_copy() {
-        let load = Arc::default();
-        let (mut one, mut other) = (slow_response(&load), slow_response(&load));
-
-        let (first, second) = tokio::join!(one.next(), other.next());
-
-        let (first, second) = (first.unwrap().0, second.unwrap().0);
-        assert_eq!((&first[..], &second[..]), (&b"[1]"[..], &b"[1]"[..]));
-        assert_eq!((one.written, other.written), (1, 1));
-        assert_eq!(load.unsent_bytes.total(), 3);
     }
 }

@@ -12,12 +12,18 @@
 //!
 //! The loop also yields at a value that is on disk. The owner of the [`ListEncoder`] then reads the value, or drops
 //! the encoder if that fails, so a loop can neither block nor complete a list with a value missing.
+//!
+//! The response cache instead has the whole list encoded into one buffer, through a [`Collection`]. The entries that have
+//! not changed are then copied from the previous version of the list.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::Future;
+use std::hash::{BuildHasher as _, Hash, RandomState};
+use std::ops::Range;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -25,7 +31,6 @@ use bytes::Bytes;
 use lictor_state::{CachePolicy, LargeValue, Value, ValueError};
 use parking_lot::Mutex;
 
-use super::cache_key::ListKey;
 use super::quota::CallerId;
 use super::reply::Reply;
 use super::value_reader::{LoadedValue, ValueReader};
@@ -38,6 +43,52 @@ pub(crate) const CHUNK_BYTES: usize = 128 * 1024;
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Number of rows processed between two checks of whether the encoder's time slice has ended.
 const ROWS_PER_CLOCK_CHECK: u32 = 16;
+/// Number of entries of the previous version that are searched for an unchanged one. After a longer run of changed or
+/// removed entries, the rest of the list is encoded again.
+const REUSE_WINDOW: usize = 64;
+
+/// Makes a list encode into one buffer.
+#[derive(Debug)]
+pub(crate) struct Collection {
+    /// The size at which the list stops.
+    pub(crate) max_bytes: usize,
+    previous: Option<Arc<Elements>>,
+    len_bytes: AtomicUsize,
+    entries: Mutex<Vec<Element>>,
+}
+
+/// The hash of an entry's version, and its position in the text. The range is empty if the row was left out.
+type Element = (u64, Range<usize>);
+
+/// The reusable entries of a complete list.
+#[derive(Debug)]
+pub(crate) struct Elements {
+    text: Bytes,
+    entries: Vec<Element>,
+}
+
+impl Collection {
+    /// `previous` must come from the same query, with the same visibility and in the same history.
+    pub(crate) fn new(max_bytes: usize, previous: Option<Arc<Elements>>) -> Self {
+        Self {
+            max_bytes,
+            previous,
+            len_bytes: AtomicUsize::new(0),
+            entries: Mutex::default(),
+        }
+    }
+
+    /// Returns the size of the list so far.
+    pub(crate) fn len_bytes(&self) -> usize {
+        self.len_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the reusable entries of the completed list `text`, if it has any.
+    pub(crate) fn take_elements(&self, text: Bytes) -> Option<Arc<Elements>> {
+        let entries = std::mem::take(&mut *self.entries.lock());
+        (!entries.is_empty()).then(|| Arc::new(Elements { text, entries }))
+    }
+}
 
 /// Encodes the entries of a JSON list.
 pub(crate) struct ListWriter {
@@ -52,6 +103,11 @@ pub(crate) struct ListWriter {
     /// time slice.
     slice_end: Option<Instant>,
     exchange: Arc<Mutex<Exchange>>,
+    collection: Option<Arc<Collection>>,
+    /// The reusable entries so far, if the list is collected.
+    elements: Vec<Element>,
+    /// The position in the previous version at which the next unchanged entry is expected.
+    reuse_from: usize,
 }
 
 /// The data that passes between a [`ListWriter`] and its [`ListEncoder`].
@@ -62,6 +118,8 @@ struct Exchange {
     /// The value that the writer is waiting for, and the size of the writer's buffer.
     wanted: Option<(LargeValue, usize)>,
     loaded: Option<LoadedValue>,
+    /// Taken by the writer when it starts.
+    collection: Option<Arc<Collection>>,
 }
 
 impl ListWriter {
@@ -78,13 +136,16 @@ impl ListWriter {
         let written = self.buffer.len();
         if self.buffer.capacity() - written < written / 8 + 256 {
             // Grow faster than `Vec` does by default, because each reallocation copies the buffer.
-            self.buffer
-                .reserve((3 * written + 1024).min(self.flush_threshold_bytes));
+            self.buffer.reserve(
+                (3 * written + 1024).min(self.flush_threshold_bytes.min(written.max(BUFFERED_MAX_BYTES))),
+            );
         }
         write(&mut self.buffer);
         let len = self.buffer.len();
         let is_full = len >= self.flush_threshold_bytes;
-        if is_full || len >= self.chunk_ends.last().unwrap_or(&0) + CHUNK_BYTES {
+        if let Some(collection) = &self.collection {
+            collection.len_bytes.store(len, Ordering::Relaxed);
+        } else if is_full || len >= self.chunk_ends.last().unwrap_or(&0) + CHUNK_BYTES {
             self.chunk_ends.push(len);
         }
         if !is_full {
@@ -94,6 +155,43 @@ impl ListWriter {
         let text = std::mem::take(&mut self.buffer);
         self.exchange.lock().output = (text, std::mem::take(&mut self.chunk_ends));
         YieldPoint(true)
+    }
+
+    /// Appends the entry that `write` produces, unless it writes nothing. If the previous version of the list had an entry
+    /// with the same `version`, copies that one instead. `version` must therefore identify the entry, and change whenever
+    /// the result of `write` can.
+    pub(crate) fn reusable_entry(
+        &mut self,
+        version: impl Hash,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> YieldPoint {
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        let collection = self.collection.clone();
+        let hash = collection.as_ref().map(|_| HASHER.hash_one(version));
+        let previous = collection
+            .as_ref()
+            .and_then(|collection| collection.previous.as_deref());
+        let unchanged = previous.and_then(|previous| {
+            let mut candidates = previous.entries[self.reuse_from..].iter().take(REUSE_WINDOW);
+            self.reuse_from += candidates.position(|(other, _)| Some(*other) == hash)? + 1;
+            Some(&previous.text[previous.entries[self.reuse_from - 1].1.clone()])
+        });
+        let (had_entries, mut range) = (self.has_entries, 0..0);
+        let pause = self.entry(|out| {
+            let start = out.len();
+            match unchanged {
+                Some(text) => out.extend_from_slice(text),
+                None => write(out),
+            }
+            if out.len() > start {
+                range = start..out.len();
+            } else if had_entries {
+                out.pop();
+            }
+        });
+        self.has_entries = had_entries || !range.is_empty();
+        self.elements.extend(hash.map(|hash| (hash, range)));
+        pause
     }
 
     /// Appends an entry like [`Self::entry`], and passes the contents of `value` to `write`. If the value is on disk,
@@ -182,9 +280,7 @@ pub(crate) struct ListEncoder {
     ready_chunks: VecDeque<Vec<u8>>,
     encoding: Pin<Box<dyn Future<Output = ()> + Send>>,
     exchange: Arc<Mutex<Exchange>>,
-    /// Key under which this list's encoded chunks are cached and shared with concurrent responses. Lists with
-    /// the same key must encode to the same bytes.
-    pub(super) cache_key: Option<ListKey>,
+    is_started: bool,
     /// The caller whose share of the limits on streamed responses this list uses.
     pub(crate) caller: Option<CallerId>,
     /// Whether the list holds the results of a committed transaction.
@@ -206,8 +302,8 @@ pub(crate) enum ListStep {
     Pending,
 }
 
-/// Returns a reply with a JSON array whose entries `walk` writes.
-pub(crate) fn json_array<F>(walk: impl FnOnce(ListWriter) -> F) -> Reply
+/// Returns a reply with a JSON array whose entries `walk` writes. Nothing is encoded before [`Reply::started`].
+pub(crate) fn json_array<F>(walk: impl FnOnce(ListWriter) -> F + Send + 'static) -> Reply
 where
     F: Future<Output = ListWriter> + Send + 'static,
 {
@@ -219,21 +315,21 @@ where
 pub(crate) fn embedded_json_array<F>(
     head: impl Into<Vec<u8>>,
     tail: impl Into<Bytes>,
-    walk: impl FnOnce(ListWriter) -> F,
+    walk: impl FnOnce(ListWriter) -> F + Send + 'static,
 ) -> Reply
 where
     F: Future<Output = ListWriter> + Send + 'static,
 {
-    ListEncoder::new(head.into(), tail.into(), walk).into_reply()
+    Reply::list(ListEncoder::new(head.into(), tail.into(), walk))
 }
 
 impl ListEncoder {
-    fn new<F>(head: Vec<u8>, tail: Bytes, walk: impl FnOnce(ListWriter) -> F) -> Self
+    fn new<F>(head: Vec<u8>, tail: Bytes, walk: impl FnOnce(ListWriter) -> F + Send + 'static) -> Self
     where
         F: Future<Output = ListWriter> + Send + 'static,
     {
         let exchange = Arc::<Mutex<Exchange>>::default();
-        let walking = walk(ListWriter {
+        let mut writer = ListWriter {
             buffer: head,
             flush_threshold_bytes: BUFFERED_MAX_BYTES,
             chunk_ends: Vec::new(),
@@ -241,20 +337,46 @@ impl ListEncoder {
             rows: 0,
             slice_end: None,
             exchange: Arc::clone(&exchange),
-        });
+            collection: None,
+            elements: Vec::new(),
+            reuse_from: 0,
+        };
         let encoding = async move {
-            let mut writer = walking.await;
+            writer.collection = writer.exchange.lock().collection.take();
+            if let Some(collection) = &writer.collection {
+                writer.flush_threshold_bytes = collection.max_bytes;
+                let previous_len = collection.previous.as_ref().map(|previous| previous.text.len());
+                writer
+                    .buffer
+                    .reserve(previous_len.map_or(0, |len| len + len / 6 + 4096));
+            }
+            let mut writer = walk(writer).await;
             writer.buffer.extend_from_slice(&tail);
+            if let Some(collection) = &writer.collection {
+                if writer.buffer.capacity() > writer.buffer.len() / 4 * 5 + 4096 {
+                    writer.buffer.shrink_to_fit();
+                }
+                *collection.entries.lock() = writer.elements;
+            }
             writer.exchange.lock().output = (writer.buffer, Vec::new());
         };
         Self {
             ready_chunks: VecDeque::new(),
             encoding: Box::pin(encoding),
             exchange,
-            cache_key: None,
+            is_started: false,
             caller: None,
             is_committed: false,
         }
+    }
+
+    /// Makes a list that has not started encode into `collection`.
+    pub(super) fn collect_into(&self, collection: &Arc<Collection>) {
+        self.exchange.lock().collection = Some(Arc::clone(collection));
+    }
+
+    pub(super) fn is_started(&self) -> bool {
+        self.is_started
     }
 
     /// Encodes one step, and returns a buffered reply if that completes the list.
@@ -310,6 +432,7 @@ impl ListEncoder {
         if let Some(chunk) = self.pop_ready_chunk() {
             return ListStep::Chunk(chunk);
         }
+        self.is_started = true;
         let polled = self
             .encoding
             .as_mut()
@@ -348,6 +471,39 @@ mod tests {
                 writer
             },
         )
+        .started()
+    }
+
+    /// Collects the list of the numbers in `rows`, without the zeros. Returns its text, the rows that had to be encoded,
+    /// and its elements.
+    fn collect(rows: &[u8], previous: Option<Arc<Elements>>) -> (String, Vec<u8>, Option<Arc<Elements>>) {
+        let (rows, encoded) = (rows.to_vec(), Arc::new(Mutex::new(Vec::new())));
+        let (log, collection) = (Arc::clone(&encoded), Arc::new(Collection::new(1 << 20, previous)));
+        let list = json_array(async move |mut writer: ListWriter| {
+            for row in rows {
+                let write = |out: &mut Vec<u8>| {
+                    log.lock().push(row);
+                    out.extend((row > 0).then_some(b'0' + row));
+                };
+                writer.reusable_entry(row, write).await;
+            }
+            writer
+        });
+        let text = list.collected_into(&collection).body_text();
+        let encoded = encoded.lock().clone();
+        (text.clone(), encoded, collection.take_elements(text.into()))
+    }
+
+    #[test]
+    fn unchanged_entries_are_copied_from_the_previous_version() {
+        let (text, encoded, first) = collect(&[0, 1, 2, 3, 4], None);
+        assert_eq!((&*text, encoded.len()), ("[1,2,3,4]", 5));
+
+        let (text, encoded, second) = collect(&[9, 0, 1, 8, 4], first);
+        assert_eq!((&*text, encoded), ("[9,1,8,4]", vec![9, 8]));
+
+        let (text, encoded, _) = collect(&[0, 8], second);
+        assert_eq!((&*text, encoded), ("[8]", vec![]));
     }
 
     #[test]

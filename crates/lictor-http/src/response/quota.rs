@@ -8,6 +8,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 /// The highest ratio of one caller's use to the unused capacity.
@@ -25,8 +26,8 @@ impl CallerId {
 }
 
 /// The use of one limited resource, in total and by caller. Use without a caller, as when ACLs are disabled, is
-/// bounded only by the limit itself.
-#[derive(Debug, Default)]
+/// bounded only by the limit itself. Clones share their counts.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Quota(Arc<Mutex<Usage>>);
 
 #[derive(Debug, Default)]
@@ -74,6 +75,25 @@ impl Quota {
         usage
             .admits(caller, limit)
             .then(|| self.add(&mut usage, caller, amount))
+    }
+
+    /// Counts the length of `bytes` as used by `caller`, until the last clone of the result is dropped.
+    pub(crate) fn track(&self, caller: Option<CallerId>, bytes: Bytes) -> Bytes {
+        struct Tracked {
+            bytes: Bytes,
+            _charge: Charge,
+        }
+
+        impl AsRef<[u8]> for Tracked {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+
+        Bytes::from_owner(Tracked {
+            _charge: self.charge(caller, bytes.len()),
+            bytes,
+        })
     }
 
     fn add(&self, usage: &mut Usage, caller: Option<CallerId>, amount: usize) -> Charge {

@@ -2,9 +2,7 @@
 //! headers are set here.
 
 use std::fmt;
-use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -13,20 +11,15 @@ use hyper::{Response, StatusCode};
 use lictor_node::ReadMeta;
 use lictor_state::{CachePolicy, KvRow, LargeValue, Value, ValueBytes, ValueError};
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use super::body::{Body, ChunkReceiver};
-use super::cache_key::ListKey;
-use super::compress;
-use super::json_list_encoder::ListEncoder;
+use super::compress::{self, GZIP_INLINE_MAX_BYTES, GZIP_MIN_BYTES};
+use super::json_list_encoder::{Collection, ListEncoder};
 use super::quota::CallerId;
+use super::rendering::{Rendering, X_BASE, X_RENDERING};
 use super::value_reader::ValueReader;
 use crate::wire::json;
-
-/// Bodies smaller than this are never compressed, as in Consul.
-const GZIP_MIN_BYTES: usize = 1400;
-/// Largest body that is compressed on the request's thread. Larger bodies are compressed chunk by chunk on
-/// the thread pool for streamed responses.
-const GZIP_INLINE_MAX_BYTES: usize = 64 * 1024;
 
 const X_INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 const X_KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
@@ -142,8 +135,6 @@ pub(crate) struct Reply {
     /// Whether the body is too large to compress on the request's thread and will be compressed while it is
     /// streamed.
     is_gzip_deferred: bool,
-    /// Identifies the body among those whose compressed chunks are cached. See [`Self::shared`].
-    shared_id: Option<NonZeroU64>,
     /// The caller whose share of the limits the body uses if it is streamed.
     caller: Option<CallerId>,
     /// Whether the reply is the result of a committed write.
@@ -159,7 +150,6 @@ impl Reply {
             extra: Vec::new(),
             is_formatted: false,
             is_gzip_deferred: false,
-            shared_id: None,
             caller: None,
             is_committed: false,
         }
@@ -248,24 +238,58 @@ impl Reply {
         Ok(self)
     }
 
-    /// Sets the key under which the encoded chunks of a streamed list are cached, so that concurrent
-    /// responses with the same key share them.
-    pub(crate) fn with_cache_key(self, key: impl FnOnce() -> ListKey) -> Self {
-        if let Payload::List(list, _) = &self.payload
-            && let Some(list) = &mut *list.lock()
-        {
-            list.cache_key = Some(key());
+    /// Encodes the first step of a list, which completes most lists. Has no effect on other replies, or the second time.
+    pub(crate) fn started(mut self) -> Self {
+        if let Payload::List(list, _) = &self.payload {
+            let list = list.lock().take_if(|list| !list.is_started());
+            if let Some(list) = list {
+                self.payload = list.into_reply().payload;
+            }
         }
         self
     }
 
-    /// Lets the clones of a formatted reply share the work of a deferred compression.
-    pub(crate) fn shared(mut self) -> Self {
-        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-        if self.is_gzip_deferred {
-            self.shared_id = NonZeroU64::new(NEXT_ID.fetch_add(1, Ordering::Relaxed));
+    /// Makes a list that has not started encode into `collection`.
+    pub(crate) fn collected_into(self, collection: &Arc<Collection>) -> Self {
+        if let Payload::List(list, _) = &self.payload
+            && let Some(list) = &*list.lock()
+        {
+            list.collect_into(collection);
         }
         self
+    }
+
+    /// Returns a complete body, or nothing if the body is streamed.
+    pub(crate) fn body_bytes(&self) -> Bytes {
+        match &self.payload {
+            Payload::Json(body) | Payload::Text(body) | Payload::Raw(body) => body.clone(),
+            _ => Bytes::new(),
+        }
+    }
+
+    /// Replaces a complete body with one that is sent verbatim.
+    pub(crate) fn with_final_body(mut self, final_body: Bytes, is_compressed: bool) -> Self {
+        if let Payload::Json(body) | Payload::Text(body) | Payload::Raw(body) = &mut self.payload {
+            *body = final_body;
+        }
+        if is_compressed {
+            self = self.with_header(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        self.verbatim()
+    }
+
+    /// Names the body's rendering, so that a client agent can use it as a base.
+    pub(crate) fn labelled(mut self, rendering: &Rendering) -> Self {
+        self.extra
+            .extend(rendering.label().map(|label| (X_RENDERING, label)));
+        self
+    }
+
+    /// Replaces a complete body with its delta from the rendering `base`.
+    pub(crate) fn with_delta(mut self, delta: Bytes, base: Uuid) -> Self {
+        let base = HeaderValue::try_from(base.simple().to_string());
+        self.extra.extend(base.ok().map(|base| (X_BASE, base)));
+        self.with_final_body(delta, false)
     }
 
     /// Sets the caller whose share of the limits the body uses if it is streamed.
@@ -480,7 +504,7 @@ impl Reply {
         }
         let buffered = |body: Bytes| {
             if self.is_gzip_deferred {
-                return compress_while_streaming(body, self.shared_id);
+                return compress_while_streaming(body);
             }
             Body::Buffered(Full::new(body))
         };
@@ -542,14 +566,12 @@ impl Reply {
     }
 }
 
-fn compress_while_streaming(body: Bytes, shared_id: Option<NonZeroU64>) -> Body {
+fn compress_while_streaming(body: Bytes) -> Body {
     let format = BodyFormat {
         indent: Indent::None,
         gzip: true,
     };
-    let mut list = ListEncoder::from_bytes(body);
-    list.cache_key = shared_id.map(ListKey::Shared);
-    Body::PendingList(Box::new(list), format)
+    Body::PendingList(Box::new(ListEncoder::from_bytes(body)), format)
 }
 
 fn insert_policy(headers: &mut HeaderMap, policy: AclPolicyHeader) {

@@ -22,9 +22,11 @@ use lictor_state::{Dirty, State};
 use tokio::sync::watch;
 use tokio::time::Sleep;
 
+use crate::request::acl::ReadScope;
 use crate::request::api_state::ApiState;
 use crate::request::context::{ReadOptions, RequestContext};
 use crate::request::position::{Cursor, Position, X_NEXT, X_POSITION};
+use crate::request::response_cache::Version;
 use crate::response::error::ApiError;
 use crate::response::quota::Charge;
 use crate::response::reply::{QueryHeaders, Reply};
@@ -48,6 +50,12 @@ pub(crate) trait View {
 
     /// Renders the response, without the headers that [`read`] adds.
     fn render(&self, state: &Arc<State>) -> Reply;
+
+    /// Returns how requests can share the response for `state`, or `None` if each must render its own. `is_woken` tells
+    /// whether the request has waited for a change.
+    fn sharing(&self, _state: &State, _is_woken: bool) -> Option<Sharing<'_>> {
+        None
+    }
 
     /// Returns the kind of response that this query has.
     fn kind(&self) -> ViewKind {
@@ -89,10 +97,62 @@ pub(crate) enum ViewKind {
     Changes,
 }
 
+/// The inputs of a response, other than its request. The response must depend on nothing else, such as the time or
+/// another permission.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sharing<'a> {
+    pub(crate) scope: ReadScope<'a>,
+    /// The index of the last change that can affect the response. Unlike [`View::index`], it must never return to an
+    /// earlier value, and must count the changes to hidden rows.
+    pub(crate) index: u64,
+    /// The version of any data outside the state.
+    pub(crate) variant: u64,
+}
+
+impl<'a> Sharing<'a> {
+    pub(crate) fn new(scope: ReadScope<'a>, index: u64) -> Self {
+        Self {
+            scope,
+            index,
+            variant: 0,
+        }
+    }
+
+    /// Returns the sharing of a response that any change can affect.
+    pub(crate) fn within_state(scope: ReadScope<'a>, state: &State) -> Self {
+        Self::new(scope, state.applied().0.0)
+    }
+}
+
+/// A [`FnView`] whose responses are shared. A third closure implements [`View::sharing`].
+pub(crate) struct SharedView<I, R, S>(FnView<I, R>, S);
+
+impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply, S: Fn(&State) -> Sharing<'static>> View
+    for SharedView<I, R, S>
+{
+    fn index(&self, state: &State) -> u64 {
+        self.0.index(state)
+    }
+
+    fn render(&self, state: &Arc<State>) -> Reply {
+        self.0.render(state)
+    }
+
+    fn sharing(&self, state: &State, _: bool) -> Option<Sharing<'_>> {
+        Some((self.1)(state))
+    }
+}
+
 /// A [`View`] built from two closures: one computes the `X-Consul-Index`, the other renders the response.
 pub(crate) struct FnView<I, R> {
     pub(crate) index: I,
     pub(crate) render: R,
+}
+
+impl<I, R> FnView<I, R> {
+    pub(crate) fn shared<S: Fn(&State) -> Sharing<'static>>(self, sharing: S) -> SharedView<I, R, S> {
+        SharedView(self, sharing)
+    }
 }
 
 impl<I: Fn(&State) -> u64, R: Fn(&Arc<State>) -> Reply> View for FnView<I, R> {
@@ -122,44 +182,48 @@ pub(crate) async fn read(
     ctx.authz()
         .check_token()
         .map_err(ApiError::with_failed_read_headers)?;
-    if options.cursor.index == 0 {
-        let reply = {
-            let state = ctx.api.node.view();
-            let reply = view
-                .render_for(&state, meta)
-                .unwrap_or_else(|| view.render(&state));
-            ctx.api
-                .read_values(with_headers(reply, ctx, view, &state, meta), ctx.authz())
-        };
-        return reply.await;
-    }
-    let due = block(ctx, &options, topics, view).await?;
+    let due = if options.cursor.index == 0 {
+        Due {
+            state: Arc::clone(&ctx.api.node.view()),
+            meta,
+            since: 0,
+            is_changed: true,
+            has_slept: false,
+        }
+    } else {
+        block(ctx, &options, topics, view).await?
+    };
     // Box this future to keep a sleeping query small.
     Box::pin(respond(ctx, view, due)).await
 }
 
-/// Renders the response of a blocking query whose wait has ended.
+/// Renders the response of a read that need not wait any longer.
 async fn respond(ctx: &RequestContext, view: &impl View, due: Due) -> Result<Reply, ApiError> {
-    let (api, state) = (&*ctx.api, &due.state);
-    let meta = api.node.leader_contact();
-    let render = async {
-        let reply = api
-            .read_values(view.render_since(state, due.since), ctx.authz())
-            .await?;
-        Ok(ctx.authz().mark_if_filtered(reply))
+    let (api, state, meta) = (&*ctx.api, &due.state, due.meta);
+    let render = || view.render_since(state, due.since);
+    let lookup = || {
+        let sharing = view.sharing(state, due.has_slept)?;
+        let version = Version {
+            index: sharing.index,
+            variant: sharing.variant.max(due.since),
+        };
+        ctx.cache_lookup(state, sharing.scope, version, due.has_slept)
     };
     let reply = if !due.is_changed && ctx.is_stream() {
         Reply::unchanged()
     } else if let Some(reply) = view.render_for(state, meta) {
         reply
-    } else if due.has_slept {
-        // Identical queries that were woken by the same change share one rendered response.
-        let key = ctx.cache_key(state, due.index, due.since);
-        api.response_cache.get_or_render(key, render).await?
+    } else if let Some(lookup) = lookup()
+        && let Some(reply) = api.response_cache.get(lookup, &api.writer_pool, render).await
+    {
+        reply
     } else {
-        render.await?
+        render()
     };
-    Ok(with_headers(reply, ctx, view, state, meta))
+    let reply = with_headers(reply, ctx, view, state, meta);
+    // A response that waits for the disk must not keep more of an old state alive than it reads.
+    drop(due);
+    api.read_values(reply, ctx.authz()).await
 }
 
 /// Waits until the query must respond. As a separate future, it shares its memory with the read barrier's.
@@ -291,7 +355,7 @@ fn with_headers(
 /// The result with which a blocking query must respond.
 struct Due {
     state: Arc<State>,
-    index: u64,
+    meta: ReadMeta,
     /// The argument of [`View::render_since`].
     since: u64,
     is_changed: bool,
@@ -337,7 +401,7 @@ impl Seen {
         let has_base = view.kind() == ViewKind::Changes && !is_foreign;
         Some(Due {
             state: Arc::clone(&state),
-            index,
+            meta: ctx.api.node.leader_contact(),
             since: if has_base { self.cursor.index } else { 0 },
             is_changed,
             has_slept: wait.timer.is_some(),

@@ -12,12 +12,12 @@ use lictor_proto::v1::{Deregister, NodeRow, Register, ServiceRow};
 use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 
-use crate::request::acl::{Access, Permit, RequestAuthorizer, Resource};
+use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource};
 use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
-use crate::routes::blocking_query::{self, FnView};
+use crate::routes::blocking_query::{self, FnView, Sharing};
 use crate::routes::catalog_acl;
 use crate::wire;
 use crate::wire::catalog_json::{CatalogService, Service};
@@ -57,21 +57,24 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
             let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
             json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for near in selector.passes() {
-                    for node in state.nodes() {
-                        let is_included = selector.is_in_pass(near, node)
-                            && selector.includes_node(node)
-                            && selector.matches(&**node);
-                        out.row(is_included, |text| {
-                            json::push(text, &wire::catalog_json::Node::from_row(node));
-                        })
-                        .await;
+                    for node in selector.candidate_nodes(&state) {
+                        if !(selector.is_in_pass(near, node) && selector.includes_node(node)) {
+                            out.skip_row().await;
+                            continue;
+                        }
+                        let write = |text: &mut _| {
+                            if selector.matches(&**node) {
+                                json::push(text, &wire::catalog_json::Node::from_row(node));
+                            }
+                        };
+                        out.reusable_entry((&node.node, node.modify_index), write).await;
                     }
                 }
                 out
             })
         },
     };
-    params.read(&ctx, Topic::Row(WatchScope::Nodes, b""), &view).await
+    params.read(&ctx, Topic::Row(WatchScope::Nodes, b""), view).await
 }
 
 /// Handles `GET /v1/catalog/services`: returns each service name with the tags of all its instances.
@@ -88,7 +91,15 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
                 let mut names: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
                 // This list needs no permission on nodes, so an unreadable node counts as one without content.
                 let blank = NodeRow::default();
-                for service in state.services() {
+                let instances: Box<dyn Iterator<Item = _> + Send> = if selector.has_meta() {
+                    let nodes = selector.candidate_nodes(&state);
+                    Box::new(nodes.flat_map(|node| state.services_of_node(&node.node)))
+                } else if selects_nodes {
+                    state.services()
+                } else {
+                    state.services_with_distinct_tags()
+                };
+                for service in instances {
                     let stored = selects_nodes.then(|| state.node(&service.node)).flatten();
                     let stored = stored.map_or(&blank, |node| &**node);
                     let is_visible = selects_nodes && selector.reader.can_see(Resource::Node(&stored.node));
@@ -112,7 +123,7 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
         },
     };
     params
-        .read_cached(&ctx, Topic::Row(WatchScope::Services, b""), &view)
+        .read_cached(&ctx, Topic::Row(WatchScope::Services, b""), view)
         .await
 }
 
@@ -134,10 +145,13 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
                             out.skip_row().await;
                             continue;
                         };
-                        let is_included = selector.matches(&catalog::CatalogService { node, service });
-                        let encode =
-                            |text: &mut _| json::push(text, &CatalogService::from_rows(node, service));
-                        out.row(is_included, encode).await;
+                        let write = |text: &mut _| {
+                            if selector.matches(&catalog::CatalogService { node, service }) {
+                                json::push(text, &CatalogService::from_rows(node, service));
+                            }
+                        };
+                        let version = (&node.node, node.modify_index, &service.id, service.modify_index);
+                        out.reusable_entry(version, write).await;
                     }
                 }
                 out
@@ -148,7 +162,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
         .read_cached(
             &ctx,
             Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
-            &view,
+            view,
         )
         .await
 }
@@ -156,7 +170,8 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/catalog/node/:node`. Responds with `null` for an unknown node.
 pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
-    let params = ListParams::new(&ctx, catalog::SERVICE)?;
+    // The name can also be a node ID, whose index does not cover the node's services.
+    let params = ListParams::new(&ctx, catalog::SERVICE)?.also_depending_on(WatchScope::Node);
     let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
@@ -185,7 +200,7 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
         .read(
             &ctx,
             Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
-            &view,
+            view,
         )
         .await
 }
@@ -193,7 +208,8 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
 /// Handles `GET /v1/catalog/node-services/:node`: returns a node with its services as a list.
 pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing node name")?;
-    let params = ListParams::new(&ctx, catalog::SERVICE)?;
+    // The name can also be a node ID, whose index does not cover the node's services.
+    let params = ListParams::new(&ctx, catalog::SERVICE)?.also_depending_on(WatchScope::Node);
     let view = FnView {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
@@ -228,7 +244,7 @@ pub(crate) async fn node_services(ctx: RequestContext) -> Result<Reply, ApiError
         .read(
             &ctx,
             Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
-            &view,
+            view,
         )
         .await
 }
@@ -249,7 +265,7 @@ pub(super) async fn empty_mesh_list(ctx: &RequestContext, params: &ListParams) -
         render: |_: &Arc<State>| Reply::json_bytes(&b"[]"[..]),
     };
     params
-        .read_cached(ctx, Topic::Row(WatchScope::Services, b""), &view)
+        .read_cached(ctx, Topic::Row(WatchScope::Services, b""), view)
         .await
 }
 
@@ -393,6 +409,8 @@ pub(super) struct ListParams {
     pub(super) selector: Arc<CatalogFilter>,
     /// Whether a change to a node can change the result, although the list's own index does not cover nodes.
     depends_on_nodes: bool,
+    /// Other rows that can change the result, although they wake no query.
+    other_input: Option<WatchScope>,
 }
 
 /// Selects the rows of a list by `?filter`, `?node-meta`, `?tag` and ACL permissions, and orders them by
@@ -470,6 +488,7 @@ impl ListParams {
             options,
             selector: Arc::new(selector),
             depends_on_nodes: false,
+            other_input: None,
         })
     }
 
@@ -485,6 +504,12 @@ impl ListParams {
     /// must compute its index with [`Self::index`].
     pub(super) fn joined_with_nodes(mut self) -> Self {
         self.depends_on_nodes = !self.selector.meta.is_empty();
+        self
+    }
+
+    /// Declares that a change in `scope` can change the result without raising the list's index.
+    pub(super) fn also_depending_on(mut self, scope: WatchScope) -> Self {
+        self.other_input = Some(scope);
         self
     }
 
@@ -506,11 +531,20 @@ impl ListParams {
         &self,
         ctx: &RequestContext,
         topic: Topic<'_>,
-        view: &impl blocking_query::View,
+        view: FnView<impl Fn(&State) -> u64, impl Fn(&Arc<State>) -> Reply>,
     ) -> Result<Reply, ApiError> {
         let topics = [topic, Topic::Row(WatchScope::Nodes, b"")];
         let topics = &topics[..=usize::from(self.depends_on_nodes)];
-        let reply = blocking_query::read(ctx, self.options, topics, view).await?;
+        let FnView { index, render } = view;
+        let view = FnView {
+            index: &index,
+            render,
+        }
+        .shared(|state| {
+            let other = self.other_input.map_or(0, |scope| state.scope_index(scope).0);
+            Sharing::new(ReadScope::Catalog, index(state).max(other))
+        });
+        let reply = blocking_query::read(ctx, self.options, topics, &view).await?;
         Ok(reply.with_effective_consistency(self.options.effective_consistency()))
     }
 
@@ -523,7 +557,7 @@ impl ListParams {
         &self,
         ctx: &RequestContext,
         topic: Topic<'_>,
-        view: &impl blocking_query::View,
+        view: FnView<impl Fn(&State) -> u64, impl Fn(&Arc<State>) -> Reply>,
     ) -> Result<Reply, ApiError> {
         Ok(with_cache_headers(ctx, self.read(ctx, topic, view).await?))
     }
@@ -534,6 +568,21 @@ impl CatalogFilter {
     /// evaluation cannot fail.
     pub(super) fn matches(&self, row: &dyn Row) -> bool {
         self.filter.matches(row).unwrap_or(false)
+    }
+
+    pub(super) fn has_meta(&self) -> bool {
+        !self.meta.is_empty()
+    }
+
+    /// Returns the nodes that pass the first `?node-meta`, ordered by name.
+    pub(super) fn candidate_nodes<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> Box<dyn Iterator<Item = &'a Arc<NodeRow>> + Send + 'a> {
+        match self.meta.first() {
+            Some((key, value)) => state.nodes_with_meta(key, value),
+            None => state.nodes(),
+        }
     }
 
     fn meta_matches(&self, node: &NodeRow) -> bool {

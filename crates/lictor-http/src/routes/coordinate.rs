@@ -11,13 +11,17 @@ use lictor_state::{State, WatchScope};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
+use crate::request::acl::ReadScope;
 use crate::request::acl::{Access, Resource};
+use crate::request::api_state::ApiState;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
+use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::routes::blocking_query;
 use crate::routes::blocking_query::FnView;
-use crate::wire::json_decode;
+use crate::routes::blocking_query::Sharing;
+use crate::wire::{json, json_decode};
 
 /// Maximum body size of a coordinate update.
 const BODY_MAX_BYTES: usize = 64 * 1024;
@@ -28,8 +32,8 @@ fn origin() -> Value {
     json!({"Vec": [0, 0, 0, 0, 0, 0, 0, 0], "Error": 1.5, "Adjustment": 0, "Height": 1.0e-5})
 }
 
-fn node_coordinate(ctx: &RequestContext, node: &str) -> Value {
-    let stored = ctx.api.coordinates.get(node);
+fn node_coordinate(api: &ApiState, node: &str) -> Value {
+    let stored = api.coordinates.get(node);
     json!({"Node": node, "Segment": "", "Coord": stored.unwrap_or_else(origin)})
 }
 
@@ -95,14 +99,25 @@ pub(crate) async fn nodes(ctx: RequestContext) -> Result<Reply, ApiError> {
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::Nodes).0,
         render: |state: &Arc<State>| {
-            let nodes = state.nodes().filter(|node| can_read(&ctx, &node.node));
-            Reply::json(
-                &nodes
-                    .map(|node| node_coordinate(&ctx, &node.node))
-                    .collect::<Vec<_>>(),
-            )
+            let (state, api, reader) = (Arc::clone(state), Arc::clone(&ctx.api), ctx.authz().clone());
+            json_list_encoder::json_array(async move |mut out: ListWriter| {
+                let updates = api.coordinates.version();
+                for node in state.nodes() {
+                    if reader.can_read(Resource::Node(&node.node)) {
+                        let write = |text: &mut _| json::push(text, &node_coordinate(&api, &node.node));
+                        out.reusable_entry((&node.node, updates), write).await;
+                    } else {
+                        out.skip_row().await;
+                    }
+                }
+                out
+            })
         },
     };
+    let view = view.shared(|state| Sharing {
+        variant: ctx.api.coordinates.version(),
+        ..Sharing::new(ReadScope::Catalog, state.scope_index(WatchScope::Nodes).0)
+    });
     blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::Nodes, b"")], &view).await
 }
 
@@ -130,7 +145,7 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
             let node = state.node(&name).filter(|node| can_read(&ctx, &node.node));
             Reply::json(
                 &node
-                    .map(|node| node_coordinate(&ctx, &node.node))
+                    .map(|node| node_coordinate(&ctx.api, &node.node))
                     .into_iter()
                     .collect::<Vec<_>>(),
             )

@@ -25,12 +25,15 @@ use crate::request::kv_extensions;
 use crate::request::position::{Cursor, Position, X_POSITION};
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
+use crate::response::json_list_encoder::CHUNK_BYTES;
 use crate::response::quota::Charge;
 use crate::response::reply::{BodyFormat, JsonBody, Reply};
 use crate::routes::kv::changes_since_index;
 
 /// Maximum number of body chunks queued for the connection.
 const CHUNKS_MAX: usize = 2;
+/// Maximum size of an event that is copied into one chunk.
+const COPIED_MAX_BYTES: usize = 16 * 1024;
 
 /// Maximum time that a stream stays idle before a heartbeat is sent. Heartbeats let both sides detect a dead
 /// connection.
@@ -217,6 +220,15 @@ impl EventStream {
             JsonBody::Empty => {
                 self.send(format!("{head}event: missing\ndata: null\n\n").into())
                     .await
+            }
+            // A large list is shared with other responses, and must not be copied for each stream.
+            JsonBody::Buffered(json) if json.len() > COPIED_MAX_BYTES => {
+                self.send(format!("{head}data: ").into()).await?;
+                for start in (0..json.len()).step_by(CHUNK_BYTES) {
+                    self.send(json.slice(start..json.len().min(start + CHUNK_BYTES)))
+                        .await?;
+                }
+                self.send(Bytes::from_static(b"\n\n")).await
             }
             JsonBody::Buffered(json) => {
                 let event = [head.as_bytes(), b"data: ", &json, b"\n\n"].concat();

@@ -7,7 +7,7 @@ use lictor_node::Topic;
 use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
 use lictor_state::{State, WatchScope};
 
-use super::catalog::{ListParams, empty_mesh_list, required_name};
+use super::catalog::{CatalogFilter, ListParams, empty_mesh_list, required_name};
 use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -25,14 +25,14 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.node_index(&name).0,
         render: |state: &Arc<State>| {
             let name = name.clone();
-            checks(&params, state, None, move |state| state.checks_of_node(&name))
+            checks(&params, state, None, move |state, _| state.checks_of_node(&name))
         },
     };
     params
         .read(
             &ctx,
             Topic::Row(WatchScope::Node, name.to_lowercase().as_bytes()),
-            &view,
+            view,
         )
         .await
 }
@@ -41,7 +41,9 @@ pub(crate) async fn node(ctx: RequestContext) -> Result<Reply, ApiError> {
 /// checks.
 pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiError> {
     let name = required_name(&ctx, "Missing service name")?;
-    let params = ListParams::new(&ctx, catalog::CHECK)?.joined_with_nodes();
+    let params = ListParams::new(&ctx, catalog::CHECK)?
+        .joined_with_nodes()
+        .also_depending_on(WatchScope::Nodes);
     let view = FnView {
         index: |state: &State| {
             let mut index = state.service_index(&name).0;
@@ -53,7 +55,7 @@ pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiErro
         },
         render: |state: &Arc<State>| {
             let name = name.clone();
-            checks(&params, state, None, move |state| {
+            checks(&params, state, None, move |state, _| {
                 state.checks_by_service_name(&name)
             })
         },
@@ -62,7 +64,7 @@ pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiErro
         .read(
             &ctx,
             Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
-            &view,
+            view,
         )
         .await
 }
@@ -70,17 +72,29 @@ pub(crate) async fn service_checks(ctx: RequestContext) -> Result<Reply, ApiErro
 /// Handles `GET /v1/health/state/:state`. The state `any` matches all checks.
 pub(crate) async fn state(ctx: RequestContext) -> Result<Reply, ApiError> {
     let status = required_name(&ctx, "Missing check state")?;
-    let params = ListParams::new(&ctx, catalog::CHECK)?.joined_with_nodes();
+    let params = ListParams::new(&ctx, catalog::CHECK)?
+        .joined_with_nodes()
+        .also_depending_on(WatchScope::Nodes);
     let view = FnView {
         index: |state: &State| params.index(state, state.scope_index(WatchScope::Checks).0),
         render: |state: &Arc<State>| {
             let status = (status != "any").then(|| status.clone());
-            checks(&params, state, status, State::checks)
+            checks(
+                &params,
+                state,
+                status.clone(),
+                move |state, selector| match status.as_deref() {
+                    Some(status) if status != "passing" => state.checks_with_status(status),
+                    _ if selector.has_meta() => {
+                        let nodes = selector.candidate_nodes(state);
+                        Box::new(nodes.flat_map(|node| state.checks_of_node(&node.node)))
+                    }
+                    _ => state.checks(),
+                },
+            )
         },
     };
-    params
-        .read(&ctx, Topic::Row(WatchScope::Checks, b""), &view)
-        .await
+    params.read(&ctx, Topic::Row(WatchScope::Checks, b""), view).await
 }
 
 /// Handles `GET /v1/health/service/:service`: returns instances with their service and node checks.
@@ -108,16 +122,23 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
                             out.skip_row().await;
                             continue;
                         };
-                        let checks = instance_and_node_checks(&state, service);
-                        let is_eligible = !passing || checks.iter().all(|check| check.status == "passing");
-                        let row = catalog::ServiceHealth {
-                            node,
-                            service,
-                            checks: &checks,
+                        let write = |text: &mut _| {
+                            let checks = &instance_and_node_checks(&state, service);
+                            let is_eligible =
+                                !passing || checks.iter().all(|check| check.status == "passing");
+                            if is_eligible
+                                && selector.matches(&catalog::ServiceHealth {
+                                    node,
+                                    service,
+                                    checks,
+                                })
+                            {
+                                push_instance(text, node, service, checks);
+                            }
                         };
-                        let is_included = is_eligible && selector.matches(&row);
-                        out.row(is_included, |text| push_instance(text, node, service, &checks))
-                            .await;
+                        // The node's index covers its services and checks.
+                        let version = (&node.node, &service.id, state.node_index(&node.node).0);
+                        out.reusable_entry(version, write).await;
                     }
                 }
                 out
@@ -128,7 +149,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
         .read_cached(
             &ctx,
             Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
-            &view,
+            view,
         )
         .await
 }
@@ -189,24 +210,30 @@ type Checks<'a> = Box<dyn Iterator<Item = &'a Arc<CheckRow>> + Send + 'a>;
 /// if it is set.
 fn checks<R>(params: &ListParams, state: &Arc<State>, status: Option<String>, rows: R) -> Reply
 where
-    R: for<'a> Fn(&'a State) -> Checks<'a> + Send + 'static,
+    R: for<'a> Fn(&'a State, &'a CatalogFilter) -> Checks<'a> + Send + Sync + 'static,
 {
     let (state, selector) = (Arc::clone(state), Arc::clone(&params.selector));
     json_list_encoder::json_array(async move |mut out: ListWriter| {
         for near in selector.passes() {
-            for check in rows(&state) {
+            for check in rows(&state, &selector) {
                 // As in Consul, a hidden check marks the response as filtered only if it has the status.
                 let is_included = status.as_ref().is_none_or(|status| check.status == *status)
                     && state
                         .node(&check.node)
                         .is_some_and(|node| selector.is_in_pass(near, node) && selector.includes_node(node))
                     && (check.service_name.is_empty()
-                        || selector.reader.can_read(Resource::Service(&check.service_name)))
-                    && selector.matches(&**check);
-                out.row(is_included, |text| {
-                    json::push(text, &wire::catalog_json::Check::for_list(check));
-                })
-                .await;
+                        || selector.reader.can_read(Resource::Service(&check.service_name)));
+                if !is_included {
+                    out.skip_row().await;
+                    continue;
+                }
+                let write = |text: &mut _| {
+                    if selector.matches(&**check) {
+                        json::push(text, &wire::catalog_json::Check::for_list(check));
+                    }
+                };
+                out.reusable_entry((&check.node, &check.check_id, check.modify_index), write)
+                    .await;
             }
         }
         out

@@ -12,17 +12,16 @@ use lictor_proto::{Command, HISTORY_CLUSTER_VERSION, v1};
 use lictor_state::{ApplyError, KeySelector, KvRow, Outcome, State};
 use tokio::time::Instant;
 
-use crate::request::acl::{Access, Permit, RequestAuthorizer, Resource};
+use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
 use crate::request::kv_extensions::{self, HistoryRead, KvExtensions};
 use crate::request::query_string::Query;
 use crate::request::route::HandlerFuture;
-use crate::response::cache_key::{KvListKey, ListKey};
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
-use crate::routes::blocking_query::{self, View, ViewKind};
+use crate::routes::blocking_query::{self, Sharing, View, ViewKind};
 use crate::routes::lock_queue;
 use crate::wire::kv_json::{push_row, row_len_bound};
 use lictor_proto::go_compat;
@@ -37,9 +36,11 @@ mod write_diagnostics;
 /// Number of bytes by which a chunked body may exceed the value size limit. As in Consul, the exact limit is
 /// checked only against `Content-Length`.
 const CHUNKED_SLACK_BYTES: usize = 64 * 1024;
+/// Size of a value below which the watchers of its key encode it faster than they would share a response.
+const SHARED_VALUE_MIN_BYTES: usize = 1024;
 
-/// Serves a KV read synchronously, or returns `None` if it has to wait, for example for a change, the leader
-/// or the disk. This is the server's hottest path.
+/// Serves the read of one key synchronously, or returns `None` for a list or if the read has to wait, for
+/// example for a change, the leader or the disk. This is the server's hottest path.
 pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
     let parsed_headers = ParsedHeaders::parse(headers);
     let planned = context::read_options(query, parsed_headers, &api.limits).and_then(|options| {
@@ -56,13 +57,14 @@ pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &H
     let needs_handler = |extensions: &KvExtensions<'_>| {
         extensions.is_changed || extensions.history.is_some() || kv_extensions::is_expensive_read(query)
     };
-    if options.cursor.index != 0 || view.extensions.as_deref().is_some_and(needs_handler) {
+    let is_list = !matches!(view.mode, ReadMode::Single { .. });
+    if is_list || options.cursor.index != 0 || view.extensions.as_deref().is_some_and(needs_handler) {
         return None;
     }
     let read_meta = api.node.try_read(options.consistency)?;
     let state = api.node.view();
     let token = || context::token(query, headers);
-    let is_plain = matches!(view.mode, ReadMode::Single { .. }) && view.extensions.is_none();
+    let is_plain = view.extensions.is_none();
     if !(is_plain && api.acl.allows_cached_key_read(&state, key, token)) {
         view.reader = RequestAuthorizer::new(&api.acl, token);
         if let Err(denied) = view.reader.authorize(view.resource(), Access::Read) {
@@ -122,7 +124,6 @@ pub(crate) async fn get(ctx: RequestContext) -> Result<Reply, ApiError> {
 /// A KV read: the keys to select and the response format.
 struct KvView<'a> {
     key: &'a [u8],
-    query: Query<'a>,
     mode: ReadMode<'a>,
     /// Lictor's extensions to the KV API. Boxed because they are rarely used.
     extensions: Option<Box<KvExtensions<'a>>>,
@@ -157,7 +158,6 @@ fn plan<'a>(key: &'a [u8], query: Query<'a>, reader: RequestAuthorizer) -> Resul
     }
     Ok(KvView {
         key,
-        query,
         mode,
         extensions,
         reader,
@@ -271,43 +271,33 @@ impl View for KvView<'_> {
     }
 
     fn render_since(&self, state: &Arc<State>, since: u64) -> Reply {
-        let reply = match &self.extensions {
+        match &self.extensions {
             Some(extensions) => match extensions.history {
                 Some(read) => self.render_history(state, extensions, read, since),
                 None => self.render_with_extensions(state, extensions, since),
             },
             None => self.render_plain(state),
-        };
-        reply.with_cache_key(|| self.cache_key(state, since))
+        }
+    }
+
+    fn sharing(&self, state: &State, is_woken: bool) -> Option<Sharing<'_>> {
+        let scope = ReadScope::Keys(self.key);
+        match (&self.mode, self.extensions.as_deref()) {
+            // The details of a write depend on other permissions, and an export is never indented or compressed.
+            (_, Some(extensions)) if extensions.explain || extensions.is_export => None,
+            (_, Some(extensions)) if extensions.history.is_some() => {
+                Some(Sharing::within_state(scope, state))
+            }
+            (ReadMode::Single { .. }, _) => {
+                let row = state.kv_get(self.key).filter(|_| is_woken)?;
+                (row.value().len() >= SHARED_VALUE_MIN_BYTES).then(|| Sharing::new(scope, row.modify_index()))
+            }
+            _ => Some(Sharing::new(scope, state.kv_prefix_change_index(self.key).0)),
+        }
     }
 }
 
 impl KvView<'_> {
-    fn cache_key(&self, state: &State, since: u64) -> ListKey {
-        /// The parameters that only select the token, or the state that is read.
-        const IGNORED: [&[u8]; 8] = [
-            b"token",
-            b"index",
-            b"position",
-            b"wait",
-            b"stale",
-            b"max_stale",
-            b"consistent",
-            b"dc",
-        ];
-        let params = self.query.pairs().filter(|(name, _)| !IGNORED.contains(&&**name));
-        ListKey::Kv(Arc::new(KvListKey {
-            prefix: self.key.to_vec(),
-            params: params
-                .map(|(name, value)| (name.into_owned(), value.into_owned()))
-                .collect(),
-            since,
-            visibility: self.reader.visibility(),
-            applied: state.applied(),
-            replaced_at: state.replaced_at(),
-        }))
-    }
-
     /// Returns the row of a single-key read.
     fn row<'s>(&self, state: &'s State) -> Option<&'s KvRow> {
         match self.history_read() {

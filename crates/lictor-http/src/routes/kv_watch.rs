@@ -8,11 +8,13 @@ use lictor_node::Topic;
 use lictor_state::{KeySelector, State};
 
 use super::kv::changes_since_index;
+use crate::request::acl::ReadScope;
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
 use crate::request::context::RequestContext;
 use crate::request::kv_extensions::KvExtensions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
+use crate::routes::blocking_query::Sharing;
 use crate::routes::blocking_query::{self, View, ViewKind};
 
 /// Maximum number of keys and prefixes in one query.
@@ -126,6 +128,11 @@ impl View for WatchView<'_> {
 
     fn kind(&self) -> ViewKind {
         self.kind
+    }
+
+    fn sharing(&self, state: &State, _: bool) -> Option<Sharing<'_>> {
+        let changed = self.spans.iter().map(|span| state.kv_change_index(*span).0);
+        Some(Sharing::new(ReadScope::Keys(b""), changed.max()?))
     }
 
     fn render(&self, state: &Arc<State>) -> Reply {

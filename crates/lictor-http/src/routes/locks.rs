@@ -6,11 +6,13 @@ use lictor_node::Topic;
 use lictor_state::{KeySelector, KvRow, State, WatchScope};
 use std::sync::Arc;
 
+use crate::request::acl::ReadScope;
 use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
+use crate::routes::blocking_query::Sharing;
 use crate::routes::blocking_query::{self, FnView};
 use crate::wire::json;
 
@@ -50,6 +52,7 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
+    let view = view.shared(|state| Sharing::within_state(ReadScope::Keys(b""), state));
     let topics = [Topic::Prefix(b""), Topic::Row(WatchScope::LockQueues, b"")];
     blocking_query::read(&ctx, options, &topics, &view).await
 }

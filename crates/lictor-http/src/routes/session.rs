@@ -7,11 +7,13 @@ use lictor_proto::v1::{SessionBehavior, SessionRow, StringList};
 use lictor_proto::{Command, SessionId, v1};
 use lictor_state::{Outcome, State, WatchScope};
 
+use crate::request::acl::ReadScope;
 use crate::request::acl::{Permit, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
+use crate::routes::blocking_query::Sharing;
 use crate::routes::blocking_query::{self, FnView, View};
 use crate::wire::json;
 
@@ -176,6 +178,7 @@ pub(crate) async fn list_by_node(ctx: RequestContext) -> Result<Reply, ApiError>
             render_list(&ctx, state, move |state| state.sessions_of_node(&node))
         },
     };
+    let view = view.shared(list_sharing);
     blocking_query::read(
         &ctx,
         options,
@@ -194,7 +197,12 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
         index: |state: &State| state.sessions_index().0,
         render: |state: &Arc<State>| render_list(&ctx, state, State::sessions),
     };
+    let view = view.shared(list_sharing);
     blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::Sessions, b"")], &view).await
+}
+
+fn list_sharing(state: &State) -> Sharing<'static> {
+    Sharing::new(ReadScope::Sessions, state.sessions_index().0)
 }
 
 type Sessions<'a> = Box<dyn Iterator<Item = &'a Arc<SessionRow>> + Send + 'a>;

@@ -363,7 +363,7 @@ mod tests {
     fn body(reply: Reply) -> String {
         use http_body_util::BodyExt as _;
 
-        let response = reply.into_response(
+        let response = reply.started().into_response(
             hyper::HeaderMap::new(),
             crate::response::reply::AclPolicyHeader::Allow,
             &hyper::HeaderMap::new(),

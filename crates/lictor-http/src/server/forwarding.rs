@@ -13,17 +13,19 @@ use lictor_node::{Consistency, Node};
 use lictor_proto::go_compat;
 use lictor_proxy::{ForwardError, ForwardedRead, Guard, Proxy, RequestClass};
 
+use super::list_bases::{ListBases, ListRequest};
 use super::request_dispatch;
 use crate::request::acl::RequestAuthorizer;
 use crate::request::api_state::ApiState;
 use crate::request::body;
-use crate::request::context::{self, Verb};
+use crate::request::context::{self, ParsedHeaders, Verb};
 use crate::request::query_string::Query;
 use crate::request::rate_limit::X_ABOVE_RPC_RATE;
 use crate::request::route::{LIST_PARAMS, Route, RunsOn};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
 use crate::response::quota::{CallerId, Quota};
+use crate::response::rendering::X_BASE;
 use crate::response::reply::AclPolicyHeader;
 use crate::routes::event_stream;
 
@@ -35,6 +37,7 @@ const SMALL_MAX_BYTES: u64 = 64 * 1024;
 #[derive(Debug)]
 pub(crate) struct Upstream {
     pub(super) proxy: Proxy,
+    pub(super) bases: Arc<ListBases>,
     /// The forwarded requests in flight, by request class and token.
     quotas: [Quota; RequestClass::ALL.len()],
 }
@@ -42,7 +45,13 @@ pub(crate) struct Upstream {
 impl Upstream {
     /// Must be called within the runtime that will drive the upstream connections.
     pub(crate) fn new(api: &ApiState, node: &Node) -> Self {
+        let bases = Arc::<ListBases>::default();
+        let exported = Arc::clone(&bases);
+        api.metric_sources
+            .lock()
+            .push(Box::new(move |encoder| exported.export(encoder)));
         Self {
+            bases,
             proxy: Proxy::new(node.clone(), Arc::clone(&api.forwarding)),
             quotas: Default::default(),
         }
@@ -81,23 +90,65 @@ impl Upstream {
             }
             let body = UnreadBody::new(body, &parts.headers);
             return Box::pin(async move {
-                let response = match this.admit(&api, class, caller).await {
+                let response = match this.admit(&api, class, &caller).await {
                     Ok(guard) => this.proxy.write(class, parts, body, guard).await,
                     Err(error) => Err(error),
                 };
-                client_response(&api, route, response)
+                client_response(&api, route, response.map(passed_through))
             });
         }
         let is_stale = matches!(context::consistency(query), Ok(Consistency::Stale));
         let request = ForwardedRead::new(&parts, requested_wait(query), is_stale);
+        if !reads_one_row(route, query) && !event_stream::is_requested(&parts.headers) {
+            let target = query.canonical_target(parts.uri.path().as_bytes());
+            let secret = context::token(query, &parts.headers);
+            let list = ListRequest {
+                query: self.bases.query_id(&target, secret.as_deref()),
+                accepts_gzip: ParsedHeaders::parse(&parts.headers).gzip,
+                caller: api
+                    .acl
+                    .is_enabled()
+                    .then(|| CallerId::of(caller.secret().as_bytes())),
+            };
+            drop((parts, body));
+            return Box::pin(async move {
+                let response = this.read_list(&api, class, request, list, &caller).await;
+                client_response(&api, route, response)
+            });
+        }
         drop((parts, body));
         Box::pin(async move {
-            let response = match this.admit(&api, class, caller).await {
+            let response = match this.admit(&api, class, &caller).await {
                 Ok(guard) => this.proxy.read(class, &request, guard).await,
                 Err(error) => Err(error),
             };
-            client_response(&api, route, response)
+            client_response(&api, route, response.map(passed_through))
         })
+    }
+
+    /// Forwards a read that names this agent's copy of the list. If the response cannot be completed from that copy,
+    /// repeats the read without it.
+    async fn read_list(
+        &self,
+        api: &ApiState,
+        class: RequestClass,
+        mut request: ForwardedRead,
+        list: ListRequest,
+        caller: &RequestAuthorizer,
+    ) -> Result<Response<Body>, ForwardError> {
+        let base = HeaderValue::try_from(self.bases.base_of(list.query).simple().to_string());
+        request.set_extra_header(base.ok().map(|base| (X_BASE, base)));
+        loop {
+            let guard = self.admit(api, class, caller).await?;
+            let response = self.proxy.read(class, &request, guard).await?;
+            if request.set_extra_header(None).is_none() {
+                return Ok(passed_through(response));
+            }
+            // Box this future to keep that of a waiting query small.
+            if let Some(response) = Box::pin(self.bases.complete(list, response, &api.writer_pool)).await {
+                return Ok(response);
+            }
+        }
     }
 
     /// Admits a request, or fails if its token has used up its share. Without ACLs, the connection pool's own
@@ -110,7 +161,7 @@ impl Upstream {
         &self,
         api: &ApiState,
         class: RequestClass,
-        caller: RequestAuthorizer,
+        caller: &RequestAuthorizer,
     ) -> Result<Guard, ForwardError> {
         if !api.acl.is_enabled() {
             return Ok(None);
@@ -139,9 +190,7 @@ fn classify(route: &Route, verb: Verb, parts: &Parts, body_len: Option<u64>) -> 
     }
     let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
     let is_small = match verb {
-        Verb::Get => {
-            route.reads_one_row && !query.has("history") && !LIST_PARAMS.iter().any(|name| query.has(name))
-        }
+        Verb::Get => reads_one_row(route, query),
         _ => body_len.is_some_and(|len| len <= SMALL_MAX_BYTES),
     };
     if is_small {
@@ -151,14 +200,21 @@ fn classify(route: &Route, verb: Verb, parts: &Parts, body_len: Option<u64>) -> 
     }
 }
 
+fn reads_one_row(route: &Route, query: Query<'_>) -> bool {
+    route.reads_one_row && !query.has("history") && !LIST_PARAMS.iter().any(|name| query.has(name))
+}
+
+fn passed_through(response: Response<lictor_proxy::Body>) -> Response<Body> {
+    response.map(Body::Forwarded)
+}
+
 /// Converts a forwarding result into the response for this agent's client, adding the operator-configured
 /// headers.
 fn client_response(
     api: &ApiState,
     route: &Route,
-    response: Result<Response<lictor_proxy::Body>, ForwardError>,
+    response: Result<Response<Body>, ForwardError>,
 ) -> Response<Body> {
-    let response = response.map(|response| response.map(Body::Forwarded));
     let mut response = response.unwrap_or_else(|error| {
         let error = match error {
             ForwardError::Busy => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),

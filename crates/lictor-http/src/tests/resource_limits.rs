@@ -271,7 +271,7 @@ async fn connections_and_streamed_responses_have_server_wide_limits() {
     let server = TestServer::with_limits(Limits {
         connections_max: 2,
         streamed_responses_max: 0,
-        ..Limits::default()
+        ..super::streaming_limits()
     })
     .await;
     let mut client = server.connect().await;

@@ -2,12 +2,12 @@
 
 use std::io::Read as _;
 
-use super::TestServer;
 use super::raw_http_client::{Connection, RawResponse};
+use super::{TestServer, streaming_limits};
 
 /// Starts a server with twelve 150 KiB values, which make 2.4 MB of JSON.
 async fn populated_server() -> (TestServer, Connection) {
-    let server = TestServer::start().await;
+    let server = TestServer::with_limits(streaming_limits()).await;
     let mut client = server.connect().await;
     let value = "x".repeat(150 * 1024);
     for at in 0..12 {
@@ -71,7 +71,7 @@ async fn large_list_is_compressed_chunk_by_chunk() {
 
 #[tokio::test]
 async fn large_key_list_is_chunked() {
-    let server = TestServer::start().await;
+    let server = TestServer::with_limits(streaming_limits()).await;
     let mut client = server.connect().await;
     let long = "k".repeat(60_000);
     for at in 0..20 {
@@ -104,7 +104,7 @@ async fn large_transaction_result_is_chunked() {
 
 #[tokio::test]
 async fn large_session_and_catalog_lists_are_chunked() {
-    let server = TestServer::start().await;
+    let server = TestServer::with_limits(streaming_limits()).await;
     let mut client = server.connect().await;
     let long = "n".repeat(100_000);
     for at in 0..12 {
@@ -158,4 +158,27 @@ async fn blocking_query_receives_complete_large_list() {
     let response = client.read_response().await;
     assert!(response.index() > index);
     assert_eq!(flags(&response.body), (0..12).chain([99]).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn client_that_does_not_read_a_shared_list_delays_no_other() {
+    let server = TestServer::start().await;
+    let mut client = server.connect().await;
+    // The list is larger than the buffers of a socket, and just within the limit of the cache.
+    for at in 0..12 {
+        client
+            .put(&format!("/v1/kv/l/{at:02}?flags={at}"), &"x".repeat(500_000))
+            .await;
+    }
+    let mut stalled = server.connect().await;
+    stalled.send_request("GET", "/v1/kv/l/?recurse", "").await;
+    stalled.head().await;
+
+    let list = client.get("/v1/kv/l/?recurse&stale").await;
+
+    assert_eq!(flags(&list.body), (0..12).collect::<Vec<_>>());
+    assert_eq!(
+        server.handle.server().api.response_cache.memory.total(),
+        list.body.len()
+    );
 }

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::http_transport::{tls, tls_stream};
 use super::raw_http_client::{Connection, RawResponse};
-use super::{TestServer, wait_until};
+use super::{TestServer, streaming_limits, wait_until};
 use crate::response::body::Body;
 use crate::{HttpsConfig, Limits, Listener, Options};
 
@@ -123,7 +123,7 @@ impl Fixture {
     }
 
     async fn on_disk() -> Self {
-        let fixture = Self::with_limits(Limits::default()).await;
+        let fixture = Self::with_limits(streaming_limits()).await;
         fixture.move_values_to_disk();
         fixture
     }
@@ -212,8 +212,11 @@ async fn read_everything(client: &mut Connection) -> Vec<(String, Vec<u8>)> {
     let mut responses = Vec::new();
     for (method, target, body) in [buffered_reads(), streamed_reads(), vec![demo]].concat() {
         for headers in [&[][..], &GZIP] {
+            // An unknown parameter keeps the list from being found in the cache.
+            let separator = if target.contains('?') { '&' } else { '?' };
+            let unique = format!("{target}{separator}serial={}", uuid::Uuid::new_v4());
             let RawResponse { status, head, body } =
-                client.request_with(method, target, headers, &body).await;
+                client.request_with(method, &unique, headers, &body).await;
             assert_eq!(status, 200, "{target}");
             let is_stable = |line: &&str| !line.starts_with("Date") && !line.contains("Position");
             let head: Vec<_> = head.lines().filter(is_stable).collect();
@@ -225,16 +228,18 @@ async fn read_everything(client: &mut Connection) -> Vec<(String, Vec<u8>)> {
 
 #[tokio::test]
 async fn responses_do_not_depend_on_where_the_values_are() {
-    let mut fixture = Fixture::with_limits(Limits::default()).await;
-    let from_memory = read_everything(&mut fixture.client).await;
+    for limits in [Limits::default(), streaming_limits()] {
+        let mut fixture = Fixture::with_limits(limits).await;
+        let from_memory = read_everything(&mut fixture.client).await;
 
-    fixture.move_values_to_disk();
-    let from_disk = read_everything(&mut fixture.client).await;
+        fixture.move_values_to_disk();
+        let from_disk = read_everything(&mut fixture.client).await;
 
-    assert!(fixture.disk.read_count() >= from_disk.len());
-    for (expected, actual) in from_memory.iter().zip(&from_disk) {
-        assert_eq!(expected.0, actual.0);
-        assert!(expected.1 == actual.1, "{}", expected.0);
+        assert!(fixture.disk.read_count() >= from_disk.len());
+        for (expected, actual) in from_memory.iter().zip(&from_disk) {
+            assert_eq!(expected.0, actual.0);
+            assert!(expected.1 == actual.1, "{}", expected.0);
+        }
     }
 }
 
@@ -301,7 +306,7 @@ async fn http2_stream_is_reset_at_an_unreadable_value() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let https = tokio::sync::watch::channel(HttpsConfig::without_client_auth(tls.server)).1;
-    let _handle = super::serve((node, agent), Listener::Tls(listener, https), Limits::default());
+    let _handle = super::serve((node, agent), Listener::Tls(listener, https), streaming_limits());
     let io = TokioIo::new(tls_stream(address, tls.roots, b"h2").await);
     let (mut client, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), io)
         .await
@@ -452,12 +457,7 @@ async fn watchers_share_reads_and_all_see_a_failure() {
     for watcher in &mut watchers {
         assert!(watcher.read_response().await.body.len() > 11_000);
     }
-    // Each HTTP worker may start before it sees the others, and a query that had not yet slept reads on its own.
-    assert!(
-        fixture.disk.read_count() < WATCHERS / 2,
-        "{}",
-        fixture.disk.read_count()
-    );
+    assert_eq!(fixture.disk.read_count(), 2);
 
     let mut watchers = fixture.watch("/v1/kv/few/?recurse", WATCHERS).await;
     fixture.disk.fail_after(0);
@@ -473,7 +473,7 @@ async fn watchers_share_reads_and_all_see_a_failure() {
 }
 
 #[tokio::test]
-async fn watchers_that_share_compressed_chunks_get_the_whole_value() {
+async fn watchers_that_share_a_compressed_body_get_the_whole_value() {
     let mut fixture = Fixture::on_disk().await;
     let index = fixture.client.get("/v1/kv/many/0").await.index();
     let mut watchers = Vec::new();
@@ -501,7 +501,7 @@ async fn watchers_that_share_compressed_chunks_get_the_whole_value() {
 async fn stalled_client_neither_reads_ahead_nor_keeps_deleted_values() {
     let limits = Limits {
         write_timeout: Duration::from_millis(500),
-        ..Limits::default()
+        ..streaming_limits()
     };
     let mut fixture = Fixture::with_limits(limits).await;
     // The list is larger than the buffers of a socket.

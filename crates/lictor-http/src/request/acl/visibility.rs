@@ -14,12 +14,39 @@ use lictor_agent::{AliasAuthorizer, AliasPermissions, AliasTarget};
 use lictor_auth::ResolvedToken;
 use lictor_proto::ConsulIndex;
 use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
-use lictor_state::{KeyMask, State};
+use lictor_state::{KeyMask, KeySelector, State};
 
 use super::{Access, Acl, Permission, RequestAuthorizer, Resource};
-use crate::response::cache_key::Visibility;
 use crate::response::error::ApiError;
 use crate::response::quota::CallerId;
+
+/// The resources by whose permissions a response is filtered.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ReadScope<'a> {
+    /// The keys under this prefix.
+    Keys(&'a [u8]),
+    /// Nodes and services.
+    Catalog,
+    Sessions,
+}
+
+/// The part of a [`ReadScope`] that a token may read. Tokens with equal values get the same rows, whatever their
+/// identities and their other permissions.
+#[derive(Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Visibility {
+    /// For each kind of resource in the scope, the boundaries of the hidden names. `None` if no name is hidden.
+    hidden: [Option<Arc<[Bytes]>>; 2],
+    /// Some responses do not reveal to an anonymous caller that rows are hidden.
+    is_anonymous: bool,
+}
+
+impl Visibility {
+    /// Returns an estimate of the memory that the value occupies.
+    pub(crate) fn size_bytes(&self) -> usize {
+        let names = self.hidden.iter().flatten().flat_map(|names| names.iter());
+        names.map(|name| size_of::<Bytes>() + name.len()).sum()
+    }
+}
 
 /// The keys that a request's token may read, as of the creation of the filter.
 pub(crate) enum KeyFilter {
@@ -43,20 +70,31 @@ impl KeyFilter {
 }
 
 impl RequestAuthorizer {
-    /// Returns a value that differs between tokens that may read different results. Every cache key must include it.
-    pub(crate) fn visibility(&self) -> Visibility {
+    /// Returns the part of `scope` that the token may read, or `None` if the token does not exist.
+    pub(crate) fn visibility(&self, scope: ReadScope<'_>) -> Option<Visibility> {
         let Some(inner) = &self.0 else {
-            return Visibility::Unrestricted;
+            return Some(Visibility::default());
         };
-        inner
-            .resolve()
-            .map_or(Visibility::Nothing, |resolved| Visibility::Token {
-                token: resolved
-                    .token()
-                    .map(|token| (token.accessor.clone(), token.modify_index)),
-                policies_index: resolved.policies_index(),
-                replaced_at: resolved.replaced_at(),
-            })
+        let resolved = inner.resolve().ok()?;
+        let names = |kind| Some(Arc::clone(resolved.hidden_names(kind)));
+        let hidden = match scope {
+            ReadScope::Keys(prefix) => [
+                Some(
+                    resolved
+                        .hidden_keys()
+                        .within([KeySelector::Prefix(prefix)])
+                        .into(),
+                ),
+                None,
+            ],
+            ReadScope::Catalog => [names(Kind::Node), names(Kind::Service)],
+            ReadScope::Sessions => [names(Kind::Session), None],
+        };
+        let hidden = hidden.map(|names| names.filter(|names| !names.is_empty()));
+        Some(Visibility {
+            is_anonymous: self.is_anonymous() && hidden.iter().any(Option::is_some),
+            hidden,
+        })
     }
 
     /// Returns the filter for the keys that the token may read.

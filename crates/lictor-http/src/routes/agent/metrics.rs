@@ -12,6 +12,7 @@ use lictor_telemetry::{MetricKind, MetricsEncoder};
 use super::info::authorize_agent_read;
 use crate::request::api_state::{ApiState, STREAMS_MAX};
 use crate::request::context::RequestContext;
+use crate::request::response_cache::RENDERED_MAX_BYTES;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::operator::add_autopilot_metrics;
@@ -64,6 +65,7 @@ impl Source for ApiState {
     fn add_activity(&self, encoder: &mut MetricsEncoder) {
         self.metrics.export(encoder);
         self.connections.export(encoder);
+        self.response_cache.export(encoder);
         for encode in &*self.metric_sources.lock() {
             encode(encoder);
         }
@@ -110,7 +112,13 @@ impl Source for ApiState {
             limit: Some(self.limits.unsent_max_bytes),
             rejected: None,
         };
-        let http_queues = [streams, responses, unsent];
+        let rendered = QueueStats {
+            name: "rendered_bytes",
+            depth: self.response_cache.memory.total(),
+            limit: Some(RENDERED_MAX_BYTES),
+            rejected: Some(self.response_cache.refused.get()),
+        };
+        let http_queues = [streams, responses, unsent, rendered];
         let forwarded = self.node.is_client().then(|| QueueStats {
             name: "forwarded",
             depth: self.forwarding.in_flight.load(Ordering::Relaxed),

@@ -7,11 +7,13 @@ use lictor_node::Topic;
 use lictor_proto::v1::FairLockEntryRow;
 use lictor_state::{State, WatchScope};
 
+use crate::request::acl::ReadScope;
 use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
+use crate::routes::blocking_query::Sharing;
 use crate::routes::blocking_query::{self, FnView};
 use crate::wire::json;
 
@@ -34,6 +36,7 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
             })
         },
     };
+    let view = view.shared(|state| Sharing::within_state(ReadScope::Keys(b""), state));
     blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::FairLocks, b"")], &view).await
 }
 

@@ -1,0 +1,413 @@
+//! A client agent's copies of the lists that it has forwarded. The agent names its copy in the next request for a list, and
+//! the server responds with the difference.
+//!
+//! A copy is served only if the server has named it in its response to that very request. The server thus still
+//! authorizes and times every request, and the agent never decides that a copy is current.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::Read as _;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt as _, Shared};
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::Response;
+use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, HeaderValue};
+use lictor_telemetry::{Counter, MetricsEncoder};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::request::response_cache::BASE_KEEP_FOR;
+use crate::response::body::Body;
+use crate::response::compress::GZIP_INLINE_MAX_BYTES;
+use crate::response::delta;
+use crate::response::encoder_thread_pool::WriterPool;
+use crate::response::quota::{CallerId, Charge, Quota};
+use crate::response::rendering::{Rendering, X_BASE, X_RENDERING};
+
+/// Maximum memory of the copies.
+const CACHE_MAX_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum memory of all lists: those that are kept, being received, or being sent to slow clients. Above it, lists are
+/// passed through.
+const MEMORY_MAX_BYTES: usize = 256 * 1024 * 1024;
+/// Maximum number of queries whose latest list is remembered, and of copies.
+const ENTRIES_MAX: usize = 4096;
+
+type Decoding = Shared<BoxFuture<'static, Option<Arc<Rendering>>>>;
+
+/// Identifies a query and its token by a hash. A collision costs only a full response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct QueryId(u64);
+
+/// The copies of a client agent.
+#[derive(Debug, Default)]
+pub(super) struct ListBases {
+    hasher: RandomState,
+    copies: Mutex<Copies>,
+    memory: Quota,
+    deltas: Counter,
+    full: Counter,
+    repeated: Counter,
+}
+
+#[derive(Debug, Default)]
+struct Copies {
+    /// The ID of each query's latest list. Queries whose tokens may see the same rows share a copy.
+    latest: HashMap<QueryId, (Uuid, Instant)>,
+    by_id: HashMap<Uuid, ListCopy>,
+    size_bytes: usize,
+}
+
+#[derive(Debug)]
+struct ListCopy {
+    list: Decoding,
+    size_bytes: usize,
+    used_at: Instant,
+    /// The number of queries whose latest list this is.
+    queries: usize,
+}
+
+/// A request for a list that the agent forwards.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ListRequest {
+    pub(super) query: QueryId,
+    pub(super) accepts_gzip: bool,
+    pub(super) caller: Option<CallerId>,
+}
+
+impl ListBases {
+    pub(super) fn query_id(&self, target: &[u8], secret: Option<&str>) -> QueryId {
+        QueryId(self.hasher.hash_one((target, secret)))
+    }
+
+    /// Returns the ID of the query's latest list, or the nil ID.
+    pub(super) fn base_of(&self, query: QueryId) -> Uuid {
+        self.copies
+            .lock()
+            .latest
+            .get(&query)
+            .map_or(Uuid::nil(), |(id, _)| *id)
+    }
+
+    /// Turns a server's response into the one that the server would have sent to the client itself. Returns `None` if the
+    /// request must be repeated without a base, for example because the base has been evicted or the checksum is wrong.
+    pub(super) async fn complete(
+        &self,
+        request: ListRequest,
+        response: Response<lictor_proxy::Body>,
+        pool: &WriterPool,
+    ) -> Option<Response<Body>> {
+        let (mut head, body) = response.into_parts();
+        let (label, base) = (head.headers.remove(X_RENDERING), head.headers.remove(X_BASE));
+        let passed_through = |head, body| {
+            base.is_none()
+                .then(|| Response::from_parts(head, Body::Forwarded(body)))
+        };
+        let Some((id, len)) = label.as_ref().and_then(Rendering::parse_label) else {
+            return passed_through(head, body);
+        };
+        let encoding = match &base {
+            Some(base) => Encoding::Delta(Uuid::try_parse_ascii(base.as_bytes()).ok()?),
+            None if head.headers.contains_key(CONTENT_ENCODING) => Encoding::Gzip,
+            None => Encoding::Identity,
+        };
+        let list = match self.receive(request, (id, len), encoding, body, pool) {
+            Ok(list) => list.await,
+            Err(body) if base.is_none() => return passed_through(head, body),
+            Err(_) => None,
+        };
+        let Some(list) = list else {
+            self.copies.lock().retain(|other, _| other != id);
+            self.repeated.inc();
+            return None;
+        };
+        base.map_or(&self.full, |_| &self.deltas).inc();
+        let (body, is_compressed) = list.body(request.accepts_gzip, pool).await;
+        head.headers.remove(CONTENT_LENGTH);
+        head.headers.remove(CONTENT_ENCODING);
+        if is_compressed {
+            head.headers
+                .insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
+        Some(Response::from_parts(head, Body::Buffered(Full::new(body))))
+    }
+
+    /// Returns the list with this ID and length, and decodes `body` if no other response has brought that list. Gives
+    /// the body back if it cannot be decoded here.
+    fn receive(
+        &self,
+        request: ListRequest,
+        (id, len): (Uuid, usize),
+        encoding: Encoding<Uuid>,
+        body: lictor_proxy::Body,
+        pool: &WriterPool,
+    ) -> Result<Decoding, lictor_proxy::Body> {
+        let (mut copies, now) = (self.copies.lock(), Instant::now());
+        let list = if let Some(copy) = copies.by_id.get(&id) {
+            copy.list.clone()
+        } else {
+            let size_bytes = len.saturating_mul(2);
+            let encoding = match encoding {
+                Encoding::Delta(base) => copies
+                    .by_id
+                    .get(&base)
+                    .map(|base| Encoding::Delta(base.list.clone())),
+                Encoding::Gzip => Some(Encoding::Gzip),
+                Encoding::Identity => Some(Encoding::Identity),
+            };
+            let charge = (size_bytes <= CACHE_MAX_BYTES / 2).then(|| {
+                self.memory
+                    .try_charge(request.caller, size_bytes, MEMORY_MAX_BYTES)
+            });
+            let (Some(encoding), Some(Some(charge))) = (encoding, charge) else {
+                return Err(body);
+            };
+            let decoder = Decoder {
+                id,
+                len,
+                memory: self.memory.clone(),
+                caller: request.caller,
+                _charge: charge,
+            };
+            let decoding = decoder.decode(body, encoding);
+            let list = if len <= GZIP_INLINE_MAX_BYTES {
+                // The task reads the body even if this request is cancelled. Others may be waiting for it.
+                tokio::spawn(decoding).map(|list| list.ok().flatten()).boxed()
+            } else {
+                pool.spawn(decoding).map(Option::flatten).boxed()
+            };
+            let copy = ListCopy {
+                list: list.shared(),
+                size_bytes,
+                used_at: now,
+                queries: 0,
+            };
+            copies.size_bytes += size_bytes;
+            copies.by_id.entry(id).or_insert(copy).list.clone()
+        };
+        copies.set_latest(request.query, id, now);
+        copies.evict();
+        Ok(list)
+    }
+
+    /// Removes the copies that have not been used for a while. Call it every few seconds.
+    pub(super) fn expire(&self) {
+        let (mut copies, now) = (self.copies.lock(), Instant::now());
+        copies.forget_queries(|used_at| now >= used_at + BASE_KEEP_FOR);
+        copies.retain(|_, copy| copy.queries > 0);
+    }
+
+    /// Adds the counters to `encoder`.
+    pub(super) fn export(&self, encoder: &mut MetricsEncoder) {
+        encoder.counters(
+            "lictor.client.lists_total",
+            "Total number of lists that this client agent received as a delta or in full, or had to request again.",
+            "result",
+            [
+                ("delta", self.deltas.get()),
+                ("full", self.full.get()),
+                ("repeated", self.repeated.get()),
+            ],
+        );
+    }
+}
+
+impl Copies {
+    fn set_latest(&mut self, query: QueryId, id: Uuid, now: Instant) {
+        if let Some(copy) = self.by_id.get_mut(&id) {
+            (copy.used_at, copy.queries) = (now, copy.queries + 1);
+        }
+        // A superseded copy stays until the next expiry, because other requests in flight have named it.
+        let previous = self.latest.insert(query, (id, now));
+        if let Some(copy) = previous.and_then(|(id, _)| self.by_id.get_mut(&id)) {
+            copy.queries -= 1;
+        }
+    }
+
+    fn forget_queries(&mut self, is_forgotten: impl Fn(Instant) -> bool) {
+        for (_, (id, _)) in self.latest.extract_if(|_, (_, used_at)| is_forgotten(*used_at)) {
+            if let Some(copy) = self.by_id.get_mut(&id) {
+                copy.queries -= 1;
+            }
+        }
+    }
+
+    fn retain(&mut self, keep: impl Fn(Uuid, &ListCopy) -> bool) {
+        self.by_id.retain(|id, copy| keep(*id, copy));
+        self.latest.retain(|_, (id, _)| self.by_id.contains_key(id));
+        self.size_bytes = self.by_id.values().map(|copy| copy.size_bytes).sum();
+    }
+
+    /// Frees a quarter of each limit that is exceeded. Superseded copies go first, and then the least recently used.
+    fn evict(&mut self) {
+        if self.latest.len() > ENTRIES_MAX {
+            let mut times: Vec<_> = self.latest.values().map(|(_, used_at)| *used_at).collect();
+            let last = *times.select_nth_unstable(ENTRIES_MAX / 4).1;
+            self.forget_queries(|used_at| used_at <= last);
+        }
+        if self.size_bytes <= CACHE_MAX_BYTES && self.by_id.len() <= ENTRIES_MAX {
+            return;
+        }
+        let rank = |copy: &ListCopy| (copy.queries > 0, copy.used_at);
+        let mut ranked: Vec<_> = self
+            .by_id
+            .values()
+            .map(|copy| (rank(copy), copy.size_bytes))
+            .collect();
+        ranked.sort_unstable();
+        let (mut bytes, mut count) = (self.size_bytes, ranked.len());
+        let last_evicted = ranked.into_iter().find(|(_, size_bytes)| {
+            (bytes, count) = (bytes - size_bytes, count - 1);
+            bytes <= CACHE_MAX_BYTES / 4 * 3 && count <= ENTRIES_MAX / 4 * 3
+        });
+        self.retain(|_, copy| last_evicted.is_some_and(|(last, _)| rank(copy) > last));
+    }
+}
+
+/// The form in which a list arrives. `B` names the base of a delta.
+#[derive(Clone, Copy)]
+enum Encoding<B> {
+    Identity,
+    Gzip,
+    Delta(B),
+}
+
+/// Receives one list.
+struct Decoder {
+    id: Uuid,
+    len: usize,
+    memory: Quota,
+    caller: Option<CallerId>,
+    _charge: Charge,
+}
+
+impl Decoder {
+    async fn decode(self, body: lictor_proxy::Body, encoding: Encoding<Decoding>) -> Option<Arc<Rendering>> {
+        // Compression adds little to a body that does not compress.
+        let received = Limited::new(body, self.len + self.len / 8 + 1024)
+            .collect()
+            .await
+            .ok()?;
+        // Copy the bytes, which would otherwise keep the connection's read buffer alive.
+        let received = Bytes::from(Vec::from(received.to_bytes()));
+        let text = match &encoding {
+            Encoding::Identity => received.clone(),
+            Encoding::Gzip => {
+                let mut text = Vec::with_capacity(self.len);
+                let mut decoder = flate2::bufread::GzDecoder::new(&*received).take(self.len as u64 + 1);
+                decoder.read_to_end(&mut text).ok()?;
+                text.into()
+            }
+            Encoding::Delta(base) => delta::apply(&base.clone().await?.text, &received, self.len)?.into(),
+        };
+        let list =
+            (text.len() == self.len).then(|| Rendering::new(self.id, text, &self.memory, self.caller))?;
+        if matches!(encoding, Encoding::Gzip) {
+            list.set_gzip(received);
+        }
+        Some(list)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Agent(ListBases, WriterPool);
+
+    impl Agent {
+        fn new() -> Self {
+            Self(ListBases::default(), WriterPool::start().unwrap())
+        }
+
+        /// Passes the list `id` with the content `text` to `query`, as a delta if there is a base.
+        async fn receive(
+            &self,
+            query: u64,
+            id: u128,
+            text: &[u8],
+            base: Option<(u128, &[u8])>,
+        ) -> Option<Bytes> {
+            let label = format!("{} {}", Uuid::from_u128(id), text.len());
+            let (mut response, mut body) = (Response::builder().header(X_RENDERING, label), text.to_vec());
+            if let Some((id, base)) = base {
+                response = response.header(X_BASE, Uuid::from_u128(id).to_string());
+                body = delta::encode(base, text).unwrap();
+            }
+            let body = Full::new(Bytes::from(body)).map_err(|never| match never {});
+            let request = ListRequest {
+                query: QueryId(query),
+                accepts_gzip: false,
+                caller: None,
+            };
+            let response = response.body(body.boxed_unsync()).unwrap();
+            let response = self.0.complete(request, response, &self.1).await?;
+            assert!(response.headers().is_empty());
+            Some(response.into_body().collect().await.unwrap().to_bytes())
+        }
+
+        fn base_of(&self, query: u64) -> u128 {
+            self.0.base_of(QueryId(query)).as_u128()
+        }
+    }
+
+    #[tokio::test]
+    async fn delta_is_applied_to_the_named_base() {
+        let agent = Agent::new();
+        agent.receive(0, 1, b"[1,2]", None).await.unwrap();
+
+        let list = agent.receive(0, 2, b"[1,3]", Some((1, b"[1,2]"))).await;
+
+        assert_eq!((list.unwrap(), agent.base_of(0)), (Bytes::from("[1,3]"), 2));
+    }
+
+    #[tokio::test]
+    async fn missing_base_or_wrong_checksum_repeats_the_request() {
+        let agent = Agent::new();
+        agent.receive(0, 1, b"[1,2]", None).await.unwrap();
+
+        assert_eq!(agent.receive(0, 2, b"[1,3]", Some((7, b"[1,2]"))).await, None);
+        assert_eq!(agent.receive(0, 2, b"[5,3]", Some((1, b"[5,2]"))).await, None);
+
+        assert_eq!(agent.base_of(0), 0);
+        assert_eq!(agent.receive(0, 2, b"[5,3]", None).await.unwrap(), "[5,3]");
+    }
+
+    #[tokio::test]
+    async fn copies_are_bounded_in_size_and_number() {
+        let agent = Agent::new();
+        for (count, len) in [(40, 1 << 20), (2 * ENTRIES_MAX as u64, 10)] {
+            for query in 1..=count {
+                agent
+                    .receive(query, u128::from(query * count), &vec![0; len], None)
+                    .await
+                    .unwrap();
+
+                let copies = agent.0.copies.lock();
+                assert!(copies.latest.len().max(copies.by_id.len()) <= ENTRIES_MAX);
+                assert!(copies.size_bytes <= CACHE_MAX_BYTES);
+            }
+            assert!(agent.base_of(1) == 0 && agent.base_of(count) != 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn superseded_and_unused_copies_expire() {
+        let agent = Agent::new();
+        for (query, id) in [(0, 1), (1, 1), (0, 2), (0, 3)] {
+            agent.receive(query, id, b"[1]", None).await.unwrap();
+        }
+
+        agent.0.expire();
+        assert_eq!(
+            (agent.0.memory.total(), agent.base_of(0), agent.base_of(1)),
+            (6, 3, 1)
+        );
+
+        tokio::time::advance(BASE_KEEP_FOR).await;
+        agent.0.expire();
+        assert_eq!((agent.0.memory.total(), agent.base_of(0)), (0, 0));
+    }
+}
