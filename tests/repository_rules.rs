@@ -172,7 +172,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-mirror",
         ],
     ),
-    ("lictor-bench", &["lictor-tests"]),
+    (
+        "lictor-bench",
+        &["lictor-proto", "lictor-peer", "lictor-node", "lictor-tests"],
+    ),
     (
         "lictor",
         &[

@@ -113,6 +113,16 @@ impl Cluster {
         elapsed
     }
 
+    /// Restarts one server after the other, as for an upgrade.
+    pub(crate) fn restart_in_turn(&mut self) -> Result<()> {
+        for at in 0..self.servers.len() {
+            self.servers[at].restart()?;
+            self.wait_until_healthy()?;
+            std::thread::sleep(SETTLE_TIME);
+        }
+        Ok(())
+    }
+
     /// Transfers leadership while a client writes through a follower. Returns the longest gap between two
     /// responses and the number of failed requests.
     pub(crate) fn measure_leadership_transfer(&self) -> Result<(Duration, usize)> {

@@ -10,7 +10,7 @@
 //! scenarios (workloads and targets) ──> phases (start servers, load data, run rounds)
 //!                                            │
 //! client_scripts (requests, no I/O) ──> load_generator (connections, timing) ──> metrics ──> report
-//! blocking_queries, lock_handoff, cluster, value_client (with their own timing) ────┘
+//! blocking_queries, lock_handoff, cluster, fleet and others (own timing) ───────────┘
 //! ```
 
 mod acl;
@@ -21,9 +21,12 @@ mod cluster;
 mod disk_use;
 mod dns;
 mod etcd;
+mod fleet;
 mod history;
 mod http_client;
 mod large_values;
+mod light_agents;
+mod list_watchers;
 mod load_generator;
 mod lock_handoff;
 mod metrics;
@@ -84,6 +87,9 @@ struct Options {
     /// Number of locks held by the session that the destroy-* scenarios destroy
     #[arg(long, default_value_t = 500_000)]
     locks: usize,
+    /// Number of lightweight client agents in the fleet-sessions scenario
+    #[arg(long, default_value_t = 10_000)]
+    agents: usize,
     #[command(flatten)]
     values: ValueOptions,
     /// Run only the scenarios whose ID starts with this prefix; may be repeated
@@ -144,6 +150,7 @@ fn run(options: Options) -> Result<()> {
             window: Some(window),
         },
         locks: options.locks,
+        agents: options.agents,
         values: options.values,
         only: options.only,
         results: BTreeMap::new(),

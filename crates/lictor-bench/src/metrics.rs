@@ -43,6 +43,12 @@ pub(crate) enum Metric {
     Failed,
     /// Fraction of one CPU core that an idle server uses.
     IdleCpu,
+    /// Bytes that the server sent per response to a watcher.
+    Sent,
+    /// Responses per watcher and change. Below 1, a response has covered several changes.
+    Delivered,
+    /// Number of sessions that still exist.
+    Sessions,
 }
 
 impl Metric {
@@ -66,6 +72,9 @@ impl Metric {
             Self::ControlRatio => "relative to control",
             Self::Failed => "failed",
             Self::IdleCpu => "idle CPU",
+            Self::Sent => "sent",
+            Self::Delivered => "changes delivered",
+            Self::Sessions => "sessions kept",
         }
     }
 
@@ -76,12 +85,14 @@ impl Metric {
             Self::P50 | Self::P99 | Self::Cpu | Self::ControlCpu | Self::LoadCpu | Self::Time => {
                 format_seconds(value)
             }
-            Self::Written | Self::Device | Self::Memory | Self::AnonymousMemory | Self::Disk => {
+            Self::Written | Self::Device | Self::Memory | Self::AnonymousMemory | Self::Disk | Self::Sent => {
                 format_bytes(value)
             }
-            Self::ControlRatio | Self::CpuRatio | Self::IdleCpu => format!("{:.1} %", value * 100.0),
+            Self::ControlRatio | Self::CpuRatio | Self::IdleCpu | Self::Delivered => {
+                format!("{:.1} %", value * 100.0)
+            }
             Self::DiskPerByte => format!("{value:.2}"),
-            Self::Failed => format!("{value:.0}"),
+            Self::Failed | Self::Sessions => format!("{value:.0}"),
         }
     }
 }

@@ -59,6 +59,8 @@ pub(crate) struct Bench {
     pub(crate) load_options: LoadOptions,
     /// Number of locks held by the session that [`Phase::SessionDestroy`] destroys.
     pub(crate) locks: usize,
+    /// Number of lightweight client agents in [`Phase::Fleet`].
+    pub(crate) agents: usize,
     pub(crate) values: ValueOptions,
     /// ID prefixes of the scenarios to measure. If empty, all scenarios are measured.
     pub(crate) only: Vec<String>,
@@ -100,6 +102,8 @@ impl Bench {
             (Phase::SessionDestroy, Self::run_session_destroy_phase),
             (Phase::Startup, Self::run_startup_phase),
             (Phase::Services, Self::run_services_phase),
+            (Phase::ListWatchers, Self::run_list_watchers_phase),
+            (Phase::Fleet, Self::run_fleet_phase),
             (Phase::Cluster, Self::run_cluster_phase),
             (Phase::Disk, Self::run_disk_phase),
             (Phase::ClusterMillion, Self::run_cluster_million_phase),

@@ -2,7 +2,8 @@
 //! machine.
 
 use crate::metrics::Metric::{
-    self, ControlRatio, Cpu, CpuRatio, DiskPerByte, IdleCpu, Memory, P50, Rate, Time, Written,
+    self, ControlRatio, Cpu, CpuRatio, DiskPerByte, IdleCpu, Memory, P50, P99, Rate, Sent, Sessions, Time,
+    Written,
 };
 use crate::metrics::Target::{self, AtLeast, AtMost, AtMostMultiple, Fraction, Multiple, Unchanged};
 
@@ -29,6 +30,11 @@ pub(crate) enum Phase {
     Startup,
     /// Scenarios on 10,000 services with 20,000 health checks. Each measurement round starts new servers.
     Services,
+    /// Scenarios on one server with ten client agents, and lists of 1,000 elements. Each measurement round starts new
+    /// processes.
+    ListWatchers,
+    /// Scenarios with many nodes, connections or client agents. Each starts its own servers.
+    Fleet,
     /// Scenarios on 10,000 keys, 10,000 ACL tokens and 1,000 policies. The servers, including a control
     /// without ACLs, keep running and are measured alternately.
     Acl,
@@ -484,6 +490,54 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "16 KiB values: disk use at rest after overwriting all of them twice",
         Phase::Values,
         &[(DiskPerByte, at_most(1.5, 2.0))],
+    ),
+    scenario(
+        "fleet-flap-agents",
+        "one of 1,000 instances flaps, 100 watchers through 10 agents (per change)",
+        Phase::ListWatchers,
+        &[(Cpu, at_most_times(0.5, 2.0)), (Sent, at_most(500.0, 1000.0))],
+    ),
+    scenario(
+        "fleet-flap-tokens",
+        "one of 1,000 instances flaps, 100 watchers through 10 agents, 100 tokens against one",
+        Phase::ListWatchers,
+        &[(CpuRatio, at_most(1.2, 2.0))],
+    ),
+    scenario(
+        "fleet-flap-server",
+        "one of 1,000 instances flaps, 100 watchers at the server (per change)",
+        Phase::ListWatchers,
+        &[(Cpu, fraction(30.0, 10.0))],
+    ),
+    scenario(
+        "fleet-prefix",
+        "one of 1,000 keys changes, 1,000 prefix watchers through 10 agents",
+        Phase::ListWatchers,
+        &[(Sent, fraction(200.0, 100.0))],
+    ),
+    scenario(
+        "fleet-critical",
+        "critical checks among 20,000 healthy nodes",
+        Phase::Fleet,
+        &[(P50, fraction(3.0, 1.0))],
+    ),
+    scenario(
+        "fleet-connect",
+        "GET over a new connection each time, 64 clients",
+        Phase::Fleet,
+        &[(P99, fraction(2.0, 1.0))],
+    ),
+    scenario(
+        "fleet-idle",
+        "three servers, 100 idle agents (CPU of all servers per agent and second)",
+        Phase::Fleet,
+        &[(Cpu, fraction(2.0, 1.0))],
+    ),
+    scenario(
+        "fleet-sessions",
+        "three servers: lightweight agents through a leader kill and a rolling restart",
+        Phase::Fleet,
+        &[(Sessions, at_least(10_000.0, 5_000.0))],
     ),
     scenario(
         "cluster-put-64",

@@ -95,11 +95,14 @@ pub(crate) enum ServerMode {
     Joining,
     /// A client agent, which forwards requests to a server.
     ClientAgent,
+    /// A client agent of a server in the mode [`Self::WithAcls`].
+    ClientAgentWithAcls,
 }
 
 /// A running server. Dropping it kills the process and removes its data.
 pub(crate) struct Server {
     binary: Binary,
+    mode: ServerMode,
     child: ChildProcess,
     ports: Ports,
     options: ServerOptions,
@@ -127,6 +130,7 @@ impl Server {
         let launched = Instant::now();
         Ok(Self {
             binary: binary.clone(),
+            mode,
             child: ChildProcess::spawn(options.clone())?,
             ports,
             options,
@@ -142,17 +146,15 @@ impl Server {
 
     /// Starts a client agent of this server, and waits as [`Self::start`] does.
     pub(crate) fn start_client_agent(&self, parent: &Path) -> Result<Self> {
-        Self::launch_at(
-            &self.binary,
-            ServerMode::ClientAgent,
-            parent,
-            Ports::free()?,
-            &[self.ports],
-        )?
-        .ready()
+        let mode = match self.mode {
+            ServerMode::WithAcls => ServerMode::ClientAgentWithAcls,
+            _ => ServerMode::ClientAgent,
+        };
+        Self::launch_at(&self.binary, mode, parent, Ports::free()?, &[self.ports])?.ready()
     }
 
-    fn ready(mut self) -> Result<Self> {
+    /// Waits until the process accepts writes and creates sessions.
+    pub(crate) fn ready(mut self) -> Result<Self> {
         if self.product() == Product::Etcd {
             self.wait_for_success("GET", "/health", b"")?;
             return Ok(self);
@@ -251,6 +253,23 @@ impl Server {
     /// Kills the process with SIGKILL and waits for it to exit.
     pub(crate) fn kill(&mut self) -> Result<()> {
         self.child.get().kill()
+    }
+
+    /// Stops the process gracefully, and restarts it with the same data and ports.
+    pub(crate) fn restart(&mut self) -> Result<()> {
+        self.signal(Signal::TERM)?;
+        self.child.get().await_exit()?;
+        self.relaunch()
+    }
+
+    /// Returns the CPU time of the process's current threads. Unlike [`Self::usage`], it is exact below 10 ms, but omits the
+    /// threads that have exited.
+    pub(crate) fn precise_cpu_seconds(&self) -> Result<f64> {
+        let threads = fs::read_dir(self.proc_file("task"))?.filter_map(|thread| {
+            let stats = fs::read_to_string(thread.ok()?.path().join("schedstat")).ok()?;
+            stats.split_whitespace().next()?.parse::<f64>().ok()
+        });
+        Ok(threads.sum::<f64>() / 1e9)
     }
 
     /// Returns the resident memory of the process in bytes.
@@ -434,7 +453,7 @@ impl Ports {
 /// limit above the benchmark's load.
 fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[Ports]) -> ServerOptions {
     let data_dir = dir.join("data");
-    let acl = if mode == ServerMode::WithAcls {
+    let acl = if matches!(mode, ServerMode::WithAcls | ServerMode::ClientAgentWithAcls) {
         ACL_CONFIG
     } else {
         ""
@@ -450,7 +469,10 @@ fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[
             bootstrap_expect: match mode {
                 ServerMode::Durable | ServerMode::WithAcls => 1,
                 ServerMode::InitialMember => 3,
-                ServerMode::Dev | ServerMode::Joining | ServerMode::ClientAgent => 0,
+                ServerMode::Dev
+                | ServerMode::Joining
+                | ServerMode::ClientAgent
+                | ServerMode::ClientAgentWithAcls => 0,
             },
             retry_join: others.iter().map(join_address).collect(),
             namespace: None,
@@ -464,7 +486,7 @@ fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[
             .then(|| etcd::command_line(own.http, own.server, &data_dir)),
         data_dir: Some(data_dir),
         dev: mode == ServerMode::Dev,
-        client: mode == ServerMode::ClientAgent,
+        client: matches!(mode, ServerMode::ClientAgent | ServerMode::ClientAgentWithAcls),
         ..ServerOptions::default()
     }
 }
