@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, request_with_token};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
-const LISTS: [&str; 20] = [
+const LISTS: [&str; 24] = [
     "/v1/health/service/web?",
     "/v1/health/service/web?passing",
     "/v1/health/service/web?tag=t0&pretty",
@@ -31,6 +31,10 @@ const LISTS: [&str; 20] = [
     "/v1/kv/?recurse",
     "/v1/kv/k0/?recurse",
     "/v1/kv/k1/?keys",
+    "/v1/kv/k1/?recurse&explain",
+    "/v1/kv/k1/?recurse&deleted",
+    "/v1/kv/k1/?recurse&changed",
+    "/v1/kv/k0/versioned?history",
     "/v1/kv-watch?prefix=k0/&prefix=k1/",
 ];
 /// Nodes and keys belong to one of these groups. A token may read a subset of them.
@@ -62,7 +66,9 @@ fn rules(number: usize, readable: u64) -> String {
     });
     let own =
         format!(r#"service_prefix "" {{ policy = "read" }} event "own-{number}" {{ policy = "write" }}"#);
-    groups.chain([own]).collect()
+    // Only this permission shows the description of the token that wrote a key.
+    let acl = (number % 2 == 1).then(|| r#" acl = "read""#.to_owned());
+    groups.chain([own]).chain(acl).collect()
 }
 
 impl World<'_> {
@@ -207,8 +213,12 @@ impl World<'_> {
                 render()?,
                 self.agent.client().request("GET", list, &headers, b"")?,
             );
-            let is_complete = |response: &Response| matches!(response.status, 200 | 404);
-            let is_valid = is_complete(&before) && is_complete(&cached) && render()?.body == before.body;
+            let is_complete = |response: &Response| matches!(response.status, 200 | 400 | 403 | 404);
+            // A server may not know the token yet just after its restart.
+            let is_valid = before.status == cached.status
+                && is_complete(&before)
+                && is_complete(&cached)
+                && render()?.body == before.body;
             Ok(is_valid.then_some((cached, before)))
         })?;
         let text = decoded(&cached)?;
@@ -229,10 +239,13 @@ impl World<'_> {
                 "{list}: {name} differs"
             );
         }
-        ensure!(cached.status == fresh.status);
         for group in (0..GROUPS).filter(|group| readable >> group & 1 == 0) {
             for hidden in [format!("\"n{group}-"), format!("\"k{group}/")] {
-                ensure!(!text.contains(&hidden), "{list} reveals {hidden}: {text}");
+                // An error may repeat the name in the request.
+                ensure!(
+                    cached.status != 200 || !text.contains(&hidden),
+                    "{list} reveals {hidden}: {text}"
+                );
             }
         }
         Ok(())
@@ -260,7 +273,7 @@ fn with_world(test: impl FnOnce(&mut World<'_>) -> Result<()>) -> Result<()> {
             .into(),
     };
     let hcl = format!(
-        r#"{FAST_PROMOTION_HCL} acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT_TOKEN}" }} }}"#
+        r#"{FAST_PROMOTION_HCL} audit {{ modified_by = true }} acl {{ enabled = true default_policy = "deny" tokens {{ initial_management = "{MANAGEMENT_TOKEN}" }} }}"#
     );
     let cluster = Cluster::new(3, 3)?.with_hcl(&hcl).with_token(MANAGEMENT_TOKEN);
     cluster.run_test(|cluster| {
@@ -290,6 +303,10 @@ fn with_world(test: impl FnOnce(&mut World<'_>) -> Result<()>) -> Result<()> {
                 policy,
                 readable,
             });
+        }
+        world.write("PUT", "/v1/kv-retention/k", &json!({"MaxAge": "24h"}))?;
+        for version in 0..20 {
+            world.write("PUT", "/v1/kv/k0/versioned", &json!(version))?;
         }
         for _ in 0..200 {
             world.change_data()?;

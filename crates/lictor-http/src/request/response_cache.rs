@@ -38,6 +38,9 @@ const CACHE_MAX_BYTES: usize = 128 * 1024 * 1024;
 /// Maximum memory of all renderings: those that are cached, being rendered, or being sent to slow clients. Above it,
 /// lists are streamed.
 pub(crate) const RENDERED_MAX_BYTES: usize = 256 * 1024 * 1024;
+/// The part of that memory that queries without a cached version may use. Clients that request many lists and do not read
+/// them thus leave room for the lists that are being watched.
+pub(crate) const NEW_LISTS_MAX_BYTES: usize = RENDERED_MAX_BYTES / 4 * 3;
 /// The memory that each version counts in addition to its body and key. It limits the cache to 16,384 versions.
 const VERSION_BYTES: usize = 8 * 1024;
 /// Maximum number of versions of one query.
@@ -92,13 +95,14 @@ pub(crate) struct Lookup<'a> {
 pub(crate) struct ResponseCache {
     /// The lock is not held while a response is rendered.
     queries: Arc<Mutex<Queries>>,
+    /// The memory of all renderings. A client agent counts its copies of lists here.
     pub(crate) memory: Quota,
     rendered: Counter,
     shared: Counter,
     uncached: Counter,
     deltas: Counter,
     /// Number of lists that were not cached because of [`RENDERED_MAX_BYTES`].
-    pub(crate) refused: Counter,
+    pub(crate) refused: Arc<Counter>,
 }
 
 #[derive(Debug, Default)]
@@ -156,6 +160,7 @@ struct Claim {
     queries: Arc<Mutex<Queries>>,
     key: Arc<QueryKey>,
     outcome: watch::Sender<Outcome>,
+    has_predecessor: bool,
     previous: Option<Arc<Elements>>,
 }
 
@@ -182,7 +187,13 @@ impl ResponseCache {
         let mut found = find(lookup.is_woken);
         let mut begun = None;
         if let Found::Claim(..) | Found::Nothing = &found {
-            if !self.memory.admits(reader.caller_id(), RENDERED_MAX_BYTES) {
+            let is_known = matches!(&found, Found::Claim(claim, _) if claim.has_predecessor);
+            let limit = if is_known {
+                RENDERED_MAX_BYTES
+            } else {
+                NEW_LISTS_MAX_BYTES
+            };
+            if !self.memory.admits(reader.caller_id(), limit) {
                 self.refused.inc();
                 return None;
             }
@@ -290,6 +301,7 @@ impl ResponseCache {
             queries: Arc::clone(&self.queries),
             key: Arc::clone(key),
             outcome,
+            has_predecessor: query.versions.iter().any(|cached| cached.size_bytes > 0),
             previous: query.elements.clone(),
         };
         Found::Claim(claim, receiver)

@@ -57,7 +57,8 @@ pub(crate) struct Collection {
     entries: Mutex<Vec<Element>>,
 }
 
-/// The hash of an entry's version, and its position in the text. The range is empty if the row was left out.
+/// The hash of an entry's version, and its position in the text. Rows that were left out have none, so the elements take
+/// less memory than the text.
 type Element = (u64, Range<usize>);
 
 /// The reusable entries of a complete list.
@@ -190,7 +191,8 @@ impl ListWriter {
             }
         });
         self.has_entries = had_entries || !range.is_empty();
-        self.elements.extend(hash.map(|hash| (hash, range)));
+        self.elements
+            .extend(hash.filter(|_| !range.is_empty()).map(|hash| (hash, range)));
         pause
     }
 
@@ -500,10 +502,12 @@ mod tests {
         assert_eq!((&*text, encoded.len()), ("[1,2,3,4]", 5));
 
         let (text, encoded, second) = collect(&[9, 0, 1, 8, 4], first);
-        assert_eq!((&*text, encoded), ("[9,1,8,4]", vec![9, 8]));
+        assert_eq!((&*text, encoded), ("[9,1,8,4]", vec![9, 0, 8]));
 
         let (text, encoded, _) = collect(&[0, 8], second);
-        assert_eq!((&*text, encoded), ("[8]", vec![]));
+        assert_eq!((&*text, encoded), ("[8]", vec![0]));
+
+        assert!(collect(&[0; 100], None).2.is_none());
     }
 
     #[test]

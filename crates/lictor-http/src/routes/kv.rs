@@ -283,10 +283,11 @@ impl View for KvView<'_> {
     fn sharing(&self, state: &State, is_woken: bool) -> Option<Sharing<'_>> {
         let scope = ReadScope::Keys(self.key);
         match (&self.mode, self.extensions.as_deref()) {
-            // The details of a write depend on other permissions, and an export is never indented or compressed.
-            (_, Some(extensions)) if extensions.explain || extensions.is_export => None,
-            (_, Some(extensions)) if extensions.history.is_some() => {
-                Some(Sharing::within_state(scope, state))
+            // The details of a write and the history depend on other permissions. An export is never indented or compressed.
+            (_, Some(extensions))
+                if extensions.explain || extensions.history.is_some() || extensions.is_export =>
+            {
+                None
             }
             (ReadMode::Single { .. }, _) => {
                 let row = state.kv_get(self.key).filter(|_| is_woken)?;

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::request::response_cache::BASE_KEEP_FOR;
+use crate::request::response_cache::{BASE_KEEP_FOR, NEW_LISTS_MAX_BYTES, RENDERED_MAX_BYTES};
 use crate::response::body::Body;
 use crate::response::compress::GZIP_INLINE_MAX_BYTES;
 use crate::response::delta;
@@ -29,9 +29,6 @@ use crate::response::rendering::{Rendering, X_BASE, X_RENDERING};
 
 /// Maximum memory of the copies.
 const CACHE_MAX_BYTES: usize = 64 * 1024 * 1024;
-/// Maximum memory of all lists: those that are kept, being received, or being sent to slow clients. Above it, lists are
-/// passed through.
-const MEMORY_MAX_BYTES: usize = 256 * 1024 * 1024;
 /// Maximum number of queries whose latest list is remembered, and of copies.
 const ENTRIES_MAX: usize = 4096;
 
@@ -46,7 +43,10 @@ pub(super) struct QueryId(u64);
 pub(super) struct ListBases {
     hasher: RandomState,
     copies: Mutex<Copies>,
+    /// The memory of all lists: those that are kept, being received, or being sent to slow clients. Above
+    /// [`RENDERED_MAX_BYTES`], lists are passed through.
     memory: Quota,
+    refused: Arc<Counter>,
     deltas: Counter,
     full: Counter,
     repeated: Counter,
@@ -78,6 +78,15 @@ pub(super) struct ListRequest {
 }
 
 impl ListBases {
+    /// Creates the copies. `refused` counts the lists for which `memory` has no room.
+    pub(super) fn new(memory: Quota, refused: Arc<Counter>) -> Self {
+        Self {
+            memory,
+            refused,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn query_id(&self, target: &[u8], secret: Option<&str>) -> QueryId {
         QueryId(self.hasher.hash_one((target, secret)))
     }
@@ -157,11 +166,15 @@ impl ListBases {
                 Encoding::Gzip => Some(Encoding::Gzip),
                 Encoding::Identity => Some(Encoding::Identity),
             };
-            let charge = (size_bytes <= CACHE_MAX_BYTES / 2).then(|| {
-                self.memory
-                    .try_charge(request.caller, size_bytes, MEMORY_MAX_BYTES)
-            });
-            let (Some(encoding), Some(Some(charge))) = (encoding, charge) else {
+            let limit = match encoding {
+                Some(Encoding::Delta(_)) => RENDERED_MAX_BYTES,
+                _ => NEW_LISTS_MAX_BYTES,
+            };
+            let Some(encoding) = encoding.filter(|_| size_bytes <= CACHE_MAX_BYTES / 2) else {
+                return Err(body);
+            };
+            let Some(charge) = self.memory.try_charge(request.caller, size_bytes, limit) else {
+                self.refused.inc();
                 return Err(body);
             };
             let decoder = Decoder {

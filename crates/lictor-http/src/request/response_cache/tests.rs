@@ -132,10 +132,17 @@ async fn full_cache_evicts_superseded_versions_first() {
 }
 
 #[tokio::test]
-async fn bodies_that_slow_clients_hold_count_against_the_limit() {
+async fn bodies_that_slow_clients_hold_count_against_the_limit_and_leave_room_for_known_lists() {
     let (fixture, mut held) = (Fixture::new(), Vec::new());
 
     for name in 0.. {
+        // This list is watched, so it stays in the cache.
+        assert!(
+            fixture
+                .get(u32::MAX - 1, name.into(), || filler(10))
+                .await
+                .is_some()
+        );
         let Some(body) = fixture.get(name, 1, || filler(MAX_BYTES)).await else {
             break;
         };
@@ -143,6 +150,7 @@ async fn bodies_that_slow_clients_hold_count_against_the_limit() {
         assert!(held.len() <= RENDERED_MAX_BYTES / MAX_BYTES);
     }
 
+    assert!(fixture.get(u32::MAX - 1, u64::MAX, || filler(10)).await.is_some());
     held.clear();
     assert!(fixture.get(u32::MAX, 1, || filler(MAX_BYTES)).await.is_some());
 }
