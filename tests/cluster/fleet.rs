@@ -288,3 +288,48 @@ fn idle_tunnels_close_and_agents_return_to_a_restarted_server() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn agent_of_a_full_server_renews_and_watches_over_a_connection_with_the_previous_key() -> Result<()> {
+    const KEYS: [&str; 2] = [
+        "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAE=",
+        "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAI=",
+    ];
+    if lictor_tests::is_consul()? || !has_open_files(4096) {
+        return skip("the test needs Lictor, and a limit of at least 4,096 open files");
+    }
+    let hcl = format!(
+        "encrypt = \"{}\" limits {{ http_max_conns_per_client = 900 }}",
+        KEYS[0]
+    );
+    Cluster::new(1, 1)?.with_hcl(&hcl).run_test(|cluster| {
+        cluster.launch_with(0, |options| options.open_files_max = Some(1024))?;
+        cluster.await_ready()?;
+        let (server, agent) = (cluster.server(0), cluster.start_client_agent("web-1")?);
+        let session = agent.create_session(r#"{"TTL":"60s"}"#)?;
+        let _watch = agent.send_get("/v1/kv/none?index=1000000")?;
+        server.await_waiting_requests(1)?;
+        let mut operator = server.client();
+        let key = format!(r#"{{"Key":"{}"}}"#, KEYS[1]);
+        ensure!(
+            operator
+                .request("POST", "/v1/operator/keyring", &[], key.as_bytes())?
+                .status
+                == 200
+        );
+        let mut held = fill_with_clients(server)?;
+
+        ensure!(operator.put("/v1/operator/keyring", &key)?.status == 200);
+
+        wait_until("the agent to use the new key", TIMEOUT, || {
+            Ok((agent.log().matches("updated keyring").count() > 0).then_some(()))
+        })?;
+        for _ in 0..20 {
+            // Each connection that the agent closes makes room for another client.
+            held.extend(fill_with_clients(server)?);
+            ensure!(agent.put(&format!("/v1/session/renew/{session}"), "")?.status == 200);
+            ensure!(agent.get("/v1/catalog/nodes?index=1000000&wait=100ms")?.status == 200);
+        }
+        Ok(())
+    })
+}

@@ -12,8 +12,8 @@
 //! each connection's stream limit itself. The `h2` library would queue requests above the limit, and would
 //! send them even after their clients had disconnected.
 //!
-//! A server reserves room for one connection of each agent. If it refuses another, small requests use that one, so that
-//! sessions can still be renewed. Idle connections are closed.
+//! A server reserves room for one connection of each agent. If it refuses another, all classes share those that are open, so
+//! that sessions can still be renewed and locks watched. Idle connections are closed.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -36,6 +36,8 @@ use crate::{AttemptError, ConnectionError, ProxyMetrics};
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a request after which a connection is closed. It exceeds the usual interval of session renewals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a class uses the connections of the others after it has failed to open one.
+const BORROW_FOR: Duration = Duration::from_secs(5);
 /// Ping interval for a server that the agent has left. Such a server has probably failed, but its requests
 /// are abandoned only once a ping confirms that.
 const FORMER_SERVER_PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -104,6 +106,8 @@ pub(crate) struct ConnPool {
     /// so these do not run on a worker's own runtime.
     runtime: runtime::Handle,
     classes: [ClassPool; RequestClass::ALL.len()],
+    /// All connections that may still be open, including those that their class no longer uses.
+    opened: Mutex<Vec<Weak<PooledConn>>>,
     /// Number of responses whose headers have arrived, on any connection.
     responses: AtomicU64,
     /// Cancelled when this agent shuts down.
@@ -115,8 +119,9 @@ pub(crate) struct ConnPool {
 struct ClassPool {
     /// The open connections of this request class. The lock is held only briefly, never across an await.
     conns: Mutex<Vec<Arc<PooledConn>>>,
-    /// Held while connecting, so that a burst of requests opens no more connections than it needs.
-    connect_lock: tokio::sync::Mutex<()>,
+    /// Held while connecting, so that a burst of requests opens no more connections than it needs. Has the time of the
+    /// last failure.
+    connect_lock: tokio::sync::Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -135,8 +140,8 @@ struct PooledConn {
 /// State shared between a pooled connection and the task that drives it.
 #[derive(Debug, Default)]
 struct ConnUsage {
-    /// Number of requests in flight on this connection. Incremented only while `ClassPool::conns` is locked,
-    /// or before the connection is added to that list.
+    /// Number of requests in flight on this connection. Incremented only while `ClassPool::conns` of its class is
+    /// locked, or before the connection is added to that list.
     open: AtomicUsize,
     /// Whether a request has ended since the last check for idleness.
     was_used: AtomicBool,
@@ -195,6 +200,7 @@ impl ConnPool {
             metrics,
             runtime: runtime::Handle::current(),
             classes: Default::default(),
+            opened: Mutex::default(),
             responses: AtomicU64::new(0),
             stopping: CancellationToken::new(),
         }
@@ -270,7 +276,7 @@ impl ConnPool {
         class: RequestClass,
     ) -> Result<StreamPermit, AttemptError> {
         let class_pool = &self.classes[class as usize];
-        let _guard = class_pool.connect_lock.lock().await;
+        let mut failed_at = class_pool.connect_lock.lock().await;
         if let Some(permit) = self.try_acquire(class) {
             return Ok(permit);
         }
@@ -278,6 +284,11 @@ impl ConnPool {
         if count >= class.limits().conns {
             self.metrics.refused.inc();
             return Err(AttemptError::Busy);
+        }
+        if failed_at.is_some_and(|at| at.elapsed() < BORROW_FOR)
+            && let Some(permit) = self.borrow(class)
+        {
+            return Ok(permit);
         }
         let connecting = self.runtime.spawn(connect(Arc::clone(self), class));
         let connected = connecting.await.unwrap_or_else(|error| {
@@ -289,15 +300,35 @@ impl ConnPool {
         let conn = match connected {
             Ok(conn) => Arc::new(conn),
             Err(error) => {
-                let others = [RequestClass::Large, RequestClass::Blocking];
-                let mut others = others.into_iter().filter(|_| class == RequestClass::Small);
-                let borrowed = others.find_map(|other| self.try_acquire(other));
-                return borrowed.ok_or(AttemptError::Connection(error));
+                *failed_at = Some(Instant::now());
+                return self.borrow(class).ok_or(AttemptError::Connection(error));
             }
         };
         let permit = self.permit_on(&conn);
+        let mut opened = self.opened.lock();
+        opened.retain(|conn| conn.strong_count() > 0);
+        opened.push(Arc::downgrade(&conn));
+        drop(opened);
         class_pool.conns.lock().push(conn);
         Ok(permit)
+    }
+
+    /// Acquires a permit on any open connection to the upstream server, even one with an earlier key. Only small requests
+    /// may take the last half of its streams.
+    fn borrow(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
+        let server = self.node.upstream_server()?;
+        let opened: Vec<_> = self.opened.lock().iter().filter_map(Weak::upgrade).collect();
+        opened.iter().find_map(|conn| {
+            let _guard = self.classes[conn.class as usize].conns.lock();
+            let streams = conn.class.limits().streams as usize;
+            let limit = if class == RequestClass::Small {
+                streams
+            } else {
+                streams / 2
+            };
+            let is_usable = conn.server == server && !conn.usage.is_closed.load(Ordering::Acquire);
+            (is_usable && conn.usage.open() < limit).then(|| self.permit_on(conn))
+        })
     }
 
     /// Closes idle connections, as long as the remaining ones would be at most half full.

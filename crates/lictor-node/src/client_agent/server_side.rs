@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use lictor_core::{HEALTH_CHECK, ProposeError, client_agents, deregister_command};
-use lictor_peer::{BulkStream, Identity, Peers, RawStream, RemotePeer};
+use lictor_peer::{BulkStream, ConnectionClass, Identity, Peers, RawStream, RemotePeer};
 use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
     AgentProposal, CheckRow, DnsLookup, NodeRow, NodeRows, Register, ResolveTokenReply, ServiceRow,
@@ -456,12 +456,14 @@ impl AgentService {
         let view = self.replica.view();
         let indexes = indexes(&view, &agent.node);
         let rows = (indexes.node_index != node_index).then(|| inline_rows(&view, &agent.node));
-        let agents = self.replica.connections.agents();
+        let connections = &self.replica.connections;
+        let (agents, api) = (connections.agents(), connections.usage(ConnectionClass::Api));
         let reply = AgentHeartbeatReply {
             cluster_id: cluster.cluster_id,
             servers: self.replica.membership().servers().cloned().collect(),
             leader_notified: decision.is_some(),
             agents: u32::try_from(agents).unwrap_or(u32::MAX),
+            is_full: api.open >= api.limit,
             next_heartbeat_ms: next_heartbeat_ms(remote.process_id, agents, self.replica.clock.elapsed()),
             duplicate_address: decision
                 .filter(|decision| decision.has_duplicate)

@@ -28,7 +28,7 @@ use crate::client_agent::server_connection::{CONTACTS_MAX, HEARTBEAT_TIMEOUT, Up
 /// How long the agent waits for one address to respond before it also tries the next.
 const PROBE_STAGGER: Duration = Duration::from_millis(200);
 /// The time that each agent of the cluster adds to the interval over which searches are spread, and the longest such
-/// interval. It must leave enough of the failure timeout to notice the failure and to find another server.
+/// interval. Two of them must leave enough of the failure timeout to find another server.
 const SPREAD_PER_AGENT: Duration = Duration::from_micros(250);
 const SPREAD_MAX: Duration = Duration::from_millis(2500);
 /// For each multiple of this many agents, one more search for a replacement omits the join addresses. They usually lead to
@@ -62,6 +62,8 @@ pub(super) struct SearchState {
     agents: u32,
     /// The number of responses whose heartbeat has reached the leader.
     pub(super) responses: u64,
+    /// The value of `responses` when a search last failed.
+    failed_at_response: Option<u64>,
     /// The number of consecutive searches that have omitted the join addresses.
     short_searches: u32,
     /// The clusters that the agent has left, oldest first.
@@ -138,14 +140,23 @@ enum Failure {
 
 /// Returns a random duration of at most `max`.
 pub(super) fn random_up_to(max: Duration) -> Duration {
-    let fraction = RandomState::new().hash_one(()) % 1000;
-    max / 1000 * u32::try_from(fraction).unwrap_or_default()
+    fraction_of(max, RandomState::new().hash_one(()))
+}
+
+fn fraction_of(max: Duration, hash: u64) -> Duration {
+    max / 1000 * u32::try_from(hash % 1000).unwrap_or_default()
 }
 
 impl Upstream {
-    /// Returns the random time to wait before a search.
+    /// Returns the random time to wait before a search. The first search of an outage starts at most two spreads after the
+    /// last contact with the leader, however long it took to notice the outage.
     pub(super) fn search_jitter(&self) -> Duration {
-        random_up_to(self.search.lock().spread())
+        let search = self.search.lock();
+        if search.failed_at_response == Some(search.responses) {
+            return random_up_to(search.spread());
+        }
+        let delay = fraction_of(2 * search.spread(), self.ranking.hash_one(()));
+        delay.saturating_sub(self.leader_contact.borrow().elapsed())
     }
 
     /// Tries the known addresses, and returns the first server that accepts this agent. The search starts with
@@ -217,11 +228,12 @@ impl Upstream {
         Err(self.record_failures(&failures))
     }
 
-    /// Returns the server at `address` if it has a leader, and has applied as much as the upstream server.
+    /// Returns the server at `address` if it has a leader and room, and has applied as much as the upstream server.
     pub(super) async fn probe_caught_up(&self, address: &str) -> Option<Candidate> {
         let applied = self.search.lock().applied;
         let found = self.probe(address, None).await.ok()?;
-        let is_caught_up = found.reply.leader_notified && found.reply.applied >= applied;
+        let is_caught_up =
+            found.reply.leader_notified && !found.reply.is_full && found.reply.applied >= applied;
         (is_caught_up && self.peers.cluster() == Some(found.cluster)).then_some(found)
     }
 
@@ -234,7 +246,9 @@ impl Upstream {
         let refused = failures
             .iter()
             .find(|(_, failure)| matches!(failure, Failure::Refused(_)));
-        self.search.lock().refusal = refused.map(describe);
+        let mut search = self.search.lock();
+        (search.refusal, search.failed_at_response) = (refused.map(describe), Some(search.responses));
+        drop(search);
         match (failures.is_empty(), self.configured.is_empty()) {
             (false, _) => failures.iter().map(describe).collect::<Vec<_>>().join("; "),
             (true, false) => "retry_join found no suitable server".to_owned(),
