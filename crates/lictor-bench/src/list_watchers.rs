@@ -17,7 +17,8 @@ use crate::server_process::{Binary, Product, Server, ServerMode};
 const AGENTS: usize = 10;
 /// Number of instances or keys in a list.
 const ELEMENTS: usize = 1000;
-const KEYS: KeyRange = KeyRange::flat("bench/fleet/", ELEMENTS);
+/// The keys of the list, except the one that changes.
+const KEYS: KeyRange = KeyRange::flat("bench/fleet/", ELEMENTS - 1);
 /// Time before each change, in which the watchers reach the server.
 const CHANGE_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest time over which the server's CPU use without changes is measured. That use is deducted.
@@ -65,12 +66,12 @@ impl List {
         );
         let mut text = Vec::new();
         flate2::bufread::GzDecoder::new(response.body).read_to_end(&mut text)?;
-        let (field, expected) = match self {
-            Self::Instances => ("\"Checks\":", ELEMENTS),
-            Self::Keys => ("\"Key\":", ELEMENTS + 1),
+        let field = match self {
+            Self::Instances => "\"Checks\":",
+            Self::Keys => "\"Key\":",
         };
         let count = memchr::memmem::find_iter(&text, field).count();
-        ensure!(count == expected, "a watcher got {count} of {expected} elements");
+        ensure!(count == ELEMENTS, "a watcher got {count} of {ELEMENTS} elements");
         Ok(memchr::memmem::find(&text, marker.as_bytes()).is_some())
     }
 }
@@ -347,6 +348,7 @@ impl Bench {
         let server = Server::start(binary, mode, &self.dir)?;
         self.register_healthy_nodes(&server, ELEMENTS)?;
         self.load(&server, KEYS)?;
+        BlockingConnection::open(server.http())?.round_trip(&List::Keys.change(0).0)?;
         let agents = (0..AGENTS).map(|_| server.start_client_agent(&self.dir));
         let agents = agents.collect::<Result<_>>()?;
         std::thread::sleep(SETTLE_TIME);
