@@ -3,11 +3,7 @@
 //! A follower relays an agent's first heartbeat at once, and responds with the leader's decision. It responds to later
 //! ones by itself, and sends them to the leader in one batch per second, each with its age. It returns to single
 //! relays for an agent if a batch fails or if the leader has a remark, for example about a copy of the agent.
-//!
-//! Waking a server costs several times as much as a heartbeat. Each server therefore times its agents' heartbeats, so that
-//! they arrive in groups.
 
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -29,19 +25,6 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of heartbeats in one RPC. With the longest names and addresses, they fill half of it.
 const BATCH_MAX: usize = 8192;
-/// The number of the cluster's agents that share a point in time for their heartbeats, and the maximum number of such points.
-const AGENTS_PER_GROUP: usize = 192;
-const GROUPS_MAX: usize = 100;
-/// The range of the time between two heartbeats, in milliseconds. Once an agent is in step with its group, it is a second.
-pub(super) const HEARTBEAT_DELAY_MS: Range<u32> = 200..1200;
-
-/// Returns the time from `now` to the next heartbeat of the agent with this process ID, in a cluster with `agents` agents.
-pub(super) fn next_heartbeat_ms(process_id: u64, agents: usize, now: Duration) -> u32 {
-    let groups = agents.div_ceil(AGENTS_PER_GROUP).clamp(1, GROUPS_MAX) as u64;
-    let phase_ms = u32::try_from(process_id % groups * 1000 / groups).unwrap_or_default();
-    let earliest_ms = now.subsec_millis() + HEARTBEAT_DELAY_MS.start;
-    HEARTBEAT_DELAY_MS.start + (phase_ms + 2000 - earliest_ms) % 1000
-}
 
 /// Relays heartbeats on a follower, and records them on the leader.
 #[derive(Debug)]
@@ -179,29 +162,6 @@ pub(crate) async fn run_heartbeat_batches(relay: Weak<HeartbeatRelay>) {
         has_warned = too_many.is_some();
         for batch in relay.replica.connected_agents.take_deferred().chunks(BATCH_MAX) {
             relay.send_batch(batch).await;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn heartbeats_arrive_in_groups_about_a_second_apart() {
-        for (agents, groups) in [(0, 1), (100, 1), (1000, 6), (100_000, GROUPS_MAX)] {
-            let arrivals = (0..2000).map(|process_id| {
-                let now = Duration::from_millis(process_id * 7);
-                let delay_ms = next_heartbeat_ms(process_id, agents, now);
-                assert!(HEARTBEAT_DELAY_MS.contains(&delay_ms));
-                let arrival = now + Duration::from_millis(delay_ms.into());
-                assert_eq!(next_heartbeat_ms(process_id, agents, arrival), 1000);
-                arrival.subsec_millis()
-            });
-
-            assert_eq!(arrivals.collect::<BTreeSet<_>>().len(), groups);
         }
     }
 }

@@ -33,7 +33,6 @@ use uuid::Uuid;
 
 use crate::client_agent::enrollment::Enrollment;
 use crate::client_agent::event_deduplicator::EventDeduplicator;
-use crate::client_agent::heartbeat_relay::HEARTBEAT_DELAY_MS;
 use crate::client_agent::large_reply;
 use crate::client_agent::local_node::{LocalNode, state_from_rows};
 use crate::client_agent::server_side::member_address;
@@ -45,7 +44,7 @@ use crate::transport::{leader_reply, rpc_kind};
 use crate::write::forward::decode_write_reply;
 use server_search::{Candidate, SearchState, random_up_to};
 
-/// Interval between heartbeats to the upstream server. That server may shift them a little.
+/// Interval between heartbeats to the upstream server.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a heartbeat RPC.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -533,9 +532,8 @@ impl Upstream {
                     }
                     misses = 0;
                     unrelayed = if reply.leader_notified { 0 } else { unrelayed + 1 };
-                    let delay_ms = Some(reply.next_heartbeat_ms).filter(|ms| HEARTBEAT_DELAY_MS.contains(ms));
                     self.handle_heartbeat_reply(reply, sent).await;
-                    delay_ms.map_or(HEARTBEAT_INTERVAL, |ms| Duration::from_millis(ms.into()))
+                    HEARTBEAT_INTERVAL
                 } else {
                     misses += 1;
                     RETRY_PAUSE

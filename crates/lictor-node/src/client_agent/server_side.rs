@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::client_agent::heartbeat_relay::{HeartbeatRelay, next_heartbeat_ms};
+use crate::client_agent::heartbeat_relay::HeartbeatRelay;
 use crate::client_agent::large_reply;
 use crate::client_agent::ownership::{self, AgentId, Conflict, Ownership};
 use crate::event_broadcast::Broadcasts;
@@ -464,7 +464,6 @@ impl AgentService {
             leader_notified: decision.is_some(),
             agents: u32::try_from(agents).unwrap_or(u32::MAX),
             is_full: api.open >= api.limit,
-            next_heartbeat_ms: next_heartbeat_ms(remote.process_id, agents, self.replica.clock.elapsed()),
             duplicate_address: decision
                 .filter(|decision| decision.has_duplicate)
                 .unwrap_or_default()

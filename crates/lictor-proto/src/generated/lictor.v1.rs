@@ -2043,11 +2043,8 @@ pub struct AgentHeartbeatReply {
     /// The number of live client agents in the cluster. The more there are, the more they spread their connection attempts.
     #[prost(uint32, tag = "13")]
     pub agents: u32,
-    /// The time after which the agent should send its next heartbeat. About a second; 0 if the responder has no preference.
-    #[prost(uint32, tag = "14")]
-    pub next_heartbeat_ms: u32,
     /// True if the responder has no room for further connections of HTTP clients and agents.
-    #[prost(bool, tag = "15")]
+    #[prost(bool, tag = "14")]
     pub is_full: bool,
 }
 /// A command that a client agent proposes for its own node, with the token that authorizes it.
