@@ -1,4 +1,4 @@
-//! Lists through a client agent. Whatever the caches hold, the response equals one that is rendered anew at a server, and
+//! Lists through a client agent. Regardless of the caches, the response equals an uncached rendering at a server, and
 //! has no element that its token may not read.
 
 use std::io::Read as _;
@@ -55,7 +55,7 @@ struct World<'a> {
     tokens: Vec<Token>,
     /// A snapshot, and the groups that each token could read at its time.
     snapshot: Option<(Vec<u8>, Vec<u64>)>,
-    /// Counts the requests that must be rendered anew.
+    /// Counts the requests that must bypass the caches.
     serial: u64,
 }
 
@@ -214,17 +214,13 @@ impl World<'_> {
                 self.agent.client().request("GET", list, &headers, b"")?,
             );
             let is_complete = |response: &Response| matches!(response.status, 200 | 400 | 403 | 404);
-            // A server may not know the token yet just after its restart.
-            let is_valid = before.status == cached.status
-                && is_complete(&before)
-                && is_complete(&cached)
-                && render()?.body == before.body;
+            let is_valid = is_complete(&before) && is_complete(&cached) && render()?.body == before.body;
             Ok(is_valid.then_some((cached, before)))
         })?;
         let text = decoded(&cached)?;
         ensure!(
             cached.body == fresh.body,
-            "{list}\nthrough the agent: {text}\nrendered anew: {}",
+            "{list}\nthrough the agent: {text}\nuncached: {}",
             decoded(&fresh)?
         );
         let names = [
@@ -239,6 +235,7 @@ impl World<'_> {
                 "{list}: {name} differs"
             );
         }
+        ensure!(cached.status == fresh.status, "{list}: the status differs");
         for group in (0..GROUPS).filter(|group| readable >> group & 1 == 0) {
             for hidden in [format!("\"n{group}-"), format!("\"k{group}/")] {
                 // An error may repeat the name in the request.

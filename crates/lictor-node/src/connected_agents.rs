@@ -1,4 +1,4 @@
-//! What a server knows about the client agents that send their heartbeats to it.
+//! The settings, keyring digests and pending heartbeats of the client agents that are connected to this server.
 //!
 //! An agent's entry is removed a few seconds after its last heartbeat. The number of entries is therefore bounded by the
 //! server's connections.
