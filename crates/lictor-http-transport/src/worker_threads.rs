@@ -6,7 +6,7 @@
 //! [`tokio::task::spawn_blocking`].
 //!
 //! Waking a sleeping thread costs more than handling a small request, and several times more on virtual
-//! machines. A lightly loaded worker therefore busy-polls its sockets briefly before it sleeps. See
+//! machines. A lightly loaded worker therefore busy-polls its sockets briefly after a response. See
 //! [`busy_poll`].
 
 use std::cell::{Cell, RefCell};
@@ -123,8 +123,8 @@ impl Worker {
 /// Request activity on a worker, used to decide whether to busy-poll.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum WorkerEvent {
-    /// A request's handler is waiting for another thread. Busy polling pays off only if that wait is short,
-    /// with no disk I/O or network round trip.
+    /// A request's handler is waiting for another thread. That wait usually includes a disk write or a network
+    /// round trip, so the worker does not busy-poll during it.
     RequestPending,
     /// A response was produced, and the client may send its next request immediately.
     Responded,
@@ -149,23 +149,19 @@ pub(crate) fn record_event(event: WorkerEvent) {
     }
 }
 
-/// Busy-polls briefly after each request or response, so that the worker thread does not sleep just before
-/// its next event. Does so only while the load is low and recent polling has caught events. Each iteration
+/// Busy-polls briefly after each response, so that the worker thread does not sleep just before the client's
+/// next request. Does so only while the load is low and recent polling has caught events. Each iteration
 /// yields to the worker's other tasks, to its sockets and to other threads.
 async fn busy_poll() {
-    let (mut after_requests, mut after_responses) = (BusyPoll::default(), BusyPoll::default());
+    let mut poller = BusyPoll::default();
     loop {
         next_event().await;
         // Yield until the runtime has polled the sockets again, so that the event count below includes all
         // requests that were ready by then.
         tokio::task::yield_now().await;
-        if EVENTS.take() >= BUSY_THRESHOLD_EVENTS {
+        if EVENTS.take() >= BUSY_THRESHOLD_EVENTS || matches!(LAST.get(), WorkerEvent::RequestPending) {
             continue;
         }
-        let poller = match LAST.get() {
-            WorkerEvent::RequestPending => &mut after_requests,
-            WorkerEvent::Responded => &mut after_responses,
-        };
         let Some(until) = poller.deadline(Instant::now()) else {
             continue;
         };

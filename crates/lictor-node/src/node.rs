@@ -37,7 +37,6 @@ use crate::membership::quorum::run_quorum_checks;
 use crate::node_identity::Identity;
 use crate::peer_handler::PeerHandler;
 use crate::pipeline::mem_checkpoint::MemCheckpoint;
-use crate::pipeline::standby_raft_thread::Standby;
 use crate::pipeline::{InitialState, Pipeline, StageBacklogs, StartError};
 use crate::published_state::Replica;
 use crate::session::RenewalAuthorizer;
@@ -64,8 +63,6 @@ impl Deref for Node {
 #[derive(Debug)]
 struct Inner {
     subsystems: Arc<Subsystems>,
-    /// Wakes the standby Raft thread, which takes over when the active Raft thread stalls on a disk write.
-    standby: Arc<Standby>,
     /// Backlogs of the pipeline stages. Set when the pipeline starts.
     backlogs: OnceLock<StageBacklogs>,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -110,7 +107,6 @@ impl Node {
         let replica = Replica::new(options.identity, options.raft_id, clock, watches);
         let inner = Arc::new(Inner {
             subsystems: Arc::new(Subsystems::new(replica, options.staging_dir)),
-            standby: Arc::default(),
             backlogs: OnceLock::new(),
             threads: Mutex::default(),
             upstream: OnceLock::new(),
@@ -205,7 +201,6 @@ impl Node {
     pub(crate) fn peer_handler(&self) -> PeerHandler {
         PeerHandler {
             subsystems: Arc::downgrade(self.subsystems()),
-            standby: Arc::clone(&self.inner.standby),
         }
     }
 
@@ -234,7 +229,7 @@ impl Node {
         log: S,
         checkpoint: C,
     ) -> Result<Pipeline<S, C>, StartError> {
-        let pipeline = Pipeline::new(self.subsystems(), &self.inner.standby, initial, log, checkpoint)?;
+        let pipeline = Pipeline::new(self.subsystems(), initial, log, checkpoint)?;
         // Setting the backlog handles cannot fail, because the pipeline starts only once.
         let _ = self.inner.backlogs.set(pipeline.backlogs());
         Ok(pipeline)

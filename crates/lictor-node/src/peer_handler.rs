@@ -11,7 +11,6 @@ use lictor_proto::{CLUSTER_VERSION_MAX, HostPort, RaftId};
 use lictor_raft::{Input, PeerMessage};
 use prost::Message;
 
-use crate::pipeline::standby_raft_thread::Standby;
 use crate::published_state::INBOX_MAX;
 use crate::subsystem_wiring::Subsystems;
 use crate::transport::leader_reply;
@@ -22,9 +21,6 @@ use crate::write::pending_proposals::ResultDetail;
 #[derive(Debug)]
 pub struct PeerHandler {
     pub(crate) subsystems: Weak<Subsystems>,
-    /// Wakes the standby Raft thread if a message arrives while the active Raft thread is stalled on a disk
-    /// write.
-    pub(crate) standby: Arc<Standby>,
 }
 
 impl PeerHandler {
@@ -41,7 +37,6 @@ impl PeerHandler {
             // The message is dropped if the mailbox is full or closed. Raft tolerates message loss.
             subsystems.replica.metrics.inbox_dropped.inc();
         }
-        self.standby.wake_if_stalled(|| subsystems.replica.clock.now());
     }
 
     /// Returns the subsystems if `from` may send this request. All RPCs and streams pass through here.

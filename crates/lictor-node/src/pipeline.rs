@@ -12,7 +12,6 @@ pub(crate) mod log;
 pub(crate) mod mem_checkpoint;
 pub(crate) mod raft;
 pub(crate) mod stage;
-pub(crate) mod standby_raft_thread;
 
 use std::io;
 use std::sync::Arc;
@@ -32,7 +31,6 @@ use crate::pipeline::checkpoint::{BACKLOG_BYTES, CheckpointThread, CheckpointWor
 use crate::pipeline::log::{LogWork, LogWorker};
 use crate::pipeline::raft::RaftThread;
 use crate::pipeline::stage::Stage;
-use crate::pipeline::standby_raft_thread::Standby;
 use crate::published_state::Replica;
 use crate::subsystem_wiring::Subsystems;
 
@@ -108,7 +106,6 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
     /// threads.
     pub(crate) fn new(
         subsystems: &Arc<Subsystems>,
-        standby: &Arc<Standby>,
         initial: InitialState,
         log: S,
         checkpoint: C,
@@ -163,7 +160,6 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
         }));
         let raft = RaftThread {
             subsystems: Arc::clone(subsystems),
-            standby: Arc::clone(standby),
             server: Server::new(
                 core,
                 tick,
@@ -174,7 +170,6 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
             log: Arc::clone(&log),
             apply: Arc::clone(&apply),
             checkpoint: Arc::clone(&checkpoint_inbox),
-            inline_sync_from: now(),
             record_acks_at: now(),
             acl_inputs: Box::new(raft::system_acl_inputs),
             actions: Vec::new(),
@@ -198,14 +193,14 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
     }
 
     /// Spawns the threads of all stages.
-    pub(crate) fn spawn(self) -> Result<[JoinHandle<()>; 5], StartError> {
+    pub(crate) fn spawn(self) -> Result<[JoinHandle<()>; 4], StartError> {
         let Self {
-            raft,
+            mut raft,
             log,
             apply,
             checkpoint_thread,
         } = self;
-        let [raft, standby] = raft.into_threads();
+        raft.start();
         let inbox = checkpoint_thread.inbox();
         Ok([
             spawn("checkpoint", move || checkpoint_thread.run())?,
@@ -214,8 +209,7 @@ impl<S: LogStore, C: CheckpointStore> Pipeline<S, C> {
                 inbox.close();
             })?,
             spawn("log", move || log.run())?,
-            spawn("raft", raft)?,
-            spawn("raft", standby)?,
+            spawn("raft", move || raft.run())?,
         ])
     }
 }

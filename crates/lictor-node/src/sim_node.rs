@@ -25,7 +25,6 @@ use crate::node::{Node, NodeOptions};
 use crate::peer_handler::PeerHandler;
 use crate::pipeline::apply::ApplyWork;
 use crate::pipeline::log::LogWork;
-use crate::pipeline::stage::Worker as _;
 use crate::pipeline::{InitialState, Pipeline, StartError};
 use crate::transport::peer_transport::PeerTransport;
 use crate::transport::rpc_kind;
@@ -211,8 +210,8 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
     }
 
     /// Runs one step of the Raft thread. Entries are applied inline where possible, unless `is_apply_busy` is
-    /// set. A follower writes its log inline if `is_disk_fast` is set.
-    pub fn step(&mut self, is_apply_busy: bool, is_disk_fast: bool) {
+    /// set.
+    pub fn step(&mut self, is_apply_busy: bool) {
         let mailbox = &self.node.replica().inbox;
         if mailbox.depth().0 > 0 {
             mailbox.drain(&mut self.events, None);
@@ -220,12 +219,7 @@ impl<S: LogStore, C: CheckpointStore> SimNode<S, C> {
         if is_apply_busy {
             self.stages.apply.mark_busy();
         }
-        let raft = &mut self.stages.raft;
-        let mut inline_work = raft.step(&mut self.events);
-        match self.stages.log.idle_worker().filter(|_| is_disk_fast) {
-            Some(mut writer) => writer.work(&mut inline_work),
-            None => raft.send_to_log(inline_work),
-        }
+        self.stages.raft.step(&mut self.events);
         if is_apply_busy {
             self.stages.apply.unmark_busy();
         }

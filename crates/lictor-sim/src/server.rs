@@ -317,9 +317,8 @@ impl SimServer {
             ServerEvent::RaftStep if context.now < process.next_step_at => return Ok(()),
             ServerEvent::RaftStep => {
                 process.next_step_at = NEVER;
-                let is_disk_fast = context.now >= self.slow_until && context.random.below(3) > 0;
                 let is_apply_busy = context.now < self.apply_stalled_until || context.random.below(3) == 0;
-                process.sim_node.step(is_apply_busy, is_disk_fast);
+                process.sim_node.step(is_apply_busy);
             }
             ServerEvent::LogWritten => process.sim_node.finish_log_write(),
             ServerEvent::Applied if context.now < self.apply_stalled_until => {

@@ -1,12 +1,12 @@
 //! The Raft thread: feeds events to the consensus state machine ([`Server`]) and executes its actions. It
-//! owns that state machine, but lets a standby Raft thread take it over if a disk write stalls.
+//! owns that state machine.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lictor_core::{AclCheckInputs, Action, Event, ProposeError, Role, Server, StepContext};
-use lictor_proto::{Command, MonoTime};
-use lictor_raft::{CommittedEntry, DiskStatus, Input, LogReader, LogWriter, Output, Proposal};
+use lictor_proto::MonoTime;
+use lictor_raft::{DiskStatus, Input, LogReader, LogWriter, Output, Proposal};
 use lictor_state::Outcome;
 use tokio::sync::oneshot;
 
@@ -17,48 +17,32 @@ use crate::pipeline::abort_on_failure::fatal;
 use crate::pipeline::apply::{ApplyWork, ApplyWorker};
 use crate::pipeline::checkpoint::CheckpointWork;
 use crate::pipeline::log::{LogWork, LogWorker};
-use crate::pipeline::stage::{Stage, Worker as _};
-use crate::pipeline::standby_raft_thread::{CoreSlot, Standby};
+use crate::pipeline::stage::Stage;
 use crate::subsystem_wiring::Subsystems;
 
 /// After a batch of at most this many events, the thread busy-polls for the next one before it sleeps. Larger
 /// batches indicate enough load to make polling unnecessary.
 const POLL_BATCH_MAX: usize = 2;
-/// A follower appends to its log directly on the Raft thread as long as each write takes at most this long.
-const INLINE_SYNC_MAX: Duration = Duration::from_millis(5);
 /// A server without peers appends to its log on the Raft thread as long as writes take at most this long.
 /// Longer writes would delay expiries, and would look like stalls of the process, which suspend them.
-const INLINE_SOLE_SYNC_MAX: Duration = Duration::from_millis(250);
-/// After a slow log write on the Raft thread, a follower leaves its log writes to the log thread for this
-/// long.
-const SLOW_DISK_BACKOFF: Duration = Duration::from_secs(10);
+const INLINE_SYNC_MAX: Duration = Duration::from_millis(250);
 /// Interval for recording the log positions that the members have acknowledged, which are used to detect a
 /// stale data directory.
 const ACK_RECORD_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of entries that a server without peers applies on the Raft thread. Larger batches go to the
 /// apply thread, so that the Raft thread can prepare the next batch in parallel.
 const INLINE_APPLY_MAX: usize = 16;
-/// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
-/// microseconds, so this many do not delay Raft messages.
-const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
-/// Maximum total size of the entries that a server with peers applies on the Raft thread in one step. The state
-/// machine copies and hashes large values, which would delay heartbeats.
-const INLINE_APPLY_MAX_BYTES: usize = 1 << 20;
 /// Size of the checkpoint thread's backlog at which the leader pauses `Cleanup` entries. They produce rows
 /// faster than the checkpoint is written, and a full backlog would block the apply stage and with it all writes.
 const CLEANUP_BACKLOG_BYTES_MAX: usize = super::checkpoint::BACKLOG_BYTES / 2;
 
 pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
     pub(crate) subsystems: Arc<Subsystems>,
-    /// Wakes the standby Raft thread, which takes over when this one stalls on a disk write.
-    pub(crate) standby: Arc<Standby>,
     pub(crate) server: Server<R>,
     pub(crate) log: Arc<Stage<LogWork, LogWorker<W>>>,
     pub(crate) apply: Arc<Stage<ApplyWork, ApplyWorker>>,
     /// Mailbox of the checkpoint thread. The apply stage blocks while it is full.
     pub(crate) checkpoint: Arc<Mailbox<CheckpointWork>>,
-    /// Earliest time at which a follower may again write its log on this thread.
-    pub(crate) inline_sync_from: Instant,
     /// Next time to record the members' acknowledged log positions.
     pub(crate) record_acks_at: Instant,
     /// Supplies the wall-clock time and a new ID for each ACL check. The simulator replaces it.
@@ -67,34 +51,13 @@ pub(crate) struct RaftThread<R: LogReader, W: LogWriter> {
 }
 
 impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
-    /// Runs the first step. Returns the main functions of the active and the standby Raft thread.
-    pub(crate) fn into_threads(mut self) -> [impl FnOnce() + Send + 'static; 2] {
-        self.start();
-        let (standby, slot) = (Arc::clone(&self.standby), Arc::new(CoreSlot::default()));
-        [Some(Box::new(self)), None].map(|first| {
-            let (standby, slot) = (Arc::clone(&standby), Arc::clone(&slot));
-            move || Self::serve(&standby, &slot, first)
-        })
-    }
-
+    /// Runs the first step.
     pub(crate) fn start(&mut self) {
-        let inline_work = self.step(&mut vec![Event::Raft(Input::Start)]);
-        self.send_to_log(inline_work);
+        self.step(&mut vec![Event::Raft(Input::Start)]);
     }
 
-    fn serve(standby: &Standby, slot: &CoreSlot<Box<Self>>, first: Option<Box<Self>>) {
-        slot.serve(standby, first, |mut raft, is_takeover| {
-            if is_takeover {
-                tracing::debug!("Raft thread stalled on a log write; standby thread is taking over");
-                raft.inline_sync_from = Instant::now() + SLOW_DISK_BACKOFF;
-            }
-            raft.run(slot)
-        });
-    }
-
-    /// Runs the event loop. Returns `true` after shutdown, or `false` if the standby Raft thread took over
-    /// while this thread was stalled on a log write.
-    fn run(mut self: Box<Self>, slot: &CoreSlot<Box<Self>>) -> bool {
+    /// Runs the event loop until shutdown.
+    pub(crate) fn run(mut self) {
         let mut events = Vec::new();
         let mut busy_poll = BusyPoll::default();
         let mut was_small_batch = false;
@@ -105,13 +68,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             }
             self.subsystems.replica.inbox.drain(&mut events, until);
             was_small_batch = (1..=POLL_BATCH_MAX).contains(&events.len());
-            let inline_work = self.step(&mut events);
-            if !inline_work.is_empty() {
-                match self.write_inline(inline_work, slot) {
-                    Some(reclaimed) => self = reclaimed,
-                    None => return false,
-                }
-            }
+            self.step(&mut events);
             if self.server.is_stopped() {
                 break;
             }
@@ -121,7 +78,6 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         self.log.close();
         self.apply.close();
         self.subsystems.reads.waiters.close();
-        true
     }
 
     /// Returns the time of the next step if no event arrives first.
@@ -132,9 +88,8 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             .instant(self.server.next_deadline()?)
     }
 
-    /// Passes `events` to the consensus state machine and executes the resulting actions. Returns the Raft
-    /// log writes that this thread should perform itself.
-    pub(crate) fn step(&mut self, events: &mut Vec<Event>) -> Vec<LogWork> {
+    /// Passes `events` to the consensus state machine and executes the resulting actions.
+    pub(crate) fn step(&mut self, events: &mut Vec<Event>) {
         let (subsystems, started) = (&self.subsystems, now());
         let context = StepContext {
             now: subsystems.replica.clock.elapsed(),
@@ -179,18 +134,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 let _ = self.checkpoint.push_if_below(1, CheckpointWork::Wake);
             }
         }
-        let mut inline_work = Vec::new();
-        let is_small_step = commits_few_bytes(&actions);
         for action in actions.drain(..) {
-            match action {
-                Action::Raft(Output::Apply(entries)) if self.should_apply_inline(&entries, is_small_step) => {
-                    expect_sent(self.apply.run_inline_or_send(ApplyWork::Entries(entries)));
-                }
-                action => self.execute(action, started, &mut inline_work),
-            }
+            self.execute(action, started);
         }
         self.actions = actions;
-        inline_work
     }
 
     /// Rejects the proposals that arrived after shutdown. They were never proposed, so clients can retry them
@@ -222,10 +169,10 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         }
     }
 
-    fn execute(&self, action: Action, started: Instant, inline_work: &mut Vec<LogWork>) {
+    fn execute(&self, action: Action, started: Instant) {
         let subsystems = &self.subsystems;
         match action {
-            Action::Raft(output) => self.execute_raft_output(output, started, inline_work),
+            Action::Raft(output) => self.execute_raft_output(output, started),
             Action::SetRole(role) => {
                 subsystems.replica.raft_status.set_role(role);
                 if role != Role::Leader {
@@ -284,7 +231,7 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         }
     }
 
-    fn execute_raft_output(&self, output: Output, started: Instant, inline_work: &mut Vec<LogWork>) {
+    fn execute_raft_output(&self, output: Output, started: Instant) {
         let (subsystems, raft) = (&self.subsystems, self.server.raft());
         match output {
             Output::Send(message) => subsystems.transport.send(message),
@@ -301,20 +248,18 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                         .record_appended(first, last, started);
                 }
                 let work = LogWork::Append(task);
-                if raft.is_only_member() && self.server.write_latency() <= INLINE_SOLE_SYNC_MAX {
+                if raft.is_only_member() && self.server.write_latency() <= INLINE_SYNC_MAX {
                     // With no peers waiting for heartbeats, this thread may block on the disk.
                     expect_sent(self.log.run_inline_or_send(work));
-                } else if !raft.status().is_leader && started >= self.inline_sync_from {
-                    // A follower writes its log on the Raft thread, because the leader is waiting only for
-                    // this write. A leader uses the log thread: it must keep sending heartbeats, and writes
-                    // in parallel with the followers.
-                    inline_work.push(work);
                 } else {
                     expect_sent(self.log.send(work));
                 }
             }
-            Output::Compact(to) => self.send_to_log(inline_work.drain(..).chain([LogWork::Compact(to)])),
-            Output::ResetLog(to) => self.send_to_log(inline_work.drain(..).chain([LogWork::Reset(to)])),
+            Output::Compact(to) => expect_sent(self.log.send(LogWork::Compact(to))),
+            Output::ResetLog(to) => expect_sent(self.log.send(LogWork::Reset(to))),
+            Output::Apply(entries) if raft.is_only_member() && entries.len() <= INLINE_APPLY_MAX => {
+                expect_sent(self.apply.run_inline_or_send(ApplyWork::Entries(entries)));
+            }
             Output::Apply(entries) => expect_sent(self.apply.send(ApplyWork::Entries(entries))),
             Output::ApplyConf(entry) => expect_sent(self.apply.send(ApplyWork::ConfChange(entry))),
             Output::Members { index, members } => {
@@ -356,62 +301,6 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         let apply = Arc::clone(&self.apply);
         move |work| apply.send(work).is_ok()
     }
-
-    /// Writes to the Raft log on this thread, leaving `self` in `slot` so that the standby Raft thread can
-    /// take over if the write stalls. Returns `None` if it did.
-    fn write_inline(
-        self: Box<Self>,
-        mut work: Vec<LogWork>,
-        slot: &CoreSlot<Box<Self>>,
-    ) -> Option<Box<Self>> {
-        let (log, standby) = (Arc::clone(&self.log), Arc::clone(&self.standby));
-        let Some(mut writer) = log.idle_worker() else {
-            self.send_to_log(work);
-            return Some(self);
-        };
-        let started = Instant::now();
-        let parked_at = self.subsystems.replica.clock.now();
-        // Lock the log writer before the standby Raft thread can take over. Any log write of the standby
-        // thread is then ordered after this one.
-        let mut reclaimed = slot.park_during(self, &standby, parked_at, || {
-            writer.work(&mut work);
-            drop(writer);
-        })?;
-        if started.elapsed() > INLINE_SYNC_MAX {
-            reclaimed.inline_sync_from = started + SLOW_DISK_BACKOFF;
-        }
-        Some(reclaimed)
-    }
-
-    /// Queues `work` for the log thread.
-    pub(crate) fn send_to_log(&self, work: impl IntoIterator<Item = LogWork>) {
-        for work in work {
-            expect_sent(self.log.send(work));
-        }
-    }
-
-    /// Returns whether to apply `entries` on the Raft thread instead of the apply thread: either this server
-    /// has no peers, or the entries are too cheap to delay Raft messages.
-    fn should_apply_inline(&self, entries: &[CommittedEntry], is_small_step: bool) -> bool {
-        if self.server.raft().is_only_member() {
-            return entries.len() <= INLINE_APPLY_MAX;
-        }
-        is_small_step
-            && entries.len() <= INLINE_APPLY_SINGLE_KEY_MAX
-            && entries
-                .iter()
-                .all(|entry| Command::is_single_key_write(&entry.data))
-            && self.checkpoint.has_capacity()
-    }
-}
-
-/// Returns whether all entries that one step has committed fit in [`INLINE_APPLY_MAX_BYTES`].
-fn commits_few_bytes(actions: &[Action]) -> bool {
-    let entries = actions.iter().flat_map(|action| match action {
-        Action::Raft(Output::Apply(entries)) => &entries[..],
-        _ => &[],
-    });
-    entries.map(|entry| entry.data.len()).sum::<usize>() <= INLINE_APPLY_MAX_BYTES
 }
 
 /// Returns the system time and a random accessor ID.
@@ -432,28 +321,4 @@ fn expect_sent<T>(sent: Result<(), T>) {
             &"the pipeline thread that should receive the work has already stopped",
         )
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use lictor_proto::{LogIndex, Term};
-
-    use super::*;
-
-    fn batch(count: usize, entry_bytes: usize) -> Action {
-        let entry = CommittedEntry {
-            index: LogIndex(1),
-            term: Term(1),
-            data: vec![0; entry_bytes].into(),
-            proposal: None,
-        };
-        Action::Raft(Output::Apply(vec![entry; count]))
-    }
-
-    #[test]
-    fn limit_on_inline_apply_covers_all_batches_of_a_step() {
-        assert!(commits_few_bytes(&[batch(64, 1000), batch(1, 512 << 10)]));
-        assert!(!commits_few_bytes(&[batch(3, 512 << 10)]));
-        assert!(!commits_few_bytes(&[batch(1, 600 << 10), batch(1, 600 << 10)]));
-    }
 }

@@ -1,11 +1,11 @@
 //! A pipeline stage: a worker, its queue, and a fast path that bypasses the stage's thread.
 //!
-//! Passing work to another thread costs two context switches. If a stage is idle and the Raft thread has
-//! time, the Raft thread runs the stage's worker inline. A single client's write to a single server then
-//! wakes one thread instead of four. Under load, the stages run in parallel.
+//! Passing work to another thread costs two context switches. If a stage is idle, the Raft thread of a server
+//! without peers runs the stage's worker inline. A single client's write then wakes one thread instead of four.
+//! Under load, and on a server with peers, the stages run in parallel.
 //!
-//! Order is preserved because only the active Raft thread sends to a stage, and it runs work inline only when
-//! all earlier work is complete. The test `inline_work_never_overtakes_queued_work` checks this.
+//! Order is preserved because the Raft thread runs work inline only when all earlier work is complete. The test
+//! `inline_work_never_overtakes_queued_work` checks this.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,7 +20,7 @@ pub(crate) trait Worker<T> {
     fn work(&mut self, items: &mut Vec<T>);
 }
 
-/// A stage of the pipeline. One thread calls [`Self::run`], and one other thread at a time sends work.
+/// A stage of the pipeline. One thread calls [`Self::run`], and others send work.
 #[derive(Debug)]
 pub(crate) struct Stage<T, W> {
     inbox: Mailbox<T>,
@@ -49,17 +49,12 @@ impl<T, W: Worker<T>> Stage<T, W> {
         self.inbox.push(item)
     }
 
-    /// Locks and returns the worker if all queued work is complete. Work done through the guard is ordered
-    /// before all items sent later.
-    pub(crate) fn idle_worker(&self) -> Option<MutexGuard<'_, W>> {
-        // Acquire makes the earlier writes of the stage's thread visible here.
-        let is_done = self.backlog.load(Ordering::Acquire) == 0;
-        is_done.then(|| self.try_worker()).flatten()
-    }
-
     /// Processes `item` on the calling thread if the stage is idle, and queues it otherwise.
     pub(crate) fn run_inline_or_send(&self, item: T) -> Result<(), T> {
-        if let Some(mut worker) = self.idle_worker() {
+        // Acquire makes the earlier writes of the stage's thread visible here.
+        if self.backlog.load(Ordering::Acquire) == 0
+            && let Some(mut worker) = self.try_worker()
+        {
             worker.work(&mut vec![item]);
             return Ok(());
         }
