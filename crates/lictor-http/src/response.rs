@@ -5,6 +5,7 @@ pub(crate) mod compress;
 pub(crate) mod delta;
 pub(crate) mod encoder_thread_pool;
 pub(crate) mod error;
+pub(crate) mod eviction;
 pub(crate) mod json_list_encoder;
 pub(crate) mod quota;
 pub(crate) mod rendering;

@@ -47,7 +47,7 @@ impl Default for Limits {
         Self {
             connections_per_client: 200,
             connections_max: 0,
-            cached_list_max_bytes: 8 * 1024 * 1024,
+            cached_list_max_bytes: 32 * 1024 * 1024,
             streamed_responses_max: 4096,
             unsent_max_bytes: 256 * 1024 * 1024,
             header_timeout: Duration::from_secs(10),

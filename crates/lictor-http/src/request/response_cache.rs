@@ -27,6 +27,7 @@ use uuid::Uuid;
 
 use super::acl::{RequestAuthorizer, Visibility};
 use crate::response::encoder_thread_pool::WriterPool;
+use crate::response::eviction::last_evicted;
 use crate::response::json_list_encoder::{Collection, Elements};
 use crate::response::quota::{CallerId, Quota};
 use crate::response::rendering::Rendering;
@@ -389,15 +390,9 @@ impl Queries {
             let versions = query.versions.iter().rev().enumerate();
             versions.map(|(age, cached)| ((age == 0, cached.used_at), cached.size_bytes))
         });
-        let mut ranked: Vec<_> = ranked.collect();
-        ranked.sort_unstable();
-        let mut left = self.size_bytes;
-        let last_evicted = ranked.into_iter().find(|(_, size_bytes)| {
-            left -= size_bytes;
-            left <= CACHE_MAX_BYTES / 4 * 3
-        });
+        let last_evicted = last_evicted(ranked, CACHE_MAX_BYTES, usize::MAX);
         self.retain(Instant::now(), |cached, is_latest| {
-            last_evicted.is_some_and(|(rank, _)| (is_latest, cached.used_at) > rank)
+            last_evicted.is_some_and(|rank| (is_latest, cached.used_at) > rank)
         });
     }
 }

@@ -24,6 +24,7 @@ use crate::response::body::Body;
 use crate::response::compress::GZIP_INLINE_MAX_BYTES;
 use crate::response::delta;
 use crate::response::encoder_thread_pool::WriterPool;
+use crate::response::eviction::last_evicted;
 use crate::response::quota::{CallerId, Charge, Quota};
 use crate::response::rendering::{Rendering, X_BASE, X_RENDERING};
 
@@ -264,18 +265,9 @@ impl Copies {
             return;
         }
         let rank = |copy: &ListCopy| (copy.queries > 0, copy.used_at);
-        let mut ranked: Vec<_> = self
-            .by_id
-            .values()
-            .map(|copy| (rank(copy), copy.size_bytes))
-            .collect();
-        ranked.sort_unstable();
-        let (mut bytes, mut count) = (self.size_bytes, ranked.len());
-        let last_evicted = ranked.into_iter().find(|(_, size_bytes)| {
-            (bytes, count) = (bytes - size_bytes, count - 1);
-            bytes <= CACHE_MAX_BYTES / 4 * 3 && count <= ENTRIES_MAX / 4 * 3
-        });
-        self.retain(|_, copy| last_evicted.is_some_and(|(last, _)| rank(copy) > last));
+        let ranked = self.by_id.values().map(|copy| (rank(copy), copy.size_bytes));
+        let last_evicted = last_evicted(ranked, CACHE_MAX_BYTES, ENTRIES_MAX);
+        self.retain(|_, copy| last_evicted.is_some_and(|last| rank(copy) > last));
     }
 }
 
