@@ -99,6 +99,16 @@ impl SearchState {
         SPREAD_PER_AGENT.saturating_mul(self.agents).min(SPREAD_MAX)
     }
 
+    /// Returns the random time to wait before a search. The first search of an outage starts at most two spreads after the
+    /// last contact with the leader, however long it took to notice the outage. `silence` is the time since that contact, and
+    /// `agent_hash` is a random number that is constant for this agent.
+    fn jitter(&self, agent_hash: u64, silence: Duration) -> Duration {
+        if self.failed_at_response == Some(self.responses) {
+            return random_up_to(self.spread());
+        }
+        fraction_of(2 * self.spread(), agent_hash).saturating_sub(silence)
+    }
+
     /// Returns whether the next search omits the join addresses.
     fn is_short_search(&mut self, is_for_replacement: bool) -> bool {
         let is_short = is_for_replacement && self.short_searches < self.agents / AGENTS_PER_SHORT_SEARCH;
@@ -147,16 +157,16 @@ fn fraction_of(max: Duration, hash: u64) -> Duration {
     max / 1000 * u32::try_from(hash % 1000).unwrap_or_default()
 }
 
+/// Returns whether the server that sent `reply` has a leader and room, and has reached the index `applied`.
+fn can_move_to(reply: &AgentHeartbeatReply, applied: u64) -> bool {
+    reply.leader_notified && !reply.is_full && reply.applied >= applied
+}
+
 impl Upstream {
-    /// Returns the random time to wait before a search. The first search of an outage starts at most two spreads after the
-    /// last contact with the leader, however long it took to notice the outage.
+    /// Returns the random time to wait before a search.
     pub(super) fn search_jitter(&self) -> Duration {
-        let search = self.search.lock();
-        if search.failed_at_response == Some(search.responses) {
-            return random_up_to(search.spread());
-        }
-        let delay = fraction_of(2 * search.spread(), self.ranking.hash_one(()));
-        delay.saturating_sub(self.leader_contact.borrow().elapsed())
+        let silence = self.leader_contact.borrow().elapsed();
+        self.search.lock().jitter(self.ranking.hash_one(()), silence)
     }
 
     /// Tries the known addresses, and returns the first server that accepts this agent. The search starts with
@@ -232,9 +242,7 @@ impl Upstream {
     pub(super) async fn probe_caught_up(&self, address: &str) -> Option<Candidate> {
         let applied = self.search.lock().applied;
         let found = self.probe(address, None).await.ok()?;
-        let is_caught_up =
-            found.reply.leader_notified && !found.reply.is_full && found.reply.applied >= applied;
-        (is_caught_up && self.peers.cluster() == Some(found.cluster)).then_some(found)
+        (can_move_to(&found.reply, applied) && self.peers.cluster() == Some(found.cluster)).then_some(found)
     }
 
     /// Returns the description of a failed search.
@@ -381,5 +389,58 @@ impl Upstream {
             former.push_back(previous);
         }
         self.local_node.lock().invalidate();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn healthy_reply(agents: u32) -> AgentHeartbeatReply {
+        AgentHeartbeatReply {
+            leader_notified: true,
+            applied: 7,
+            agents,
+            ..AgentHeartbeatReply::default()
+        }
+    }
+
+    #[test]
+    fn first_searches_of_a_large_fleet_start_within_five_seconds_of_the_last_contact() {
+        let mut search = SearchState::default();
+        search.record_response(&healthy_reply(1_000_000));
+
+        for silence in [0, 1, 3, 5].map(Duration::from_secs) {
+            let starts = (0..1000).map(|agent_hash| silence + search.jitter(agent_hash, silence));
+            let starts: BTreeSet<_> = starts.collect();
+
+            assert!(starts.last().unwrap() <= &Duration::from_secs(5));
+            assert!(
+                silence.as_secs() == 5 || starts.len() >= 400,
+                "the agents search at once"
+            );
+        }
+    }
+
+    #[test]
+    fn repeated_searches_stay_spread_during_a_long_outage() {
+        let mut search = SearchState::default();
+        search.record_response(&healthy_reply(10_000));
+        search.failed_at_response = Some(search.responses);
+
+        let delays = (0..1000).map(|_| search.jitter(0, Duration::from_secs(60)));
+        let delays: BTreeSet<_> = delays.collect();
+
+        assert!(delays.len() > 100 && delays.last().unwrap() <= &SPREAD_MAX);
+    }
+
+    #[test]
+    fn agent_does_not_move_to_a_full_lagging_or_leaderless_server() {
+        let (mut full, mut leaderless) = (healthy_reply(1), healthy_reply(1));
+        (full.is_full, leaderless.leader_notified) = (true, false);
+
+        assert!(can_move_to(&healthy_reply(1), 7));
+        assert!(!can_move_to(&healthy_reply(1), 8));
+        assert!(!can_move_to(&full, 7) && !can_move_to(&leaderless, 7));
     }
 }
