@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use lictor_tests::{Cluster, Response, Server, skip, wait_until};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
@@ -303,17 +302,9 @@ fn exhaust_uploads(agent: &Server, token: impl Fn(usize) -> String) -> Result<Ve
 
 #[test]
 fn callers_without_a_valid_token_leave_forwarding_capacity_for_backups() -> Result<()> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    if maximum.is_some_and(|files| files < 4096) {
+    if !lictor_tests::has_open_files(4096) {
         return skip("the test needs a limit of at least 4,096 open files");
     }
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    )?;
     with_acl_cluster("", |cluster| {
         cluster.set_hcl(
             r#"acl { enabled = true default_policy = "deny" } limits { http_max_conns_per_client = 4000 }"#,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Cluster, Server, skip, wait_until};
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::Signal;
 
 use crate::{TIMEOUT, with_cluster};
 
@@ -102,29 +102,12 @@ fn stalled_readers_do_not_block_other_clients() -> Result<()> {
     })
 }
 
-/// Raises the open file limit of this process and its children if necessary. Returns whether the limit is at
-/// least `count`.
-fn raise_fd_limit(count: u64) -> bool {
-    let limit = getrlimit(Resource::Nofile);
-    if limit.current.is_some_and(|current| current < count) {
-        let raised = Rlimit {
-            current: limit.maximum,
-            maximum: limit.maximum,
-        };
-        // Ignore errors, because the limit is checked again below.
-        let _ = setrlimit(Resource::Nofile, raised);
-    }
-    getrlimit(Resource::Nofile)
-        .current
-        .is_none_or(|current| current >= count)
-}
-
 #[test]
 fn client_agent_forwards_thousands_of_blocking_queries() -> Result<()> {
     // Number of blocking queries to open: more than one connection from the client agent to a server can
     // multiplex.
     const QUERIES: usize = 4500;
-    if !raise_fd_limit(2 * QUERIES as u64) {
+    if !lictor_tests::has_open_files(2 * QUERIES as u64) {
         return skip("needs a higher open file limit; raise `ulimit -Hn`");
     }
     with_cluster(1, |cluster| {
@@ -177,7 +160,7 @@ fn client_agent_forwards_thousands_of_blocking_queries() -> Result<()> {
 fn client_agent_at_capacity_rejects_large_requests_and_serves_small_ones() -> Result<()> {
     /// Maximum number of streamed request and response bodies that a client agent forwards concurrently.
     const MAX_STREAMED_BODIES: usize = 1024;
-    if !raise_fd_limit(4 * MAX_STREAMED_BODIES as u64) {
+    if !lictor_tests::has_open_files(4 * MAX_STREAMED_BODIES as u64) {
         return skip("needs a higher open file limit; raise `ulimit -Hn`");
     }
     with_cluster(1, |cluster| {

@@ -8,9 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use lictor_peer::{Config, Limits, Peers, Security};
 use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, ClientAgent, NodeRow};
-use lictor_tests::{Cluster, Server, exchange, join_address, skip, wait_until};
+use lictor_tests::{Cluster, Server, exchange, has_open_files, join_address, skip, wait_until};
 use prost::Message as _;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
@@ -68,16 +67,6 @@ fn start_agents<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'stati
     })
 }
 
-/// Raises this process's open file limit, and returns whether it is at least `files`.
-fn has_open_files(files: u64) -> bool {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    let raised = Rlimit {
-        current: maximum,
-        maximum,
-    };
-    setrlimit(Resource::Nofile, raised).is_ok() && maximum.is_none_or(|maximum| maximum >= files)
-}
-
 /// Fails if `session` ends within the time in which the leader would declare its agent failed.
 fn ensure_session_survives(server: &Server, session: &str) -> Result<()> {
     let target = format!("/v1/session/info/{session}");
@@ -85,14 +74,6 @@ fn ensure_session_survives(server: &Server, session: &str) -> Result<()> {
     let waited = server.get(&format!("{target}?index={index}&wait={BEYOND_FAILURE_TIMEOUT}"))?;
     ensure!(waited.text().contains(session), "the session has ended");
     Ok(())
-}
-
-fn gauge(server: &Server, series: &str) -> Result<usize> {
-    let page = server.get("/v1/agent/metrics?format=prometheus")?.text();
-    let value = page
-        .lines()
-        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    Ok(value.with_context(|| format!("{series} is missing"))?.parse()?)
 }
 
 const HEARTBEAT_CONNECTIONS: &str = "lictor_queue_depth{queue=\"heartbeat_connections\"}";
@@ -238,7 +219,7 @@ fn upstream_of_only_agent(cluster: &Cluster) -> Result<usize> {
         let counts = cluster
             .all()
             .into_iter()
-            .map(|at| gauge(cluster.server(at), HEARTBEAT_CONNECTIONS));
+            .map(|at| cluster.server(at).metric(HEARTBEAT_CONNECTIONS));
         let counts: Vec<_> = counts.collect::<Result<_>>()?;
         Ok(counts
             .iter()
@@ -265,18 +246,18 @@ fn idle_tunnels_close_and_agents_return_to_a_restarted_server() -> Result<()> {
             cluster
                 .all()
                 .into_iter()
-                .map(|at| gauge(cluster.server(at), series))
+                .map(|at| cluster.server(at).metric(series))
                 .sum()
         };
         ensure!(total(TUNNEL_CONNECTIONS)? > 0);
         let sessions = cluster.server(1).get("/v1/session/list")?;
-        let before = gauge(cluster.server(0), HEARTBEAT_CONNECTIONS)?;
+        let before = cluster.server(0).metric(HEARTBEAT_CONNECTIONS)?;
 
         wait_until(
             "the tunnels to close and an agent to return",
             Duration::from_secs(300),
             || {
-                let has_returned = gauge(cluster.server(0), HEARTBEAT_CONNECTIONS)? > before;
+                let has_returned = cluster.server(0).metric(HEARTBEAT_CONNECTIONS)? > before;
                 Ok((has_returned && total(TUNNEL_CONNECTIONS)? == 0).then_some(()))
             },
         )?;

@@ -82,16 +82,6 @@ fn fill(server: &Server, prefix: &str, value_bytes: usize) -> Result<usize> {
     bail!("no write was rejected")
 }
 
-fn metric(server: &Server, name: &str) -> Result<u64> {
-    let page = server.get("/v1/agent/metrics?format=prometheus")?.text();
-    let value = page
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    Ok(value
-        .with_context(|| format!("the metric {name} is missing"))?
-        .parse()?)
-}
-
 #[test]
 #[ignore = "needs permission to create a memory cgroup"]
 fn server_survives_writes_beyond_its_cgroup_memory_limit() -> Result<()> {
@@ -107,7 +97,7 @@ fn server_survives_writes_beyond_its_cgroup_memory_limit() -> Result<()> {
 
     let count = fill(&server, "data", 500_000)?;
 
-    assert_eq!(metric(&server, "lictor_state_quota_bytes")?, 64 << 20);
+    assert_eq!(server.metric("lictor_state_quota_bytes")?, 64 << 20);
     assert!((120..=134).contains(&count), "{count} values fit in 64 MiB");
     assert_eq!(server.log().matches("state is close to its quota").count(), 1);
     server.crash_and_restart()?;
@@ -174,7 +164,7 @@ fn locks_and_deletes_work_at_the_quota() -> Result<()> {
                 .is_true()
         );
         assert!(server.put("/v1/kv/large/0", "w".repeat(50_000))?.is_true());
-        assert!(metric(server, "lictor_state_size_bytes")? > 1_000_000);
+        assert!(server.metric("lictor_state_size_bytes")? > 1_000_000);
 
         let snapshot = server.get("/v1/snapshot")?.body;
         assert_eq!(server.put("/v1/snapshot", &snapshot)?.status, 200);
@@ -210,8 +200,8 @@ fn large_values_count_against_the_value_quota_and_not_against_memory() -> Result
 
     assert!(text.starts_with("value quota exceeded"), "{text}");
     assert!(server.put("/v1/kv/small", "v")?.is_true());
-    assert_eq!(metric(&server, "lictor_state_value_bytes")?, 1_000_000);
-    assert!(metric(&server, "lictor_state_size_bytes")? < 50_000);
+    assert_eq!(server.metric("lictor_state_value_bytes")?, 1_000_000);
+    assert!(server.metric("lictor_state_size_bytes")? < 50_000);
     let doctor = Command::new(binary()?)
         .arg("doctor")
         .env("CONSUL_HTTP_ADDR", server.http_addr().to_string())

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use lictor_tests::{Rng, Server, ServerOptions, run_binary, skip, wait_until};
 use rustix::process::Signal;
 
@@ -89,14 +89,6 @@ fn ensure_read_fails(server: &Server, key: u64) -> Result<()> {
     Ok(())
 }
 
-fn metric(server: &Server, name: &str) -> Result<u64> {
-    let text = server.get("/v1/agent/metrics?format=prometheus")?.text();
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    Ok(line.with_context(|| format!("no metric {name}"))?.parse()?)
-}
-
 fn doctor(server: &Server) -> Result<String> {
     let output = run_binary(&["doctor", &format!("-http-addr={}", server.http_addr())])?;
     Ok(String::from_utf8(output.stdout)?)
@@ -110,9 +102,9 @@ fn large_values_survive_restarts_and_their_garbage_is_freed() -> Result<()> {
         stop(server)?;
         start(server)?;
         ensure_values(server, (0..KEYS).chain(0..KEYS), 0)?;
-        ensure!(metric(server, "lictor_values_cache_misses_total")? >= KEYS);
-        ensure!(metric(server, "lictor_values_cache_hits_total")? > 0);
-        ensure!(metric(server, "lictor_values_cache_bytes")? >= KEYS * VALUE_BYTES);
+        ensure!(server.metric("lictor_values_cache_misses_total")? as u64 >= KEYS);
+        ensure!(server.metric("lictor_values_cache_hits_total")? > 0);
+        ensure!(server.metric("lictor_values_cache_bytes")? as u64 >= KEYS * VALUE_BYTES);
         ensure!(doctor(server)?.contains("2.0 MiB of large values"));
 
         write(server, 4..KEYS, 1)?;
@@ -143,7 +135,7 @@ fn single_server_serves_its_other_keys_when_values_are_corrupt_or_missing() -> R
 
         ensure_read_fails(server, 0)?;
         ensure_values(server, 1..4, 0)?;
-        ensure!(metric(server, "lictor_values_read_errors_total")? > 0);
+        ensure!(server.metric("lictor_values_read_errors_total")? > 0);
         ensure!(doctor(server)?.contains("has corrupt or missing values"));
 
         stop(server)?;
@@ -159,7 +151,7 @@ fn single_server_serves_its_other_keys_when_values_are_corrupt_or_missing() -> R
         start(server)?;
         ensure_values(server, 0..3, 1)?;
         wait_until("the finding to be cleared", TIMEOUT, || {
-            Ok((metric(server, "lictor_values_corrupt")? == 0).then_some(()))
+            Ok((server.metric("lictor_values_corrupt")? == 0).then_some(()))
         })
     })
 }

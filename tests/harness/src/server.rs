@@ -385,16 +385,27 @@ impl Server {
     ///
     /// Returns an error with the last value on timeout.
     pub fn await_gauge(&self, series: &str, condition: impl Fn(usize) -> bool) -> Result<()> {
-        let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
         wait_until(&format!("the expected value of {series}"), GAUGE_TIMEOUT, || {
-            let page = self.get(&target)?.text();
-            let value = page
-                .lines()
-                .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-            let value = value.context("the metric is missing")?.parse()?;
+            let value = self.metric(series)?;
             ensure!(condition(value), "its value is {value}");
             Ok(Some(()))
         })
+    }
+
+    /// Returns the value of a gauge or counter. `series` is its Prometheus name, with any labels.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the request fails, or the series is missing or not an integer.
+    pub fn metric(&self, series: &str) -> Result<usize> {
+        let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
+        let page = self.get(&target)?.text();
+        let value = page
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        Ok(value
+            .with_context(|| format!("the metric {series} is missing"))?
+            .parse()?)
     }
 
     /// Returns the number of file descriptors that the process has open, except those of SST files. Every
