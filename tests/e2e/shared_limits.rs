@@ -5,7 +5,6 @@ use std::net::TcpStream;
 
 use anyhow::{Result, bail, ensure};
 use lictor_tests::skip;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::acl::{AclServer, MANAGEMENT_TOKEN};
 
@@ -57,17 +56,9 @@ fn anonymous_streams_leave_room_for_tokens_and_backups() -> Result<()> {
     if lictor_tests::is_consul()? {
         return skip("Consul has no event streams");
     }
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    if maximum.is_some_and(|files| files < 16_000) {
+    if !lictor_tests::has_open_files(16_000) {
         return skip("the test needs a limit of at least 16,000 open files");
     }
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    )?;
     let server = AclServer::start_with("limits { http_max_conns_per_client = 20000 }")?;
 
     let held = exhaust(&server, "", "/v1/catalog/nodes", 10_000)?;
@@ -93,11 +84,18 @@ fn one_token_leaves_room_for_other_monitors() -> Result<()> {
     let mut server = AclServer::start()?;
     let (token, _) = server.create_token("logs", r#"agent_prefix "" { policy = "read" }"#)?;
 
-    let _held = exhaust(&server, &token, "/v1/agent/monitor", 32)?;
+    let held = exhaust(&server, &token, "/v1/agent/monitor", 32)?;
 
     assert_eq!(
         status(&send(&server, MANAGEMENT_TOKEN, "/v1/agent/monitor")?)?,
         200
     );
+    let metrics = format!("/v1/agent/metrics?format=prometheus&token={MANAGEMENT_TOKEN}");
+    let page = server.server.get(&metrics)?.text();
+    let refused = format!(
+        "lictor_queue_refused_total{{queue=\"monitors\"}} {}\n",
+        32 - held.len()
+    );
+    assert!(page.contains(&refused), "{page}");
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::opt::ClientSubnet;
@@ -42,7 +43,7 @@ pub struct Handler {
     catalog: Arc<Catalog>,
     cache: LookupCache,
     recursors: Recursors,
-    metrics: Metrics,
+    pub(crate) metrics: Metrics,
     failure_log: LogLimiter,
 }
 
@@ -70,14 +71,15 @@ impl Handler {
         let parse = |text: &str| {
             name::absolute(&text.to_ascii_lowercase()).ok_or_else(|| InvalidDomain(text.to_owned()))
         };
+        let metrics = Metrics::default();
         Ok(Self {
             domain: parse(domain)?,
             alt_domain: alt_domain.map(parse).transpose()?,
             settings: ArcSwap::from_pointee(settings),
             catalog: Catalog::new(node, acl),
             cache: LookupCache::default(),
-            recursors: Recursors::new(),
-            metrics: Metrics::default(),
+            recursors: Recursors::new(Arc::clone(&metrics.refused)),
+            metrics,
             failure_log: LogLimiter::new(1, Duration::from_secs(10)),
         })
     }
@@ -143,10 +145,9 @@ impl Handler {
     /// Returns SERVFAIL for a query that cannot wait, because too many others do.
     pub(crate) fn shed(&self, packet: &[u8], client: Client) -> Option<Vec<u8>> {
         let request = Request::parse(packet, client).ok()?;
-        self.log_failure(
-            &request,
-            &"too many DNS queries are waiting for a server or a recursor",
-        );
+        self.metrics
+            .refused
+            .record("queries that wait for a server or a recursor");
         Response::with_code(ResponseCode::ServFail).encode(&request, &self.settings.load())
     }
 
@@ -365,7 +366,12 @@ impl Exchange<'_> {
         } = self.handler;
         lookup.token = catalog.token();
         lookup.max_stale_ms = self.settings.max_stale_ms();
-        let execute = || Box::pin(catalog.lookup(&lookup));
+        let count_refusal = |error: &LookupError| {
+            if matches!(error, LookupError::Busy) {
+                metrics.refused.record("lookups in flight");
+            }
+        };
+        let execute = || Box::pin(catalog.lookup(&lookup).inspect_err(count_refusal));
         if lookup.max_stale_ms.is_none() {
             return execute().await.map(Arc::new);
         }

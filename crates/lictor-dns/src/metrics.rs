@@ -1,6 +1,9 @@
-//! Consul's DNS metrics.
+//! The DNS metrics.
 
-use lictor_telemetry::{Counter, DurationHistogram, MetricKind, MetricsEncoder};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricKind, MetricsEncoder};
 
 /// Time without contact with the leader above which a result counts as stale, as in Consul.
 pub(crate) const STALE_AFTER_MS: u64 = 5000;
@@ -10,6 +13,36 @@ pub(crate) struct Metrics {
     pub(crate) domain_query: DurationHistogram,
     pub(crate) ptr_query: DurationHistogram,
     pub(crate) stale_queries: Counter,
+    pub(crate) refused: Arc<Refusals>,
+}
+
+/// Counts and logs the queries that a limit has refused, and the TCP connections that it has closed.
+#[derive(Debug)]
+pub(crate) struct Refusals {
+    total: Counter,
+    log: LogLimiter,
+}
+
+impl Default for Refusals {
+    fn default() -> Self {
+        Self {
+            total: Counter::new(),
+            log: LogLimiter::new(1, Duration::from_secs(10)),
+        }
+    }
+}
+
+impl Refusals {
+    pub(crate) fn record(&self, limit: &'static str) {
+        self.total.inc();
+        if let Some(suppressed) = self.log.try_acquire(Instant::now()) {
+            tracing::warn!(
+                limit,
+                suppressed,
+                "DNS limit reached; refusing queries or closing connections"
+            );
+        }
+    }
 }
 
 impl Metrics {
@@ -33,6 +66,11 @@ impl Metrics {
             "consul.dns.stale_queries",
             "Total number of DNS lookups served by a server that had not heard from the leader for five seconds.",
             self.stale_queries.get(),
+        );
+        encoder.counter(
+            "lictor.dns.refused_total",
+            "Total number of DNS queries that failed, and of TCP connections that were closed, because a limit was reached.",
+            self.refused.total.get(),
         );
     }
 }

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Edns, Header, Message, MessageType, OpCode, Query, ResponseCode};
@@ -15,6 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 
+use crate::metrics::Refusals;
 use crate::request::Transport;
 use crate::settings::Settings;
 use crate::tcp;
@@ -27,6 +29,7 @@ const OWN_PAYLOAD_BYTES: u16 = 1232;
 /// The client for the recursors.
 pub(crate) struct Recursors {
     in_flight: Semaphore,
+    refused: Arc<Refusals>,
     failure_log: LogLimiter,
 }
 
@@ -41,8 +44,9 @@ pub(crate) struct Forwarded<'a> {
 }
 
 impl Recursors {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(refused: Arc<Refusals>) -> Self {
         Self {
+            refused,
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
             failure_log: LogLimiter::new(1, Duration::from_secs(10)),
         }
@@ -50,7 +54,10 @@ impl Recursors {
 
     /// Returns the first response that is NOERROR or NXDOMAIN, or `None` if no recursor gives one.
     pub(crate) async fn forward(&self, query: Forwarded<'_>, settings: &Settings) -> Option<Vec<u8>> {
-        let _permit = self.in_flight.try_acquire().ok()?;
+        let Ok(_permit) = self.in_flight.try_acquire() else {
+            self.refused.record("queries that wait for a recursor");
+            return None;
+        };
         let mut recursors = settings.recursors.clone();
         if settings.shuffle_recursors {
             recursors.shuffle(&mut rand::rng());

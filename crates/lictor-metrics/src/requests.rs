@@ -38,8 +38,6 @@ pub struct RequestMetrics {
     endpoints: Box<[OnceLock<Box<EndpointMetrics>>]>,
     /// Streamed responses rejected because a limit was reached.
     pub responses_refused: Counter,
-    /// Event streams rejected because a limit was reached.
-    pub streams_refused: Counter,
     /// Number of requests that are waiting for a change or a lock.
     waiting: AtomicUsize,
     /// Requests that took longer than the threshold for slow operations.
@@ -152,7 +150,6 @@ impl RequestMetrics {
                 .collect(),
             routes,
             responses_refused: Counter::new(),
-            streams_refused: Counter::new(),
             waiting: AtomicUsize::new(0),
             slow: Counter::new(),
             slow_log_limiter: LogLimiter::new(LOG_RATE_MAX_LINES, LOG_RATE_WINDOW),

@@ -20,6 +20,19 @@ const COMMAND_KINDS: usize = 128;
 const SLOW_LOG_MAX: u32 = 10;
 const SLOW_LOG_PERIOD: Duration = Duration::from_secs(10);
 
+/// Current usage of a queue or another bounded resource, for metrics.
+#[derive(Debug, Clone, Copy)]
+pub struct QueueStats {
+    /// Value of the `queue` metric label.
+    pub name: &'static str,
+    /// Current number of items, or bytes if the name ends in `_bytes`.
+    pub depth: usize,
+    /// Maximum depth, or `None` if the queue is bounded only indirectly, by another queue.
+    pub limit: Option<usize>,
+    /// Number of items rejected since startup, or `None` if the queue never rejects items.
+    pub rejected: Option<u64>,
+}
+
 /// Counters and histograms updated by the pipeline threads and by request handlers.
 #[derive(Debug)]
 pub(crate) struct Metrics {

@@ -10,6 +10,7 @@ use lictor_proto::RaftId;
 use lictor_state::ValueStoreStats;
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 
+use crate::metrics::QueueStats;
 use crate::pipeline::StageBacklogs;
 use crate::pipeline::checkpoint::BACKLOG_BYTES;
 use crate::published_state::INBOX_MAX;
@@ -18,19 +19,6 @@ use crate::transport::Transport;
 
 /// How long a metrics scrape waits for the Raft thread to report follower progress.
 const HEALTH_QUERY_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Current usage of a queue or another bounded resource, for metrics.
-#[derive(Debug, Clone, Copy)]
-pub struct QueueStats {
-    /// Value of the `queue` metric label.
-    pub name: &'static str,
-    /// Current number of items, or bytes if the name ends in `_bytes`.
-    pub depth: usize,
-    /// Maximum depth, or `None` if the queue is bounded only indirectly, by another queue.
-    pub limit: Option<usize>,
-    /// Number of items rejected since startup, or `None` if the queue never rejects items.
-    pub rejected: Option<u64>,
-}
 
 /// Returns the usage of all queues. `stages` is `None` until the pipeline starts.
 pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) -> Vec<QueueStats> {
@@ -88,6 +76,7 @@ pub(crate) fn queues(subsystems: &Subsystems, stages: Option<&StageBacklogs>) ->
             "apply",
             stages.map_or(0, |stages| stages.apply.load(Ordering::Relaxed)),
         ),
+        subsystems.restorer.staging.upload_stats(),
         unbounded("reads", reads.waiters.queued()),
         QueueStats {
             name: "checkpoint_bytes",

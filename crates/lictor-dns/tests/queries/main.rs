@@ -232,3 +232,10 @@ fn summary(response: &Message) -> String {
         additionals => format!("{text} + {additionals}"),
     }
 }
+
+fn assert_refused_once(handler: &Handler) {
+    let mut encoder = lictor_telemetry::MetricsEncoder::default();
+    handler.encode_metrics(&mut encoder);
+    let page = encoder.prometheus();
+    assert!(page.contains("\nlictor_dns_refused_total 1\n"), "{page}");
+}

@@ -135,5 +135,6 @@ async fn silent_recursor_times_out_and_holds_a_bounded_number_of_queries() {
     let (first, _, _waiting) = futures_util::future::select_all(queries).await;
 
     assert_eq!(first, "SERVFAIL");
+    crate::assert_refused_once(&fixture.handler);
     assert_eq!(ask_udp(&fixture, "x.node.consul A").await, "NXDOMAIN SOA");
 }

@@ -126,7 +126,7 @@ async fn pipelined_queries_are_answered_after_a_half_close() {
 #[tokio::test]
 async fn connections_are_bounded_in_number_and_idle_time() {
     let fixture = Fixture::new();
-    let (_server, address) = start(&fixture, Ipv4Addr::LOCALHOST.into()).await;
+    let (server, address) = start(&fixture, Ipv4Addr::LOCALHOST.into()).await;
     let mut streams = Vec::new();
     for _ in 0..=256 {
         let mut stream = TcpStream::connect(address).await.unwrap();
@@ -138,6 +138,7 @@ async fn connections_are_bounded_in_number_and_idle_time() {
     // The oldest connection gets no further response, because the newest replaced it.
     let _ = streams[0].write_all(&framed(LITERAL)).await;
     assert_closes(&mut streams[0]).await;
+    crate::assert_refused_once(server.handler());
     let mut newest = streams.pop().unwrap();
     newest.write_all(&framed(LITERAL)[..5]).await.unwrap();
     assert_closes(&mut newest).await;

@@ -12,7 +12,7 @@ use hyper::StatusCode;
 use lictor_agent::Agent;
 use lictor_http_transport::ConnectionMetrics;
 use lictor_metrics::{Collector, RequestMetrics, RouteLabel};
-use lictor_node::{Node, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
+use lictor_node::{Node, QueueStats, RPC_HOLD_TIMEOUT, TooManyWaiters, Topic};
 use lictor_proxy::ProxyMetrics;
 use lictor_state::WatchScope;
 use lictor_telemetry::MetricsEncoder;
@@ -32,7 +32,7 @@ use crate::response::quota::{CallerId, Charge, Quota};
 use crate::response::reply::{AclPolicyHeader, Reply};
 
 /// Maximum number of concurrent server-sent event streams on this server.
-pub(crate) const STREAMS_MAX: usize = 10_000;
+const STREAMS_MAX: usize = 10_000;
 /// Maximum number of concurrent snapshot downloads and log streams. They are exempt from the limits on other
 /// streams, so that other clients cannot block a backup.
 const BACKUPS_MAX: usize = 256;
@@ -211,7 +211,6 @@ impl ApiState {
                 .disk_waits
                 .try_charge(caller, DISK_WAIT_BYTES + bytes, DISK_WAITS_MAX_BYTES);
             let Some(_charge) = charge else {
-                self.metrics.responses_refused.inc();
                 let text =
                     "too many requests are waiting for values on this server's disk, try again later\n";
                 return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text));
@@ -229,9 +228,19 @@ impl ApiState {
 
 /// Admission to the shared limits. Each method returns 429 if the request's token has used up its share.
 impl ApiState {
+    /// Returns the use of the limits that have no other owner.
+    pub(crate) fn quota_stats(&self) -> [QueueStats; 4] {
+        [
+            self.streams.stats("event_streams", STREAMS_MAX),
+            self.backups.stats("backups", BACKUPS_MAX),
+            self.monitors.stats("monitors", MONITORS_MAX),
+            self.disk_waits.stats("disk_wait_bytes", DISK_WAITS_MAX_BYTES),
+        ]
+    }
+
     pub(crate) fn admit_event_stream(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {
         let text = "too many event streams on this server\n";
-        admit(&self.streams, reader, STREAMS_MAX, text).inspect_err(|_| self.metrics.streams_refused.inc())
+        admit(&self.streams, reader, STREAMS_MAX, text)
     }
 
     pub(crate) fn admit_backup(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {

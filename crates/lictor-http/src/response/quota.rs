@@ -9,6 +9,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use lictor_node::QueueStats;
 use parking_lot::Mutex;
 
 /// The highest ratio of one caller's use to the unused capacity.
@@ -33,6 +34,8 @@ pub(crate) struct Quota(Arc<Mutex<Usage>>);
 #[derive(Debug, Default)]
 struct Usage {
     total: usize,
+    /// The number of charges that were refused.
+    refused: u64,
     /// Has no entries with a value of 0.
     by_caller: HashMap<CallerId, usize>,
 }
@@ -72,9 +75,22 @@ impl Quota {
     /// Counts `amount` as used by `caller`, or returns `None` if the caller may not use more.
     pub(crate) fn try_charge(&self, caller: Option<CallerId>, amount: usize, limit: usize) -> Option<Charge> {
         let mut usage = self.0.lock();
-        usage
-            .admits(caller, limit)
-            .then(|| self.add(&mut usage, caller, amount))
+        if !usage.admits(caller, limit) {
+            usage.refused += 1;
+            return None;
+        }
+        Some(self.add(&mut usage, caller, amount))
+    }
+
+    /// Returns the use of the resource, and the number of times that [`Self::try_charge`] has failed.
+    pub(crate) fn stats(&self, name: &'static str, limit: usize) -> QueueStats {
+        let usage = self.0.lock();
+        QueueStats {
+            name,
+            depth: usage.total,
+            limit: Some(limit),
+            rejected: Some(usage.refused),
+        }
     }
 
     /// Counts the length of `bytes` as used by `caller`, until the last clone of the result is dropped.

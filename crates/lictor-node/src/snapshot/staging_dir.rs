@@ -10,9 +10,11 @@ use lictor_archive::{ArchiveError, SnapshotContents};
 use lictor_core::DiskUsage;
 use lictor_proto::Sha256;
 use lictor_state::{State, ValueLoader};
+use lictor_telemetry::Counter;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::metrics::QueueStats;
 use crate::snapshot::restore_error::RestoreError;
 use crate::write::state_quota::StateQuota;
 
@@ -39,6 +41,7 @@ pub(crate) struct StagingDir {
     dir: PathBuf,
     /// Limits the number of concurrent uploads.
     slots: Arc<Semaphore>,
+    refused_uploads: Counter,
 
     /// Held while files are renamed into or pruned from the directory.
     dir_lock: Mutex<()>,
@@ -73,10 +76,20 @@ impl StagingDir {
         Self {
             dir,
             slots: Arc::new(Semaphore::new(UPLOADS_MAX)),
-
+            refused_uploads: Counter::new(),
             dir_lock: Mutex::default(),
             load_lock: Mutex::default(),
             loaded: Mutex::new(None),
+        }
+    }
+
+    /// Returns the use of the limit on concurrent uploads.
+    pub(crate) fn upload_stats(&self) -> QueueStats {
+        QueueStats {
+            name: "snapshot_uploads",
+            depth: UPLOADS_MAX - self.slots.available_permits(),
+            limit: Some(UPLOADS_MAX),
+            rejected: Some(self.refused_uploads.get()),
         }
     }
 
@@ -223,6 +236,7 @@ impl StagingDir {
     fn create_temp_file(&self, checkpoint_bytes: u64) -> io::Result<TempFile> {
         let slot = Arc::clone(&self.slots).try_acquire_owned();
         let slot = slot.map_err(|_| {
+            self.refused_uploads.inc();
             io::Error::new(
                 ErrorKind::ResourceBusy,
                 "too many concurrent snapshot uploads; try again later",

@@ -10,7 +10,7 @@ use lictor_node::{NodeReader, QueueStats};
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 
 use super::info::authorize_agent_read;
-use crate::request::api_state::{ApiState, STREAMS_MAX};
+use crate::request::api_state::ApiState;
 use crate::request::context::RequestContext;
 use crate::request::response_cache::RENDERED_MAX_BYTES;
 use crate::response::error::ApiError;
@@ -94,12 +94,6 @@ impl Source for ApiState {
     }
 
     fn queues(&self) -> Vec<QueueStats> {
-        let streams = QueueStats {
-            name: "event_streams",
-            depth: self.streams.total(),
-            limit: Some(STREAMS_MAX),
-            rejected: Some(self.metrics.streams_refused.get()),
-        };
         let responses = QueueStats {
             name: "streamed_responses",
             depth: self.writer_pool.load().responses.total(),
@@ -118,7 +112,10 @@ impl Source for ApiState {
             limit: Some(RENDERED_MAX_BYTES),
             rejected: Some(self.response_cache.refused.get()),
         };
-        let http_queues = [streams, responses, unsent, rendered];
+        let http_queues = self
+            .quota_stats()
+            .into_iter()
+            .chain([responses, unsent, rendered]);
         let forwarded = self.node.is_client().then(|| QueueStats {
             name: "forwarded",
             depth: self.forwarding.in_flight.load(Ordering::Relaxed),
@@ -134,6 +131,6 @@ impl Source for ApiState {
                 rejected: Some(lost),
             }
         });
-        http_queues.into_iter().chain(forwarded).chain(audit).collect()
+        http_queues.chain(forwarded).chain(audit).collect()
     }
 }
