@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_proto::LogIndex;
 use lictor_proto::v1::{AgentAlive, AgentAliveReply, CheckRow, NodeRow};
-use lictor_state::{State, fold_name};
+use lictor_state::{State, WatchScope, fold_name};
 use prost::bytes::Bytes;
 
 use super::health::HEALTH_CHECK;
@@ -41,14 +42,18 @@ pub struct AgentHeartbeats {
     suspects: BTreeSet<Bytes>,
     /// The name at which the review of all agents continues.
     review_from: String,
+    /// The state's `replaced_at`, and the index of the nodes at the first run that saw it. A node with a higher create
+    /// index has registered while this leader was running.
+    first_seen: Option<(LogIndex, u64)>,
 }
 
 /// A client agent's node, its [`HEALTH_CHECK`], and the time since its last heartbeat if this leader has received one.
 pub(super) type MonitoredAgent = (Arc<NodeRow>, Option<Arc<CheckRow>>, Option<Duration>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Holder {
-    process_id: u64,
+    /// `None` if the node has registered, but no heartbeat has been recorded. Any process may then take it.
+    process_id: Option<u64>,
     address: String,
     /// How long the process had held the node at `last_heartbeat`, under any leader.
     held_for: Duration,
@@ -92,11 +97,23 @@ impl AgentHeartbeats {
             }
         }
         names.extend(self.review(state, now));
+        self.first_seen.take_if(|(at, _)| *at != state.replaced_at());
+        let first_seen = (state.replaced_at(), state.scope_index(WatchScope::Nodes).0);
+        let old_nodes_until = self.first_seen.get_or_insert(first_seen).1;
         let unhealthy = names.into_iter().filter_map(|name| {
             let node = node_named(state, &name).filter(|node| node.client.is_some())?;
             let check = state.check(&node.node, HEALTH_CHECK);
+            let is_passing = check.is_some_and(|check| check.status == "passing");
+            if is_passing && node.create_index > old_nodes_until {
+                // The registration counts as a heartbeat, because the leader may have ignored those before it.
+                self.holders.entry(name.clone()).or_insert_with(|| Holder {
+                    last_heartbeat: now,
+                    has_disconnected: true,
+                    ..Holder::default()
+                });
+            }
             let silence = self.since_heartbeat(&node.node, now);
-            if check.is_some_and(|check| check.status == "passing") {
+            if is_passing {
                 if silence.is_some_and(|silence| silence < AGENT_ALIVE_WITHIN) {
                     return None;
                 }
@@ -134,7 +151,7 @@ impl AgentHeartbeats {
         let observed_for = now.saturating_sub(*self.first_report.get_or_insert(now));
         let sent = now.saturating_sub(Duration::from_millis(alive.age_ms));
         match self.holders.get_mut(&name) {
-            Some(holder) if holder.process_id == alive.process_id => {
+            Some(holder) if holder.process_id == Some(alive.process_id) => {
                 holder.has_disconnected = alive.has_disconnected;
                 if !alive.has_disconnected {
                     holder.is_node_vacant = alive.is_node_vacant;
@@ -154,7 +171,7 @@ impl AgentHeartbeats {
             None if is_full => return None,
             _ => {
                 let holder = Holder {
-                    process_id: alive.process_id,
+                    process_id: Some(alive.process_id),
                     address: alive.address,
                     held_for,
                     last_heartbeat: sent,
@@ -383,6 +400,26 @@ mod tests {
         register(&mut state, UNREGISTERED_AGENTS_MAX, "passing");
 
         assert!(is_tracked(&mut leader, &state, UNREGISTERED_AGENTS_MAX, 0));
+    }
+
+    #[test]
+    fn silence_of_a_new_node_without_a_recorded_heartbeat_counts_from_its_registration() {
+        let (mut leader, mut state) = (AgentHeartbeats::default(), State::default());
+        let mut silences = |state: &State, now| -> Vec<_> {
+            let agents = leader.unhealthy(state, Duration::from_secs(now)).into_iter();
+            agents
+                .map(|(.., silence)| silence.map(|silence| silence.as_secs()))
+                .collect()
+        };
+        register(&mut state, 0, "passing");
+        assert_eq!(silences(&state, 0), [None]);
+
+        register(&mut state, 1, "passing");
+
+        assert_eq!(silences(&state, 60), [None]);
+        assert_eq!(silences(&state, 71), [None, Some(11)]);
+        assert!(is_tracked(&mut leader, &state, 1, 72));
+        assert_eq!(unhealthy(&mut leader, &state, 72), ["0"]);
     }
 
     #[test]
