@@ -6,6 +6,8 @@ use lictor_sim::{PROFILES, Profile, Report, RunStats, run};
 
 /// Number of seeds to run in each profile.
 const SEEDS: u64 = 3;
+/// Number of seeds of the `membership` profile. Its scenarios exclude each other, so the rarest occurs in one run of nine.
+const MEMBERSHIP_SEEDS: u64 = 30;
 
 fn run_seed(profile: &Profile, seed: u64) -> Report {
     run(profile, seed, false)
@@ -33,7 +35,7 @@ fn invariants_hold_under_faults() {
         }
     }
 
-    let shortfalls = shortfalls!(stats:
+    let mut shortfalls = shortfalls!(stats:
         elections > 40,
         slow_link_elections > 0,
         late_elections > 3,
@@ -69,6 +71,16 @@ fn invariants_hold_under_faults() {
         values_lost > 30,
         history_rows > 150,
         requests_completed > 4000,
+    );
+    // The further runs count only for the events of their own profile.
+    let membership = PROFILES
+        .iter()
+        .find(|profile| profile.name == "membership")
+        .unwrap();
+    for seed in SEEDS + 1..=MEMBERSHIP_SEEDS {
+        stats.add(&run_seed(membership, seed).stats);
+    }
+    shortfalls.extend(shortfalls!(stats:
         scale_ups > 0,
         dead_removals > 0,
         moves > 0,
@@ -78,7 +90,7 @@ fn invariants_hold_under_faults() {
         strangers > 0,
         broken_links > 0,
         voter_changes > 0,
-    );
+    ));
     assert!(
         shortfalls.is_empty(),
         "the runs had too few events: {shortfalls:#?}\n{stats:?}"
