@@ -314,3 +314,37 @@ fn agent_of_a_full_server_renews_and_watches_over_a_connection_with_the_previous
         Ok(())
     })
 }
+
+#[test]
+fn agent_with_more_watchers_than_a_full_server_admits_does_not_flood_it_with_connections() -> Result<()> {
+    const REFUSED: &str = "lictor_queue_refused_total{queue=\"api_connections\"}";
+    if lictor_tests::is_consul()? || !has_open_files(4096) {
+        return skip("the test needs Lictor, and a limit of at least 4,096 open files");
+    }
+    let cluster = Cluster::new(1, 1)?.with_hcl("limits { http_max_conns_per_client = 900 }");
+    cluster.run_test(|cluster| {
+        cluster.launch_with(0, |options| options.open_files_max = Some(512))?;
+        cluster.await_ready()?;
+        let (server, agent) = (cluster.server(0), cluster.start_client_agent("web-1")?);
+        agent.create_session("{}")?;
+        let mut operator = server.client();
+        ensure!(operator.get("/v1/status/leader")?.status == 200);
+        let _held = fill_with_clients(server)?;
+
+        // Blocking queries may take half of the streams of the open connections, which is at most 640.
+        let watches = (0..850).map(|_| agent.send_get("/v1/kv/none?index=1000000"));
+        let _watches: Vec<_> = watches.collect::<Result<_>>()?;
+        agent.await_gauge("lictor_queue_depth{queue=\"forwarded\"}", |count| count >= 512)?;
+        let started = Instant::now();
+        ensure!(agent.get("/v1/kv/none?index=1000000")?.status == 500);
+
+        let page = operator.get("/v1/agent/metrics?format=prometheus")?.text();
+        let refused = page.lines().find_map(|line| line.strip_prefix(REFUSED));
+        let refused: u64 = refused.context("the metric is missing")?.trim().parse()?;
+        ensure!(
+            refused < 20 * started.elapsed().as_secs(),
+            "{refused} connections were refused"
+        );
+        Ok(())
+    })
+}

@@ -38,6 +38,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a class uses the connections of the others after it has failed to open one.
 const BORROW_FOR: Duration = Duration::from_secs(5);
+/// Minimum time between a failed attempt to connect and the next one to the same server, within one class.
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Ping interval for a server that the agent has left. Such a server has probably failed, but its requests
 /// are abandoned only once a ping confirms that.
 const FORMER_SERVER_PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -119,9 +121,16 @@ pub(crate) struct ConnPool {
 struct ClassPool {
     /// The open connections of this request class. The lock is held only briefly, never across an await.
     conns: Mutex<Vec<Arc<PooledConn>>>,
-    /// Held while connecting, so that a burst of requests opens no more connections than it needs. Has the time of the
-    /// last failure.
-    connect_lock: tokio::sync::Mutex<Option<Instant>>,
+    /// Held while connecting, so that a burst of requests opens no more connections than it needs. Has the last failure.
+    connect_lock: tokio::sync::Mutex<Option<ConnectFailure>>,
+}
+
+#[derive(Debug)]
+struct ConnectFailure {
+    at: Instant,
+    /// The upstream server when the attempt began.
+    server: Option<RaftId>,
+    reason: String,
 }
 
 #[derive(Debug)]
@@ -276,7 +285,7 @@ impl ConnPool {
         class: RequestClass,
     ) -> Result<StreamPermit, AttemptError> {
         let class_pool = &self.classes[class as usize];
-        let mut failed_at = class_pool.connect_lock.lock().await;
+        let mut last_failure = class_pool.connect_lock.lock().await;
         if let Some(permit) = self.try_acquire(class) {
             return Ok(permit);
         }
@@ -285,10 +294,18 @@ impl ConnPool {
             self.metrics.refused.inc();
             return Err(AttemptError::Busy);
         }
-        if failed_at.is_some_and(|at| at.elapsed() < BORROW_FOR)
-            && let Some(permit) = self.borrow(class)
+        let server = self.node.upstream_server();
+        if let Some(failure) = last_failure
+            .as_ref()
+            .filter(|failure| failure.at.elapsed() < BORROW_FOR)
         {
-            return Ok(permit);
+            if let Some(permit) = self.borrow(class) {
+                return Ok(permit);
+            }
+            if server.is_some() && server == failure.server && failure.at.elapsed() < RECONNECT_DELAY {
+                let reason = failure.reason.clone();
+                return Err(AttemptError::Connection(ConnectionError { reason, server: None }));
+            }
         }
         let connecting = self.runtime.spawn(connect(Arc::clone(self), class));
         let connected = connecting.await.unwrap_or_else(|error| {
@@ -300,7 +317,8 @@ impl ConnPool {
         let conn = match connected {
             Ok(conn) => Arc::new(conn),
             Err(error) => {
-                *failed_at = Some(Instant::now());
+                let (at, reason) = (Instant::now(), error.reason.clone());
+                *last_failure = Some(ConnectFailure { at, server, reason });
                 return self.borrow(class).ok_or(AttemptError::Connection(error));
             }
         };
