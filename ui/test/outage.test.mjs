@@ -117,3 +117,17 @@ test("a request that the agent's settings reject names the setting", async () =>
     await waitForText(setting);
   }
 });
+
+test("the Cluster view of a client agent shows which server is down", async () => {
+  servers = await Server.startCluster(["alpha", "beta", "gamma"]);
+  servers.push(await Server.startClientAgent("web-1", servers[0]));
+  await page.goto(`${servers[3].base}/ui/cluster`);
+  await waitForText("All 3 servers are healthy.");
+
+  await servers[1].crash();
+
+  await row(servers[1]).locator(".chip.bad").waitFor();
+  await waitForText("Memory usage of this agent");
+  if (SCREENSHOT_DIR) await page.screenshot({ path: `${SCREENSHOT_DIR}/cluster-client-agent.png` });
+  assert.deepEqual(errors, []);
+});

@@ -46,6 +46,14 @@ export class Server {
     return servers;
   }
 
+  /** Starts a client agent, and waits until it has joined `server`. */
+  static async startClientAgent(name, server) {
+    const agent = new Server(name, await reservePorts(3));
+    agent.directory = await mkdtemp(join(tmpdir(), "lictor-ui-"));
+    await Server.#startAll([agent], ({ directory }) => [`-data-dir=${directory}`, server.joinFlag]);
+    return agent;
+  }
+
   static async #startAll(servers, flagsOf) {
     try {
       for (const server of servers) {

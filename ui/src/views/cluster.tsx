@@ -8,7 +8,8 @@ import { Chart } from "../components/chart";
 
 type ServerVersion = { ID: string; Node: string; Version: string; Level: number };
 type Versions = { Level: number; Servers: ServerVersion[] };
-type AgentSelf = { Config: { NodeName: string; Datacenter: string }; Stats: { raft: Record<string, string>; consul: Record<string, string> } };
+/** A client agent has no `Stats.raft`. */
+type AgentSelf = { Config: { NodeName: string; Datacenter: string }; Stats: { raft?: Record<string, string>; consul: Record<string, string> } };
 type Metrics = { Gauges: { Name: string; Value: number }[] };
 
 /** The results of one poll. */
@@ -60,11 +61,15 @@ function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): J
       </header>
       <dl class="stats">
         <Stat name="Leader" value={leaderServer?.Name ?? (leader || "none")} tone={leader ? undefined : "bad"} />
-        <Stat name="Term" value={formatNumber(gauges["raft.term"] ?? Number(raft.term))} />
-        <Stat name="Commit index" value={formatNumber(Number(raft.commit_index))} />
-        <Stat name="Applied index" value={formatNumber(Number(raft.applied_index))} />
-        {gauges["kv.entries"] !== undefined && <Stat name="Keys" value={formatNumber(gauges["kv.entries"])} />}
-        {gauges["state.sessions"] !== undefined && <Stat name="Sessions" value={formatNumber(gauges["state.sessions"])} />}
+        {raft && (
+          <>
+            <Stat name="Term" value={formatNumber(gauges["raft.term"] ?? Number(raft.term))} />
+            <Stat name="Commit index" value={formatNumber(Number(raft.commit_index))} />
+            <Stat name="Applied index" value={formatNumber(Number(raft.applied_index))} />
+          </>
+        )}
+        {raft && gauges["kv.entries"] !== undefined && <Stat name="Keys" value={formatNumber(gauges["kv.entries"])} />}
+        {raft && gauges["state.sessions"] !== undefined && <Stat name="Sessions" value={formatNumber(gauges["state.sessions"])} />}
       </dl>
       {outdated.length > 0 && (
         <Notice tone="warn">
@@ -154,8 +159,9 @@ function Charts({ samples }: { samples: Sample[] }): JSX.Element {
   const gauge = (name: string) => samples.map(({ gauges }) => gauges[name] ?? null);
   const rate = samples.map((sample, i) => {
     const previous = samples[i - 1];
-    if (!previous) return null;
-    const committed = Number(sample.agent.Stats.raft.commit_index) - Number(previous.agent.Stats.raft.commit_index);
+    const [before, after] = [previous?.agent.Stats.raft, sample.agent.Stats.raft];
+    if (!previous || !before || !after) return null;
+    const committed = Number(after.commit_index) - Number(before.commit_index);
     return Math.max(0, (committed * 1000) / (sample.time - previous.time));
   });
   const followers = (last.health?.Servers ?? []).filter((server) => !server.Leader);
@@ -171,17 +177,18 @@ function Charts({ samples }: { samples: Sample[] }): JSX.Element {
   const lags = followerSeries(lag);
   const contacts = followerSeries(({ LastContact }) => parseDurationMs(LastContact));
   const memory = gauge("runtime.alloc_bytes").map((bytes) => bytes && bytes / 1024 / 1024);
+  const isServer = last.agent.Stats.raft !== undefined;
   const mib = (value: number) => `${value.toFixed(0)} MiB`;
   const formatRounded = (value: number) => formatNumber(Math.round(value));
   const chartProps = { span: SAMPLES_MAX, format: formatRounded };
   return (
     <section class="charts" aria-label="Metrics for the last two minutes">
-      <Chart {...chartProps} title="Entries committed per second" latest={formatRounded(rate.at(-1) ?? 0)} series={[{ name: "rate", points: rate }]} />
+      {isServer && <Chart {...chartProps} title="Entries committed per second" latest={formatRounded(rate.at(-1) ?? 0)} series={[{ name: "rate", points: rate }]} />}
       {followers.length > 0 && <Chart {...chartProps} title="Follower log lag (entries)" latest={formatRounded(latestMax(lags))} series={lags} />}
       {followers.length > 0 && <Chart {...chartProps} title="Last contact (ms)" latest={formatRounded(latestMax(contacts))} series={contacts} />}
-      <Chart {...chartProps} title="Keys" latest={formatRounded(last.gauges["kv.entries"] ?? 0)} series={[{ name: "keys", points: gauge("kv.entries") }]} />
-      <Chart {...chartProps} title="Sessions" latest={formatRounded(last.gauges["state.sessions"] ?? 0)} series={[{ name: "sessions", points: gauge("state.sessions") }]} />
-      {memory.some((point) => point !== null) && <Chart {...chartProps} format={mib} title="Memory usage of this server" latest={mib(memory.at(-1) ?? 0)} series={[{ name: "memory", points: memory }]} />}
+      {isServer && <Chart {...chartProps} title="Keys" latest={formatRounded(last.gauges["kv.entries"] ?? 0)} series={[{ name: "keys", points: gauge("kv.entries") }]} />}
+      {isServer && <Chart {...chartProps} title="Sessions" latest={formatRounded(last.gauges["state.sessions"] ?? 0)} series={[{ name: "sessions", points: gauge("state.sessions") }]} />}
+      {memory.some((point) => point !== null) && <Chart {...chartProps} format={mib} title={`Memory usage of this ${isServer ? "server" : "agent"}`} latest={mib(memory.at(-1) ?? 0)} series={[{ name: "memory", points: memory }]} />}
     </section>
   );
 }
