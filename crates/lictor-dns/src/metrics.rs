@@ -1,9 +1,11 @@
 //! The DNS metrics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricKind, MetricsEncoder};
+use parking_lot::Mutex;
 
 /// Time without contact with the leader above which a result counts as stale, as in Consul.
 pub(crate) const STALE_AFTER_MS: u64 = 5000;
@@ -17,25 +19,21 @@ pub(crate) struct Metrics {
 }
 
 /// Counts and logs the queries that a limit has refused, and the TCP connections that it has closed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Refusals {
     total: Counter,
-    log: LogLimiter,
-}
-
-impl Default for Refusals {
-    fn default() -> Self {
-        Self {
-            total: Counter::new(),
-            log: LogLimiter::new(1, Duration::from_secs(10)),
-        }
-    }
+    /// By the name of the limit.
+    logs: Mutex<BTreeMap<&'static str, LogLimiter>>,
 }
 
 impl Refusals {
     pub(crate) fn record(&self, limit: &'static str) {
         self.total.inc();
-        if let Some(suppressed) = self.log.try_acquire(Instant::now()) {
+        let mut logs = self.logs.lock();
+        let log = logs
+            .entry(limit)
+            .or_insert_with(|| LogLimiter::new(1, Duration::from_secs(10)));
+        if let Some(suppressed) = log.try_acquire(Instant::now()) {
             tracing::warn!(
                 limit,
                 suppressed,
