@@ -7,8 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Maximum time to poll. It covers a write on a typical disk plus a round trip to a client on the same
-/// machine.
+/// Maximum time to poll. It covers the round trip to a client on the same machine or network.
 const POLL_DURATION_MAX: Duration = Duration::from_micros(500);
 /// Upper bound of the score that measures how often busy polling finds work. Polling is enabled while the
 /// score is positive. A hit adds [`HIT_SCORE`], and a miss subtracts 1.

@@ -39,8 +39,8 @@ const CACHE_MAX_BYTES: usize = 128 * 1024 * 1024;
 /// Maximum memory of all renderings: those that are cached, being rendered, or being sent to slow clients. Above it,
 /// lists are streamed.
 pub(crate) const RENDERED_MAX_BYTES: usize = 256 * 1024 * 1024;
-/// The part of that memory that queries without a cached version may use. Clients that request many lists and do not read
-/// them thus leave room for the lists that are being watched.
+/// The part of that memory that a query may use if it has no cached version and no change has woken it. Clients that
+/// request many lists and do not read them thus leave room for the lists that are being watched.
 pub(crate) const NEW_LISTS_MAX_BYTES: usize = RENDERED_MAX_BYTES / 4 * 3;
 /// The memory that each version counts in addition to its body and key. It limits the cache to 16,384 versions.
 const VERSION_BYTES: usize = 8 * 1024;
@@ -102,8 +102,6 @@ pub(crate) struct ResponseCache {
     shared: Counter,
     uncached: Counter,
     deltas: Counter,
-    /// Number of lists that were not cached because of [`RENDERED_MAX_BYTES`].
-    pub(crate) refused: Arc<Counter>,
 }
 
 #[derive(Debug, Default)]
@@ -171,6 +169,8 @@ struct Render {
     collection: Arc<Collection>,
     reader: RequestAuthorizer,
     memory: Quota,
+    /// The use of `memory` at which this rendering is abandoned.
+    limit: usize,
     caller: Option<CallerId>,
 }
 
@@ -187,17 +187,12 @@ impl ResponseCache {
         let find = |must_claim| self.find(&key, lookup.version, lookup.base.is_some(), must_claim);
         let mut found = find(lookup.is_woken);
         let mut begun = None;
+        let limit = match &found {
+            Found::Claim(claim, _) if lookup.is_woken || claim.has_predecessor => RENDERED_MAX_BYTES,
+            _ => NEW_LISTS_MAX_BYTES,
+        };
         if let Found::Claim(..) | Found::Nothing = &found {
-            let is_known = matches!(&found, Found::Claim(claim, _) if claim.has_predecessor);
-            let limit = if is_known {
-                RENDERED_MAX_BYTES
-            } else {
-                NEW_LISTS_MAX_BYTES
-            };
-            if !self.memory.admits(reader.caller_id(), limit) {
-                self.refused.inc();
-                return None;
-            }
+            self.memory.try_charge(reader.caller_id(), 0, limit)?;
             let previous = match &mut found {
                 Found::Claim(claim, _) => claim.previous.take(),
                 _ => None,
@@ -220,6 +215,7 @@ impl ResponseCache {
                     collection,
                     reader: reader.clone(),
                     memory: self.memory.clone(),
+                    limit,
                     caller: reader.caller_id(),
                 };
                 render.start(reply, pool);
@@ -381,7 +377,7 @@ impl Queries {
         self.size_bytes = size_bytes;
     }
 
-    /// If the cache is full, frees a quarter of it. Superseded versions go first, and then the least recently used.
+    /// If the cache is full, frees an eighth of it. Superseded versions go first, and then the least recently used.
     fn evict(&mut self) {
         if self.size_bytes <= CACHE_MAX_BYTES {
             return;
@@ -423,7 +419,7 @@ impl Render {
             }
             let charge = self
                 .memory
-                .try_charge(self.caller, VERSION_BYTES + len, RENDERED_MAX_BYTES);
+                .try_charge(self.caller, VERSION_BYTES + len, self.limit);
             let Some(_charge) = charge else { return };
             tokio::task::yield_now().await;
             // After an error, each request reads the value again and reports the error itself.

@@ -46,7 +46,7 @@ impl Upstream {
     /// Must be called within the runtime that will drive the upstream connections.
     pub(crate) fn new(api: &ApiState, node: &Node) -> Self {
         let cache = &api.response_cache;
-        let bases = Arc::new(ListBases::new(cache.memory.clone(), Arc::clone(&cache.refused)));
+        let bases = Arc::new(ListBases::new(cache.memory.clone()));
         let exported = Arc::clone(&bases);
         api.metric_sources
             .lock()

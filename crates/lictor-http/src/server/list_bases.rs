@@ -47,7 +47,6 @@ pub(super) struct ListBases {
     /// The memory of all lists: those that are kept, being received, or being sent to slow clients. Above
     /// [`RENDERED_MAX_BYTES`], lists are passed through.
     memory: Quota,
-    refused: Arc<Counter>,
     deltas: Counter,
     full: Counter,
     repeated: Counter,
@@ -79,11 +78,10 @@ pub(super) struct ListRequest {
 }
 
 impl ListBases {
-    /// Creates the copies. `refused` counts the lists for which `memory` has no room.
-    pub(super) fn new(memory: Quota, refused: Arc<Counter>) -> Self {
+    /// Creates the copies, which count against `memory`.
+    pub(super) fn new(memory: Quota) -> Self {
         Self {
             memory,
-            refused,
             ..Self::default()
         }
     }
@@ -129,7 +127,10 @@ impl ListBases {
             Err(_) => None,
         };
         let Some(list) = list else {
-            self.copies.lock().retain(|other, _| other != id);
+            let mut copies = self.copies.lock();
+            copies.retain(|other, _| other != id);
+            // The next delta from this base would probably fail too.
+            copies.forget_queries(|query, _| query == request.query);
             self.repeated.inc();
             return None;
         };
@@ -175,7 +176,6 @@ impl ListBases {
                 return Err(body);
             };
             let Some(charge) = self.memory.try_charge(request.caller, size_bytes, limit) else {
-                self.refused.inc();
                 return Err(body);
             };
             let decoder = Decoder {
@@ -209,7 +209,7 @@ impl ListBases {
     /// Removes the copies that have not been used for a while. Call it every few seconds.
     pub(super) fn expire(&self) {
         let (mut copies, now) = (self.copies.lock(), Instant::now());
-        copies.forget_queries(|used_at| now >= used_at + BASE_KEEP_FOR);
+        copies.forget_queries(|_, used_at| now >= used_at + BASE_KEEP_FOR);
         copies.retain(|_, copy| copy.queries > 0);
     }
 
@@ -240,8 +240,11 @@ impl Copies {
         }
     }
 
-    fn forget_queries(&mut self, is_forgotten: impl Fn(Instant) -> bool) {
-        for (_, (id, _)) in self.latest.extract_if(|_, (_, used_at)| is_forgotten(*used_at)) {
+    fn forget_queries(&mut self, is_forgotten: impl Fn(QueryId, Instant) -> bool) {
+        for (_, (id, _)) in self
+            .latest
+            .extract_if(|query, (_, used_at)| is_forgotten(*query, *used_at))
+        {
             if let Some(copy) = self.by_id.get_mut(&id) {
                 copy.queries -= 1;
             }
@@ -254,12 +257,12 @@ impl Copies {
         self.size_bytes = self.by_id.values().map(|copy| copy.size_bytes).sum();
     }
 
-    /// Frees a quarter of each limit that is exceeded. Superseded copies go first, and then the least recently used.
+    /// Frees an eighth of each limit that is exceeded. Superseded copies go first, and then the least recently used.
     fn evict(&mut self) {
         if self.latest.len() > ENTRIES_MAX {
             let mut times: Vec<_> = self.latest.values().map(|(_, used_at)| *used_at).collect();
-            let last = *times.select_nth_unstable(ENTRIES_MAX / 4).1;
-            self.forget_queries(|used_at| used_at <= last);
+            let last = *times.select_nth_unstable(ENTRIES_MAX / 8).1;
+            self.forget_queries(|_, used_at| used_at <= last);
         }
         if self.size_bytes <= CACHE_MAX_BYTES && self.by_id.len() <= ENTRIES_MAX {
             return;
@@ -378,6 +381,27 @@ mod tests {
 
         assert_eq!(agent.base_of(0), 0);
         assert_eq!(agent.receive(0, 2, b"[5,3]", None).await.unwrap(), "[5,3]");
+    }
+
+    #[tokio::test]
+    async fn two_lists_of_13_mib_keep_their_bases_until_one_grows_too_large() {
+        let (agent, text) = (Agent::new(), vec![0; 13 << 20]);
+        for id in 1..=6 {
+            let base = (id > 2).then(|| (id - 2, &text[..]));
+            assert!(
+                agent
+                    .receive(u64::from(id % 2 == 0), id, &text, base)
+                    .await
+                    .is_some()
+            );
+        }
+
+        assert_eq!(
+            agent.receive(1, 7, &vec![0; 17 << 20], Some((6, &text))).await,
+            None
+        );
+
+        assert_eq!((agent.base_of(0), agent.base_of(1)), (5, 0));
     }
 
     #[tokio::test]

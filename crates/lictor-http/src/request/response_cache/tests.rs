@@ -12,6 +12,7 @@ struct Fixture {
     cache: ResponseCache,
     pool: WriterPool,
     reader: RequestAuthorizer,
+    is_woken: bool,
 }
 
 impl Fixture {
@@ -20,6 +21,7 @@ impl Fixture {
             cache: ResponseCache::default(),
             pool: WriterPool::start().unwrap(),
             reader: RequestAuthorizer::default(),
+            is_woken: true,
         }
     }
 
@@ -35,7 +37,7 @@ impl Fixture {
             },
             version: Version { index, variant: 0 },
             reader: &self.reader,
-            is_woken: true,
+            is_woken: self.is_woken,
             accepts_gzip: false,
             base: None,
             max_bytes: MAX_BYTES,
@@ -121,25 +123,26 @@ async fn full_cache_evicts_superseded_versions_first() {
         fixture.get(name, index, || filler(MAX_BYTES + at)).await;
     }
 
-    assert!(fixture.cache.memory.total() < 6 * MAX_BYTES);
+    assert!(fixture.cache.memory.total() < 7 * MAX_BYTES);
     let mut evicted = Vec::new();
     for (name, index) in versions {
         if !fixture.is_cached(name, index).await {
             evicted.push((name, index));
         }
     }
-    assert_eq!(evicted, [(0, 1), (2, 1), (3, 1)]);
+    assert_eq!(evicted, [(2, 1), (3, 1)]);
 }
 
 #[tokio::test]
-async fn bodies_that_slow_clients_hold_count_against_the_limit_and_leave_room_for_known_lists() {
-    let (fixture, mut held) = (Fixture::new(), Vec::new());
+async fn bodies_that_slow_clients_hold_count_against_the_limit_and_leave_room_for_watched_lists() {
+    const POLLED: u32 = u32::MAX;
+    let (mut fixture, mut held) = (Fixture::new(), Vec::new());
+    fixture.is_woken = false;
 
     for name in 0.. {
-        // This list is watched, so it stays in the cache.
         assert!(
             fixture
-                .get(u32::MAX - 1, name.into(), || filler(10))
+                .get(POLLED, name.into(), || filler(SHARED_MIN_BYTES))
                 .await
                 .is_some()
         );
@@ -147,12 +150,31 @@ async fn bodies_that_slow_clients_hold_count_against_the_limit_and_leave_room_fo
             break;
         };
         held.push(body);
-        assert!(held.len() <= RENDERED_MAX_BYTES / MAX_BYTES);
+        assert!(held.len() <= NEW_LISTS_MAX_BYTES / MAX_BYTES);
     }
 
-    assert!(fixture.get(u32::MAX - 1, u64::MAX, || filler(10)).await.is_some());
+    assert!(fixture.get(POLLED, u64::MAX, || filler(10)).await.is_some());
+    fixture.is_woken = true;
+    assert!(fixture.get(POLLED - 1, 1, || filler(10)).await.is_some());
     held.clear();
-    assert!(fixture.get(u32::MAX, 1, || filler(MAX_BYTES)).await.is_some());
+    fixture.is_woken = false;
+    assert!(fixture.get(POLLED - 2, 1, || filler(MAX_BYTES)).await.is_some());
+}
+
+#[tokio::test]
+async fn new_list_that_grows_into_the_reserve_is_refused_and_counted() {
+    let (mut fixture, is_released) = (Fixture::new(), Arc::default());
+    fixture.is_woken = false;
+    let mut response = pin!(fixture.get(0, 1, || held_list(&is_released)));
+    assert!(response.as_mut().now_or_never().is_none());
+
+    let _others = fixture.cache.memory.charge(None, NEW_LISTS_MAX_BYTES);
+
+    assert_eq!(
+        tokio::time::timeout(Duration::from_secs(60), response).await,
+        Ok(None)
+    );
+    assert_eq!(fixture.cache.memory.stats("", 0).rejected, Some(1));
 }
 
 #[tokio::test(start_paused = true)]

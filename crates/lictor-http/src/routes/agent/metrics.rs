@@ -106,12 +106,10 @@ impl Source for ApiState {
             limit: Some(self.limits.unsent_max_bytes),
             rejected: None,
         };
-        let rendered = QueueStats {
-            name: "rendered_bytes",
-            depth: self.response_cache.memory.total(),
-            limit: Some(RENDERED_MAX_BYTES),
-            rejected: Some(self.response_cache.refused.get()),
-        };
+        let rendered = self
+            .response_cache
+            .memory
+            .stats("rendered_bytes", RENDERED_MAX_BYTES);
         let http_queues = self
             .quota_stats()
             .into_iter()
