@@ -131,6 +131,8 @@ pub struct Core<R: LogReader> {
     peer_disks: PeerDisks,
     /// Log index up to which the applied state is known to be durable.
     flushed: LogIndex,
+    /// Log index up to which neither a restart nor a reader of the log needs entries.
+    compactable: LogIndex,
     /// Log index of the latest user-requested snapshot restore whose restored data is durable on this member.
     restored: LogIndex,
     /// Tasks sent to the log thread and not yet reported as persisted, oldest first.
@@ -209,6 +211,7 @@ impl<R: LogReader> Core<R> {
             disk: DiskBudget::UNLIMITED,
             peer_disks: PeerDisks::new(),
             flushed: applied,
+            compactable: applied,
             restored: LogIndex(0),
             pending_writes: VecDeque::new(),
             persisted_at: MonoTime::default(),
@@ -262,6 +265,10 @@ impl<R: LogReader> Core<R> {
                 conf: Some(ack),
             } => self.on_conf_change_reached(index, &ack, out),
             Input::Flushed(index) => self.on_flushed(index, out),
+            Input::FlushedWithReader { flushed, compactable } => {
+                self.flushed = self.flushed.max(flushed);
+                self.on_flushed(compactable, out);
+            }
             Input::DiskMeasured(budget) => self.on_disk_measured(budget, out),
             Input::Restored(index) => self.on_restored(index, out),
             Input::TransferLeadership(to) if self.is_leader() => self.raw.transfer_leader(to.0),

@@ -82,6 +82,13 @@ pub enum Input {
     },
     /// The applied state is durable up to this log index, so a restart needs no log entry at or below it.
     Flushed(LogIndex),
+    /// Like [`Input::Flushed`], but a reader of the log may still need the entries after `compactable`.
+    FlushedWithReader {
+        /// The index up to which the applied state is durable.
+        flushed: LogIndex,
+        /// The index up to which the log may be compacted. It is at most `flushed`.
+        compactable: LogIndex,
+    },
     /// The free disk space or the size of the state has changed.
     DiskMeasured(DiskBudget),
     /// Like [`Input::Flushed`], for an entry that restored a snapshot and replaced the whole state. Earlier

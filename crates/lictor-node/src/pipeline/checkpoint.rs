@@ -432,7 +432,10 @@ impl<C: CheckpointStore> CheckpointThread<C> {
                 self.durable = applied;
                 self.reclaimed_with = None;
                 let compactable = self.log_tails.source.compactable_index(applied);
-                self.replica.notify(Input::Flushed(compactable));
+                self.replica.notify(Input::FlushedWithReader {
+                    flushed: applied,
+                    compactable,
+                });
             }
             Err(CheckpointError::Full(error)) => {
                 tracing::warn!(

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_proto::LogIndex;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Core;
@@ -52,7 +53,8 @@ impl DiskStatus {
 pub struct DiskBudget {
     /// The status of this member's disk.
     pub status: DiskStatus,
-    /// Maximum total size of the entries that are appended but not yet persisted.
+    /// Maximum total size of the entries that are appended but not yet persisted. Committed entries count half until the
+    /// checkpoint that has them is flushed.
     pub append_bytes: u64,
     /// Size of the log that compaction retains, so that a restarted member can catch up without a snapshot.
     pub trailing_bytes: u64,
@@ -117,7 +119,7 @@ impl<R: LogReader> Core<R> {
         self.disk = budget;
         if budget.status != DiskStatus::Ok {
             // Do not wait for the next flush, which may never come while writes are rejected.
-            self.on_flushed(self.flushed, out);
+            self.on_flushed(self.compactable, out);
         }
     }
 
@@ -126,7 +128,11 @@ impl<R: LogReader> Core<R> {
     /// their size is unbounded.
     pub(super) fn has_space_for(&self, bytes: usize) -> bool {
         let pending: usize = self.pending_writes.iter().map(|write| write.bytes).sum();
-        bytes == 0 || (pending + bytes) as u64 <= self.disk.append_bytes
+        // The budget covers two copies of each entry. Committed entries still need their second, in the checkpoint.
+        // Uncommitted ones do not count, because committing them may take further entries.
+        let committed = LogIndex(self.raw.raft.raft_log.committed);
+        let unflushed = self.log_size.bytes_between(self.flushed, committed);
+        bytes == 0 || (pending + bytes) as u64 + unflushed / 2 <= self.disk.append_bytes
     }
 
     /// Removes the entries of `append` that exceed the budget, because the leader would otherwise resend the

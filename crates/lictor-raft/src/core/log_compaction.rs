@@ -77,6 +77,17 @@ impl LogSizeTracker {
         }
     }
 
+    /// Returns the size of the entries after `low` and up to `high`. It is too low by at most two samples.
+    pub(super) fn bytes_between(&self, low: LogIndex, high: LogIndex) -> u64 {
+        let first = self.samples.partition_point(|&(index, _)| index < low);
+        let end = self.samples.partition_point(|&(index, _)| index <= high);
+        if first < end {
+            self.samples[end - 1].1 - self.samples[first].1
+        } else {
+            0
+        }
+    }
+
     /// Returns the index to compact to in order to retain about `bytes` of entries, accurate to one sample.
     /// Returns 0 if fewer bytes were counted.
     fn index_retaining(&self, bytes: u64) -> LogIndex {
@@ -102,6 +113,7 @@ impl<R: LogReader> Core<R> {
 
     pub(super) fn on_flushed(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         self.flushed = self.flushed.max(index);
+        self.compactable = self.compactable.max(index);
         let flushed = index.0.min(self.raw.raft.raft_log.applied);
         let to = self.compaction_index(flushed);
         let Ok(position) = self.raw.store().position(LogIndex(to)) else {

@@ -130,6 +130,34 @@ fn follower_accepts_the_part_of_an_append_that_fits() {
 }
 
 #[test]
+fn follower_with_a_stalled_apply_thread_leaves_space_for_the_checkpoint() {
+    let mut cluster = TestCluster::with_leader(3);
+    let budget = DiskBudget {
+        append_bytes: 8 << 10,
+        ..DiskBudget::UNLIMITED
+    };
+    cluster.input(3, Input::DiskMeasured(budget));
+    cluster.node(3).stall_apply = true;
+
+    for batch in 0..100 {
+        cluster.propose(1, batch * 20..batch * 20 + 20);
+        cluster.ticks(1);
+    }
+
+    // Each entry takes about 28 bytes.
+    let last = cluster.node(3).core.status().last;
+    assert!((400..800).contains(&last.0), "{last}");
+    cluster.node(3).stall_apply = false;
+    cluster.tick_until(|cluster| {
+        // Flushed entries stop counting even if the log must retain them.
+        let (flushed, compactable) = (cluster.node(3).core.status().applied, LogIndex(0));
+        cluster.input(3, Input::FlushedWithReader { flushed, compactable });
+        cluster.node(1).core.peers()[1].lag_entries == 0
+    });
+    assert!(cluster.node(3).compacted.is_empty());
+}
+
+#[test]
 fn replication_resumes_after_a_snapshot_that_the_follower_does_not_need() {
     let mut cluster = TestCluster::with_leader(3);
     cluster.propose(1, 0..30);
