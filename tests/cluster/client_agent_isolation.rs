@@ -165,7 +165,14 @@ fn client_agent_at_capacity_rejects_large_requests_and_serves_small_ones() -> Re
     }
     with_cluster(1, |cluster| {
         cluster.set_hcl("limits { http_max_conns_per_client = 10000 }");
-        let agent = cluster.start_client_agent("web-1")?;
+        // A large request that fails for lack of a server must not divert later ones to the connection for small requests.
+        cluster.server(0).pause()?;
+        let mut agent = cluster.launch_client_agent("web-1", "")?;
+        wait_until("a list to fail", REQUEST_TIMEOUT, || {
+            Ok((agent.get("/v1/catalog/nodes")?.status == 500).then_some(()))
+        })?;
+        cluster.server(0).signal(Signal::CONT)?;
+        agent.await_ready()?;
         let body = vec![b'x'; 100_000];
         let start_upload = |number| {
             let mut stream = agent.client().connect()?;

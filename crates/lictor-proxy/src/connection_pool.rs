@@ -295,14 +295,16 @@ impl ConnPool {
             return Err(AttemptError::Busy);
         }
         let server = self.node.upstream_server();
-        if let Some(failure) = last_failure
-            .as_ref()
-            .filter(|failure| failure.at.elapsed() < BORROW_FOR)
+        // A failure without a server, or at another one, does not show that this server is full.
+        if let Some(failure) = &*last_failure
+            && server.is_some()
+            && failure.server == server
+            && failure.at.elapsed() < BORROW_FOR
         {
             if let Some(permit) = self.borrow(class) {
                 return Ok(permit);
             }
-            if server.is_some() && server == failure.server && failure.at.elapsed() < RECONNECT_DELAY {
+            if failure.at.elapsed() < RECONNECT_DELAY {
                 let reason = failure.reason.clone();
                 return Err(AttemptError::Connection(ConnectionError { reason, server: None }));
             }
