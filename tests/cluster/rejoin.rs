@@ -112,10 +112,12 @@ fn server_has_left_when_leave_returns_and_tolerates_a_signal() -> Result<()> {
     })
 }
 
-/// No learner reaches its stabilization time here, so only the promotion of a successor keeps two voters.
+/// No learner reaches its stabilization time here, so only the promotion of a successor keeps two voters. Under
+/// load, the successor usually trails the leader when the next server leaves.
 #[test]
 fn rolling_restart_that_does_not_wait_for_promotion_keeps_the_cluster_available() -> Result<()> {
     with_leaving_cluster(r#"autopilot { server_stabilization_time = "1h" }"#, |cluster| {
+        let load = Load::start("rolling", &cluster.http_addrs(&[0, 1, 2]));
         for number in [2, 1, 0, 2, 1] {
             stop(cluster, number, Signal::TERM)?;
             await_voters(cluster, &cluster.others(number))?;
@@ -124,7 +126,7 @@ fn rolling_restart_that_does_not_wait_for_promotion_keeps_the_cluster_available(
             cluster.server_mut(number).relaunch()?;
             await_rejoin(cluster, number)?;
         }
-        Ok(())
+        verify_histories(cluster, &[0, 1, 2], &load.stop()?)
     })
 }
 

@@ -21,6 +21,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// the delay, they would only pass leadership around. A newly promoted voter also needs time to apply its
 /// promotion, before which it ignores a transfer.
 const LEADER_LEAVE_DELAY: Duration = Duration::from_millis(500);
+/// How long a leaving voter waits for a running learner to become ready and take its place. Under load, a learner that has
+/// just joined trails the leader in its first survey. Must be less than [`REQUEST_TIMEOUT`].
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request to the leader to change the members.
 #[derive(Debug, Clone)]
@@ -229,12 +232,14 @@ impl Pending {
                 Decision::Wait(Ok(()))
             };
         }
-        if kind == RemovalKind::Leave
-            && !self.has_successor
-            && let Some(promotion) = promote_successor(id, run)
-        {
-            self.has_successor = true;
-            return Decision::Prepare(promotion);
+        if kind == RemovalKind::Leave && !self.has_successor && run.membership.is_voter(id) {
+            if let Some(promotion) = successors(run).find_map(|learner| promote_successor(learner, run)) {
+                self.has_successor = true;
+                return Decision::Prepare(promotion);
+            }
+            if run.now < self.since + SUCCESSOR_TIMEOUT && successors(run).next().is_some() {
+                return Decision::Wait(Err(ProposeError::NoLeader));
+            }
         }
         if run.membership.members().is_sole_voter(id) {
             // The last voter remains a member, and so keeps the cluster.
@@ -277,24 +282,24 @@ impl Pending {
     }
 }
 
-/// Promotes a learner in place of the voter `leaving`, without the stabilization time. Otherwise a rolling restart that
-/// does not wait for promotions would leave a single voter, and then stop it.
-fn promote_successor(leaving: RaftId, run: &Run<'_>) -> Option<Change> {
-    let is_ready =
-        |peer: &&PeerProgress| peer.is_learner && peer.disk == DiskStatus::Ok && run.ready.contains(&peer.id);
-    let learner = run
-        .health
-        .peers
-        .iter()
-        .find(is_ready)
-        .filter(|_| run.membership.is_voter(leaving))?;
+/// Returns the learners that could take the place of a leaving voter once they are ready.
+fn successors(run: &Run<'_>) -> impl Iterator<Item = RaftId> {
+    let is_candidate = |peer: &&PeerProgress| {
+        let since_contact = run.input.survey.since_contact(peer.id);
+        peer.is_learner && peer.disk == DiskStatus::Ok && since_contact.is_some_and(|ago| ago < ALIVE_WITHIN)
+    };
+    run.health.peers.iter().filter(is_candidate).map(|peer| peer.id)
+}
+
+/// Promotes `learner` in place of a leaving voter if it is ready, without the stabilization time. Otherwise a rolling
+/// restart that does not wait for promotions would leave a single voter, and then stop it.
+fn promote_successor(learner: RaftId, run: &Run<'_>) -> Option<Change> {
+    if !run.ready.contains(&learner) {
+        return None;
+    }
     let reason = "promoting a learner in place of a voter that is leaving";
-    run.change(
-        vec![MemberChange::AddVoter(learner.id)],
-        MembersContext::default(),
-        reason,
-    )
-    .ok()
+    let promotion = vec![MemberChange::AddVoter(learner)];
+    run.change(promotion, MembersContext::default(), reason).ok()
 }
 
 /// Adds `new` as a learner. It replaces the silent members that have its name or node ID, as after a wiped data directory.

@@ -468,6 +468,26 @@ fn only_an_up_to_date_learner_succeeds_a_leaving_voter() {
 }
 
 #[test]
+fn leaving_voter_waits_only_for_a_learner_that_is_running() {
+    let leaving = |mut leader: Leader| {
+        let request = MemberRequest::Remove(Removal {
+            raft_id: 2,
+            kind: RemovalKind::Leave.into(),
+        });
+        let membership = &leader.input.membership;
+        leader.requests.push(REQUEST, request, membership, leader.now);
+        leader
+    };
+    let mut trailing = leaving(leader(3, 1, &[]).with(|leader| leader.reply(4).applied = COMMIT.0 - 1));
+
+    assert_eq!(changes(trailing.run_at(0)), []);
+    trailing.reply(4).applied = COMMIT.0;
+    assert_eq!(changes(trailing.run_at(1)), [PROMOTION]);
+
+    assert_eq!(changes(leaving(leader(3, 1, &[(4, 1)])).run_at(0)), [removal(2)]);
+}
+
+#[test]
 fn new_server_replaces_only_silent_members_with_its_name_or_node_id() {
     let learner = MemberChange::AddLearner(RaftId(9));
     let same_address = ServerRow {
