@@ -264,11 +264,7 @@ impl<R: LogReader> Core<R> {
                 index,
                 conf: Some(ack),
             } => self.on_conf_change_reached(index, &ack, out),
-            Input::Flushed(index) => self.on_flushed(index, out),
-            Input::FlushedWithReader { flushed, compactable } => {
-                self.flushed = self.flushed.max(flushed);
-                self.on_flushed(compactable, out);
-            }
+            Input::Flushed { durable, compactable } => self.on_flushed(durable, compactable, out),
             Input::DiskMeasured(budget) => self.on_disk_measured(budget, out),
             Input::Restored(index) => self.on_restored(index, out),
             Input::TransferLeadership(to) if self.is_leader() => self.raw.transfer_leader(to.0),

@@ -80,13 +80,11 @@ pub enum Input {
         /// [`Output::Members`].
         conf: Option<ConfChangeAck>,
     },
-    /// The applied state is durable up to this log index, so a restart needs no log entry at or below it.
-    Flushed(LogIndex),
-    /// Like [`Input::Flushed`], but a reader of the log may still need the entries after `compactable`.
-    FlushedWithReader {
-        /// The index up to which the applied state is durable.
-        flushed: LogIndex,
-        /// The index up to which the log may be compacted. It is at most `flushed`.
+    /// The applied state has been made durable.
+    Flushed {
+        /// A restart needs no log entry at or below this index.
+        durable: LogIndex,
+        /// The index up to which the log may be compacted. It is below `durable` while a reader needs earlier entries.
         compactable: LogIndex,
     },
     /// The free disk space or the size of the state has changed.

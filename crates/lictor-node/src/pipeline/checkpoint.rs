@@ -370,7 +370,10 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         }
         let durable = match install.source {
             InstallSource::Restore(_) => Input::Restored(applied),
-            InstallSource::Resync | InstallSource::RaftSnapshot(_) => Input::Flushed(applied),
+            InstallSource::Resync | InstallSource::RaftSnapshot(_) => Input::Flushed {
+                durable: applied,
+                compactable: applied,
+            },
         };
         // Notify Raft that the new checkpoint is durable, so that it can compact the log.
         self.replica.notify(durable);
@@ -432,8 +435,8 @@ impl<C: CheckpointStore> CheckpointThread<C> {
                 self.durable = applied;
                 self.reclaimed_with = None;
                 let compactable = self.log_tails.source.compactable_index(applied);
-                self.replica.notify(Input::FlushedWithReader {
-                    flushed: applied,
+                self.replica.notify(Input::Flushed {
+                    durable: applied,
                     compactable,
                 });
             }

@@ -119,7 +119,7 @@ impl<R: LogReader> Core<R> {
         self.disk = budget;
         if budget.status != DiskStatus::Ok {
             // Do not wait for the next flush, which may never come while writes are rejected.
-            self.on_flushed(self.compactable, out);
+            self.on_flushed(self.flushed, self.compactable, out);
         }
     }
 

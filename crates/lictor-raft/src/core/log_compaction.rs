@@ -108,13 +108,13 @@ impl<R: LogReader> Core<R> {
     /// `docs/internals/invariants.md`.
     pub(super) fn on_restored(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         self.restored = self.restored.max(index);
-        self.on_flushed(index, out);
+        self.on_flushed(index, index, out);
     }
 
-    pub(super) fn on_flushed(&mut self, index: LogIndex, out: &mut Vec<Output>) {
-        self.flushed = self.flushed.max(index);
-        self.compactable = self.compactable.max(index);
-        let flushed = index.0.min(self.raw.raft.raft_log.applied);
+    pub(super) fn on_flushed(&mut self, durable: LogIndex, compactable: LogIndex, out: &mut Vec<Output>) {
+        self.flushed = self.flushed.max(durable);
+        self.compactable = self.compactable.max(compactable);
+        let flushed = compactable.0.min(self.raw.raft.raft_log.applied);
         let to = self.compaction_index(flushed);
         let Ok(position) = self.raw.store().position(LogIndex(to)) else {
             return;

@@ -427,7 +427,13 @@ impl TestCluster {
         let flushed = self.flushed.get(&id).map(|flushed| &flushed.mark);
         view.mark.installed = flushed.is_some_and(|mark| mark.installed && mark.applied == view.mark.applied);
         self.flushed.insert(id, view);
-        self.input(id, Input::Flushed(index));
+        self.report_flush(id, index);
+    }
+
+    /// Tells a member that its state is durable up to `durable`, and that no reader needs the log.
+    pub(super) fn report_flush(&mut self, id: u64, durable: LogIndex) {
+        let compactable = durable;
+        self.input(id, Input::Flushed { durable, compactable });
     }
 
     /// Creates the Raft snapshot for a member's oldest pending request, and passes it to that member.

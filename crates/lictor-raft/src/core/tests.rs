@@ -640,7 +640,7 @@ fn flushed_entries_are_compacted_and_appends_continue() {
     cluster.propose(1, 0..50);
     cluster.settle();
 
-    cluster.input(1, Input::Flushed(LogIndex(40)));
+    cluster.report_flush(1, LogIndex(40));
     cluster.propose(1, 50..51);
     cluster.settle();
 
@@ -659,7 +659,7 @@ fn compaction_never_passes_the_applied_index() {
     cluster.propose(1, 0..50);
     cluster.settle();
 
-    cluster.input(1, Input::Flushed(LogIndex(40)));
+    cluster.report_flush(1, LogIndex(40));
 
     assert_eq!(cluster.node(1).core.status().first, LogIndex(3));
 }

@@ -150,8 +150,8 @@ fn follower_with_a_stalled_apply_thread_leaves_space_for_the_checkpoint() {
     cluster.node(3).stall_apply = false;
     cluster.tick_until(|cluster| {
         // Flushed entries stop counting even if the log must retain them.
-        let (flushed, compactable) = (cluster.node(3).core.status().applied, LogIndex(0));
-        cluster.input(3, Input::FlushedWithReader { flushed, compactable });
+        let (durable, compactable) = (cluster.node(3).core.status().applied, LogIndex(0));
+        cluster.input(3, Input::Flushed { durable, compactable });
         cluster.node(1).core.peers()[1].lag_entries == 0
     });
     assert!(cluster.node(3).compacted.is_empty());

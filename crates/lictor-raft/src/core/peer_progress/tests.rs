@@ -361,7 +361,7 @@ fn restore_compacts_the_log_unless_a_live_follower_needs_it() {
     cluster.ticks(60);
     cluster.propose(1, 30..32);
     cluster.ticks(5);
-    cluster.input(1, Input::Flushed(LogIndex(restored.0 + 1)));
+    cluster.report_flush(1, LogIndex(restored.0 + 1));
     assert_eq!(cluster.node(1).core.status().first.0, restored.0 + 1);
 
     // The entries are now compacted, so member 3 needs a Raft snapshot.
