@@ -389,3 +389,33 @@ fn watchers_with_equal_permissions_share_one_rendering_and_receive_deltas() -> R
         Ok(())
     })
 }
+
+/// A query that a change has woken gets room in the cache before all others. A short `?wait` must not earn that.
+#[test]
+fn query_that_times_out_is_not_cached_like_a_woken_one() -> Result<()> {
+    const RENDERED: &str = "lictor_http_list_cache_total{result=\"rendered\"}";
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    crate::with_cluster(1, |cluster| {
+        let server = cluster.server(0);
+        ensure!(server.put("/v1/kv/app/a", "v")?.is_true());
+        let target = format!(
+            "/v1/kv/app/?recurse&index={}",
+            server.get("/v1/kv/app/a")?.index()?
+        );
+
+        ensure!(server.get(&format!("{target}&wait=50ms"))?.status == 200);
+        ensure!(
+            server.metric(RENDERED)? == 0,
+            "the query that timed out was cached"
+        );
+
+        let watcher = server.spawn_get(target);
+        server.await_waiting_requests(1)?;
+        ensure!(server.put("/v1/kv/app/b", "v")?.is_true());
+        ensure!(watcher.join().ok().context("the watcher panicked")??.status == 200);
+        ensure!(server.metric(RENDERED)? == 1, "the woken query was not cached");
+        Ok(())
+    })
+}

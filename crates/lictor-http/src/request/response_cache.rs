@@ -192,6 +192,7 @@ impl ResponseCache {
             _ => NEW_LISTS_MAX_BYTES,
         };
         if let Found::Claim(..) | Found::Nothing = &found {
+            // The size is not known yet. An empty charge is refused, and counted, if the memory is already used up.
             self.memory.try_charge(reader.caller_id(), 0, limit)?;
             let previous = match &mut found {
                 Found::Claim(claim, _) => claim.previous.take(),

@@ -52,7 +52,7 @@ pub(crate) trait View {
     fn render(&self, state: &Arc<State>) -> Reply;
 
     /// Returns how requests can share the response for `state`, or `None` if each must render its own. `is_woken` tells
-    /// whether the request has waited for a change.
+    /// whether a change has ended the request's wait.
     fn sharing(&self, _state: &State, _is_woken: bool) -> Option<Sharing<'_>> {
         None
     }
@@ -188,7 +188,7 @@ pub(crate) async fn read(
             meta,
             since: 0,
             is_changed: true,
-            has_slept: false,
+            is_woken: false,
         }
     } else {
         block(ctx, &options, topics, view).await?
@@ -202,12 +202,12 @@ async fn respond(ctx: &RequestContext, view: &impl View, due: Due) -> Result<Rep
     let (api, state, meta) = (&*ctx.api, &due.state, due.meta);
     let render = || view.render_since(state, due.since);
     let lookup = || {
-        let sharing = view.sharing(state, due.has_slept)?;
+        let sharing = view.sharing(state, due.is_woken)?;
         let version = Version {
             index: sharing.index,
             variant: sharing.variant.max(due.since),
         };
-        ctx.cache_lookup(state, sharing.scope, version, due.has_slept)
+        ctx.cache_lookup(state, sharing.scope, version, due.is_woken)
     };
     let reply = if !due.is_changed && ctx.is_stream() {
         Reply::unchanged()
@@ -359,7 +359,8 @@ struct Due {
     /// The argument of [`View::render_since`].
     since: u64,
     is_changed: bool,
-    has_slept: bool,
+    /// Whether a change has ended the wait, as opposed to a timeout.
+    is_woken: bool,
 }
 
 /// The version of the result that the client of a blocking query has.
@@ -404,7 +405,7 @@ impl Seen {
             meta: ctx.api.node.leader_contact(),
             since: if has_base { self.cursor.index } else { 0 },
             is_changed,
-            has_slept: wait.timer.is_some(),
+            is_woken: is_changed && wait.timer.is_some(),
         })
     }
 
