@@ -1,5 +1,6 @@
 //! Thousands of client agents: no limit makes a live agent look dead, and the agents spread over the servers.
 
+use std::io::Write as _;
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -311,6 +312,41 @@ fn agent_of_a_full_server_renews_and_watches_over_a_connection_with_the_previous
             ensure!(agent.put(&format!("/v1/session/renew/{session}"), "")?.status == 200);
             ensure!(agent.get("/v1/catalog/nodes?index=1000000&wait=100ms")?.status == 200);
         }
+        Ok(())
+    })
+}
+
+#[test]
+fn agent_of_a_full_server_renews_while_uploads_occupy_its_only_connection() -> Result<()> {
+    /// The number of large requests that fill a connection.
+    const UPLOADS: usize = 256;
+    if lictor_tests::is_consul()? || !has_open_files(4096) {
+        return skip("the test needs Lictor, and a limit of at least 4,096 open files");
+    }
+    let cluster = Cluster::new(1, 1)?.with_hcl("limits { http_max_conns_per_client = 900 }");
+    cluster.run_test(|cluster| {
+        cluster.launch_with(0, |options| options.open_files_max = Some(512))?;
+        cluster.await_ready()?;
+        let (server, agent) = (cluster.server(0), cluster.launch_client_agent("web-1", "")?);
+        // The agent forwards only lists, so it opens no connection for small requests.
+        let session = wait_until("the agent to register", TIMEOUT, || {
+            ensure!(agent.get("/v1/catalog/nodes")?.status == 200);
+            server.create_session(r#"{"Node":"web-1","TTL":"60s"}"#).map(Some)
+        })?;
+        let _held = fill_with_clients(server)?;
+        let start_upload = |_| {
+            let mut stream = agent.client().connect()?;
+            stream.write_all(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\nx")?;
+            Ok(stream)
+        };
+        let _uploads: Vec<_> = (0..UPLOADS).map(start_upload).collect::<Result<_>>()?;
+        agent.await_gauge("lictor_queue_depth{queue=\"forwarded\"}", |count| {
+            count >= UPLOADS
+        })?;
+
+        let renewal = agent.put(&format!("/v1/session/renew/{session}"), "")?;
+
+        ensure!(renewal.status == 200, "{}", renewal.text());
         Ok(())
     })
 }

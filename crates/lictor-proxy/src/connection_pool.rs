@@ -32,6 +32,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{AttemptError, ConnectionError, ProxyMetrics};
 
+/// Streams of each connection that only small requests may use, once the connection's own class has filled it.
+const SPARE_STREAMS: u32 = 128;
 /// Ping interval for connections in use, and also the ping timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a request after which a connection is closed. It exceeds the usual interval of session renewals.
@@ -62,7 +64,7 @@ pub enum RequestClass {
 struct ClassLimits {
     /// Maximum number of connections.
     conns: usize,
-    /// Maximum concurrent requests per connection.
+    /// Maximum concurrent requests of this class per connection.
     streams: u32,
     /// Flow-control window per response: the bytes that may be in transit or buffered for the client.
     window: u32,
@@ -92,7 +94,7 @@ impl RequestClass {
             },
             Self::Blocking => ClassLimits {
                 conns: 32,
-                streams: TUNNEL_STREAMS_MAX,
+                streams: TUNNEL_STREAMS_MAX - SPARE_STREAMS,
                 window: 64 * KIB,
             },
         }
@@ -334,7 +336,7 @@ impl ConnPool {
     }
 
     /// Acquires a permit on any open connection to the upstream server, even one with an earlier key. Only small requests
-    /// may take the last half of its streams.
+    /// may take the last half of its streams, and its spare ones.
     fn borrow(self: &Arc<Self>, class: RequestClass) -> Option<StreamPermit> {
         let server = self.node.upstream_server()?;
         let opened: Vec<_> = self.opened.lock().iter().filter_map(Weak::upgrade).collect();
@@ -342,7 +344,7 @@ impl ConnPool {
             let _guard = self.classes[conn.class as usize].conns.lock();
             let streams = conn.class.limits().streams as usize;
             let limit = if class == RequestClass::Small {
-                streams
+                streams + SPARE_STREAMS as usize
             } else {
                 streams / 2
             };
@@ -374,6 +376,7 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         server: None,
     })?;
     let ClassLimits { streams, window, .. } = class.limits();
+    let streams = streams + SPARE_STREAMS;
     let handshake = client::Builder::new()
         .enable_push(false)
         .initial_window_size(window)
@@ -466,6 +469,7 @@ mod tests {
     fn connection_window_covers_all_stream_windows() {
         for class in RequestClass::ALL {
             let ClassLimits { streams, window, .. } = class.limits();
+            let streams = streams + SPARE_STREAMS;
             assert!(u64::from(streams) * u64::from(window) <= WINDOW_MAX, "{class:?}");
             assert!(streams <= TUNNEL_STREAMS_MAX, "{class:?}");
         }

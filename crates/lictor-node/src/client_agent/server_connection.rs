@@ -320,7 +320,9 @@ impl Upstream {
                 // bytes before sending a request.
                 match tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.wait_for_data()).await {
                     Ok(Ok(())) => Ok((server, stream)),
-                    Ok(Err(error)) => Err(NotSentReason::Unreachable(error.to_string())),
+                    Ok(Err(error)) => Err(NotSentReason::Unreachable(format!(
+                        "the server closed the new connection; it may be at its connection limit: {error}"
+                    ))),
                     Err(_) => Err(NotSentReason::Timeout),
                 }
             }
