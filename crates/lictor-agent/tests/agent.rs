@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use lictor_agent::{Agent, CheckDefinition, Config, Definitions, Health, ServiceDefinition};
 use lictor_node::{Identity, Node, Topic};
-use lictor_proto::{Command, v1};
+use lictor_proto::{Command, LogIndex, v1};
 use lictor_state::{Outcome, State, WatchScope};
 use serde_json::{Value, json};
 
@@ -100,9 +100,9 @@ async fn a_server_registers_itself_once() {
         (serf.status.as_str(), serf.output.as_str()),
         ("passing", "Agent alive and reachable")
     );
-    let before = node.status().applied;
+    let before = node.view().applied().0;
     agent.register_self().await.unwrap();
-    assert_eq!(node.status().applied, before);
+    assert_eq!(node.view().applied().0, before);
 }
 
 #[tokio::test]
@@ -139,7 +139,7 @@ async fn no_op_updates_and_registrations_propose_nothing() {
         agent.register_service(definition, false).await.unwrap();
         agent.wait_for_sync(None).await;
     }
-    let before = node.status().applied;
+    let before = node.view().applied().0;
 
     for _ in 0..100 {
         agent.update_ttl("service:web", Health::Passing, "").unwrap();
@@ -147,7 +147,7 @@ async fn no_op_updates_and_registrations_propose_nothing() {
     agent.register_service(web(), false).await.unwrap();
     sync_barrier(&node, &agent, "marker").await;
 
-    assert_eq!(node.status().applied.0, before.0 + 1);
+    assert_eq!(node.view().applied().0, LogIndex(before.0 + 1));
 }
 
 #[tokio::test]
@@ -228,7 +228,7 @@ async fn restart_restores_checks_without_changing_catalog() {
     })
     .await;
     first.stop().await;
-    let before = node.status().applied;
+    let before = node.view().applied().0;
 
     let second = agent(&node, in_dir(dir.path())).await;
     sync_barrier(&node, &second, "second-marker").await;
@@ -240,7 +240,7 @@ async fn restart_restores_checks_without_changing_catalog() {
     );
     assert_eq!(second.service("web").unwrap().meta["k"], "v");
     assert!(second.service("gone").is_none() && second.check("service:gone").is_none());
-    assert_eq!(node.status().applied.0, before.0 + 1);
+    assert_eq!(node.view().applied().0, LogIndex(before.0 + 1));
 }
 
 #[tokio::test]
