@@ -316,10 +316,8 @@ fn agent_of_a_full_server_renews_and_watches_over_a_connection_with_the_previous
     })
 }
 
-#[test]
-fn agent_of_a_full_server_renews_while_uploads_occupy_its_only_connection() -> Result<()> {
-    /// The number of large requests that fill a connection.
-    const UPLOADS: usize = 256;
+/// Runs a test on one server whose open file limit is so low that [`fill_with_clients`] reaches it.
+fn with_small_server(test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
     if lictor_tests::is_consul()? || !has_open_files(4096) {
         return skip("the test needs Lictor, and a limit of at least 4,096 open files");
     }
@@ -327,6 +325,15 @@ fn agent_of_a_full_server_renews_while_uploads_occupy_its_only_connection() -> R
     cluster.run_test(|cluster| {
         cluster.launch_with(0, |options| options.open_files_max = Some(512))?;
         cluster.await_ready()?;
+        test(cluster)
+    })
+}
+
+#[test]
+fn agent_of_a_full_server_renews_while_uploads_occupy_its_only_connection() -> Result<()> {
+    /// The number of large requests that fill a connection.
+    const UPLOADS: usize = 256;
+    with_small_server(|cluster| {
         let (server, agent) = (cluster.server(0), cluster.launch_client_agent("web-1", "")?);
         // The agent forwards only lists, so it opens no connection for small requests.
         let session = wait_until("the agent to register", TIMEOUT, || {
@@ -354,13 +361,7 @@ fn agent_of_a_full_server_renews_while_uploads_occupy_its_only_connection() -> R
 #[test]
 fn agent_with_more_watchers_than_a_full_server_admits_does_not_flood_it_with_connections() -> Result<()> {
     const REFUSED: &str = "lictor_queue_refused_total{queue=\"api_connections\"}";
-    if lictor_tests::is_consul()? || !has_open_files(4096) {
-        return skip("the test needs Lictor, and a limit of at least 4,096 open files");
-    }
-    let cluster = Cluster::new(1, 1)?.with_hcl("limits { http_max_conns_per_client = 900 }");
-    cluster.run_test(|cluster| {
-        cluster.launch_with(0, |options| options.open_files_max = Some(512))?;
-        cluster.await_ready()?;
+    with_small_server(|cluster| {
         let (server, agent) = (cluster.server(0), cluster.start_client_agent("web-1")?);
         agent.create_session("{}")?;
         let mut operator = server.client();
