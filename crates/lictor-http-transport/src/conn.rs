@@ -30,7 +30,9 @@ use crate::worker_threads::{self, WorkerEvent};
 const H2_STREAMS_MAX: u32 = 250;
 /// Maximum concurrent requests on one connection from a client agent, which multiplexes all clients on its
 /// host. It has room for 4,096 blocking queries, and for session renewals beside them.
-pub const TUNNEL_STREAMS_MAX: u32 = 4096 + 128;
+pub const TUNNEL_STREAMS_MAX: u32 = 4096 + TUNNEL_SPARE_STREAMS;
+/// Streams of a client agent's connection that only small requests may use, once other requests have filled it.
+pub const TUNNEL_SPARE_STREAMS: u32 = 128;
 /// HTTP/2 receive windows for a client agent's connection, in bytes, as `(per stream, per connection)`. The
 /// connection window has space for hundreds of stalled uploads, so that they do not block other requests.
 const TUNNEL_WINDOWS: (u32, u32) = (256 * 1024, 256 * 1024 * 1024);

@@ -19,7 +19,7 @@ mod timeouts;
 mod unread_body;
 mod worker_threads;
 
-pub use conn::{TUNNEL_STREAMS_MAX, connection_task_bytes};
+pub use conn::{TUNNEL_SPARE_STREAMS, TUNNEL_STREAMS_MAX, connection_task_bytes};
 pub use https_config::HttpsConfig;
 pub use metrics::ConnectionMetrics;
 pub use server::{Limits, Listener, Transport};

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use h2::client::{self, SendRequest};
 use h2::{Ping, PingPong};
-use lictor_http_transport::TUNNEL_STREAMS_MAX;
+use lictor_http_transport::{TUNNEL_SPARE_STREAMS, TUNNEL_STREAMS_MAX};
 use lictor_node::Node;
 use lictor_proto::RaftId;
 use parking_lot::Mutex;
@@ -32,8 +32,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{AttemptError, ConnectionError, ProxyMetrics};
 
-/// Streams of each connection that only small requests may use, once the connection's own class has filled it.
-const SPARE_STREAMS: u32 = 128;
 /// Ping interval for connections in use, and also the ping timeout.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without a request after which a connection is closed. It exceeds the usual interval of session renewals.
@@ -94,7 +92,7 @@ impl RequestClass {
             },
             Self::Blocking => ClassLimits {
                 conns: 32,
-                streams: TUNNEL_STREAMS_MAX - SPARE_STREAMS,
+                streams: TUNNEL_STREAMS_MAX - TUNNEL_SPARE_STREAMS,
                 window: 64 * KIB,
             },
         }
@@ -344,7 +342,7 @@ impl ConnPool {
             let _guard = self.classes[conn.class as usize].conns.lock();
             let streams = conn.class.limits().streams as usize;
             let limit = if class == RequestClass::Small {
-                streams + SPARE_STREAMS as usize
+                streams + TUNNEL_SPARE_STREAMS as usize
             } else {
                 streams / 2
             };
@@ -376,7 +374,7 @@ async fn connect(pool: Arc<ConnPool>, class: RequestClass) -> Result<PooledConn,
         server: None,
     })?;
     let ClassLimits { streams, window, .. } = class.limits();
-    let streams = streams + SPARE_STREAMS;
+    let streams = streams + TUNNEL_SPARE_STREAMS;
     let handshake = client::Builder::new()
         .enable_push(false)
         .initial_window_size(window)
@@ -469,7 +467,7 @@ mod tests {
     fn connection_window_covers_all_stream_windows() {
         for class in RequestClass::ALL {
             let ClassLimits { streams, window, .. } = class.limits();
-            let streams = streams + SPARE_STREAMS;
+            let streams = streams + TUNNEL_SPARE_STREAMS;
             assert!(u64::from(streams) * u64::from(window) <= WINDOW_MAX, "{class:?}");
             assert!(streams <= TUNNEL_STREAMS_MAX, "{class:?}");
         }
