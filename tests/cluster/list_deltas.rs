@@ -348,18 +348,8 @@ fn list_through_an_agent_equals_a_new_rendering_after_any_change() -> Result<()>
 fn watchers_with_equal_permissions_share_one_rendering_and_receive_deltas() -> Result<()> {
     with_world(|world| {
         let total = |cluster: &Cluster, series: &str| -> Result<u64> {
-            let value = |at| -> Result<u64> {
-                let page = cluster
-                    .server(at)
-                    .get(&format!(
-                        "/v1/agent/metrics?format=prometheus&token={MANAGEMENT_TOKEN}"
-                    ))?
-                    .text();
-                let value = page
-                    .lines()
-                    .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-                Ok(value.context("the metric is missing")?.parse()?)
-            };
+            let target = format!("/v1/agent/metrics?format=prometheus&token={MANAGEMENT_TOKEN}");
+            let value = |at| cluster.server(at).get(&target)?.metric::<u64>(series);
             cluster.all().into_iter().map(value).sum()
         };
         let series = [

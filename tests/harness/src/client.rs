@@ -76,6 +76,23 @@ impl Response {
         self.status == 200 && self.body.trim_ascii() == b"true"
     }
 
+    /// Returns the value of `series`, with its labels, on a page in the Prometheus format.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the series is missing, or its value is not a `T`.
+    pub fn metric<T: std::str::FromStr>(&self, series: &str) -> Result<T> {
+        let page = self.text();
+        let value = page
+            .lines()
+            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        let value = value.with_context(|| format!("the metric {series} is missing"))?;
+        value
+            .parse()
+            .ok()
+            .with_context(|| format!("the metric {series} has the unexpected value {value}"))
+    }
+
     /// Returns whether the response is 200 with the body `false`.
     pub fn is_false(&self) -> bool {
         self.status == 200 && self.body.trim_ascii() == b"false"

@@ -399,13 +399,7 @@ impl Server {
     /// Returns an error if the request fails, or the series is missing or not an integer.
     pub fn metric(&self, series: &str) -> Result<usize> {
         let target = format!("/v1/agent/metrics?format=prometheus&token={}", self.options.token);
-        let page = self.get(&target)?.text();
-        let value = page
-            .lines()
-            .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-        Ok(value
-            .with_context(|| format!("the metric {series} is missing"))?
-            .parse()?)
+        self.get(&target)?.metric(series)
     }
 
     /// Returns the number of file descriptors that the process has open, except those of SST files. Every
