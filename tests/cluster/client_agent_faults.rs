@@ -155,6 +155,24 @@ fn blocking_query_keeps_its_deadline_when_its_server_falls_silent_at_the_last_mo
     })
 }
 
+/// A query that waits in the socket of a paused server arrives as late as one whose packets were lost.
+#[test]
+fn blocking_query_keeps_its_deadline_when_it_reaches_the_server_late() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let agent = cluster.start_client_agent("web-1")?;
+        let target = watch_target(&agent)?;
+        // This opens the connection for blocking queries.
+        ensure!(agent.get(&format!("{target}&wait=1ms"))?.status == 200);
+
+        cluster.server(0).pause()?;
+        let query = Pending::send(&agent, "GET", &format!("{target}&wait=4s"));
+        sleep(Duration::from_secs(2));
+        cluster.server(0).signal(Signal::CONT)?;
+
+        query.expect_within(200, 3.9, 5.9).map(drop)
+    })
+}
+
 #[test]
 fn identical_queries_with_a_large_response_wait_only_once() -> Result<()> {
     with_cluster(1, |cluster| {

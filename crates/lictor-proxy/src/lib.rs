@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! request ─────┬─ write ──> server   sent at most once; if the response is lost, the outcome is unknown
-//!              └─ read ───> server   retried if the response is lost or the agent switches servers
+//!              └─ read ───> server   retried if the response is lost or late, or the agent switches servers
 //! ```
 //!
 //! Every request has its own upstream request, so a response is never older than its request.
@@ -44,7 +44,7 @@ use self::connection_pool::{ConnPool, StreamPermit};
 use self::event_stream_body::EventStreamBody;
 pub use self::forwarded_request::{ForwardedRead, X_WAITED_MS};
 use self::http2_exchange::{UpstreamBody, WriteError};
-use self::read_deadline::ReadDeadline;
+use self::read_deadline::{ReadDeadline, attempt_late};
 use self::request_body::ForwardedRequestBody;
 
 /// How long a request is retried while no server responds.
@@ -272,14 +272,19 @@ impl Proxy {
                 }
                 Ok(permit) => {
                     let sent = Instant::now();
-                    let conn_error = match self.try_read(permit, request, sent - arrived).await {
-                        Ok(response) => return Ok(response),
-                        Err(conn_error) => conn_error,
+                    let conn_error = tokio::select! {
+                        biased;
+                        result = self.try_read(permit, request, sent - arrived) => match result {
+                            Ok(response) => return Ok(response),
+                            Err(conn_error) => Some(conn_error),
+                        },
+                        () = attempt_late(request, sent), if class == RequestClass::Blocking => None,
                     };
                     if class == RequestClass::Blocking && sent.elapsed() > RETRY_DELAY {
                         // The time that the query spent blocking on a server was not spent looking for one.
                         give_up = Instant::now() + RETRY_TIMEOUT;
                     }
+                    let Some(conn_error) = conn_error else { continue };
                     conn_error
                 }
             };

@@ -1,7 +1,8 @@
 //! The deadline of a forwarded read. It is fixed when the read arrives, and applies to all attempts together.
 //!
 //! A server that responds enforces the deadline itself, because each attempt carries the time that has already
-//! passed. The agent's own timer covers a server that has stalled or is cut off.
+//! passed. The server cannot know how long an attempt was in transit, so the agent repeats one whose response is late. The
+//! agent's own timer covers a server that has stalled or is cut off.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -15,6 +16,8 @@ use crate::connection_pool::ConnPool;
 
 /// Time allowed for the transit of a response that a server sends at the last moment.
 const TRANSIT_GRACE: Duration = Duration::from_millis(500);
+/// How late a response may be before the query is repeated. The rest of [`TRANSIT_GRACE`] is left for that attempt.
+const REPEAT_AFTER: Duration = Duration::from_millis(250);
 
 /// The conditions under which the agent stops waiting for the response to a read.
 #[derive(Debug, Clone, Copy)]
@@ -82,9 +85,26 @@ impl ReadDeadline {
     }
 }
 
+/// Waits until the attempt that was sent at `sent` must be repeated. Never returns for an attempt that was sent after
+/// that time, because the server responds to it without waiting.
+pub(crate) async fn attempt_late(request: &ForwardedRead, sent: Instant) {
+    let due = request
+        .wait
+        .and_then(|wait| request.arrived.checked_add(with_jitter(wait) + REPEAT_AFTER));
+    match due.filter(|due| sent < *due) {
+        Some(due) => sleep_until(due.into()).await,
+        None => pending().await,
+    }
+}
+
+/// Returns the longest time for which a server blocks a query with this `?wait`.
+fn with_jitter(wait: Duration) -> Duration {
+    wait + wait / 16
+}
+
 /// Returns the longest time that a working server can take to respond to a query with this `?wait`.
 fn longest_response_time(wait: Duration) -> Duration {
-    (wait + wait / 16).max(RETRY_TIMEOUT)
+    with_jitter(wait).max(RETRY_TIMEOUT)
 }
 
 #[cfg(test)]
