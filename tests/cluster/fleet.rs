@@ -1,20 +1,22 @@
 //! Thousands of client agents: no limit makes a live agent look dead, and the agents spread over the servers.
 
 use std::io::Write as _;
-use std::net::TcpStream;
-use std::sync::Arc;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use lictor_peer::{Config, Limits, Peers, Security};
-use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, ClientAgent, NodeRow};
+use lictor_peer::{AdmitError, BulkStream, ClusterId, Config, Handler, Limits, Peers, RemotePeer, Security};
+use lictor_proto::RaftId;
+use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, ClientAgent, NodeRow, ServerRow};
 use lictor_tests::{Cluster, Server, exchange, has_open_files, join_address, skip, wait_until};
 use prost::Message as _;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::test_peer::{AGENT_HEARTBEAT, AGENT_TUNNEL, FixedReply};
+use crate::test_peer::{self, AGENT_HEARTBEAT, AGENT_TUNNEL, BoxFuture, FixedReply, TestPeer};
 use crate::{TIMEOUT, with_cluster};
 
 /// Longer than the time after which the leader declares a silent agent failed.
@@ -24,7 +26,7 @@ const BEYOND_FAILURE_TIMEOUT: &str = "15s";
 fn fake_agent(number: usize) -> (Peers, Bytes) {
     let identity = lictor_peer::Identity {
         node_id: uuid::Uuid::new_v4(),
-        raft_id: lictor_proto::RaftId(number as u64 + 1),
+        raft_id: RaftId(number as u64 + 1),
         name: format!("fake-{number}"),
         address: "127.0.0.1:1".to_owned(),
         datacenter: "dc1".to_owned(),
@@ -373,15 +375,99 @@ fn agent_with_more_watchers_than_a_full_server_admits_does_not_flood_it_with_con
         let _watches: Vec<_> = watches.collect::<Result<_>>()?;
         agent.await_gauge("lictor_queue_depth{queue=\"forwarded\"}", |count| count >= 512)?;
         let started = Instant::now();
-        ensure!(agent.get("/v1/kv/none?index=1000000")?.status == 500);
+        let failed = agent.get("/v1/kv/none?index=1000000")?;
 
-        let page = operator.get("/v1/agent/metrics?format=prometheus")?.text();
-        let refused = page.lines().find_map(|line| line.strip_prefix(REFUSED));
-        let refused: u64 = refused.context("the metric is missing")?.trim().parse()?;
+        ensure!(
+            failed.status == 500 && failed.text().contains("connection limit"),
+            "{}",
+            failed.text()
+        );
+        let refused: u64 = operator
+            .get("/v1/agent/metrics?format=prometheus")?
+            .metric(REFUSED)?;
         ensure!(
             refused < 20 * started.elapsed().as_secs(),
             "{refused} connections were refused"
         );
         Ok(())
     })
+}
+
+/// A server of a large cluster that is slow from its third heartbeat on. It reports the source of each heartbeat.
+struct SlowServer {
+    reply: Bytes,
+    heartbeats: AtomicUsize,
+    sources: mpsc::Sender<SocketAddr>,
+}
+
+impl Handler for SlowServer {
+    fn admit(&self, _: &RemotePeer) -> Result<(), AdmitError> {
+        Ok(())
+    }
+
+    fn on_raft_message(&self, _: RaftId, _: Bytes) {}
+
+    fn on_rpc(&self, remote: &Arc<RemotePeer>, kind: u16, _: Bytes) -> BoxFuture<Bytes> {
+        if kind != AGENT_HEARTBEAT {
+            return Box::pin(std::future::pending());
+        }
+        // The receiver is gone once the test has ended.
+        let _ = self.sources.send(remote.socket);
+        let (is_slow, reply) = (
+            self.heartbeats.fetch_add(1, Ordering::Relaxed) >= 2,
+            self.reply.clone(),
+        );
+        Box::pin(async move {
+            if is_slow {
+                tokio::time::sleep(Duration::from_millis(3500)).await;
+            }
+            reply
+        })
+    }
+
+    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<()> {
+        Box::pin(async {})
+    }
+
+    fn on_connected(&self, _: RaftId) {}
+
+    fn on_unreachable(&self, _: RaftId) {}
+}
+
+/// The reconnections of all agents would keep the servers overloaded until the sessions are lost.
+#[test]
+fn agent_of_a_large_cluster_keeps_its_connection_to_a_slow_server() -> Result<()> {
+    let mut cluster = Cluster::new(1, 1)?;
+    let (identity, cluster_id) = (test_peer::identity("server-0")?, uuid::Uuid::new_v4());
+    let reply = AgentHeartbeatReply {
+        cluster_id: cluster_id.to_string(),
+        servers: vec![ServerRow {
+            raft_id: identity.raft_id.0,
+            address: "127.0.0.1".to_owned(),
+            port: cluster.node_config_mut(0).serf_lan_port.into(),
+            ..ServerRow::default()
+        }],
+        leader_notified: true,
+        agents: 10_000,
+        ..AgentHeartbeatReply::default()
+    };
+    let (sender, sources) = mpsc::channel();
+    let handler = SlowServer {
+        reply: reply.encode_to_vec().into(),
+        heartbeats: AtomicUsize::new(0),
+        sources: sender,
+    };
+    let server = TestPeer::new(identity, Security::plaintext(), Arc::new(handler))?;
+    server.serve(ClusterId(cluster_id), &join_address(cluster.node_config_mut(0)))?;
+
+    let _agent = cluster.launch_client_agent("web-1", "")?;
+    let sources = (0..5).map(|_| sources.recv_timeout(TIMEOUT));
+    let sources = sources.collect::<Result<Vec<_>, _>>()?;
+
+    // The first heartbeat belongs to the search for a server.
+    ensure!(
+        sources[2..].iter().all(|source| *source == sources[1]),
+        "the agent has reconnected: {sources:?}"
+    );
+    Ok(())
 }

@@ -167,7 +167,7 @@ fn each_kind_of_peer_is_served_the_requests_in_the_manual() -> Result<()> {
         ];
 
         for (column, (name, security)) in kinds.into_iter().enumerate() {
-            let mut peer = TestPeer::new(identity(name)?, security, Arc::default())?;
+            let mut peer = TestPeer::new(identity(name)?, security, Arc::<FixedReply>::default())?;
             peer.server = member.server;
             peer.peers
                 .set_cluster(member.peers.cluster().context("the server has no cluster")?);
@@ -194,7 +194,7 @@ fn enroll(server: &Server, name: &str) -> Result<Result<Security, String>> {
         public_key: public_key.into(),
         ..AgentCertificateRequest::default()
     };
-    let peer = TestPeer::new(identity(name)?, security("")?, Arc::default())?;
+    let peer = TestPeer::new(identity(name)?, security("")?, Arc::<FixedReply>::default())?;
     let reply = AgentCertificateReply::decode(peer.call_as_enrollee(
         server,
         AGENT_CERTIFICATE,
@@ -299,11 +299,7 @@ fn agent_takes_keys_only_from_a_server_that_must_prove_one() -> Result<()> {
                 .with_key_policy(policy)
                 .with_certificates(certificates("host")?);
             let server = TestPeer::new(identity, security, handler)?;
-            server.peers.set_cluster(ClusterId(cluster_id));
-            let listener = tokio::net::TcpListener::bind(join_address(cluster.node_config_mut(0)));
-            server
-                .runtime
-                .block_on(async { listener.await.map(|listener| server.peers.serve(listener)) })?;
+            server.serve(ClusterId(cluster_id), &join_address(cluster.node_config_mut(0)))?;
 
             let agent =
                 cluster.launch_client_agent("web-1", &format!("{}{ENCRYPT}{settings}", files("ca", "")))?;

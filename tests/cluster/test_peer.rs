@@ -7,7 +7,8 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use lictor_peer::{
-    AdmitError, BulkStream, Config, Handler, Identity, Limits, Peers, RawStream, RemotePeer, Security,
+    AdmitError, BulkStream, ClusterId, Config, Handler, Identity, Limits, Peers, RawStream, RemotePeer,
+    Security,
 };
 use lictor_proto::v1::{AgentProposal, ClientAgent, NodeRow};
 use lictor_proto::{Command, RaftId};
@@ -27,7 +28,7 @@ pub(crate) const AGENT_TUNNEL: u16 = 65;
 pub(crate) const KEYRING: u16 = 80;
 pub(crate) const AGENT_CERTIFICATE: u16 = 86;
 
-type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub(crate) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Responds to every RPC with the same bytes.
 #[derive(Default)]
@@ -63,7 +64,7 @@ pub(crate) struct TestPeer {
 
 impl TestPeer {
     /// Creates a peer that is not connected to any server.
-    pub(crate) fn new(identity: Identity, security: Security, handler: Arc<FixedReply>) -> Result<Self> {
+    pub(crate) fn new(identity: Identity, security: Security, handler: Arc<dyn Handler>) -> Result<Self> {
         let config = Config {
             identity,
             cluster: None,
@@ -83,13 +84,22 @@ impl TestPeer {
         })
     }
 
+    /// Accepts connections at `address`, as a server of `cluster`.
+    pub(crate) fn serve(&self, cluster: ClusterId, address: &str) -> Result<()> {
+        self.peers.set_cluster(cluster);
+        self.runtime.block_on(async {
+            self.peers.serve(tokio::net::TcpListener::bind(address).await?);
+            Ok(())
+        })
+    }
+
     pub(crate) fn connect(server: &Server, name: &str, security: Security) -> Result<Self> {
         Self::connect_as(server, identity(name)?, security)
     }
 
     pub(crate) fn connect_as(server: &Server, identity: Identity, security: Security) -> Result<Self> {
         let (mut peer, address) = (
-            Self::new(identity, security, Arc::default())?,
+            Self::new(identity, security, Arc::<FixedReply>::default())?,
             join_address(server.node_config()),
         );
         let peers = &peer.peers;

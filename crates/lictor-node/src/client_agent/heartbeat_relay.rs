@@ -16,10 +16,11 @@ use lictor_telemetry::Counter;
 use parking_lot::Mutex;
 use prost::Message;
 
+use crate::client_agent::server_connection::spread;
 use crate::published_state::Replica;
 use crate::transport::{Transport, rpc_kind};
 
-/// Timeout for relaying heartbeats to the leader.
+/// Timeout for relaying heartbeats to the leader. A large cluster adds the time for which its leader can be slow.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between a follower's batches.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -127,7 +128,11 @@ impl HeartbeatRelay {
     }
 
     async fn call_leader<R: Message + Default>(&self, kind: u16, request: &impl Message) -> Option<R> {
-        let (leader, deadline) = (self.replica.leader()?, Instant::now() + RELAY_TIMEOUT);
+        let agents = u32::try_from(self.replica.connections.agents()).unwrap_or(u32::MAX);
+        let (leader, deadline) = (
+            self.replica.leader()?,
+            Instant::now() + RELAY_TIMEOUT + spread(agents),
+        );
         let response = self
             .transport
             .call_leader(leader, kind, request.encode_to_vec().into(), deadline);

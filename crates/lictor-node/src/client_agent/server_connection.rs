@@ -4,6 +4,10 @@
 //! Each agent ranks the servers at random. It fails over in that order, and returns to its first choice after a minute or
 //! two. The agents thus spread evenly over the servers, also after one has restarted.
 //!
+//! A new connection costs a server several times as much as a heartbeat. If agents left every slow server, their
+//! reconnections alone would keep a large cluster overloaded. An agent therefore has one heartbeat in flight and accepts a
+//! late response. It leaves a slow server only for one that responds sooner.
+//!
 //! A client agent has no Raft log and no replicated state. Its local state contains only its own node, as of
 //! the last heartbeat response, so that anti-entropy can determine which registrations are missing.
 
@@ -11,6 +15,7 @@ mod server_search;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -42,13 +47,14 @@ use crate::membership::join_command::join_each_address;
 use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
 use crate::write::forward::decode_write_reply;
-use server_search::{Candidate, SearchState, random_up_to};
+pub(super) use server_search::spread;
+use server_search::{Candidate, Previous, SearchState, random_up_to};
 
 /// Interval between heartbeats to the upstream server.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a heartbeat RPC.
+/// Time after which the response to a heartbeat is overdue. Large clusters add to it; see [`SearchState::overdue_after`].
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Number of consecutive failed heartbeats after which the agent switches to another server.
+/// Number of consecutive heartbeats that fail without a timeout, after which the agent switches to another server.
 const MISSED_HEARTBEATS_MAX: u32 = 2;
 /// Number of consecutive heartbeats that the upstream server fails to relay to the leader, after which the
 /// agent looks for a server that has a leader.
@@ -458,6 +464,7 @@ impl Upstream {
                         "connected to upstream server"
                     );
                     last_warning = None;
+                    let responses = self.search.lock().responses;
                     replacement = match self.send_heartbeats(server).await {
                         Departure::Rebalance(candidate) => Some(candidate),
                         Departure::Failure(reason, candidate) => {
@@ -470,7 +477,11 @@ impl Upstream {
                             candidate
                         }
                     };
-                    previous = Some(server);
+                    previous = Some(if self.search.lock().responses > responses {
+                        Previous::Failed(server)
+                    } else {
+                        Previous::Unusable(server)
+                    });
                     self.current.send_replace(None);
                     self.peers.remove(server);
                     if replacement.is_none() {
@@ -521,14 +532,11 @@ impl Upstream {
         let heartbeats = async {
             while misses < MISSED_HEARTBEATS_MAX {
                 let sent = Instant::now();
-                let deadline = sent + HEARTBEAT_TIMEOUT;
-                let request = self.peers.call(
-                    server,
-                    rpc_kind::AGENT_HEARTBEAT,
-                    self.heartbeat().encode_to_vec().into(),
-                    deadline,
-                );
-                let pause = if let Ok(Ok(reply)) = request.await.map(AgentHeartbeatReply::decode) {
+                let reply = match self.send_heartbeat(server, &suspect).await {
+                    Ok(reply) => reply,
+                    Err(reason) => return reason,
+                };
+                let pause = if let Some(reply) = reply {
                     if !reply.refusal.is_empty() {
                         return "the server reported a conflict of node names or IDs";
                     }
@@ -540,9 +548,7 @@ impl Upstream {
                     misses += 1;
                     RETRY_PAUSE
                 };
-                // A heartbeat also fails, but at once, while the connection is still being established.
-                let has_timed_out = misses > 0 && sent.elapsed() >= HEARTBEAT_INTERVAL;
-                if has_timed_out || unrelayed >= UNRELAYED_HEARTBEATS_MAX {
+                if unrelayed >= UNRELAYED_HEARTBEATS_MAX {
                     unrelayed = 0;
                     suspect.notify_one();
                 }
@@ -561,14 +567,19 @@ impl Upstream {
         let search = async {
             loop {
                 suspect.notified().await;
-                let responses = self.search.lock().responses;
-                tokio::time::sleep(self.search_jitter()).await;
-                // A server that was only slow has responded meanwhile. A search would add to its load.
-                if self.search.lock().responses > responses {
-                    continue;
-                }
-                if let Ok(candidate) = self.find_server(Some(server), Some(server)).await {
-                    return candidate;
+                let mut leader_contact = self.leader_contact.subscribe();
+                let replacement = async {
+                    tokio::time::sleep(self.search_jitter()).await;
+                    self.find_server(Some(Previous::Unusable(server)), Some(server))
+                        .await
+                };
+                tokio::select! {
+                    biased;
+                    // The server was only slow. The search would add to the load of all servers.
+                    _ = leader_contact.changed() => {}
+                    found = replacement => if let Ok(candidate) = found {
+                        return candidate;
+                    },
                 }
             }
         };
@@ -578,6 +589,34 @@ impl Upstream {
                 Departure::Failure("heartbeats reach the leader only through another server", Some(candidate))
             }
             candidate = self.find_better_server(server) => Departure::Rebalance(candidate),
+        }
+    }
+
+    /// Sends one heartbeat, and notifies `suspect` if the response is overdue. Returns `None` if the heartbeat failed
+    /// before that, and the reason to leave the server if it failed later.
+    async fn send_heartbeat(
+        &self,
+        server: RaftId,
+        suspect: &Notify,
+    ) -> Result<Option<AgentHeartbeatReply>, &'static str> {
+        let (overdue_after, timeout) = {
+            let search = self.search.lock();
+            (
+                search.overdue_after(),
+                HEARTBEAT_TIMEOUT + search.response_timeout(),
+            )
+        };
+        let (body, deadline) = (self.heartbeat().encode_to_vec().into(), Instant::now() + timeout);
+        let response = self.peers.call(server, rpc_kind::AGENT_HEARTBEAT, body, deadline);
+        let mut reply = pin!(response.map(|body| AgentHeartbeatReply::decode(body.ok()?).ok()));
+        if let Ok(reply) = tokio::time::timeout(overdue_after, &mut reply).await {
+            return Ok(reply);
+        }
+        suspect.notify_one();
+        tokio::select! {
+            biased;
+            reply = reply => reply.map(Some).ok_or("the server did not respond to heartbeats"),
+            () = self.failover.notified() => Err("a request to the upstream server failed"),
         }
     }
 
@@ -656,7 +695,7 @@ impl Upstream {
             // The server is stopping, and has sent an empty response.
             return;
         }
-        self.search.lock().record_response(&reply);
+        self.search.lock().record_response(&reply, sent.elapsed());
         if reply.leader_notified {
             self.search.lock().record_acceptance();
             self.report_duplicate(&reply.duplicate_address);

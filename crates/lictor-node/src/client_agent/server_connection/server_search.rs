@@ -19,7 +19,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use lictor_core::address;
 use lictor_peer::{ClusterId, NotSentReason, RpcError};
 use lictor_proto::RaftId;
-use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply};
+use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, ServerRow};
 use prost::Message as _;
 use uuid::Uuid;
 
@@ -49,6 +49,17 @@ pub(super) struct Candidate {
     pub(super) reply: AgentHeartbeatReply,
 }
 
+/// The server that the agent is leaving. A search tries it last.
+#[derive(Clone, Copy)]
+pub(super) enum Previous {
+    /// The server has worked. The search starts with the agent's first choice. Otherwise a rolling restart would collect
+    /// all agents on the last server.
+    Failed(RaftId),
+    /// The server responds, but may be full or cut off. The search continues with the server that is ranked after it, so
+    /// that the agent does not alternate between two such servers.
+    Unusable(RaftId),
+}
+
 /// The state that persists between searches for an upstream server.
 #[derive(Debug, Default)]
 pub(super) struct SearchState {
@@ -60,6 +71,8 @@ pub(super) struct SearchState {
     applied: u64,
     /// The number of live agents in the cluster, according to that response.
     agents: u32,
+    /// The time that this response took.
+    latency: Duration,
     /// The number of responses whose heartbeat has reached the leader.
     pub(super) responses: u64,
     /// The value of `responses` when a search last failed.
@@ -84,9 +97,9 @@ impl SearchState {
     }
 
     /// Records a response of the upstream server.
-    pub(super) fn record_response(&mut self, reply: &AgentHeartbeatReply) {
+    pub(super) fn record_response(&mut self, reply: &AgentHeartbeatReply, latency: Duration) {
         self.record_contact();
-        self.applied = reply.applied;
+        (self.applied, self.latency) = (reply.applied, latency);
         self.responses += u64::from(reply.leader_notified);
         // A server that has just started has not counted the agents yet.
         if reply.leader_notified || reply.agents > self.agents {
@@ -94,9 +107,19 @@ impl SearchState {
         }
     }
 
-    /// Returns the interval over which the agents of this cluster spread their searches.
     fn spread(&self) -> Duration {
-        SPREAD_PER_AGENT.saturating_mul(self.agents).min(SPREAD_MAX)
+        spread(self.agents)
+    }
+
+    /// Returns the time after which an agent that waits for its upstream server looks for a replacement. It grows with the
+    /// latency of a large cluster.
+    pub(super) fn overdue_after(&self) -> Duration {
+        HEARTBEAT_TIMEOUT + (2 * self.latency).min(self.spread())
+    }
+
+    /// Returns how long the agent waits for a server while it also tries others.
+    pub(super) fn response_timeout(&self) -> Duration {
+        HEARTBEAT_TIMEOUT + 2 * self.spread()
     }
 
     /// Returns the random time to wait before a search. The first search of an outage starts at most two spreads after the
@@ -148,6 +171,22 @@ enum Failure {
     Refused(String),
 }
 
+/// Returns the interval over which the agents of a cluster of this size spread their searches. The servers can be slow for
+/// that long.
+pub(in crate::client_agent) fn spread(agents: u32) -> Duration {
+    SPREAD_PER_AGENT.saturating_mul(agents).min(SPREAD_MAX)
+}
+
+/// Orders the servers for a search. `servers` starts with the agent's first choice.
+fn order_for_search(servers: &mut [ServerRow], previous: Previous) {
+    let (Previous::Failed(id) | Previous::Unusable(id)) = previous;
+    match (servers.iter().position(|server| server.raft_id == id.0), previous) {
+        (Some(at), Previous::Failed(_)) => servers[at..].rotate_left(1),
+        (Some(at), Previous::Unusable(_)) => servers.rotate_left(at + 1),
+        (None, _) => {}
+    }
+}
+
 /// Returns a random duration of at most `max`.
 pub(super) fn random_up_to(max: Duration) -> Duration {
     fraction_of(max, RandomState::new().hash_one(()))
@@ -169,26 +208,25 @@ impl Upstream {
         self.search.lock().jitter(self.ranking.hash_one(()), silence)
     }
 
-    /// Tries the known addresses, and returns the first server that accepts this agent. The search starts with
-    /// the server that is ranked after `previous`. A replacement for the server `instead_of` must also have a leader.
+    /// Tries the known addresses, and returns the first server that accepts this agent. A replacement for the server
+    /// `instead_of` must also have a leader.
     pub(super) async fn find_server(
         &self,
-        previous: Option<RaftId>,
+        previous: Option<Previous>,
         instead_of: Option<RaftId>,
     ) -> Result<Candidate, String> {
         let mut join_addresses = self.configured.resolve().await;
         join_addresses.extend(self.contacts.lock().iter().cloned());
         let mut servers = self.ranked_servers();
-        let at = servers
-            .iter()
-            .position(|server| Some(RaftId(server.raft_id)) == previous);
-        servers.rotate_left(at.map_or(0, |at| at + 1));
+        if let Some(previous) = previous {
+            order_for_search(&mut servers, previous);
+        }
         let mut addresses: Vec<String> = servers.iter().map(address).collect();
         let (is_short, stagger) = {
             let mut search = self.search.lock();
             (
                 search.is_short_search(instead_of.is_some()),
-                PROBE_STAGGER + search.spread() / 4,
+                PROBE_STAGGER + search.spread() / 2,
             )
         };
         if is_short {
@@ -279,12 +317,10 @@ impl Upstream {
             (heartbeat.needs_registration, heartbeat.node_index) = (needs_registration, u64::MAX);
         }
         let peers = needs_registration.map_or_else(|| self.peers.clone(), |_| self.peers.unjoined());
-        let response = self.enrollment.probe(
-            &peers,
-            address,
-            heartbeat.encode_to_vec().into(),
-            HEARTBEAT_TIMEOUT,
-        );
+        let timeout = self.search.lock().response_timeout();
+        let response = self
+            .enrollment
+            .probe(&peers, address, heartbeat.encode_to_vec().into(), timeout);
         let (remote, body) = response.await.map_err(|error| match error {
             RpcError::NotSent(NotSentReason::Rejected(_)) => Failure::Rejected(error.to_string()),
             _ => Failure::Unreachable(error.to_string()),
@@ -408,7 +444,7 @@ mod tests {
     #[test]
     fn first_searches_of_a_large_fleet_start_within_five_seconds_of_the_last_contact() {
         let mut search = SearchState::default();
-        search.record_response(&healthy_reply(1_000_000));
+        search.record_response(&healthy_reply(1_000_000), Duration::ZERO);
 
         for silence in [0, 1, 3, 5].map(Duration::from_secs) {
             let starts = (0..1000).map(|agent_hash| silence + search.jitter(agent_hash, silence));
@@ -425,13 +461,44 @@ mod tests {
     #[test]
     fn repeated_searches_stay_spread_during_a_long_outage() {
         let mut search = SearchState::default();
-        search.record_response(&healthy_reply(10_000));
+        search.record_response(&healthy_reply(10_000), Duration::ZERO);
         search.failed_at_response = Some(search.responses);
 
         let delays = (0..1000).map(|_| search.jitter(0, Duration::from_secs(60)));
         let delays: BTreeSet<_> = delays.collect();
 
         assert!(delays.len() > 100 && delays.last().unwrap() <= &SPREAD_MAX);
+    }
+
+    #[test]
+    fn rolling_restart_leaves_at_most_two_thirds_of_the_agents_on_one_server() {
+        let rankings = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+        let mut upstreams = rankings.map(|ranking| ranking[0]);
+
+        for restarted in [2, 1, 2, 3] {
+            assert!(upstreams.iter().filter(|id| **id == restarted).count() <= 4);
+            for (ranking, upstream) in rankings.iter().zip(&mut upstreams) {
+                if *upstream == restarted {
+                    *upstream = first_in_search(*ranking, Previous::Failed(RaftId(restarted)));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn agent_tries_each_of_several_unusable_servers() {
+        let next = |id| first_in_search([1, 2, 3], Previous::Unusable(RaftId(id)));
+
+        assert_eq!([1, 2, 3].map(next), [2, 3, 1]);
+    }
+
+    fn first_in_search(ranking: [u64; 3], previous: Previous) -> u64 {
+        let mut servers = ranking.map(|raft_id| ServerRow {
+            raft_id,
+            ..ServerRow::default()
+        });
+        order_for_search(&mut servers, previous);
+        servers[0].raft_id
     }
 
     #[test]
