@@ -2,11 +2,14 @@
 //! requests survive the same faults.
 
 use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Cluster, Response, Server, run_binary, wait_until, wipe_data_dir};
+use lictor_tests::{Cluster, Response, Server, join_address, run_binary, wait_until, wipe_data_dir};
 use rustix::process::Signal;
 
 use crate::{TIMEOUT, with_cluster};
@@ -440,5 +443,49 @@ fn client_agent_refuses_a_different_cluster_at_the_same_address() -> Result<()> 
         ensure!(agent.put("/v1/kv/k", "v")?.status == 500);
         ensure!(server.get("/v1/catalog/node/web-1")?.json()?.is_null());
         Ok(())
+    })
+}
+
+/// Relays connections to `server`, and returns its port. Once `is_faulty` is set, it drops requests and delays responses.
+fn start_faulty_link(server: String, is_faulty: Arc<AtomicBool>) -> Result<u16> {
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let port = listener.local_addr()?.port();
+    let relay = move |mut from: TcpStream, mut to: TcpStream, delay: Option<Duration>| {
+        let is_faulty = Arc::clone(&is_faulty);
+        std::thread::spawn(move || {
+            let mut buffer = [0; 4096];
+            while let len @ 1.. = from.read(&mut buffer)? {
+                if is_faulty.load(Ordering::Relaxed) {
+                    let Some(delay) = delay else { continue };
+                    sleep(delay);
+                }
+                to.write_all(&buffer[..len])?;
+            }
+            to.shutdown(Shutdown::Write)
+        })
+    };
+    std::thread::spawn(move || -> Result<()> {
+        for agent in listener.incoming().take(32) {
+            let (agent, server) = (agent?, TcpStream::connect(&server)?);
+            relay(agent.try_clone()?, server.try_clone()?, None);
+            relay(server, agent, Some(Duration::from_millis(400)));
+        }
+        Ok(())
+    });
+    Ok(port)
+}
+
+#[test]
+fn late_response_is_used_although_the_agent_has_repeated_the_query() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let (server, is_faulty) = (cluster.node_config_mut(0), Arc::new(AtomicBool::new(false)));
+        server.serf_lan_port = start_faulty_link(join_address(server), Arc::clone(&is_faulty))?;
+        let agent = cluster.start_client_agent("web-1")?;
+        let query = Pending::send(&agent, "GET", &format!("{}&wait=1s", watch_target(&agent)?));
+        cluster.server(0).await_waiting_requests(1)?;
+
+        is_faulty.store(true, Ordering::Relaxed);
+
+        query.expect_within(200, 0.9, 7.0).map(drop)
     })
 }

@@ -272,24 +272,38 @@ impl Proxy {
                 }
                 Ok(permit) => {
                     let sent = Instant::now();
-                    let conn_error = tokio::select! {
+                    let result = tokio::select! {
                         biased;
-                        result = self.try_read(permit, request, sent - arrived) => match result {
-                            Ok(response) => return Ok(response),
-                            Err(conn_error) => Some(conn_error),
-                        },
-                        () = attempt_late(request, sent), if class == RequestClass::Blocking => None,
+                        result = self.try_read(permit, request, sent - arrived) => result,
+                        result = self.repeat_if_late(request, sent), if class == RequestClass::Blocking => result,
+                    };
+                    let conn_error = match result {
+                        Ok(response) => return Ok(response),
+                        Err(conn_error) => conn_error,
                     };
                     if class == RequestClass::Blocking && sent.elapsed() > RETRY_DELAY {
                         // The time that the query spent blocking on a server was not spent looking for one.
                         give_up = Instant::now() + RETRY_TIMEOUT;
                     }
-                    let Some(conn_error) = conn_error else { continue };
                     conn_error
                 }
             };
             self.before_retry(conn_error, give_up).await?;
         }
+    }
+
+    /// Repeats a blocking query beside the attempt that was sent at `sent`, if that is late and a connection has room.
+    async fn repeat_if_late(
+        &self,
+        request: &ForwardedRead,
+        sent: Instant,
+    ) -> Result<Response<UpstreamBody>, ConnectionError> {
+        attempt_late(request, sent).await;
+        let Some(permit) = self.pool.try_acquire(RequestClass::Blocking) else {
+            return std::future::pending().await;
+        };
+        // Box this rare path, so that it does not enlarge the future of every blocking query.
+        Box::pin(self.try_read(permit, request, request.arrived.elapsed())).await
     }
 
     async fn before_retry(&self, conn_error: ConnectionError, deadline: Instant) -> Result<(), ForwardError> {

@@ -6,7 +6,7 @@
 //!
 //! A new connection costs a server several times as much as a heartbeat. If agents left every slow server, their
 //! reconnections alone would keep a large cluster overloaded. An agent therefore has one heartbeat in flight and accepts a
-//! late response. It leaves a slow server only for one that responds sooner.
+//! late response. It leaves a slow server for one that responds sooner, or after a timeout that grows with the cluster.
 //!
 //! A client agent has no Raft log and no replicated state. Its local state contains only its own node, as of
 //! the last heartbeat response, so that anti-entropy can determine which registrations are missing.
@@ -48,7 +48,7 @@ use crate::published_state::{RPC_HOLD_TIMEOUT, Replica};
 use crate::transport::{leader_reply, rpc_kind};
 use crate::write::forward::decode_write_reply;
 pub(super) use server_search::spread;
-use server_search::{Candidate, Previous, SearchState, random_up_to};
+use server_search::{Candidate, Previous, SearchState, random_up_to, search_while_suspect};
 
 /// Interval between heartbeats to the upstream server.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -564,25 +564,12 @@ impl Upstream {
             }
             "the server did not respond to heartbeats"
         };
-        let search = async {
-            loop {
-                suspect.notified().await;
-                let mut leader_contact = self.leader_contact.subscribe();
-                let replacement = async {
-                    tokio::time::sleep(self.search_jitter()).await;
-                    self.find_server(Some(Previous::Unusable(server)), Some(server))
-                        .await
-                };
-                tokio::select! {
-                    biased;
-                    // The server was only slow. The search would add to the load of all servers.
-                    _ = leader_contact.changed() => {}
-                    found = replacement => if let Ok(candidate) = found {
-                        return candidate;
-                    },
-                }
-            }
-        };
+        let search = search_while_suspect(&suspect, &self.leader_contact, || async {
+            tokio::time::sleep(self.search_jitter()).await;
+            self.find_server(Some(Previous::Unusable(server)), Some(server))
+                .await
+                .ok()
+        });
         tokio::select! {
             reason = heartbeats => Departure::Failure(reason, None),
             candidate = search => {

@@ -15,12 +15,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, Instant};
 
+use futures_util::future::FutureExt as _;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use lictor_core::address;
 use lictor_peer::{ClusterId, NotSentReason, RpcError};
 use lictor_proto::RaftId;
 use lictor_proto::v1::{AgentHeartbeat, AgentHeartbeatReply, ServerRow};
 use prost::Message as _;
+use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
 use crate::client_agent::server_connection::{CONTACTS_MAX, HEARTBEAT_TIMEOUT, Upstream};
@@ -175,6 +177,29 @@ enum Failure {
 /// that long.
 pub(in crate::client_agent) fn spread(agents: u32) -> Duration {
     SPREAD_PER_AGENT.saturating_mul(agents).min(SPREAD_MAX)
+}
+
+/// Runs `search` whenever `suspect` is notified, until it has a result. A new contact with the leader cancels a search: the
+/// upstream server was only slow, and the search would add to the load of all servers.
+pub(super) async fn search_while_suspect<T, F: Future<Output = Option<T>>>(
+    suspect: &Notify,
+    leader_contact: &watch::Sender<Instant>,
+    search: impl Fn() -> F,
+) -> T {
+    loop {
+        suspect.notified().await;
+        let mut contacts = leader_contact.subscribe();
+        tokio::select! {
+            biased;
+            _ = contacts.changed() => {
+                // Discard a notification that arrived during the search.
+                let _ = suspect.notified().now_or_never();
+            }
+            found = search() => if let Some(found) = found {
+                return found;
+            },
+        }
+    }
 }
 
 /// Orders the servers for a search. `servers` starts with the agent's first choice.
@@ -430,6 +455,9 @@ impl Upstream {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::pin::pin;
+
     use super::*;
 
     fn healthy_reply(agents: u32) -> AgentHeartbeatReply {
@@ -490,6 +518,25 @@ mod tests {
         let next = |id| first_in_search([1, 2, 3], Previous::Unusable(RaftId(id)));
 
         assert_eq!([1, 2, 3].map(next), [2, 3, 1]);
+    }
+
+    #[test]
+    fn contact_with_the_leader_ends_the_search_and_all_earlier_suspicions() {
+        let (suspect, contact, searches) = (Notify::new(), watch::Sender::new(Instant::now()), Cell::new(0));
+        let mut searching = pin!(search_while_suspect(&suspect, &contact, || async {
+            searches.set(searches.get() + 1);
+            std::future::pending::<Option<()>>().await
+        }));
+        let mut searches_after = |event: &dyn Fn()| {
+            event();
+            assert_eq!(searching.as_mut().now_or_never(), None);
+            searches.get()
+        };
+
+        assert_eq!(searches_after(&|| suspect.notify_one()), 1);
+        assert_eq!(searches_after(&|| suspect.notify_one()), 1);
+        assert_eq!(searches_after(&|| contact.send_modify(|_| {})), 1);
+        assert_eq!(searches_after(&|| suspect.notify_one()), 2);
     }
 
     fn first_in_search(ranking: [u64; 3], previous: Previous) -> u64 {
