@@ -375,8 +375,13 @@ fn agent_with_more_watchers_than_a_full_server_admits_does_not_flood_it_with_con
         let _watches: Vec<_> = watches.collect::<Result<_>>()?;
         agent.await_gauge("lictor_queue_depth{queue=\"forwarded\"}", |count| count >= 512)?;
         let started = Instant::now();
-        ensure!(agent.get("/v1/kv/none?index=1000000")?.status == 500);
+        let failed = agent.get("/v1/kv/none?index=1000000")?;
 
+        ensure!(
+            failed.status == 500 && failed.text().contains("connection limit"),
+            "{}",
+            failed.text()
+        );
         let refused: u64 = operator
             .get("/v1/agent/metrics?format=prometheus")?
             .metric(REFUSED)?;

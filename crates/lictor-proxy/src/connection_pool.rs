@@ -121,11 +121,21 @@ pub(crate) struct ConnPool {
 struct ClassPool {
     /// The open connections of this request class. The lock is held only briefly, never across an await.
     conns: Mutex<Vec<Arc<PooledConn>>>,
-    /// Held while connecting, so that a burst of requests opens no more connections than it needs. Has the last failure.
-    connect_lock: tokio::sync::Mutex<Option<ConnectFailure>>,
+    /// Held while connecting, so that a burst of requests opens no more connections than it needs.
+    connect_lock: tokio::sync::Mutex<()>,
+    last_failure: Mutex<Option<ConnectFailure>>,
 }
 
-#[derive(Debug)]
+impl ClassPool {
+    /// Returns the last failure to connect to `server`, if it is more recent than [`BORROW_FOR`]. A failure without a
+    /// server, or at another one, does not show that this server is full.
+    fn recent_failure(&self, server: Option<RaftId>) -> Option<ConnectFailure> {
+        let failure = self.last_failure.lock().clone()?;
+        (server.is_some() && failure.server == server && failure.at.elapsed() < BORROW_FOR).then_some(failure)
+    }
+}
+
+#[derive(Debug, Clone)]
 struct ConnectFailure {
     at: Instant,
     /// The upstream server when the attempt began.
@@ -249,9 +259,11 @@ impl ConnPool {
             self.connect_and_acquire(class),
         ));
         attempt.await.unwrap_or_else(|_| {
-            let reason = match self.node.upstream_server() {
-                Some(_) => "timeout while connecting to a server".to_owned(),
-                None => self.node.explain_missing_server(),
+            let server = self.node.upstream_server();
+            let reason = match (server, self.classes[class as usize].recent_failure(server)) {
+                (_, Some(failure)) => failure.reason,
+                (Some(_), None) => "timeout while connecting to a server".to_owned(),
+                (None, None) => self.node.explain_missing_server(),
             };
             Err(AttemptError::Connection(ConnectionError { reason, server: None }))
         })
@@ -285,7 +297,7 @@ impl ConnPool {
         class: RequestClass,
     ) -> Result<StreamPermit, AttemptError> {
         let class_pool = &self.classes[class as usize];
-        let mut last_failure = class_pool.connect_lock.lock().await;
+        let _guard = class_pool.connect_lock.lock().await;
         if let Some(permit) = self.try_acquire(class) {
             return Ok(permit);
         }
@@ -295,17 +307,12 @@ impl ConnPool {
             return Err(AttemptError::Busy);
         }
         let server = self.node.upstream_server();
-        // A failure without a server, or at another one, does not show that this server is full.
-        if let Some(failure) = &*last_failure
-            && server.is_some()
-            && failure.server == server
-            && failure.at.elapsed() < BORROW_FOR
-        {
+        if let Some(failure) = class_pool.recent_failure(server) {
             if let Some(permit) = self.borrow(class) {
                 return Ok(permit);
             }
             if failure.at.elapsed() < RECONNECT_DELAY {
-                let reason = failure.reason.clone();
+                let reason = failure.reason;
                 return Err(AttemptError::Connection(ConnectionError { reason, server: None }));
             }
         }
@@ -320,7 +327,7 @@ impl ConnPool {
             Ok(conn) => Arc::new(conn),
             Err(error) => {
                 let (at, reason) = (Instant::now(), error.reason.clone());
-                *last_failure = Some(ConnectFailure { at, server, reason });
+                *class_pool.last_failure.lock() = Some(ConnectFailure { at, server, reason });
                 return self.borrow(class).ok_or(AttemptError::Connection(error));
             }
         };
