@@ -2,7 +2,6 @@
 //!
 //! Its prompts delimit the output of each command and report the exit status, so commands are typed unchanged.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lictor_tests::{Terminal, wait_until};
 use regex::Regex;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Signal, kill_process_group};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -156,13 +155,7 @@ impl Shell {
     /// Ends the running command with SIGKILL.
     pub(crate) fn kill(&mut self) -> Result<()> {
         self.ensure_running()?;
-        // The sixth field after the parenthesized name is the terminal's foreground process group.
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.terminal.pid().as_raw_nonzero()))?;
-        let group = stat
-            .rsplit(')')
-            .next()
-            .and_then(|fields| fields.split_whitespace().nth(5));
-        let group = group.and_then(|group| Pid::from_raw(group.parse().ok()?));
+        let group = self.terminal.foreground_group();
         kill_process_group(group.context("the terminal has no foreground job")?, Signal::KILL)?;
         self.finish().map(drop)
     }

@@ -20,6 +20,9 @@ use crate::wait::wait_until;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ROWS: u16 = 50;
 const COLUMNS: u16 = 200;
+/// Positions in `/proc/PID/stat`, counted from the field after the parenthesized command name.
+const SESSION_FIELD: usize = 3;
+const FOREGROUND_GROUP_FIELD: usize = 5;
 
 /// A process that leads its own session, with a controlling terminal on standard input, output and error.
 ///
@@ -117,6 +120,11 @@ impl Terminal {
         Pid::from_child(&self.child)
     }
 
+    /// Returns the terminal's foreground process group, if it has one.
+    pub fn foreground_group(&self) -> Option<Pid> {
+        id_in_stat(&read_stat(self.pid())?, FOREGROUND_GROUP_FIELD)
+    }
+
     fn output_from(&self, start: usize) -> String {
         decode(&self.output.lock().unwrap_or_else(PoisonError::into_inner)[start..])
     }
@@ -140,12 +148,34 @@ impl Drop for Terminal {
 }
 
 fn session_of(pid: Pid) -> Option<Pid> {
-    // The fields after the parenthesized command name are state, parent, process group and session.
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    let session = stat.rsplit(')').next()?.split_whitespace().nth(3)?;
-    Pid::from_raw(session.parse().ok()?)
+    id_in_stat(&read_stat(pid)?, SESSION_FIELD)
+}
+
+fn read_stat(pid: Pid) -> Option<String> {
+    fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()
+}
+
+/// Returns an ID from `/proc/PID/stat`. The kernel shows -1 for the IDs of a process that is being reaped.
+fn id_in_stat(stat: &str, field: usize) -> Option<Pid> {
+    let id = stat.rsplit(')').next()?.split_whitespace().nth(field)?;
+    id.parse().ok().filter(|id| *id > 0).and_then(Pid::from_raw)
 }
 
 fn decode(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).replace("\r\n", "\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_that_is_being_reaped_has_no_session_and_no_foreground_group() {
+        let (running, reaped) = ("7 (a) b) S 1 7 5 34816 9 0", "7 (sh) X 0 -1 -1 0 -1 0");
+
+        assert_eq!(id_in_stat(running, SESSION_FIELD), Pid::from_raw(5));
+        assert_eq!(id_in_stat(running, FOREGROUND_GROUP_FIELD), Pid::from_raw(9));
+        assert_eq!(id_in_stat(reaped, SESSION_FIELD), None);
+        assert_eq!(id_in_stat(reaped, FOREGROUND_GROUP_FIELD), None);
+    }
 }
