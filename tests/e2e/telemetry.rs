@@ -26,15 +26,6 @@ fn hostname() -> Result<String> {
         .to_owned())
 }
 
-fn value(page: &str, series: &str) -> Result<f64> {
-    let value = page
-        .lines()
-        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    Ok(value
-        .with_context(|| format!("no series {series} in {page}"))?
-        .parse()?)
-}
-
 fn has_json_metric(server: &Server, list: &str, name: &str) -> Result<bool> {
     let metrics = server.get("/v1/agent/metrics")?.json()?;
     let list = metrics[list].as_array().context("the list is missing")?;
@@ -84,29 +75,28 @@ fn quantiles_and_json_cover_only_recent_requests() -> Result<()> {
     // A stall can let the request leave the window before the scrape, so repeat it.
     let page = wait_until("a quantile of the recent writes", TIMEOUT, || {
         server.put("/v1/kv/a", "v")?;
-        let page = server.get(PROMETHEUS)?.text();
-        Ok((value(&page, "consul_kvs_apply{quantile=\"0.5\"}")? > 0.0).then_some(page))
+        let page = server.get(PROMETHEUS)?;
+        Ok((page.metric::<f64>("consul_kvs_apply{quantile=\"0.5\"}")? > 0.0).then_some(page))
     })?;
     let (sum, count) = (
-        value(&page, "consul_kvs_apply_sum")?,
-        value(&page, "consul_kvs_apply_count")?,
+        page.metric::<f64>("consul_kvs_apply_sum")?,
+        page.metric::<f64>("consul_kvs_apply_count")?,
     );
-    let seconds = value(
-        &page,
-        "lictor_http_request_duration_seconds_sum{method=\"PUT\",route=\"/v1/kv/\"}",
-    )?;
+    let seconds =
+        page.metric::<f64>("lictor_http_request_duration_seconds_sum{method=\"PUT\",route=\"/v1/kv/\"}")?;
     assert!((sum / seconds - 1000.0).abs() < 1.0, "{sum} ms, {seconds} s");
-    assert!(value(&page, "consul_kvs_apply{quantile=\"0.99\"}")? <= sum * 1.25);
+    assert!(page.metric::<f64>("consul_kvs_apply{quantile=\"0.99\"}")? <= sum * 1.25);
 
     let page = wait_until("the writes to leave the window", TIMEOUT, || {
         std::thread::sleep(Duration::from_millis(500));
-        let page = server.get(PROMETHEUS)?.text();
-        Ok(value(&page, "consul_kvs_apply{quantile=\"0.9\"}")?
+        let page = server.get(PROMETHEUS)?;
+        Ok(page
+            .metric::<f64>("consul_kvs_apply{quantile=\"0.9\"}")?
             .is_nan()
             .then_some(page))
     })?;
 
-    assert!((value(&page, "consul_kvs_apply_count")? - count).abs() < 0.5);
+    assert!((page.metric::<f64>("consul_kvs_apply_count")? - count).abs() < 0.5);
     assert!(!has_json_metric(&server, "Samples", "consul.kvs.apply")?);
     let gauge = format!("consul.{}.autopilot.healthy", hostname()?);
     assert!(has_json_metric(&server, "Gauges", &gauge)?);
@@ -123,8 +113,9 @@ fn gauges_have_the_host_name_by_default_except_in_the_prometheus_format() -> Res
 
     let gauge = format!("consul.{}.runtime.alloc_bytes", hostname()?);
     assert!(has_json_metric(&server, "Gauges", &gauge)?);
-    let page = server.get(PROMETHEUS)?.text();
-    assert!(value(&page, "consul_runtime_alloc_bytes")? > 0.0);
+    let page = server.get(PROMETHEUS)?;
+    assert!(page.metric::<f64>("consul_runtime_alloc_bytes")? > 0.0);
+    let page = page.text();
     assert_eq!(page.matches("_runtime_alloc_bytes gauge").count(), 1, "{page}");
     Ok(())
 }
@@ -168,7 +159,7 @@ fn prefix_host_name_and_filter_apply_and_are_reloaded() -> Result<()> {
     })?;
     let host = hostname()?;
 
-    let page = server.get(PROMETHEUS)?.text();
+    let page = server.get(PROMETHEUS)?;
     let with_host = format!("kv_{}_server_isLeader", host.replace(['.', '-'], "_"));
     for series in [
         &with_host,
@@ -177,8 +168,9 @@ fn prefix_host_name_and_filter_apply_and_are_reloaded() -> Result<()> {
         "kv_raft_apply",
         "lictor_disk_size_bytes",
     ] {
-        assert!(value(&page, series)? > 0.0, "{series}");
+        assert!(page.metric::<f64>(series)? > 0.0, "{series}");
     }
+    let page = page.text();
     assert!(
         !page.contains("\nconsul_") && !page.contains("kv_rpc_request"),
         "{page}"
@@ -238,13 +230,13 @@ fn certificate_expiry_is_exported_and_follows_a_reload() -> Result<()> {
         ..ServerOptions::default()
     })?;
     let assert_expiry = |expected: f64| -> Result<()> {
-        let page = server.get(PROMETHEUS)?.text();
+        let page = server.get(PROMETHEUS)?;
         let now = std::time::UNIX_EPOCH.elapsed()?.as_secs_f64();
         for series in [
             "consul_agent_tls_cert_expiry",
             "lictor_tls_certificate_expiry_seconds{certificate=\"https\"}",
         ] {
-            let expiry = now + value(&page, series)?;
+            let expiry = now + page.metric::<f64>(series)?;
             assert!((expiry - expected).abs() < 3600.0, "{series}: {expiry}");
         }
         Ok(())
