@@ -18,6 +18,7 @@ mod service;
 mod timeouts;
 mod unread_body;
 mod worker_threads;
+mod write_parts;
 
 pub use conn::{TUNNEL_SPARE_STREAMS, TUNNEL_STREAMS_MAX, connection_task_bytes};
 pub use https_config::HttpsConfig;

@@ -3,8 +3,6 @@
 //! The header timeout limits the time to receive a request's headers. The write timeout limits how long a
 //! client may read nothing of a response. Neither runs while the connection is idle or a query is blocking,
 //! and a timer is created only when an operation actually has to wait.
-//!
-//! The wrapper also sends a large response in parts, between which its thread serves the other connections.
 
 use std::future::Future;
 use std::io::{self, Write as _};
@@ -20,14 +18,10 @@ use tokio::time::Sleep;
 
 use crate::http1_framing::{BodyLength, Framing};
 use crate::metrics::ConnectionMetrics;
+use crate::write_parts;
 
 /// Vectored writes up to this size are copied into one buffer, because `send` costs the kernel less than `writev`.
 const COALESCE_MAX_BYTES: usize = 1024;
-/// Maximum size of one write. The kernel accepts megabytes at once, and a session renewal would wait behind such a write
-/// for every client that reads a large list.
-const WRITE_MAX_BYTES: usize = 64 * 1024;
-/// The number of operations that tokio lets a task perform before it must yield.
-const TASK_BUDGET: usize = 128;
 
 /// Request progress on one HTTP/1 connection, shared between the service and the socket wrapper. Only the
 /// connection's task accesses it.
@@ -283,10 +277,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.io).poll_write(cx, &buf[..buf.len().min(WRITE_MAX_BYTES)]);
-        if buf.len() > WRITE_MAX_BYTES && result.is_ready() {
-            end_turn(cx);
-        }
+        let result = write_parts::poll_write(Pin::new(&mut self.io), cx, buf);
         self.record_sent(&result);
         self.apply_write_timeout(cx, result)
     }
@@ -322,25 +313,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
             let len = joined.as_mut_slice().write_vectored(bufs)?;
             return self.poll_write(cx, &joined[..len]);
         }
-        // Write the buffers before the first large one together, and that one in parts.
-        let small = bufs.iter().take_while(|buf| buf.len() <= WRITE_MAX_BYTES).count();
-        let (bufs, rest) = bufs.split_at(small);
-        if let Some(large) = rest.first().filter(|_| bufs.iter().all(|buf| buf.is_empty())) {
-            return self.poll_write(cx, large);
-        }
-        let result = Pin::new(&mut self.io).poll_write_vectored(cx, bufs);
+        let result = write_parts::poll_write_vectored(Pin::new(&mut self.io), cx, bufs);
         self.record_sent(&result);
         self.apply_write_timeout(cx, result)
-    }
-}
-
-/// Uses up the task's budget, so that its next operation waits until the other tasks have run.
-fn end_turn(cx: &mut Context<'_>) {
-    for _ in 0..TASK_BUDGET {
-        match tokio::task::coop::poll_proceed(cx) {
-            Poll::Ready(unit) => unit.made_progress(),
-            Poll::Pending => break,
-        }
     }
 }
 
@@ -370,7 +345,6 @@ impl LazyTimeout {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Buf as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
@@ -385,27 +359,6 @@ mod tests {
             TimeoutStream::new(server, head, HEADER_TIMEOUT, WRITE_TIMEOUT, metrics),
             client,
         )
-    }
-
-    #[tokio::test]
-    async fn other_tasks_run_between_the_parts_of_a_large_response() {
-        const PARTS: usize = 8;
-        let body: Bytes = (0..=250).cycle().take(PARTS * WRITE_MAX_BYTES).collect();
-        let (server, mut client) = tokio::io::duplex(2 * body.len());
-        let head = HeadTracker::http1(Arc::default());
-        let mut server = TimeoutStream::new(server, head, HEADER_TIMEOUT, WRITE_TIMEOUT, Arc::default());
-        let mut response = Bytes::from_static(b"head").chain(body.clone());
-        let sending = tokio::spawn(async move { server.write_all_buf(&mut response).await });
-
-        let (mut turns, mut received) = (0, Vec::new());
-        while client.read_buf(&mut received).await.unwrap() > 0 {
-            received.reserve(body.len());
-            turns += 1;
-        }
-
-        sending.await.unwrap().unwrap();
-        assert!(received == [&b"head"[..], &body].concat());
-        assert!(turns > PARTS / 2, "the response was sent in {turns} turns");
     }
 
     #[tokio::test(start_paused = true)]
