@@ -378,7 +378,10 @@ fn agent_with_more_watchers_than_a_full_server_admits_does_not_flood_it_with_con
         let failed = agent.get("/v1/kv/none?index=1000000")?;
 
         ensure!(
-            failed.status == 500 && failed.text().contains("connection limit"),
+            failed.status == 500
+                && failed
+                    .text()
+                    .ends_with("connection limit, raise its open file limit"),
             "{}",
             failed.text()
         );

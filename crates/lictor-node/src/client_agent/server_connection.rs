@@ -326,9 +326,10 @@ impl Upstream {
                 // bytes before sending a request.
                 match tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.wait_for_data()).await {
                     Ok(Ok(())) => Ok((server, stream)),
-                    Ok(Err(error)) => Err(NotSentReason::Unreachable(format!(
-                        "the server closed the new connection; it may be at its connection limit: {error}"
-                    ))),
+                    Ok(Err(_)) => Err(NotSentReason::Unreachable(
+                        "the server closed the new connection; if it is at its connection limit, raise its open file limit"
+                            .to_owned(),
+                    )),
                     Err(_) => Err(NotSentReason::Timeout),
                 }
             }
