@@ -9,7 +9,8 @@ use std::task::{Context, Poll};
 
 use tokio::io::AsyncWrite;
 
-/// Buffers up to this size are written at once, because each further write costs a system call and wakes the client.
+/// A buffer, or the rest of one, is written at once up to this size. Each further write costs a system call and wakes the
+/// client.
 const WHOLE_MAX_BYTES: usize = 256 * 1024;
 /// Size of one write from a larger buffer.
 const PART_BYTES: usize = 64 * 1024;
