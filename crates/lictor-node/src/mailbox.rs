@@ -97,6 +97,12 @@ impl<T> Mailbox<T> {
         (queue.items.len(), queue.weight)
     }
 
+    /// Returns whether [`Self::push_weighted`] would proceed without blocking.
+    pub(crate) fn has_capacity(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.weight <= self.weight_limit
+    }
+
     /// Moves all queued items to the vector `into`. Blocks until there is an item, the mailbox is closed, or
     /// the deadline `until` has passed.
     pub(crate) fn drain(&self, into: &mut Vec<T>, until: Option<Instant>) -> DrainResult {

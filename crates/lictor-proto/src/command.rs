@@ -152,6 +152,12 @@ impl Command {
         KINDS.iter().copied()
     }
 
+    /// Returns whether the encoded entry changes at most one key. Applying such an entry takes microseconds,
+    /// regardless of the size of the state.
+    pub fn is_single_key_write(entry: &[u8]) -> bool {
+        matches!(entry, [KIND_FIELD_TAG, 16 | 17 | 19 | 20, ..])
+    }
+
     /// Returns whether the encoded Raft log entry is a snapshot restore or a cluster migration. Both may
     /// raise the offset between log indexes and the indexes that clients see.
     pub fn rebases_indexes(entry: &[u8]) -> bool {
@@ -231,7 +237,7 @@ mod tests {
         let decoded = Command::from_entry_bytes(bytes.clone().into()).unwrap();
 
         assert_eq!(decoded, Some(command));
-        assert!(!Command::rebases_indexes(&bytes));
+        assert!(Command::is_single_key_write(&bytes) && !Command::rebases_indexes(&bytes));
         assert!(Command::rebases_indexes(
             &Command::Restore(Restore::default()).to_entry_bytes()
         ));

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lictor_core::{AclCheckInputs, Action, Event, ProposeError, Role, Server, StepContext};
-use lictor_proto::MonoTime;
-use lictor_raft::{DiskStatus, Input, LogReader, LogWriter, Output, Proposal};
+use lictor_proto::{Command, MonoTime};
+use lictor_raft::{CommittedEntry, DiskStatus, Input, LogReader, LogWriter, Output, Proposal};
 use lictor_state::Outcome;
 use tokio::sync::oneshot;
 
@@ -32,6 +32,12 @@ const ACK_RECORD_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of entries that a server without peers applies on the Raft thread. Larger batches go to the
 /// apply thread, so that the Raft thread can prepare the next batch in parallel.
 const INLINE_APPLY_MAX: usize = 16;
+/// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
+/// microseconds, so this many do not delay Raft messages.
+const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
+/// Maximum total size of the entries that a server with peers applies on the Raft thread in one step. The state
+/// machine copies and hashes large values, which would delay heartbeats.
+const INLINE_APPLY_MAX_BYTES: usize = 1 << 20;
 /// Size of the checkpoint thread's backlog at which the leader pauses `Cleanup` entries. They produce rows
 /// faster than the checkpoint is written, and a full backlog would block the apply stage and with it all writes.
 const CLEANUP_BACKLOG_BYTES_MAX: usize = super::checkpoint::BACKLOG_BYTES / 2;
@@ -134,8 +140,14 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                 let _ = self.checkpoint.push_if_below(1, CheckpointWork::Wake);
             }
         }
+        let is_small_step = commits_few_bytes(&actions);
         for action in actions.drain(..) {
-            self.execute(action, started);
+            match action {
+                Action::Raft(Output::Apply(entries)) if self.should_apply_inline(&entries, is_small_step) => {
+                    expect_sent(self.apply.run_inline_or_send(ApplyWork::Entries(entries)));
+                }
+                action => self.execute(action, started),
+            }
         }
         self.actions = actions;
     }
@@ -257,9 +269,6 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             }
             Output::Compact(to) => expect_sent(self.log.send(LogWork::Compact(to))),
             Output::ResetLog(to) => expect_sent(self.log.send(LogWork::Reset(to))),
-            Output::Apply(entries) if raft.is_only_member() && entries.len() <= INLINE_APPLY_MAX => {
-                expect_sent(self.apply.run_inline_or_send(ApplyWork::Entries(entries)));
-            }
             Output::Apply(entries) => expect_sent(self.apply.send(ApplyWork::Entries(entries))),
             Output::ApplyConf(entry) => expect_sent(self.apply.send(ApplyWork::ConfChange(entry))),
             Output::Members { index, members } => {
@@ -301,6 +310,29 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
         let apply = Arc::clone(&self.apply);
         move |work| apply.send(work).is_ok()
     }
+
+    /// Returns whether to apply `entries` on the Raft thread instead of the apply thread: either this server
+    /// has no peers, or the entries are too cheap to delay Raft messages.
+    fn should_apply_inline(&self, entries: &[CommittedEntry], is_small_step: bool) -> bool {
+        if self.server.raft().is_only_member() {
+            return entries.len() <= INLINE_APPLY_MAX;
+        }
+        is_small_step
+            && entries.len() <= INLINE_APPLY_SINGLE_KEY_MAX
+            && entries
+                .iter()
+                .all(|entry| Command::is_single_key_write(&entry.data))
+            && self.checkpoint.has_capacity()
+    }
+}
+
+/// Returns whether all entries that one step has committed fit in [`INLINE_APPLY_MAX_BYTES`].
+fn commits_few_bytes(actions: &[Action]) -> bool {
+    let entries = actions.iter().flat_map(|action| match action {
+        Action::Raft(Output::Apply(entries)) => &entries[..],
+        _ => &[],
+    });
+    entries.map(|entry| entry.data.len()).sum::<usize>() <= INLINE_APPLY_MAX_BYTES
 }
 
 /// Returns the system time and a random accessor ID.
@@ -321,4 +353,28 @@ fn expect_sent<T>(sent: Result<(), T>) {
             &"the pipeline thread that should receive the work has already stopped",
         )
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_proto::{LogIndex, Term};
+
+    use super::*;
+
+    fn batch(count: usize, entry_bytes: usize) -> Action {
+        let entry = CommittedEntry {
+            index: LogIndex(1),
+            term: Term(1),
+            data: vec![0; entry_bytes].into(),
+            proposal: None,
+        };
+        Action::Raft(Output::Apply(vec![entry; count]))
+    }
+
+    #[test]
+    fn limit_on_inline_apply_covers_all_batches_of_a_step() {
+        assert!(commits_few_bytes(&[batch(64, 1000), batch(1, 512 << 10)]));
+        assert!(!commits_few_bytes(&[batch(3, 512 << 10)]));
+        assert!(!commits_few_bytes(&[batch(1, 600 << 10), batch(1, 600 << 10)]));
+    }
 }
