@@ -1,8 +1,8 @@
 //! A pipeline stage: a worker, its queue, and a fast path that bypasses the stage's thread.
 //!
-//! Passing work to another thread costs two context switches. If a stage is idle and the work cannot delay a
-//! heartbeat, the Raft thread runs the stage's worker inline. A single client's write to a single server then
-//! wakes one thread instead of four. Under load, the stages run in parallel.
+//! Passing work to another thread costs two context switches. If a stage is idle and the work is small, the
+//! Raft thread runs the stage's worker inline. A single client's write to a single server then wakes one
+//! thread instead of four. Under load, the stages run in parallel.
 //!
 //! Order is preserved because the Raft thread runs work inline only when all earlier work is complete. The test
 //! `inline_work_never_overtakes_queued_work` checks this.
