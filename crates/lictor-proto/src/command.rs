@@ -152,8 +152,8 @@ impl Command {
         KINDS.iter().copied()
     }
 
-    /// Returns whether the encoded entry changes at most one key. Applying such an entry takes microseconds,
-    /// regardless of the size of the state.
+    /// Returns whether the encoded entry changes at most one key. Applying such an entry usually takes microseconds.
+    /// It takes longer if it trims the history, or grants a lock to a waiter with a large value.
     pub fn is_single_key_write(entry: &[u8]) -> bool {
         matches!(entry, [KIND_FIELD_TAG, 16 | 17 | 19 | 20, ..])
     }

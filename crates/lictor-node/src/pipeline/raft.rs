@@ -32,8 +32,8 @@ const ACK_RECORD_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of entries that a server without peers applies on the Raft thread. Larger batches go to the
 /// apply thread, so that the Raft thread can prepare the next batch in parallel.
 const INLINE_APPLY_MAX: usize = 16;
-/// Maximum number of single-key entries that a server with peers applies on the Raft thread. Each takes a few
-/// microseconds, so this many do not delay Raft messages.
+/// Maximum number of single-key entries that a server with peers applies on the Raft thread. Most take a few
+/// microseconds, so this many rarely delay a Raft message.
 const INLINE_APPLY_SINGLE_KEY_MAX: usize = 64;
 /// Maximum total size of the entries that a server with peers applies on the Raft thread in one step. The state
 /// machine copies and hashes large values, which would delay heartbeats.
