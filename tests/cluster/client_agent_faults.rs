@@ -47,7 +47,7 @@ impl Pending {
 
 /// Returns the number of the agent's upstream server. That server produces the member list, and lists itself
 /// first.
-pub(crate) fn upstream(cluster: &Cluster, agent: &Server) -> Result<usize> {
+fn upstream(cluster: &Cluster, agent: &Server) -> Result<usize> {
     let members = agent.get("/v1/agent/members")?.json()?;
     let mut numbers = cluster.all().into_iter();
     numbers

@@ -182,7 +182,7 @@ fn servers_full_of_api_clients_accept_the_agents_and_the_return_of_a_failed_serv
         cluster.await_ready()?;
         let agent = cluster.start_client_agent("web-1")?;
         let session = agent.create_session(r#"{"TTL":"10s"}"#)?;
-        let upstream = crate::client_agent_faults::upstream(cluster, &agent)?;
+        let upstream = upstream_of_only_agent(cluster)?;
         let survivors = cluster.others(upstream);
         let mut clients = cluster.server(survivors[0]).client();
         let index = clients.get(&format!("/v1/session/info/{session}"))?.index()?;
@@ -214,6 +214,20 @@ fn servers_full_of_api_clients_accept_the_agents_and_the_return_of_a_failed_serv
         })?;
         drop(held);
         Ok(())
+    })
+}
+
+fn upstream_of_only_agent(cluster: &Cluster) -> Result<usize> {
+    wait_until("one heartbeat connection", TIMEOUT, || {
+        let counts = cluster
+            .all()
+            .into_iter()
+            .map(|at| cluster.server(at).metric(HEARTBEAT_CONNECTIONS));
+        let counts: Vec<_> = counts.collect::<Result<_>>()?;
+        Ok(counts
+            .iter()
+            .position(|count| *count == 1)
+            .filter(|_| counts.iter().sum::<usize>() == 1))
     })
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use lictor_proto::RaftId;
@@ -18,6 +18,7 @@ use crate::config::{Limits, RemotePeer, Role};
 use crate::connection_budget::{ConnectionClass, ConnectionSlot};
 use crate::error::HandshakeError;
 use crate::handshake::{StreamKind, accept};
+use crate::outbound::Peer;
 use crate::peers::Shared;
 use crate::tcp_tls_stream::Stream;
 use crate::{bulk_stream, raft_stream, rpc};
@@ -258,12 +259,16 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
     if stream_kind == StreamKind::Bulk {
         return serve_bulk(shared, stream, &remote, peer.is_some()).await;
     }
-    if let Some(peer) = &peer {
+    let member = OnceLock::new();
+    let attribute_to = |peer: Arc<Peer>| {
         *peer.source_ip.lock() = Some(remote.socket.ip());
-        peer.retry_now();
+        member.get_or_init(|| peer).retry_now();
+    };
+    if let Some(peer) = peer {
+        attribute_to(peer);
     }
     let record_contact = || {
-        if let Some(peer) = &peer {
+        if let Some(peer) = member.get() {
             peer.health.record_contact();
         }
     };
@@ -281,12 +286,17 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         return;
     }
 
-    let Ok(_slot) = admit(
-        shared,
-        &remote,
-        peer.is_none().then_some(ConnectionClass::Heartbeat),
-    ) else {
+    let class = member.get().is_none().then_some(ConnectionClass::Heartbeat);
+    let Ok(slot) = admit(shared, &remote, class) else {
         return;
+    };
+    // A server may connect before this one learns that it is a member. The connection is exempt from then on.
+    let hold_slot = async {
+        if slot.is_some() && remote.role == Role::Server {
+            attribute_to(shared.wait_for_peer(from).await);
+            drop(slot);
+        }
+        std::future::pending().await
     };
     let registration = StreamRegistration::new(&shared.incoming, ((remote.role, from), stream_kind));
     let served = async {
@@ -307,7 +317,11 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         };
         raft_stream::receive(stream, &local.limits, on_message).await
     };
-    let reason = registration.replaced.run_until_cancelled(served).await;
+    let reason = tokio::select! {
+        biased;
+        reason = registration.replaced.run_until_cancelled(served) => reason,
+        never = hold_slot => never,
+    };
     if reason.is_some() && stream_kind == StreamKind::Rpc && !shared.closing.is_cancelled() {
         handler.on_disconnected(&remote);
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use lictor_proto::RaftId;
 use parking_lot::RwLock;
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
@@ -55,6 +56,7 @@ pub(crate) struct Shared {
     pub(crate) local: Arc<LocalPeer>,
     pub(crate) incoming: InboundConnections,
     peers: RwLock<HashMap<RaftId, Arc<Peer>>>,
+    peer_added: Notify,
     tasks: TaskTracker,
     /// Tracks the inbound RPC connections, so that shutdown can wait for them.
     pub(crate) rpc_connections: TaskTracker,
@@ -66,6 +68,17 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn peer(&self, id: RaftId) -> Option<Arc<Peer>> {
         self.peers.read().get(&id).cloned()
+    }
+
+    /// Waits until the peer `id` is known, and returns it.
+    pub(crate) async fn wait_for_peer(&self, id: RaftId) -> Arc<Peer> {
+        loop {
+            let added = self.peer_added.notified();
+            if let Some(peer) = self.peer(id) {
+                return peer;
+            }
+            added.await;
+        }
     }
 
     /// Returns whether a known peer has connected from `ip`.
@@ -116,6 +129,7 @@ impl Peers {
             local: Arc::new(local),
             incoming: InboundConnections::default(),
             peers: RwLock::new(HashMap::new()),
+            peer_added: Notify::new(),
             tasks: TaskTracker::new(),
             rpc_connections: TaskTracker::new(),
             closing: CancellationToken::new(),
@@ -244,6 +258,7 @@ impl Peers {
                 .spawn(maintain_stream(Arc::clone(local), Arc::clone(&new), *stream_kind));
         }
         peers.insert(peer, new);
+        self.0.peer_added.notify_waiters();
     }
 
     /// Forgets `peer` and closes the outbound connections to it. Inbound connections from the peer stay open.

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_peer::{
-    BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, Limits, NotSentReason, RaftSendError, Security,
+    BULK_CHUNK_MAX_BYTES, BULK_HEADER_MAX_BYTES, ConnectionClass, Limits, NotSentReason, RaftSendError,
+    Security,
 };
 use lictor_proto::RaftId;
 
-use crate::test_server::{ECHO, HandlerEvent, TestServer, TestServerConfig};
+use crate::test_server::{ECHO, HandlerEvent, TEST_TIMEOUT, TestServer, TestServerConfig};
 
 fn large_append() -> Bytes {
     let mut message = b"append".to_vec();
@@ -191,4 +192,32 @@ async fn bulk_stream_rejects_unknown_peer_and_oversized_header() {
 
     assert_eq!(unknown, NotSentReason::UnknownPeer);
     assert!(matches!(long, NotSentReason::TooLarge { .. }));
+}
+
+/// During a bootstrap or a join, one server learns the membership first, and dials servers that do not know it yet.
+#[tokio::test]
+async fn server_that_connects_before_it_is_a_member_is_treated_as_one_afterwards() {
+    let config = TestServerConfig::new(2);
+    let budget = config.limits.connections.clone();
+    let (a, mut b) = (TestServerConfig::new(1).start().await, config.start().await);
+    let await_counted = async |expected: usize| {
+        let deadline = Instant::now() + TEST_TIMEOUT;
+        while budget.usage(ConnectionClass::Heartbeat).open != expected {
+            let usage = budget.usage(ConnectionClass::Heartbeat);
+            assert!(Instant::now() < deadline, "expected {expected}: {usage:?}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    a.connect_to(&b);
+    await_counted(3).await;
+
+    // This listener never responds, so only the earlier connections can record contact.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    b.peers
+        .set_address(a.id, &silent.local_addr().unwrap().to_string());
+
+    await_counted(0).await;
+    a.peers.send_raft(b.id, true, "vote".into()).unwrap();
+    assert_eq!(b.raft_message().await, (a.id, "vote".into()));
+    assert!(b.peers.health_of(a.id).unwrap().last_contact.is_some());
 }
