@@ -17,6 +17,7 @@ use tokio_rustls::client::TlsStream;
 use crate::connection_settings::Address;
 use crate::error::TransportError;
 use crate::request_body::RequestBody;
+use crate::write_first::WriteFirst;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -136,11 +137,29 @@ async fn handshake<S>(stream: S) -> Result<SendRequest<RequestBody>, TransportEr
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream))
+    let (sender, connection) = http1::handshake(TokioIo::new(WriteFirst::new(stream)))
         .await
         .map_err(TransportError::Http)?;
     // Drive the connection in the background and discard its result, because a connection error also fails
     // the pending request.
     tokio::spawn(connection);
     Ok(sender)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn rejection_that_precedes_the_request_is_its_response() {
+        let (client, mut server) = tokio::io::duplex(1024);
+        let rejection = b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+        server.write_all(rejection).await.unwrap();
+
+        let sent = send(None, Request::new(RequestBody::default()), handshake(client)).await;
+
+        assert_eq!(sent.unwrap().0.status(), 429);
+    }
 }

@@ -22,6 +22,7 @@ pub mod s3;
 pub mod subprocess;
 mod tls;
 pub mod watch;
+mod write_first;
 
 pub use client::{ApiRequest, ApiResponse, Client, ResponseStream};
 pub use connection_settings::{Address, Endpoint, EndpointOptions, parse_bool};

@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 
 use crate::client::PERCENT_ENCODED;
 use crate::os_error;
+use crate::write_first::WriteFirst;
 
 /// Maximum number of redirects that a join request follows. A follower redirects once, to the leader, but
 /// more redirects are possible during a leadership change.
@@ -90,7 +91,7 @@ async fn get(uri: &Uri) -> Result<hyper::Response<hyper::body::Incoming>, String
     let address = authority.as_str();
     let stream = TcpStream::connect(address).await;
     let stream = stream.map_err(|error| os_error(&error))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+    let (mut sender, connection) = http1::handshake(TokioIo::new(WriteFirst::new(stream)))
         .await
         .map_err(|error| error.to_string())?;
     // Drive the connection in the background and discard its result, because a connection error also fails
