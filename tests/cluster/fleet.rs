@@ -379,6 +379,7 @@ fn agent_with_more_watchers_than_a_full_server_admits_does_not_flood_it_with_con
 
         ensure!(
             failed.status == 500
+                && failed.text().contains(&join_address(server.node_config()))
                 && failed
                     .text()
                     .ends_with("connection limit, raise its open file limit"),
@@ -396,11 +397,45 @@ fn agent_with_more_watchers_than_a_full_server_admits_does_not_flood_it_with_con
     })
 }
 
-/// A server of a large cluster that is slow from its third heartbeat on. It reports the source of each heartbeat.
+/// A server of a large cluster that is slow from its third heartbeat on, and takes a second to refuse a tunnel.
 struct SlowServer {
     reply: Bytes,
     heartbeats: AtomicUsize,
+    /// Receives the source of each heartbeat.
     sources: mpsc::Sender<SocketAddr>,
+    /// Has one more reference for each tunnel that waits to be refused.
+    tunnels: Arc<()>,
+    tunnels_peak: AtomicUsize,
+}
+
+impl SlowServer {
+    /// Serves at the address of the first server of `cluster`. Also returns the sources of the heartbeats.
+    fn start(cluster: &mut Cluster) -> Result<(TestPeer, Arc<Self>, mpsc::Receiver<SocketAddr>)> {
+        let (identity, cluster_id) = (test_peer::identity("server-0")?, uuid::Uuid::new_v4());
+        let reply = AgentHeartbeatReply {
+            cluster_id: cluster_id.to_string(),
+            servers: vec![ServerRow {
+                raft_id: identity.raft_id.0,
+                address: "127.0.0.1".to_owned(),
+                port: cluster.node_config_mut(0).serf_lan_port.into(),
+                ..ServerRow::default()
+            }],
+            leader_notified: true,
+            agents: 10_000,
+            ..AgentHeartbeatReply::default()
+        };
+        let (sender, sources) = mpsc::channel();
+        let handler = Arc::new(Self {
+            reply: reply.encode_to_vec().into(),
+            heartbeats: AtomicUsize::new(0),
+            sources: sender,
+            tunnels: Arc::default(),
+            tunnels_peak: AtomicUsize::new(0),
+        });
+        let server = TestPeer::new(identity, Security::plaintext(), Arc::<Self>::clone(&handler))?;
+        server.serve(ClusterId(cluster_id), &join_address(cluster.node_config_mut(0)))?;
+        Ok((server, handler, sources))
+    }
 }
 
 impl Handler for SlowServer {
@@ -428,8 +463,14 @@ impl Handler for SlowServer {
         })
     }
 
-    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, _: BulkStream) -> BoxFuture<()> {
-        Box::pin(async {})
+    fn on_bulk_stream(&self, _: &Arc<RemotePeer>, _: u16, _: Bytes, stream: BulkStream) -> BoxFuture<()> {
+        let waiting = Arc::clone(&self.tunnels);
+        self.tunnels_peak
+            .fetch_max(Arc::strong_count(&waiting) - 1, Ordering::Relaxed);
+        Box::pin(async move {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            drop((waiting, stream));
+        })
     }
 
     fn on_connected(&self, _: RaftId) {}
@@ -441,27 +482,7 @@ impl Handler for SlowServer {
 #[test]
 fn agent_of_a_large_cluster_keeps_its_connection_to_a_slow_server() -> Result<()> {
     let mut cluster = Cluster::new(1, 1)?;
-    let (identity, cluster_id) = (test_peer::identity("server-0")?, uuid::Uuid::new_v4());
-    let reply = AgentHeartbeatReply {
-        cluster_id: cluster_id.to_string(),
-        servers: vec![ServerRow {
-            raft_id: identity.raft_id.0,
-            address: "127.0.0.1".to_owned(),
-            port: cluster.node_config_mut(0).serf_lan_port.into(),
-            ..ServerRow::default()
-        }],
-        leader_notified: true,
-        agents: 10_000,
-        ..AgentHeartbeatReply::default()
-    };
-    let (sender, sources) = mpsc::channel();
-    let handler = SlowServer {
-        reply: reply.encode_to_vec().into(),
-        heartbeats: AtomicUsize::new(0),
-        sources: sender,
-    };
-    let server = TestPeer::new(identity, Security::plaintext(), Arc::new(handler))?;
-    server.serve(ClusterId(cluster_id), &join_address(cluster.node_config_mut(0)))?;
+    let (_server, _, sources) = SlowServer::start(&mut cluster)?;
 
     let _agent = cluster.launch_client_agent("web-1", "")?;
     let sources = (0..5).map(|_| sources.recv_timeout(TIMEOUT));
@@ -471,6 +492,34 @@ fn agent_of_a_large_cluster_keeps_its_connection_to_a_slow_server() -> Result<()
     ensure!(
         sources[2..].iter().all(|source| *source == sources[1]),
         "the agent has reconnected: {sources:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn requests_that_time_out_start_no_further_connection_attempts() -> Result<()> {
+    let mut cluster = Cluster::new(1, 1)?;
+    let (_server, handler, sources) = SlowServer::start(&mut cluster)?;
+    let agent = cluster.launch_client_agent("web-1", "")?;
+    sources.recv_timeout(TIMEOUT)?;
+    wait_until("the agent's HTTP API", TIMEOUT, || {
+        agent.get("/v1/agent/version").map(Some)
+    })?;
+
+    let watches = (0..150).map(|_| {
+        // The deadlines span more than one attempt, so many of them pass during an attempt.
+        std::thread::sleep(Duration::from_millis(10));
+        agent.spawn_get("/v1/kv/none?index=1000000".to_owned())
+    });
+    for watch in watches.collect::<Vec<_>>() {
+        let response = watch.join().ok().context("the client has panicked")??;
+        ensure!(response.status == 500, "{}", response.text());
+    }
+
+    let peak = handler.tunnels_peak.load(Ordering::Relaxed);
+    ensure!(
+        (1..=3).contains(&peak),
+        "{peak} attempts at once, for three classes of requests"
     );
     Ok(())
 }

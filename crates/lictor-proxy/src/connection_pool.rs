@@ -122,7 +122,7 @@ struct ClassPool {
     /// The open connections of this request class. The lock is held only briefly, never across an await.
     conns: Mutex<Vec<Arc<PooledConn>>>,
     /// Held while connecting, so that a burst of requests opens no more connections than it needs.
-    connect_lock: tokio::sync::Mutex<()>,
+    connect_lock: Arc<tokio::sync::Mutex<()>>,
     last_failure: Mutex<Option<ConnectFailure>>,
 }
 
@@ -297,7 +297,7 @@ impl ConnPool {
         class: RequestClass,
     ) -> Result<StreamPermit, AttemptError> {
         let class_pool = &self.classes[class as usize];
-        let _guard = class_pool.connect_lock.lock().await;
+        let guard = Arc::clone(&class_pool.connect_lock).lock_owned().await;
         if let Some(permit) = self.try_acquire(class) {
             return Ok(permit);
         }
@@ -316,14 +316,26 @@ impl ConnPool {
                 return Err(AttemptError::Connection(ConnectionError { reason, server: None }));
             }
         }
-        let connecting = self.runtime.spawn(connect(Arc::clone(self), class));
-        let connected = connecting.await.unwrap_or_else(|error| {
-            Err(ConnectionError {
-                reason: error.to_string(),
-                server: None,
-            })
+        // The attempt continues if its request times out or is cancelled, so it keeps the lock until it has ended.
+        let pool = Arc::clone(self);
+        let connecting = self.runtime.spawn(async move {
+            let _guard = guard;
+            pool.add_connection(class, server).await
         });
-        let conn = match connected {
+        connecting.await.unwrap_or_else(|error| {
+            let reason = error.to_string();
+            Err(AttemptError::Connection(ConnectionError { reason, server: None }))
+        })
+    }
+
+    /// Opens a connection for `class` and acquires a permit on it. Borrows a permit if that fails.
+    async fn add_connection(
+        self: &Arc<Self>,
+        class: RequestClass,
+        server: Option<RaftId>,
+    ) -> Result<StreamPermit, AttemptError> {
+        let class_pool = &self.classes[class as usize];
+        let conn = match connect(Arc::clone(self), class).await {
             Ok(conn) => Arc::new(conn),
             Err(error) => {
                 let (at, reason) = (Instant::now(), error.reason.clone());
@@ -331,6 +343,7 @@ impl ConnPool {
                 return self.borrow(class).ok_or(AttemptError::Connection(error));
             }
         };
+        *class_pool.last_failure.lock() = None;
         let permit = self.permit_on(&conn);
         let mut opened = self.opened.lock();
         opened.retain(|conn| conn.strong_count() > 0);

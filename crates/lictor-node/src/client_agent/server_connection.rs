@@ -315,6 +315,7 @@ impl Upstream {
         let found = found.ok().and_then(Result::ok).and_then(|server| *server);
         let unknown = || NotSentReason::Unreachable(self.explain_missing_server());
         let server = found.ok_or_else(unknown)?;
+        let address = self.peers.address_of(server).unwrap_or_default();
         let opened = tokio::select! {
             opened = self.peers.open_bulk_stream(server, rpc_kind::AGENT_TUNNEL, &[]) => opened,
             () = self.server_changed(server) => return Err(NotSentReason::Timeout),
@@ -326,10 +327,10 @@ impl Upstream {
                 // bytes before sending a request.
                 match tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.wait_for_data()).await {
                     Ok(Ok(())) => Ok((server, stream)),
-                    Ok(Err(_)) => Err(NotSentReason::Unreachable(
-                        "the server closed the new connection; if it is at its connection limit, raise its open file limit"
-                            .to_owned(),
-                    )),
+                    Ok(Err(_)) => Err(NotSentReason::Unreachable(format!(
+                        "the server at {address} closed the new connection; if it is at its connection limit, raise its \
+                         open file limit"
+                    ))),
                     Err(_) => Err(NotSentReason::Timeout),
                 }
             }
