@@ -299,24 +299,7 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         std::future::pending().await
     };
     let registration = StreamRegistration::new(&shared.incoming, ((remote.role, from), stream_kind));
-    let served = async {
-        if stream_kind == StreamKind::Rpc {
-            return rpc::serve(
-                stream,
-                handler,
-                &remote,
-                &local.limits,
-                record_contact,
-                &shared.closing,
-            )
-            .await;
-        }
-        let on_message = |message| {
-            record_contact();
-            handler.on_raft_message(from, message);
-        };
-        raft_stream::receive(stream, &local.limits, on_message).await
-    };
+    let served = receive(shared, stream, stream_kind, &remote, record_contact);
     let reason = tokio::select! {
         biased;
         reason = registration.replaced.run_until_cancelled(served) => reason,
@@ -330,6 +313,25 @@ async fn serve(shared: &Shared, stream: Stream, stream_kind: StreamKind, remote:
         |error| error.to_string(),
     );
     debug!(peer = %remote.identity.name, address = %remote.socket, raft_id = from.0, ?stream_kind, reason = %reason, "inbound peer connection closed");
+}
+
+/// Passes the RPCs or Raft messages of a persistent stream to the handler, until the stream closes.
+async fn receive(
+    shared: &Shared,
+    stream: Stream,
+    stream_kind: StreamKind,
+    remote: &Arc<RemotePeer>,
+    record_contact: impl Fn() + Send + Sync,
+) -> io::Error {
+    let (handler, limits) = (&*shared.local.handler, &shared.local.limits);
+    if stream_kind == StreamKind::Rpc {
+        return rpc::serve(stream, handler, remote, limits, record_contact, &shared.closing).await;
+    }
+    let on_message = |message| {
+        record_contact();
+        handler.on_raft_message(remote.identity.raft_id, message);
+    };
+    raft_stream::receive(stream, limits, on_message).await
 }
 
 /// The connection budget has no room for a connection.
