@@ -7,8 +7,8 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, InvalidMessage};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
@@ -130,7 +130,12 @@ async fn connect_tls(
         cause,
     })?;
     let stream = TlsConnector::from(Arc::clone(tls)).connect(name, stream).await;
-    stream.map_err(TransportError::Tls)
+    stream.map_err(
+        |error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+            Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => TransportError::NotTls,
+            _ => TransportError::Tls(error),
+        },
+    )
 }
 
 async fn handshake<S>(stream: S) -> Result<SendRequest<RequestBody>, TransportError>
@@ -152,14 +157,30 @@ mod tests {
 
     use super::*;
 
+    const REJECTION: &[u8] =
+        b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+
     #[tokio::test]
     async fn rejection_that_precedes_the_request_is_its_response() {
         let (client, mut server) = tokio::io::duplex(1024);
-        let rejection = b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
-        server.write_all(rejection).await.unwrap();
+        server.write_all(REJECTION).await.unwrap();
 
         let sent = send(None, Request::new(RequestBody::default()), handshake(client)).await;
 
         assert_eq!(sent.unwrap().0.status(), 429);
+    }
+
+    #[tokio::test]
+    async fn plain_response_to_a_tls_handshake_is_explained() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut server, _) = listener.accept().await.unwrap();
+        server.write_all(REJECTION).await.unwrap();
+        let config = ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty());
+
+        let connected = connect_tls(client, &Arc::new(config.with_no_client_auth()), "localhost").await;
+
+        let error = connected.unwrap_err().to_string();
+        assert!(error.ends_with("is at a connection limit"), "{error}");
     }
 }

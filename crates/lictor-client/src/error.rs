@@ -90,6 +90,11 @@ pub enum TransportError {
     /// The TLS handshake failed.
     #[error("tls: {0}")]
     Tls(io::Error),
+    /// The server responded to the TLS handshake with something else, such as a plain HTTP response.
+    #[error(
+        "tls: the response is not TLS; either this is not an HTTPS port, or the server is at a connection limit"
+    )]
+    NotTls,
     /// The path of a forwarded request is invalid after the base path is prepended.
     #[error("invalid request path {target}: {cause}")]
     InvalidPath {
