@@ -217,6 +217,7 @@ const NODE_MODULES: &[&str] = &[
     "connected_agents",
     "published_state",
     "transport",
+    "value_repair",
     "read",
     "write",
     "session",

@@ -18,7 +18,7 @@ use crate::{FAST_PROMOTION_HCL, TIMEOUT, with_cluster};
 const KEYS: usize = 200;
 /// The number of the key at which the tests truncate or corrupt a log.
 const MIDDLE: usize = KEYS / 2;
-pub(crate) const REPAIRED: &str = "resyncing as a learner under a new Raft ID";
+pub(crate) const REPAIRED: &str = "rejoining as a learner under a new Raft ID";
 
 fn key(number: usize) -> String {
     format!("data/{number:03}")
@@ -119,7 +119,7 @@ fn corrupt_sst_files(server: &Server, subdir: &str) -> Result<()> {
     Ok(())
 }
 
-fn raft_id(server: &Server) -> Result<String> {
+pub(crate) fn raft_id(server: &Server) -> Result<String> {
     let text = fs::read_to_string(server.data_dir().join("FORMAT"))?;
     let line = text.lines().find(|line| line.starts_with("raft_id="));
     Ok(line.context("FORMAT has no Raft ID")?.to_owned())
@@ -364,7 +364,7 @@ fn corrupt_watermark_file_is_rebuilt() -> Result<()> {
 
 /// Takes a minute, which is the interval between the leader's consistency checks.
 #[test]
-fn waiting_query_returns_when_its_server_resyncs_a_wrong_value() -> Result<()> {
+fn server_with_a_wrong_value_is_rebuilt_after_the_consistency_check() -> Result<()> {
     /// The CRC-32C polynomial. Adding it to any bytes leaves their checksum valid.
     const POLYNOMIAL: [u8; 5] = [0xf1, 0x76, 0xec, 0x05, 0x01];
     const VALUE: &[u8; 5] = b"right";
@@ -392,21 +392,16 @@ fn waiting_query_returns_when_its_server_resyncs_a_wrong_value() -> Result<()> {
             written?;
             Ok(Some(read(server)?).filter(|response| response.body == changed))
         })?;
-        let index = wrong.index()?;
+        let (index, old_id) = (wrong.index()?, raft_id(server)?);
 
         let query = server.spawn_get(format!("{target}&stale&index={index}&wait=10m"));
 
+        // The restart closes the connection, so the client cannot keep waiting with the wrong value.
         let response = query.join().ok().context("the client thread panicked")?;
-        let response = response.context("the query did not return")?;
-        ensure!(
-            server.log().contains("local state is corrupt"),
-            "the query returned before the resync"
-        );
-        ensure!(
-            response.body == VALUE && response.index()? == index,
-            "{}",
-            response.text()
-        );
-        Ok(())
+        ensure!(response.is_err(), "the query returned before the rebuild");
+        let response = read(server)?;
+        ensure!(response.body == VALUE && response.index()? == index, "{}", response.text());
+        ensure!(server.log().contains(REPAIRED) && raft_id(server)? != old_id);
+        await_voters(cluster, &[0, 1, 2])
     })
 }

@@ -1,16 +1,19 @@
-//! Large values on disk: restarts, garbage collection, upgrades and corrupt blob files.
+//! Large values on disk: restarts, garbage collection, upgrades, and the repair of corrupt values.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use lictor_tests::{Rng, Server, ServerOptions, run_binary, skip, wait_until};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use lictor_tests::{Cluster, Rng, Server, ServerOptions, run_binary, skip, wait_until};
 use rustix::process::Signal;
+use serde_json::json;
 
-use crate::corruption::REPAIRED;
+use crate::corruption::{REPAIRED, raft_id};
 use crate::server_maintenance::await_voters;
-use crate::{TIMEOUT, with_cluster};
+use crate::{FAST_PROMOTION_HCL, TIMEOUT, with_cluster};
 
 const KEYS: u64 = 32;
 const VALUE_BYTES: u64 = 64 << 10;
@@ -63,9 +66,13 @@ fn blob_files(server: &Server) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Flips a bit in the stored value of key 0.
-fn corrupt_first_value(server: &Server) -> Result<()> {
-    let part = &value(0, 0)[1000..1032];
+/// Waits until the first value of `key` is in a blob file, and flips one of its bits.
+fn corrupt(server: &Server, key: u64) -> Result<()> {
+    wait_until("the value to reach a blob file", TIMEOUT, || flip_bit(server, key).map(Some))
+}
+
+fn flip_bit(server: &Server, key: u64) -> Result<()> {
+    let part = &value(key, 0)[1000..1032];
     for path in blob_files(server)? {
         if let Some(at) = fs::read(&path)?
             .windows(part.len())
@@ -87,6 +94,39 @@ fn ensure_read_fails(server: &Server, key: u64) -> Result<()> {
         response.status
     );
     Ok(())
+}
+
+fn await_metric(server: &Server, name: &str, expected: usize) -> Result<()> {
+    wait_until(&format!("{name} to be {expected}"), TIMEOUT, || {
+        Ok((server.metric(name)? == expected).then_some(()))
+    })
+}
+
+/// Checks that no server was rebuilt, and that each has intact copies of its own: it reads them after a restart, with
+/// the others down.
+fn ensure_healed(cluster: &mut Cluster, raft_ids: &[String]) -> Result<()> {
+    for number in cluster.all() {
+        let server = cluster.server_mut(number);
+        ensure!(!server.log().contains(REPAIRED) && raft_id(server)? == raft_ids[number], "server {number} was rebuilt");
+        stop(server)?;
+    }
+    for number in cluster.all() {
+        let server = cluster.server_mut(number);
+        server.relaunch()?;
+        for key in 0..4 {
+            let response = wait_until("a response", TIMEOUT, || server.get(&format!("/v1/kv/large/{key}?raw&stale")).map(Some))?;
+            ensure!(response.body == value(key, 0), "server {number}, key {key}: status {}", response.status);
+        }
+        server.kill()?;
+    }
+    Ok(())
+}
+
+/// Writes four values, and returns the Raft ID of each server.
+fn write_to_all(cluster: &Cluster) -> Result<Vec<String>> {
+    write(cluster.server(0), 0..4, 0)?;
+    cluster.await_convergence(&cluster.all())?;
+    cluster.all().into_iter().map(|number| raft_id(cluster.server(number))).collect()
 }
 
 fn doctor(server: &Server) -> Result<String> {
@@ -130,13 +170,13 @@ fn single_server_serves_its_other_keys_when_values_are_corrupt_or_missing() -> R
         let server = cluster.server_mut(0);
         write(server, 0..4, 0)?;
         stop(server)?;
-        corrupt_first_value(server)?;
+        corrupt(server, 0)?;
         start(server)?;
 
         ensure_read_fails(server, 0)?;
         ensure_values(server, 1..4, 0)?;
         ensure!(server.metric("lictor_values_read_errors_total")? > 0);
-        ensure!(doctor(server)?.contains("has corrupt or missing values"));
+        ensure!(doctor(server)?.contains("No server can read 1 corrupt value (\"large/0\")"));
 
         stop(server)?;
         blob_files(server)?.into_iter().try_for_each(fs::remove_file)?;
@@ -150,81 +190,167 @@ fn single_server_serves_its_other_keys_when_values_are_corrupt_or_missing() -> R
         stop(server)?;
         start(server)?;
         ensure_values(server, 0..3, 1)?;
-        wait_until("the finding to be cleared", TIMEOUT, || {
-            Ok((server.metric("lictor_values_corrupt")? == 0).then_some(()))
-        })
+        await_metric(server, "lictor_values_corrupt", 0)
     })
 }
 
 #[test]
-fn server_with_a_corrupt_value_repairs_itself_once_the_others_have_a_quorum() -> Result<()> {
+fn corrupt_value_is_readable_once_it_is_written_again() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let raft_ids = write_to_all(cluster)?;
+        let server = cluster.server(0);
+        let index = server.get("/v1/kv/large/?keys")?.index()?;
+        for key in 0..3 {
+            corrupt(server, key)?;
+        }
+        ensure_read_fails(server, 0)?;
+
+        write(server, [0], 0)?;
+        ensure!(server.put("/v1/kv/large/1?flags=7", value(1, 0))?.is_true());
+        let set = json!([{"KV": {"Verb": "set", "Key": "large/2", "Value": STANDARD.encode(value(2, 0))}}]);
+        ensure!(server.put("/v1/txn", set.to_string())?.status == 200);
+
+        ensure_values(server, 0..4, 0)?;
+        ensure!(server.get("/v1/kv/large/0")?.index()? < index, "an equal write changed the key's index");
+        await_metric(server, "lictor_values_corrupt", 0)?;
+        ensure_healed(cluster, &raft_ids)
+    })
+}
+
+#[test]
+fn read_of_a_corrupt_value_succeeds_with_the_copy_of_a_peer() -> Result<()> {
     with_cluster(3, |cluster| {
-        write(cluster.server(0), 0..4, 0)?;
-        ensure_values(cluster.server(0), 0..4, 0)?;
-        stop(cluster.server_mut(0))?;
-        corrupt_first_value(cluster.server(0))?;
-        start(cluster.server_mut(0))?;
-        cluster.server_mut(2).kill()?;
-        cluster.await_leader(&[0, 1])?;
+        let raft_ids = write_to_all(cluster)?;
+        let follower = cluster.others(cluster.await_leader(&cluster.all())?)[0];
+        let server = cluster.server(follower);
+        corrupt(server, 0)?;
 
-        ensure_read_fails(cluster.server(0), 0)?;
+        ensure_values(server, 0..4, 0)?;
 
-        wait_until("the repair to be postponed", TIMEOUT, || {
-            Ok(cluster
-                .server(0)
-                .log()
-                .contains("postponing the repair")
-                .then_some(()))
-        })?;
-        write(cluster.server(0), [4], 0)?;
-        cluster.server_mut(2).relaunch()?;
-        wait_until("the server to repair itself", TIMEOUT, || {
-            Ok(cluster.server(0).log().contains(REPAIRED).then_some(()))
-        })?;
-        cluster.await_ready()?;
-        await_voters(cluster, &[0, 1, 2])?;
-        ensure!(
-            cluster
-                .server(0)
-                .data_dir()
-                .join("corrupt/values/CURRENT")
-                .exists()
-        );
-        ensure_values(cluster.server(0), 0..5, 0)
+        ensure!(server.metric("lictor_values_repaired_total")? == 1);
+        ensure!(server.metric("lictor_values_fetched_bytes_total")? as u64 <= 2 * VALUE_BYTES);
+        ensure!(doctor(server)?.contains("has repaired 1 corrupt value"));
+        ensure_healed(cluster, &raft_ids)
     })
 }
 
 #[test]
-fn leader_with_a_corrupt_value_lets_another_server_send_the_snapshot() -> Result<()> {
+fn every_kind_of_read_repairs_a_corrupt_value() -> Result<()> {
+    // The scrub is disabled, because it would find the other corrupt values before the reads do.
+    Cluster::new(3, 3)?.with_hcl("storage { scrub_bytes_per_second = 0 }").run_test(|cluster| {
+        cluster.start()?;
+        let leader = cluster.await_leader(&cluster.all())?;
+        let (server, follower) = (cluster.server(leader), cluster.server(cluster.others(leader)[0]));
+        write(server, 0..8, 0)?;
+        let get = |key| json!({"KV": {"Verb": "get", "Key": format!("large/{key}")}});
+        let with_write = |key| json!([get(key), {"KV": {"Verb": "set", "Key": "other"}}]).to_string();
+        let reads = [
+            (server, "GET", "/v1/kv/large/0", String::new()),
+            (server, "GET", "/v1/kv/large/1?recurse", String::new()),
+            (server, "GET", "/v1/kv/large/2?index=1&wait=1s", String::new()),
+            (server, "PUT", "/v1/txn", json!([get(3)]).to_string()),
+            (server, "PUT", "/v1/txn", with_write(4)),
+            (follower, "PUT", "/v1/txn", with_write(5)),
+        ];
+        for (key, (via, method, target, body)) in (0..).zip(reads) {
+            corrupt(server, key)?;
+
+            let response = via.client().request(method, target, &[], body.as_bytes())?;
+
+            let is_right = response.text().contains(&STANDARD.encode(value(key, 0)));
+            ensure!(response.status == 200 && is_right, "read {key}: status {}", response.status);
+            ensure!(server.metric("lictor_values_repaired_total")? as u64 == key + 1, "read {key}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn three_servers_with_different_corrupt_values_heal_without_a_membership_change() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let raft_ids = write_to_all(cluster)?;
+        for number in cluster.all() {
+            corrupt(cluster.server(number), number as u64)?;
+        }
+
+        for number in cluster.all() {
+            let snapshot = cluster.server(number).get("/v1/snapshot?stale")?;
+            ensure!(snapshot.status == 200 && snapshot.body.len() as u64 > 4 * VALUE_BYTES);
+            ensure_values(cluster.server(number), 0..4, 0)?;
+        }
+
+        ensure_healed(cluster, &raft_ids)
+    })
+}
+
+#[test]
+fn leader_with_a_corrupt_value_sends_a_snapshot_to_a_new_server() -> Result<()> {
     with_cluster(2, |cluster| {
-        let leader = cluster.await_leader(&[0, 1])?;
-        write(cluster.server(leader), 0..4, 0)?;
-        wait_until("the value to reach a blob file", TIMEOUT, || {
-            corrupt_first_value(cluster.server(leader)).map(Some)
-        })?;
+        let mut raft_ids = write_to_all(cluster)?;
+        for number in cluster.all() {
+            corrupt(cluster.server(number), number as u64)?;
+        }
 
         let added = cluster.add_server()?;
         cluster.launch(added)?;
 
-        wait_until("the server to repair itself", TIMEOUT, || {
-            Ok(cluster.server(leader).log().contains(REPAIRED).then_some(()))
-        })?;
         cluster.await_ready()?;
         await_voters(cluster, &[0, 1, added])?;
-        ensure_values(cluster.server(leader), 0..4, 0)
+        raft_ids.push(raft_id(cluster.server(added))?);
+        for number in cluster.all() {
+            ensure_values(cluster.server(number), 0..4, 0)?;
+        }
+        ensure_healed(cluster, &raft_ids)
     })
 }
 
 #[test]
-fn server_starts_unrepaired_if_its_repair_of_values_finds_no_leader() -> Result<()> {
-    let server = Server::start_with(ServerOptions {
-        env: vec![(
-            "LICTOR_CORRUPTION".to_owned(),
-            "unreadable values: test".to_owned(),
-        )],
-        ..ServerOptions::default()
-    })?;
-    write(&server, [0], 0)
+fn scrub_repairs_values_that_nobody_reads() -> Result<()> {
+    let hcl = format!("storage {{ scrub_interval = \"1s\" }}\n{FAST_PROMOTION_HCL}");
+    Cluster::new(3, 3)?.with_hcl(&hcl).run_test(|cluster| {
+        cluster.start()?;
+        let raft_ids = write_to_all(cluster)?;
+        stop(cluster.server_mut(2))?;
+        fs::remove_dir_all(cluster.server(2).data_dir().join("values"))?;
+        start(cluster.server_mut(2))?;
+        await_metric(cluster.server(2), "lictor_values_repaired_total", 4)?;
+
+        corrupt(cluster.server(0), 3)?;
+
+        await_metric(cluster.server(0), "lictor_values_repaired_total", 1)?;
+        ensure!(cluster.server(0).metric("lictor_values_scrub_age_seconds")? < 60);
+        ensure!(doctor(cluster.server(1))?.contains("Last complete scrub of the values on disk: "));
+        ensure_healed(cluster, &raft_ids)
+    })
+}
+
+#[test]
+fn repair_waits_for_the_only_server_with_an_intact_copy() -> Result<()> {
+    with_cluster(3, |cluster| {
+        write_to_all(cluster)?;
+        for (number, key) in [(0, 0), (1, 0), (0, 1), (1, 1), (2, 1)] {
+            corrupt(cluster.server(number), key)?;
+        }
+        stop(cluster.server_mut(2))?;
+        cluster.await_leader(&[0, 1])?;
+
+        ensure_read_fails(cluster.server(0), 0)?;
+
+        ensure!(cluster.server(0).metric("lictor_values_lost")? == 0);
+        ensure!(doctor(cluster.server(0))?.contains("has not yet repaired"));
+        start(cluster.server_mut(2))?;
+        for number in [0, 1] {
+            await_metric(cluster.server(number), "lictor_values_repaired_total", 1)?;
+            await_metric(cluster.server(number), "lictor_values_lost", 1)?;
+        }
+        ensure!(doctor(cluster.server(0))?.contains("No server can read 1 corrupt value (\"large/1\")"));
+        write(cluster.server(0), [1], 0)?;
+        for number in cluster.all() {
+            await_metric(cluster.server(number), "lictor_values_corrupt", 0)?;
+            ensure_values(cluster.server(number), 0..4, 0)?;
+        }
+        Ok(())
+    })
 }
 
 #[test]

@@ -38,6 +38,11 @@ impl ValueStore for SpillFile {
         Ok(offset)
     }
 
+    fn repair(&self, _stub: &ValueStub, _value: &[u8]) -> Result<(), ValueError> {
+        // The file is short-lived, and a corrupt value fails the command that reads it.
+        Ok(())
+    }
+
     fn get_cached(&self, _stub: &ValueStub) -> Option<Bytes> {
         None
     }

@@ -336,6 +336,10 @@ pub struct StorageSettings {
     pub large_value_min_bytes: usize,
     /// Capacity of the cache in bytes. If `None`, the server derives it from its memory limit.
     pub value_cache_bytes: Option<usize>,
+    /// Length of the values that the scrub reads per second. 0 disables the scrub.
+    pub scrub_bytes_per_second: u64,
+    /// Least time between the starts of two scrubs.
+    pub scrub_interval: Duration,
 }
 
 /// Configurable size, rate and time limits.

@@ -588,6 +588,11 @@ const STORAGE: &[Key] = &[
         "size in bytes from which a server keeps a KV value [on disk](../operations/cluster.md#large-values) instead of in memory, \
          at least 1 (Lictor extension)")
         .default("4096"),
+    key("scrub_bytes_per_second", Int,
+        "rate at which a server [checks its values on disk](../operations/cluster.md#scrubbing-and-repair) for corruption; \
+         0 disables the scrub (Lictor extension)")
+        .default("1048576"),
+    key("scrub_interval", Duration, "least time between the starts of two scrubs (Lictor extension)").default("1h"),
     key("value_cache_bytes", Int, "size in bytes of the cache for the values on disk (Lictor extension)")
         .default_description("256 MiB, or an eighth of the memory limit if that is less"),
 ];

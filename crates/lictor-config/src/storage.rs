@@ -4,7 +4,7 @@ use crate::merged_config::MergedConfig;
 use crate::resolve_settings::Result;
 use crate::runtime_config::StorageSettings;
 
-/// Upper bound for both settings.
+/// Upper bound for all sizes.
 const MAX_BYTES: usize = 1 << 40;
 
 pub(crate) fn resolve_storage(merged: &MergedConfig) -> Result<StorageSettings> {
@@ -15,6 +15,8 @@ pub(crate) fn resolve_storage(merged: &MergedConfig) -> Result<StorageSettings> 
             .int(CACHE)
             .map(|_| merged.number(CACHE, (0, MAX_BYTES)))
             .transpose()?,
+        scrub_bytes_per_second: merged.number("storage.scrub_bytes_per_second", (0, MAX_BYTES as u64))?,
+        scrub_interval: merged.duration("storage.scrub_interval")?,
     })
 }
 

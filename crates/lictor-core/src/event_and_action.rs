@@ -48,15 +48,8 @@ pub enum Event {
     SnapshotPinned(u64, LogPosition, Membership),
     /// The follower has started to fetch the Raft snapshot with this ID.
     SnapshotFetchStarted(u64),
-    /// The transfer of the Raft snapshot with this ID has ended; `true` means success. Also sent, with
-    /// `false`, if [`Action::PinSnapshot`] fails.
+    /// The transfer of the Raft snapshot with this ID has ended; `true` means success.
     SnapshotFetchFinished(u64, bool),
-    /// The consistency check found that the hash of this server's state machine differs from the hash that a
-    /// quorum of voters reported.
-    StateMismatch,
-    /// This server's state machine failed the consistency check and has now been replaced with a copy from
-    /// another server.
-    Resynced,
     /// A request to transfer leadership to the given server, or to the most up-to-date voter if `None`.
     TransferLeadership(Option<RaftId>),
     /// A request for this server's view of cluster health.
@@ -101,9 +94,6 @@ pub enum Action {
     PinSnapshot(u64, RaftId),
     /// Free the Raft snapshot with this ID, which the leader retained in memory for a lagging follower.
     UnpinSnapshot(u64),
-    /// Replace this server's state machine, because it failed the consistency check. Stop applying entries,
-    /// fetch a copy from another server, then send [`Event::Resynced`].
-    Resync,
     /// Respond to [`Event::QueryHealth`].
     ReportHealth(HealthCallback, Box<ClusterHealth>),
     /// Free the expiry timers after this server has lost leadership, on a thread where that does not delay

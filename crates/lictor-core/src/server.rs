@@ -76,9 +76,6 @@ pub struct Server<R: LogReader> {
     epoch: LeadershipEpoch,
     leader_state: LeaderState,
     acl: AclTasks,
-    /// Whether this server's state machine failed the consistency check and is being replaced with a copy
-    /// from another server.
-    is_resyncing: bool,
     stopping_since: Option<Duration>,
     batcher: ProposalBatcher,
     window: ProposalWindow,
@@ -159,7 +156,6 @@ impl<R: LogReader> Server<R> {
             epoch: LeadershipEpoch::default(),
             leader_state: LeaderState::default(),
             acl: AclTasks::default(),
-            is_resyncing: false,
             stopping_since: None,
             batcher: ProposalBatcher::default(),
             window: ProposalWindow::default(),
@@ -328,15 +324,6 @@ impl<R: LogReader> Server<R> {
                     self.step_raft(Input::SnapshotSent { to, ok });
                 }
             }
-            Event::StateMismatch => {
-                self.is_resyncing = true;
-                if self.no_op.is_some() {
-                    self.start_new_epoch(Role::NoLeader);
-                }
-                self.actions.push(Action::Resync);
-                self.transfer(None);
-            }
-            Event::Resynced => self.is_resyncing = false,
             Event::TransferLeadership(to) => self.transfer(to),
             Event::QueryHealth(callback) => self
                 .actions
@@ -451,7 +438,6 @@ impl<R: LogReader> Server<R> {
         let leader_state = &mut self.leader_state;
         if self.role == Role::NoLeader
             && applied >= no_op
-            && !self.is_resyncing
             && !leader_state.is_arm_requested
         {
             leader_state.is_arm_requested = true;

@@ -20,8 +20,8 @@
 //!
 //! 1. Building blocks: `busy_poll`, `clock`, `node_identity`, `mailbox`, `metrics`.
 //! 2. `published_state`, the published state and Raft status, and `transport`, the connections to other servers.
-//! 3. One module per subject, whose types own its state and logic: `read`, `write`, `session`, `lock_queue`,
-//!    `state_hash_check`, `snapshot`, `membership`, `keyring`, `event_broadcast`, `client_agent`.
+//! 3. One module per subject, whose types own its state and logic: `value_repair`, `read`, `write`, `session`,
+//!    `lock_queue`, `state_hash_check`, `snapshot`, `membership`, `keyring`, `event_broadcast`, `client_agent`.
 //! 4. `subsystem_wiring` connects the subjects, and `pipeline`, `peer_handler` and `metrics_export` call them.
 //! 5. `node` is the public facade, and `sim_node` runs it without threads for the simulator.
 
@@ -49,6 +49,7 @@ mod snapshot;
 mod state_hash_check;
 mod subsystem_wiring;
 mod transport;
+mod value_repair;
 mod write;
 
 pub use busy_poll::BusyPoll;
@@ -78,6 +79,7 @@ pub use node_identity::Identity;
 pub use peer_handler::PeerHandler;
 pub use pipeline::mem_checkpoint::MemCheckpoint;
 pub use pipeline::{InitialState, StartError};
+pub use published_state::rebuild_request::RebuildReason;
 pub use published_state::{RPC_HOLD_TIMEOUT, Status};
 pub use read::{Consistency, ReadError, ReadMeta};
 pub use session::RenewalAuthorizer;
@@ -89,4 +91,5 @@ pub use snapshot::restore_error::RestoreError;
 pub use snapshot::staging_dir::SnapshotUpload;
 pub use state_hash_check::ConsistencyReport;
 pub use transport::peer_transport::PeerTransport;
+pub use value_repair::scrub::ScrubSettings;
 pub use write::Precondition;

@@ -114,6 +114,7 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
             .unwrap_or_default(),
         encoder,
     );
+    subsystems.values.encode_metrics(encoder);
     encode_peers(transport, encoder, &membership);
     proposer.quota.encode_metrics(&replica.view(), encoder);
     encoder.gauge(
@@ -225,11 +226,6 @@ fn encode_values(stats: &ValueStoreStats, encoder: &mut MetricsEncoder) {
         "lictor.values.cache_misses_total",
         "Total number of reads of a value on disk that the cache did not serve.",
         stats.cache_misses,
-    );
-    encoder.gauge(
-        "lictor.values.corrupt",
-        "1 if a value on disk is known to be corrupt or missing, otherwise 0.",
-        stats.is_corrupt.into(),
     );
     encoder.gauge(
         "lictor.values.garbage_bytes",

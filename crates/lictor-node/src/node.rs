@@ -42,6 +42,7 @@ use crate::published_state::Replica;
 use crate::session::RenewalAuthorizer;
 use crate::state_hash_check::run_consistency_checks;
 use crate::subsystem_wiring::Subsystems;
+use crate::value_repair::scrub::{ScrubSettings, run_scrubber};
 use crate::write::Precondition;
 use crate::write::pending_proposals::ResultDetail;
 
@@ -233,6 +234,12 @@ impl Node {
         // Setting the backlog handles cannot fail, because the pipeline starts only once.
         let _ = self.inner.backlogs.set(pipeline.backlogs());
         Ok(pipeline)
+    }
+
+    /// Returns the task that scrubs this server's stored values and retries failed repairs. Run it once, after
+    /// [`Self::start`]. It ends when the node stops.
+    pub fn scrub_values(&self, settings: ScrubSettings) -> impl Future<Output = ()> + Send + use<> {
+        run_scrubber(Arc::downgrade(&self.subsystems().values), settings)
     }
 
     /// Makes this server create the built-in ACL policies and tokens, and reap expired tokens, whenever it is

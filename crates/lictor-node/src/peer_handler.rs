@@ -220,7 +220,7 @@ impl Handler for PeerHandler {
         match kind {
             // A peer with another cluster version may encode the state differently, so its hashes are not
             // comparable.
-            rpc_kind::STATE_HASH | rpc_kind::RESYNC if from.max_cluster_version != CLUSTER_VERSION_MAX => {
+            rpc_kind::STATE_HASH | rpc_kind::STATE_MISMATCH if from.max_cluster_version != CLUSTER_VERSION_MAX => {
                 empty_response()
             }
             rpc_kind::PROPOSE => Box::pin(async move {
@@ -258,7 +258,11 @@ impl Handler for PeerHandler {
             rpc_kind::STATE_HASH => {
                 Box::pin(async move { subsystems.consistency.handle_state_hash(body).await })
             }
-            rpc_kind::RESYNC => Box::pin(ready(subsystems.consistency.handle_resync(body))),
+            rpc_kind::STATE_MISMATCH => Box::pin(ready(subsystems.consistency.handle_mismatch(body))),
+            rpc_kind::FETCH_VALUE => respond(body, |request| async move {
+                subsystems.values.handle_fetch(request).await
+            }),
+            rpc_kind::VALUE_HEALTH => Box::pin(ready(subsystems.values.health().encode_to_vec().into())),
             rpc_kind::BROADCAST => {
                 subsystems.broadcasts.handle_broadcast(body);
                 empty_response()
@@ -284,9 +288,6 @@ impl Handler for PeerHandler {
         match kind {
             rpc_kind::RAFT_SNAPSHOT => {
                 Box::pin(Arc::clone(&subsystems.raft_snapshots).send(from.identity.raft_id, head, stream))
-            }
-            rpc_kind::FETCH_STATE => {
-                Box::pin(Arc::clone(&subsystems.consistency).send_state(from.identity.raft_id, head, stream))
             }
             rpc_kind::SNAPSHOT_STAGE | rpc_kind::SNAPSHOT_RESTORE | rpc_kind::SNAPSHOT_FETCH => {
                 Box::pin(Arc::clone(&subsystems.restorer).handle_stream(from, kind, head, stream))

@@ -3,6 +3,7 @@
 
 pub(crate) mod disk_monitor;
 pub(crate) mod raft_status;
+pub(crate) mod rebuild_request;
 pub(crate) mod value_loading;
 
 use std::convert::Infallible;
@@ -25,6 +26,7 @@ use crate::metrics::Metrics;
 use crate::node_identity::Identity;
 use crate::published_state::disk_monitor::DiskMonitor;
 use crate::published_state::raft_status::RaftStatus;
+use crate::published_state::rebuild_request::RebuildRequest;
 
 /// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
 pub const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
@@ -68,6 +70,7 @@ pub(crate) struct Replica {
     pub(crate) membership: ArcSwap<ClusterMembership>,
     pub(crate) raft_status: RaftStatus,
     pub(crate) disk: DiskMonitor,
+    pub(crate) rebuild: RebuildRequest,
     /// Holds the large values. Set when the pipeline starts, unless they stay in memory.
     pub(crate) value_store: OnceLock<Arc<dyn ValueStore>>,
     /// The highest log position served to readers. Set when the pipeline starts.
@@ -132,6 +135,7 @@ impl Replica {
             membership: ArcSwap::default(),
             raft_status: RaftStatus::new(),
             disk: DiskMonitor::default(),
+            rebuild: RebuildRequest::default(),
             value_store: OnceLock::new(),
             read_watermark: OnceLock::new(),
             watches,

@@ -44,10 +44,6 @@ pub enum ReadError {
     /// No leader confirmed the read before the timeout.
     #[error("No cluster leader")]
     NoLeader,
-    /// This server's state machine failed the consistency check and has not yet been replaced with a copy
-    /// from another server.
-    #[error("this server is resyncing its state after a failed consistency check; retry on another server")]
-    Resyncing,
     /// This server has applied entries that conflict with those of the cluster. An operator must repair it.
     #[error("this server's Raft log has diverged from the cluster's; retry on another server")]
     Diverged,
@@ -97,7 +93,7 @@ impl Reads {
     pub(crate) fn can_serve_lease_read(&self) -> bool {
         let raft_status = &self.replica.raft_status;
         raft_status.is_serving()
-            && !raft_status.is_quarantined()
+            && !raft_status.has_diverged()
             && raft_status.has_lease(|| self.replica.clock.now())
             && raft_status.has_applied_exposed()
     }
@@ -109,7 +105,7 @@ impl Reads {
     /// is acknowledged. It may lack committed entries that a follower has already applied.
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let raft_status = &self.replica.raft_status;
-        let is_serving = || raft_status.is_serving() && !raft_status.is_quarantined();
+        let is_serving = || raft_status.is_serving() && !raft_status.has_diverged();
         if !is_serving() {
             return false;
         }
@@ -125,7 +121,7 @@ impl Reads {
     /// usual case on a leader. Returns `None` if the caller must use [`Self::read`].
     pub(crate) fn try_read(&self, consistency: Consistency) -> Option<ReadMeta> {
         let raft_status = &self.replica.raft_status;
-        if raft_status.is_quarantined() {
+        if raft_status.has_diverged() {
             return None;
         }
         let is_ready = match consistency {
@@ -169,7 +165,6 @@ impl Reads {
         let from = now();
         let deadline = from + RPC_HOLD_TIMEOUT;
         let ready = async {
-            raft_status.wait_until_unquarantined().await;
             if consistency == Consistency::Stale {
                 // Box this rarely used, large future to keep the future of other reads small.
                 Box::pin(self.wait_for_stale_reads()).await?;
@@ -188,7 +183,6 @@ impl Reads {
         match ready {
             _ if raft_status.has_diverged() => Err(ReadError::Diverged),
             Ok(done) => done,
-            Err(_) if raft_status.is_quarantined() => Err(ReadError::Resyncing),
             Err(_) => Err(ReadError::NoLeader),
         }
     }

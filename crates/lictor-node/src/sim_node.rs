@@ -40,6 +40,8 @@ pub struct SimMember {
 impl SimMember {
     /// The kind of the RPC with which a leader begins its safety check.
     pub const PROBE: u16 = rpc_kind::PROBE;
+    /// The kind of the RPC that reads a stored value for another server.
+    pub const FETCH_VALUE: u16 = rpc_kind::FETCH_VALUE;
 
     /// Creates a server whose clock runs at `percent` of the simulated time (100 means no drift). The caller must then
     /// run [`Node::join_cluster`].

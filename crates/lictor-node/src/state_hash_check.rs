@@ -1,15 +1,14 @@
 //! Consistency check: compares the hashes of all servers' state machines. A server whose hash differs from
-//! the majority's replaces its state machine with a copy from another server (a "resync").
+//! the majority's is rebuilt from the others.
 //!
 //! ```text
 //! leader: proposes ComputeStateHash ──log──> every server hashes its state as of that entry, in the background
 //!         requests their hashes <───────────────┘
 //!         a quorum of voters agrees ──> notifies each server whose hash differs
-//! notified server: stops serving and applying ──> fetches the state from another server ──> resumes
+//! notified server: requests its rebuild ──> restarts ──> rejoins as a learner
 //! ```
 //! The hash is computed from a copy-on-write clone of the state, on a thread with a 20 % duty cycle, so it
-//! does not delay the apply stage and uses little CPU. A resync leaves the Raft log untouched: the server
-//! still has every entry that it acknowledged, and only the state derived from the entries was wrong.
+//! does not delay the apply stage and uses little CPU.
 //!
 //! The hash that a majority of voters reports counts as correct, even if the leader's hash differs. Otherwise
 //! a leader would spread its own corrupt data to all servers. If no hash has a majority, the leader only logs
@@ -21,16 +20,15 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_core::{ClusterMembership, Event, ProposeError};
-use lictor_peer::BulkStream;
+use lictor_core::{ClusterMembership, ProposeError};
 use lictor_proto::v1::{ComputeStateHash, StateHashReply, StateHashRequest};
 use lictor_proto::{CLUSTER_VERSION_MAX, Command, LogIndex, RaftId};
 use lictor_state::State;
 use prost::Message as _;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use crate::published_state::Replica;
-use crate::transport::state_stream::{SnapshotThrottle, stream_state};
+use crate::published_state::rebuild_request::RebuildReason;
 use crate::transport::{Transport, rpc_kind};
 use crate::write::Proposer;
 
@@ -47,8 +45,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The hashing thread sleeps for this multiple of the time that it works.
 const SLEEP_FACTOR: u32 = 4;
-/// Delay before retrying when no server provided its state.
-const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// SHA-256 hash of the contents of a server's state machine.
 type StateHash = [u8; 32];
@@ -77,8 +73,7 @@ struct HasherStatus {
 pub struct ConsistencyReport {
     /// Log index as of which the states were compared.
     pub index: LogIndex,
-    /// Servers whose state hash differs from that of a quorum of voters. Each was asked to replace its state
-    /// machine with a copy from another server.
+    /// Servers whose state hash differs from that of a quorum of voters. Each was notified.
     pub differing: Vec<RaftId>,
     /// Time that this server took to compute its state hash.
     pub duration: Duration,
@@ -155,8 +150,7 @@ pub(crate) async fn run_consistency_checks(weak: Weak<ConsistencyChecker>) {
     }
 }
 
-/// Runs consistency checks on the leader. If this server fails a check, replaces its state machine with a
-/// copy from another server.
+/// Runs consistency checks on the leader. If this server fails a check, requests its rebuild.
 #[derive(Debug)]
 pub(crate) struct ConsistencyChecker {
     replica: Arc<Replica>,
@@ -223,7 +217,7 @@ impl ConsistencyChecker {
     }
 
     /// Runs a consistency check, which compares the state hashes of all servers. A server whose hash differs
-    /// from that of a quorum of voters is asked to replace its state machine with a copy from another server.
+    /// from that of a quorum of voters is notified, and is then rebuilt.
     /// The leader also runs the check automatically, at most once a minute.
     pub(crate) async fn check_consistency(&self) -> Result<ConsistencyReport, ProposeError> {
         if !self.replica.raft_status.is_serving() {
@@ -293,20 +287,21 @@ impl ConsistencyChecker {
     /// Notifies each listed server that its state hash does not match the hash that a quorum of voters
     /// reported.
     async fn notify_mismatch(&self, index: LogIndex, hash: StateHash, differing: &[RaftId]) {
-        for &server in differing {
+        // This server stops at its own notification, so that comes last.
+        let (own, others): (Vec<RaftId>, Vec<_>) = differing.iter().partition(|id| **id == self.replica.me);
+        for server in others.into_iter().chain(own) {
             tracing::error!(
                 peer = self.replica.membership().name(server),
                 peer_id = %server,
                 %index,
-                "state hash of server differs from the quorum; requesting a resync"
+                "state hash of server differs from the quorum; requesting its rebuild"
             );
             let mismatch = StateHashRequest {
                 index: index.0,
                 expected_hash: hash.to_vec().into(),
-                min_index: 0,
             };
             if server == self.replica.me {
-                self.resync_on_mismatch(&mismatch);
+                self.rebuild_on_mismatch(&mismatch);
                 continue;
             }
             let Some(peers) = self.transport.peers() else {
@@ -314,7 +309,7 @@ impl ConsistencyChecker {
             };
             let body = mismatch.encode_to_vec().into();
             let result = peers
-                .call(server, rpc_kind::RESYNC, body, Instant::now() + CHECK_TIMEOUT)
+                .call(server, rpc_kind::STATE_MISMATCH, body, Instant::now() + CHECK_TIMEOUT)
                 .await;
             if let Err(error) = result {
                 // Do not retry now: the next consistency check detects the mismatch again.
@@ -346,95 +341,24 @@ impl ConsistencyChecker {
         .into()
     }
 
-    /// Handles [`rpc_kind::RESYNC`]: the leader reports that this server's state hash differs from the
+    /// Handles [`rpc_kind::STATE_MISMATCH`]: the leader reports that this server's state hash differs from the
     /// quorum's.
-    pub(crate) fn handle_resync(&self, body: Bytes) -> Bytes {
+    pub(crate) fn handle_mismatch(&self, body: Bytes) -> Bytes {
         if let Ok(mismatch) = StateHashRequest::decode(body) {
-            self.resync_on_mismatch(&mismatch);
+            self.rebuild_on_mismatch(&mismatch);
         }
         Bytes::new()
     }
 
-    /// Compares the local state hash at the given log index with the quorum's hash. If they differ, stops
-    /// serving reads and starts to fetch a copy of the state machine from another server.
-    fn resync_on_mismatch(&self, mismatch: &StateHashRequest) {
+    /// Compares the local state hash at the given log index with the quorum's hash. If they differ, requests a
+    /// rebuild.
+    fn rebuild_on_mismatch(&self, mismatch: &StateHashRequest) {
         let last = self.hasher.last();
         let is_mismatch = last
             .is_some_and(|own| own.index.0 == mismatch.index && own.hash[..] != mismatch.expected_hash[..]);
-        if !is_mismatch || mismatch.expected_hash.is_empty() || !self.replica.raft_status.quarantine() {
-            return;
-        }
-        tracing::error!(
-            index = mismatch.index,
-            "local state is corrupt: its hash differs from the quorum; not serving reads until it is \
-             resynced from another server"
-        );
-        self.replica.notify(Event::StateMismatch);
-    }
-
-    /// Fetches a copy of the state machine from any other server, and passes it to the apply stage to replace
-    /// the corrupt local one. `paused_at` yields the index at which the apply stage paused. Runs on the
-    /// transport's runtime.
-    pub(crate) async fn resync(
-        self: Arc<Self>,
-        paused_at: oneshot::Receiver<LogIndex>,
-        deliver: impl FnOnce(Box<State>) -> bool + Send,
-    ) {
-        // The apply stage drops the sender only during shutdown. The state machine then need not be replaced.
-        let Ok(min_index) = paused_at.await else { return };
-        tokio::select! {
-            () = self.fetch_and_deliver(min_index, deliver) => {}
-            never = self.replica.avoid_leadership() => match never {},
-        }
-    }
-
-    async fn fetch_and_deliver(&self, min_index: LogIndex, deliver: impl FnOnce(Box<State>) -> bool + Send) {
-        while !self.replica.raft_status.is_stopping() {
-            if let Some(state) = self.transport.fetch_state_from_any(min_index).await {
-                if !deliver(Box::new(state)) {
-                    tracing::debug!("discarding fetched state because the server is shutting down");
-                }
-                return;
-            }
-            tokio::time::sleep(FETCH_RETRY_DELAY).await;
-        }
-    }
-
-    /// Sends a copy of this server's state machine to another server. That server either failed the
-    /// consistency check or cannot obtain the snapshot file for a restore.
-    pub(crate) async fn send_state(self: Arc<Self>, to: RaftId, head: Bytes, stream: BulkStream) {
-        let Ok(request) = StateHashRequest::decode(head) else {
-            return;
-        };
-        let min_index = LogIndex(request.min_index);
-        let applied =
-            tokio::time::timeout(CHECK_TIMEOUT, self.replica.raft_status.wait_applied(min_index)).await;
-        // Closing the stream signals to the peer that this server cannot supply a suitable copy of the state
-        // machine.
-        if !matches!(applied, Ok(Ok(()))) || self.replica.raft_status.is_quarantined() {
-            return;
-        }
-        let state = State::clone(&self.replica.view.load());
-        match stream_state(
-            SnapshotThrottle::for_replica(&self.replica),
-            state,
-            Vec::new(),
-            stream.writer,
-        )
-        .await
-        {
-            Ok(bytes) => tracing::info!(
-                peer = self.replica.membership.load().name(to),
-                peer_id = %to,
-                bytes,
-                "sent state to peer for resync"
-            ),
-            Err(error) => tracing::warn!(
-                peer = self.replica.membership.load().name(to),
-                peer_id = %to,
-                %error,
-                "failed to send state to peer for resync"
-            ),
+        if is_mismatch && !mismatch.expected_hash.is_empty() {
+            let reason = RebuildReason::StateMismatch(LogIndex(mismatch.index));
+            self.replica.rebuild.request(reason);
         }
     }
 }
@@ -495,7 +419,8 @@ mod tests {
     async fn leader_that_hashes_the_contents_of_values_gets_no_hash() {
         let replica = Replica::for_test();
         let transport = Transport::new(&replica);
-        let proposer = Proposer::new(&replica, &transport, &crate::read::Reads::new(&replica));
+        let values = crate::value_repair::ValueRepairer::new(&replica, &transport);
+        let proposer = Proposer::new(&replica, &transport, &values, &crate::read::Reads::new(&replica));
         let checker = ConsistencyChecker::new(&replica, &transport, &proposer);
 
         for (value_digests, len) in [(false, 0), (true, 32)] {

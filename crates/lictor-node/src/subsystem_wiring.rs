@@ -19,6 +19,7 @@ use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
 use crate::state_hash_check::ConsistencyChecker;
 use crate::transport::Transport;
+use crate::value_repair::ValueRepairer;
 use crate::write::Proposer;
 
 /// All subsystems of a node. Only code that dispatches to them holds this struct: the Raft thread, the peer
@@ -27,6 +28,7 @@ use crate::write::Proposer;
 pub(crate) struct Subsystems {
     pub(crate) replica: Arc<Replica>,
     pub(crate) transport: Arc<Transport>,
+    pub(crate) values: Arc<ValueRepairer>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) sessions: Arc<Sessions>,
@@ -47,12 +49,13 @@ impl Subsystems {
     pub(crate) fn new(replica: Replica, staging_dir: PathBuf) -> Self {
         let replica = Arc::new(replica);
         let transport = Transport::new(&replica);
+        let values = ValueRepairer::new(&replica, &transport);
         let reads = Reads::new(&replica);
-        let proposer = Proposer::new(&replica, &transport, &reads);
+        let proposer = Proposer::new(&replica, &transport, &values, &reads);
         let sessions = Sessions::new(&replica, &transport, &reads);
         let lock_queues = LockQueues::new(&replica, &transport, &reads, &proposer);
         let consistency = ConsistencyChecker::new(&replica, &transport, &proposer);
-        let raft_snapshots = RaftSnapshots::new(&replica, &transport);
+        let raft_snapshots = RaftSnapshots::new(&replica, &transport, &values);
         let restorer = Restorer::new(&replica, &transport, &proposer, staging_dir);
         let log_tails = LogTails::new(&replica, &reads);
         let members = Members::new(&replica, &transport, &proposer);
@@ -64,6 +67,7 @@ impl Subsystems {
         Self {
             replica,
             transport,
+            values,
             reads,
             proposer,
             sessions,

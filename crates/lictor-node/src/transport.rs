@@ -6,7 +6,6 @@ pub(crate) mod leader_reply;
 pub(crate) mod network;
 pub(crate) mod peer_transport;
 pub(crate) mod rpc_kind;
-pub(crate) mod state_fetch;
 pub(crate) mod state_stream;
 pub(crate) mod stream_timeout;
 

@@ -23,6 +23,7 @@ use crate::clock::now;
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 use crate::transport::Transport;
+use crate::value_repair::ValueRepairer;
 use crate::write::pending_proposals::{PendingProposals, ProposalClass, ProposalResult, ResultDetail};
 use crate::write::state_quota::StateQuota;
 
@@ -38,6 +39,7 @@ const RECHECK_AFTER: Duration = Duration::from_millis(5);
 pub(crate) struct Proposer {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
+    pub(crate) values: Arc<ValueRepairer>,
     reads: Arc<Reads>,
     pub(crate) pending: PendingProposals,
     pub(crate) quota: StateQuota,
@@ -51,10 +53,11 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>, reads: &Arc<Reads>) -> Arc<Self> {
+    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>, values: &Arc<ValueRepairer>, reads: &Arc<Reads>) -> Arc<Self> {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
+            values: Arc::clone(values),
             reads: Arc::clone(reads),
             pending: PendingProposals::new(),
             quota: StateQuota::default(),

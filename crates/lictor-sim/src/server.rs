@@ -20,7 +20,6 @@ pub(crate) mod values;
 mod volume;
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -682,10 +681,9 @@ impl Process {
                 let mut response = self.member.handle_rpc(&packet.sender.server, kind, body);
                 if is_txn {
                     // The results of a forwarded transaction contain values.
-                    let values = Arc::clone(&self.values);
-                    let poll =
-                        poll_fn(move |task| values.read_as(Reader::Client, || response.as_mut().poll(task)));
-                    response = Box::pin(poll);
+                    response = self.values.polled_as(Reader::Client, response);
+                } else if kind == SimMember::FETCH_VALUE {
+                    response = self.values.polled_as(Reader::Repair, response);
                 }
                 let transport = Arc::clone(&self.transport);
                 self.tasks.add(Box::pin(async move {

@@ -69,6 +69,9 @@ fn invariants_hold_under_faults() {
         failed_value_reads > 30,
         failed_snapshots > 0,
         values_lost > 30,
+        corrupted_values > 50,
+        value_repairs > 20,
+        repairing_reads > 5,
         history_rows > 150,
         requests_completed > 4000,
     );

@@ -61,6 +61,7 @@ mod size;
 pub mod snapshot;
 mod state_hash;
 mod value;
+mod value_repair;
 
 pub use btree::prefix_end;
 pub use catalog_selection::RowCounts;
@@ -85,6 +86,7 @@ pub use value::{
     CachePolicy, LARGE_VALUE_MIN_BYTES, LargeValue, SpaceLimit, Value, ValueBytes, ValueError, ValueLoader,
     ValueStore, ValueStoreStats, ValueStub,
 };
+pub use value_repair::{ScrubBatch, ScrubCursor, ValueRepair};
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -123,6 +125,8 @@ pub struct State {
     session_ttl_min_ms: u64,
     /// This server's override of [`LARGE_VALUE_MIN_BYTES`]. It affects only where values are kept.
     large_value_min_bytes: Option<usize>,
+    /// Set only on a copy from which a snapshot is written.
+    value_repair: Option<Arc<dyn ValueRepair>>,
     indexes: TableIndexes,
     kv: KvTables,
     history: HistoryTables,

@@ -18,12 +18,24 @@ pub struct MemValueStore {
 #[derive(Debug, Default)]
 struct Contents {
     next_id: u64,
-    values: BTreeMap<u64, Bytes>,
-    flushed: BTreeMap<u64, Bytes>,
+    values: BTreeMap<u64, Stored>,
+    flushed: BTreeMap<u64, Stored>,
     released: Vec<ValueStub>,
     is_unreadable: bool,
     /// The number of values from which a put fails as on a full disk.
     capacity: Option<usize>,
+}
+
+#[derive(Debug, Clone)]
+struct Stored {
+    bytes: Bytes,
+    is_corrupt: bool,
+}
+
+impl Stored {
+    fn new(value: &[u8]) -> Self {
+        Self { bytes: Bytes::copy_from_slice(value), is_corrupt: false }
+    }
 }
 
 impl MemValueStore {
@@ -66,8 +78,29 @@ impl MemValueStore {
         self.contents()
             .values
             .values()
-            .map(|value| value.len() as u64)
+            .map(|value| value.bytes.len() as u64)
             .sum()
+    }
+
+    /// Makes the reads of a stored value fail until it is repaired. A crash undoes a repair that was not flushed.
+    pub fn corrupt(&self, id: u64) {
+        let contents = &mut *self.contents();
+        for values in [&mut contents.values, &mut contents.flushed] {
+            values.entry(id).and_modify(|value| value.is_corrupt = true);
+        }
+    }
+
+    /// Returns whether a value is corrupt, or would be after a crash.
+    pub fn is_corrupt(&self, id: u64) -> bool {
+        let contents = self.contents();
+        [&contents.values, &contents.flushed]
+            .iter()
+            .any(|values| values.get(&id).is_some_and(|value| value.is_corrupt))
+    }
+
+    /// Returns the bytes that were last written under `id`, even if they have been corrupted since.
+    pub fn written(&self, id: u64) -> Option<Bytes> {
+        self.contents().values.get(&id).map(|value| value.bytes.clone())
     }
 
     /// Makes all reads fail, or succeed again.
@@ -100,8 +133,13 @@ impl ValueStore for MemValueStore {
         }
         let id = contents.next_id;
         contents.next_id += 1;
-        contents.values.insert(id, Bytes::copy_from_slice(value));
+        contents.values.insert(id, Stored::new(value));
         Ok(id)
+    }
+
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
+        self.contents().values.insert(stub.id, Stored::new(value));
+        Ok(())
     }
 
     fn get_cached(&self, _stub: &ValueStub) -> Option<Bytes> {
@@ -113,8 +151,8 @@ impl ValueStore for MemValueStore {
         if contents.is_unreadable {
             return Err(ValueError::Read("injected fault".to_owned()));
         }
-        let value = contents.values.get(&stub.id).cloned();
-        value.ok_or_else(|| ValueError::Read(format!("value {} is missing", stub.id)))
+        let value = contents.values.get(&stub.id).filter(|value| !value.is_corrupt);
+        value.map(|value| value.bytes.clone()).ok_or_else(|| ValueError::Corrupt(format!("value {} is corrupt or missing", stub.id)))
     }
 
     fn release(&self, stub: ValueStub) {

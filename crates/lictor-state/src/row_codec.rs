@@ -32,7 +32,7 @@ use bytes::Bytes;
 use crate::Table;
 use crate::indexed_table::Keyed;
 use crate::row::{Author, IndexedKey, KvFields, KvRow};
-use crate::value::{CachePolicy, LargeValue, Value, ValueError, ValueLoader, ValueStub};
+use crate::value::{LargeValue, Value, ValueError, ValueLoader, ValueStub};
 
 const KV_HEADER_BYTES: usize = 33;
 /// The flag bit that is set in the stored `ModifyIndex` if the row records its author (the ACL token and time
@@ -212,10 +212,9 @@ pub(crate) fn encoded_kv_len(row: &KvRow) -> usize {
     KV_HEADER_BYTES + row.session().unwrap_or_default().len() + author + acquire_index + row.value().len()
 }
 
-/// Appends the encoding of a KV row in a snapshot, which always contains the value. This may block on the disk.
-pub(crate) fn encode_kv_with_value(row: &KvRow, bytes: &mut Vec<u8>) -> Result<(), ValueError> {
-    encode_kv(row, 0, &row.value().read(CachePolicy::Bypass)?, bytes);
-    Ok(())
+/// Appends the encoding of a KV row in a snapshot, which always contains the contents of its value.
+pub(crate) fn encode_kv_with_value(row: &KvRow, value: &[u8], bytes: &mut Vec<u8>) {
+    encode_kv(row, 0, value, bytes);
 }
 
 /// Appends the encoding of a KV row with the digest of its value, which does not depend on where the value is.

@@ -60,7 +60,10 @@ impl ValueStub {
 /// The reason why an operation on a [`ValueStore`] failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// A value is missing, corrupt or otherwise unreadable.
+    /// A value is missing or corrupt. Reads fail until it is repaired.
+    #[error("failed to read a value from disk: {0}")]
+    Corrupt(String),
+    /// A read failed for a reason that may pass, such as a lack of file descriptors.
     #[error("failed to read a value from disk: {0}")]
     Read(String),
     /// The disk is full. The call can be retried.
@@ -106,8 +109,8 @@ pub struct ValueStoreStats {
     pub garbage_bytes: u64,
     /// The number of calls of [`ValueStore::get`] that failed.
     pub read_errors: u64,
-    /// Whether a value that has not been deleted is known to be corrupt or missing.
-    pub is_corrupt: bool,
+    /// Whether values or parts of their files were missing when the store was opened.
+    pub was_incomplete: bool,
 }
 
 /// Holds large values outside memory. Any thread may call any method.
@@ -123,6 +126,14 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
     /// Returns [`ValueError::DiskFull`] or [`ValueError::Write`].
     fn put(&self, value: &[u8], sha256: &[u8; 32]) -> Result<u64, ValueError>;
 
+    /// Stores `value` under the ID that it has already, unless that copy is intact. Like [`Self::put`], the change is
+    /// durable after the next flush. The caller must hold the value, so that it is not deleted meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::put`].
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError>;
+
     /// Returns a value if that needs no I/O.
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes>;
 
@@ -130,7 +141,7 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Returns [`ValueError::Read`] if the value is missing or corrupt.
+    /// Returns [`ValueError::Corrupt`] or [`ValueError::Read`].
     fn get(&self, stub: &ValueStub, cache: CachePolicy) -> Result<Bytes, ValueError>;
 
     /// Records that no row in memory refers to a value any more. Must not block, and must keep the value, because
@@ -175,6 +186,8 @@ struct SharedValue {
 enum Location {
     Memory(Bytes),
     Store(Arc<dyn ValueStore>, u64),
+    /// A client has written the stored value again. These contents serve reads until the stored copy is verified.
+    Rewritten(Arc<dyn ValueStore>, u64, Bytes),
 }
 
 impl SharedValue {
@@ -193,7 +206,7 @@ impl SharedValue {
 
 impl Drop for SharedValue {
     fn drop(&mut self) {
-        if let Location::Store(store, id) = &*self.location() {
+        if let Location::Store(store, id) | Location::Rewritten(store, id, _) = &*self.location() {
             store.release(self.stub(*id));
         }
     }
@@ -212,30 +225,62 @@ impl LargeValue {
         })
     }
 
-    /// Returns the value's stub, or `None` if the value is still in memory.
+    /// Returns the value's stub, or `None` if the value has not been stored yet.
     pub fn stub(&self) -> Option<ValueStub> {
         self.contents_or_stub().err()
     }
 
-    /// Writes the value to `store` and frees its memory, unless it is stored already. Only one thread may call
-    /// this for a value.
+    /// Returns whether the contents are in memory, which [`Self::move_to`] would free.
+    pub fn is_in_memory(&self) -> bool {
+        !matches!(*self.0.location(), Location::Store(..))
+    }
+
+    /// Writes the value to `store`, unless an intact copy is stored already, and frees its memory. Only one thread may
+    /// call this for a value.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`ValueStore::put`]. The value then stays in memory.
     pub fn move_to(&self, store: &Arc<dyn ValueStore>) -> Result<(), ValueError> {
-        if let Location::Memory(bytes) = self.location() {
-            let id = store.put(&bytes, &self.0.sha256)?;
-            *self.0.location() = Location::Store(Arc::clone(store), id);
-        }
+        let stored = match self.location() {
+            Location::Memory(bytes) => Location::Store(Arc::clone(store), store.put(&bytes, &self.0.sha256)?),
+            Location::Rewritten(store, id, bytes) => {
+                store.repair(&self.0.stub(id), &bytes)?;
+                Location::Store(store, id)
+            }
+            Location::Store(..) => return Ok(()),
+        };
+        *self.0.location() = stored;
         Ok(())
     }
 
-    /// Returns the contents if they are still in memory, and otherwise the stub.
+    /// Replaces a corrupt stored copy with `contents`, which the caller has compared with the digest. Blocks on the
+    /// disk.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`ValueStore::repair`].
+    pub fn repair(&self, contents: &[u8]) -> Result<(), ValueError> {
+        match self.location() {
+            Location::Memory(_) => Ok(()),
+            Location::Store(store, id) | Location::Rewritten(store, id, _) => {
+                store.repair(&self.0.stub(id), contents)
+            }
+        }
+    }
+
+    /// Keeps the contents of a write that equals this value, because the stored copy may be corrupt. Does no I/O.
+    pub(crate) fn rewrite(&self, contents: &[u8]) {
+        if let Location::Store(store, id) = self.location() {
+            *self.0.location() = Location::Rewritten(store, id, Bytes::copy_from_slice(contents));
+        }
+    }
+
+    /// Returns the stub if the value has one, and otherwise the contents.
     pub(crate) fn contents_or_stub(&self) -> Result<Bytes, ValueStub> {
         match &*self.0.location() {
             Location::Memory(bytes) => Ok(bytes.clone()),
-            Location::Store(_, id) => Err(self.0.stub(*id)),
+            Location::Store(_, id) | Location::Rewritten(_, id, _) => Err(self.0.stub(*id)),
         }
     }
 
@@ -286,7 +331,7 @@ impl<'a> Value<'a> {
         match self {
             Self::Inline(bytes) => Some(ValueBytes::Borrowed(bytes)),
             Self::Large(value) => match value.location() {
-                Location::Memory(bytes) => Some(bytes),
+                Location::Memory(bytes) | Location::Rewritten(.., bytes) => Some(bytes),
                 Location::Store(store, id) => store.get_cached(&value.0.stub(id)),
             }
             .map(ValueBytes::Shared),
@@ -297,12 +342,12 @@ impl<'a> Value<'a> {
     ///
     /// # Errors
     ///
-    /// Returns [`ValueError::Read`] if the stored value is missing or corrupt.
+    /// Returns the errors of [`ValueStore::get`].
     pub fn read(self, cache: CachePolicy) -> Result<ValueBytes<'a>, ValueError> {
         match self {
             Self::Inline(bytes) => Ok(ValueBytes::Borrowed(bytes)),
             Self::Large(value) => match value.location() {
-                Location::Memory(bytes) => Ok(bytes),
+                Location::Memory(bytes) | Location::Rewritten(.., bytes) => Ok(bytes),
                 Location::Store(store, id) => store.get(&value.0.stub(id), cache),
             }
             .map(ValueBytes::Shared),
@@ -482,13 +527,13 @@ impl ValueLoader {
         Ok(large)
     }
 
-    /// Moves a value out of memory if this loader writes to a store, and the value is not stored yet.
+    /// Moves a value out of memory if this loader writes to a store.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`SpaceLimit::admit`] and [`ValueStore::put`].
     pub fn offload(&self, value: &LargeValue) -> Result<(), ValueError> {
-        let (ValueTarget::Store(store), None) = (&self.0, value.stub()) else {
+        let (ValueTarget::Store(store), true) = (&self.0, value.is_in_memory()) else {
             return Ok(());
         };
         if let Some(limit) = &self.1.space_limit {

@@ -265,7 +265,7 @@ fn from_hex(line: &str) -> Option<Vec<u8>> {
     (rest.is_empty() && !bytes.is_empty()).then_some(bytes)
 }
 
-/// Returns whether `name` is the Raft log, a checkpoint, or another entry that is replaced when a server resyncs.
+/// Returns whether `name` is the Raft log, a checkpoint, or another entry that is replaced when a server is rebuilt.
 fn is_replicated_entry(name: &str) -> bool {
     let generation = name.strip_prefix("state-");
     ["raft", "values", "SHOWN", "state", "state.at"].contains(&name)

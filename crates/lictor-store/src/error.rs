@@ -85,7 +85,7 @@ pub enum StoreError {
     /// The data on disk is corrupt.
     #[error(
         "data directory {path}: corrupt ({detail}); no data was modified. Move the directory aside and \
-         keep it, then let the server resync from other servers, or restore a backup with `lictor \
+         keep it, then let the server rejoin its cluster, or restore a backup with `lictor \
          snapshot restore`"
     )]
     Corrupt {

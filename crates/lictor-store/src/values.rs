@@ -8,8 +8,8 @@
 //!
 //! The database is created by the first put, so a server without large values has no files, cache or thread for it.
 //!
-//! A corrupt value fails only its own reads. [`RocksValueStore::corruption`] tells the server about it, which then
-//! decides whether it can afford a repair.
+//! A corrupt value fails only its own reads. A repair writes it again under the same key, so the checkpoint does not
+//! change, and the corrupt copy becomes garbage.
 
 mod blob_files;
 mod collector;
@@ -19,7 +19,7 @@ mod tests;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
@@ -28,7 +28,6 @@ use lictor_state::{CachePolicy, ValueError, ValueStore, ValueStoreStats, ValueSt
 use self::collector::Collector;
 use self::database::{Database, ValueKey};
 use crate::StoreError;
-use crate::volume::DataVolume;
 
 /// The settings of the value store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,9 +59,7 @@ pub struct RocksValueStore {
     cache_hits: AtomicU64,
     cache_misses: AtomicU64,
     read_errors: AtomicU64,
-    /// The values that the checkpoint referred to at startup and that the database did not have, and those that
-    /// failed a read since.
-    corrupt: Arc<database::CorruptValues>,
+    was_incomplete: AtomicBool,
 }
 
 enum Lifecycle {
@@ -96,7 +93,7 @@ impl RocksValueStore {
             cache_hits: AtomicU64::new(0),
             cache_misses: AtomicU64::new(0),
             read_errors: AtomicU64::new(0),
-            corrupt: Arc::default(),
+            was_incomplete: AtomicBool::new(false),
         }
     }
 
@@ -119,24 +116,18 @@ impl RocksValueStore {
 
     /// Describes a missing value or a missing or truncated blob file in `inventory`, if there is one.
     pub(crate) fn fault(&self, inventory: &Inventory) -> Option<String> {
-        let missing = (!inventory.missing.is_empty()).then(|| self.describe_missing(inventory));
-        missing.or_else(|| inventory.files.iter().find_map(|file| file.fault(&self.path)))
-    }
-
-    fn describe_missing(&self, inventory: &Inventory) -> String {
-        format!(
-            "{} values are missing from {}",
-            inventory.missing.len(),
-            self.path.display()
-        )
+        match inventory.missing.len() {
+            0 => inventory.files.iter().find_map(|file| file.fault(&self.path)),
+            count => Some(format!("{count} values are missing from {}", self.path.display())),
+        }
     }
 
     /// Opens the database if it exists, and deletes the orphans. Must precede the first put.
     pub(crate) fn open(&self, inventory: &Inventory) -> Result<(), StoreError> {
         self.next_id.store(inventory.next_id, Ordering::Relaxed);
-        if !inventory.missing.is_empty() {
-            self.corrupt
-                .add(&inventory.missing, &self.describe_missing(inventory));
+        if let Some(cause) = self.fault(inventory) {
+            tracing::error!(cause, "stored values are missing; will fetch them from other servers");
+            self.was_incomplete.store(true, Ordering::Relaxed);
         }
         if inventory.exists {
             let database = self
@@ -156,20 +147,6 @@ impl RocksValueStore {
         if let Lifecycle::Running(collector) = lifecycle {
             collector.stop();
         }
-    }
-
-    /// Describes a value that is known to be corrupt or missing, or returns `None` if there is none. Overwriting or
-    /// deleting all affected keys clears the finding. Never blocks on the disk.
-    pub fn corruption(&self) -> Option<String> {
-        self.corrupt.cause()
-    }
-
-    /// Returns whether a second copy of the values would fit on the disk without using its reserve. A repair keeps the
-    /// old files while it fetches the state.
-    pub fn has_space_for_a_copy(&self) -> bool {
-        let mut usage = DataVolume::containing(&self.path).usage_or_unlimited();
-        usage.checkpoint_bytes = self.file_bytes();
-        usage.spare_bytes() > self.stats().live_bytes + usage.base_reserve_bytes() / 4
     }
 
     /// Returns whether the database exists, in which case the checkpoint may contain stubs.
@@ -196,7 +173,7 @@ impl RocksValueStore {
         }
         let mut lifecycle = lock(&self.lifecycle);
         if matches!(*lifecycle, Lifecycle::Unused) {
-            let database = Database::open(&self.path, self.options.cache_bytes, Arc::clone(&self.corrupt))?;
+            let database = Database::open(&self.path, self.options.cache_bytes)?;
             let database = Arc::new(database);
             *lifecycle = Lifecycle::Running(Collector::start(Arc::clone(&database))?);
             self.database.get_or_init(|| database);
@@ -218,6 +195,16 @@ impl ValueStore for RocksValueStore {
         Ok(id)
     }
 
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
+        let (database, key) = (self.open_database()?, ValueKey::of(stub));
+        if matches!(database.get(key, CachePolicy::Bypass), Ok(Some(stored)) if stored == value) {
+            return Ok(());
+        }
+        database.put(key, value)?;
+        (database.deleted_bytes).fetch_add(stub.len_bytes.into(), Ordering::Relaxed);
+        Ok(())
+    }
+
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes> {
         let database = Some(self.database.get()?).filter(|_| self.options.cache_bytes > 0);
         let value = database.and_then(|database| database.get_cached(ValueKey::of(stub)));
@@ -236,13 +223,8 @@ impl ValueStore for RocksValueStore {
             Some(database) => database.get(key, cache),
             None => Ok(None),
         };
-        let value = found.and_then(|value| {
-            value.ok_or_else(|| {
-                let cause = format!("value {} is missing from {}", stub.id, self.path.display());
-                self.corrupt.add(&[key], &cause);
-                ValueError::Read(cause)
-            })
-        });
+        let missing = || ValueError::Corrupt(format!("value {} is missing from {}", stub.id, self.path.display()));
+        let value = found.and_then(|value| value.ok_or_else(missing));
         if value.is_err() {
             self.read_errors.fetch_add(1, Ordering::Relaxed);
         }
@@ -262,7 +244,6 @@ impl ValueStore for RocksValueStore {
         if let Some(database) = self.database.get() {
             database.delete(&keys, stubs.iter().map(|stub| u64::from(stub.len_bytes)).sum())?;
         }
-        self.corrupt.remove(&keys);
         Ok(())
     }
 
@@ -281,7 +262,7 @@ impl ValueStore for RocksValueStore {
             live_bytes: measure(Database::blob_bytes).saturating_sub(garbage_bytes),
             garbage_bytes,
             read_errors: self.read_errors.load(Ordering::Relaxed),
-            is_corrupt: self.corruption().is_some(),
+            was_incomplete: self.was_incomplete.load(Ordering::Relaxed),
         }
     }
 }

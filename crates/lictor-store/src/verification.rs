@@ -11,8 +11,7 @@ use crate::{DataDir, OpenedState, StateStore, StoreError, ValueOptions, Watermar
 
 impl DataDir {
     /// Verifies the checkpoint and every entry of the Raft log, and then opens the checkpoint. Open the log with
-    /// [`RocksLog::open_verified`] afterwards. Corrupt or missing values are no error; see
-    /// [`crate::RocksValueStore::corruption`].
+    /// [`RocksLog::open_verified`] afterwards. Corrupt or missing values are no error.
     ///
     /// # Errors
     ///

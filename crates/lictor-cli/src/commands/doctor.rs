@@ -4,6 +4,7 @@
 mod cluster_checks;
 mod config_file_checks;
 mod member_checks;
+mod repair_checks;
 mod value_checks;
 
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -243,7 +243,7 @@ fn leader_serves_after_no_op_is_applied_and_timers_are_armed() {
 #[test]
 fn former_leader_neither_renews_nor_expires_sessions_even_if_armed_late() {
     for (should_hold, epochs) in [(hold_nothing as fn(&Action) -> bool, 1), (hold_arm_timers, 0)] {
-        for end in [Event::TransferLeadership(None), Event::StateMismatch, Event::Stop] {
+        for end in [Event::TransferLeadership(None), Event::Stop] {
             let mut pair = Pair::elected(1, should_hold);
 
             pair.deliver(0, end);
@@ -257,18 +257,6 @@ fn former_leader_neither_renews_nor_expires_sessions_even_if_armed_late() {
             );
         }
     }
-}
-
-#[test]
-fn leader_serves_again_after_resync() {
-    let mut pair = Pair::elected(1, hold_nothing);
-    pair.should_hold = hold_messages;
-
-    pair.deliver(0, Event::StateMismatch);
-    assert_eq!((pair.leader().role, pair.count("Resync")), (Role::NoLeader, 1));
-    pair.deliver(0, Event::Resynced);
-
-    assert_eq!((pair.leader().role, pair.can_renew()), (Role::Leader, true));
 }
 
 #[test]

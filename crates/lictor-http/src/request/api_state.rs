@@ -89,6 +89,7 @@ impl ApiState {
     ) -> io::Result<Self> {
         let acl = Acl::new(&node, agent.tokens(), options.acl.clone());
         agent.set_alias_authorizer(acl.alias_authorizer());
+        let writer_pool = WriterPool::start(Some(lictor_node::NodeReader::clone(&node)))?;
         Ok(Self {
             node: GuardedNode::new(node),
             agent: GuardedAgent::new(agent),
@@ -108,7 +109,7 @@ impl ApiState {
             connections: Arc::default(),
             forwarding: Arc::default(),
             metric_sources: Mutex::default(),
-            writer_pool: WriterPool::start()?,
+            writer_pool,
             rate_limiter: RateLimiter::default(),
             stopping: AtomicBool::new(false),
         })

@@ -42,19 +42,19 @@ pub(crate) struct StreamingLoad {
 }
 
 impl WriterPool {
-    /// Starts the pool with one thread per CPU.
+    /// Starts the pool with one thread per CPU. `node` repairs the corrupt values that responses need.
     ///
     /// # Errors
     ///
     /// Returns an error if a thread cannot be spawned.
-    pub(crate) fn start() -> io::Result<Self> {
+    pub(crate) fn start(node: Option<lictor_node::NodeReader>) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(thread::available_parallelism().map_or(1, NonZero::get))
             .thread_name("writer")
             .enable_time()
             .build()?;
         Ok(Self {
-            values: Arc::new(ValueReader::new(runtime.handle().clone())),
+            values: Arc::new(ValueReader::new(runtime.handle().clone(), node)),
             runtime: Some(runtime),
             load: StreamingLoad::default(),
         })

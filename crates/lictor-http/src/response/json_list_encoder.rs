@@ -28,7 +28,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_state::{CachePolicy, LargeValue, Value, ValueError};
+use lictor_state::{CachePolicy, KvRow, ValueError};
 use parking_lot::Mutex;
 
 use super::quota::CallerId;
@@ -116,8 +116,8 @@ pub(crate) struct ListWriter {
 struct Exchange {
     /// Encoded JSON and the offsets of its chunk boundaries.
     output: (Vec<u8>, Vec<usize>),
-    /// The value that the writer is waiting for, and the size of the writer's buffer.
-    wanted: Option<(LargeValue, usize)>,
+    /// The row whose value the writer is waiting for, and the size of the writer's buffer.
+    wanted: Option<(KvRow, usize)>,
     loaded: Option<LoadedValue>,
     /// Taken by the writer when it starts.
     collection: Option<Arc<Collection>>,
@@ -196,29 +196,24 @@ impl ListWriter {
         pause
     }
 
-    /// Appends an entry like [`Self::entry`], and passes the contents of `value` to `write`. If the value is on disk,
-    /// the list pauses until it has been read.
-    pub(crate) async fn entry_with_value(
-        &mut self,
-        value: Value<'_>,
-        write: impl FnOnce(&mut Vec<u8>, &[u8]),
-    ) {
-        let large = match value {
-            Value::Inline(bytes) => return self.entry(|out| write(out, bytes)).await,
-            Value::Large(large) => large,
+    /// Appends an entry like [`Self::entry`], and passes the value of `row` to `write`, or an empty one without a row.
+    /// If the value is on disk, the list pauses until it has been read.
+    pub(crate) async fn entry_with_value(&mut self, row: Option<&KvRow>, write: impl FnOnce(&mut Vec<u8>, &[u8])) {
+        let Some(row) = row else {
+            return self.entry(|out| write(out, &[])).await;
         };
         // Drop the contents before the pause, which lasts until the client reads.
-        let pause = if let Some(bytes) = value.read_cached() {
+        let pause = if let Some(bytes) = row.value().read_cached() {
             self.entry(|out| write(out, &bytes))
         } else {
-            let bytes = self.wait_for_disk(large).await;
+            let bytes = self.wait_for_disk(row).await;
             self.entry(|out| write(out, &bytes))
         };
         pause.await;
     }
 
-    async fn wait_for_disk(&mut self, value: &LargeValue) -> LoadedValue {
-        self.exchange.lock().wanted = Some((value.clone(), self.buffer.capacity()));
+    async fn wait_for_disk(&mut self, row: &KvRow) -> LoadedValue {
+        self.exchange.lock().wanted = Some((row.clone(), self.buffer.capacity()));
         loop {
             self.yield_now().await;
             if let Some(loaded) = self.exchange.lock().loaded.take() {
@@ -403,10 +398,10 @@ impl ListEncoder {
     ///
     /// Returns the errors of [`ValueReader::read`]. The list cannot be completed afterwards.
     pub(super) async fn read_wanted_value(&mut self, values: &ValueReader) -> Result<bool, ValueError> {
-        let Some((value, _)) = self.exchange.lock().wanted.take() else {
+        let Some((row, _)) = self.exchange.lock().wanted.take() else {
             return Ok(false);
         };
-        let loaded = values.read(&value, CachePolicy::Bypass).await?;
+        let loaded = values.read(&row, CachePolicy::Bypass).await?;
         self.exchange.lock().loaded = Some(loaded);
         Ok(true)
     }

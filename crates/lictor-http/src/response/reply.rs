@@ -9,7 +9,7 @@ use http_body_util::Full;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use lictor_node::ReadMeta;
-use lictor_state::{CachePolicy, KvRow, LargeValue, Value, ValueBytes, ValueError};
+use lictor_state::{CachePolicy, KvRow, ValueBytes, ValueError};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -102,15 +102,15 @@ enum Payload {
     Stream(ChunkReceiver),
 }
 
-/// A value on disk, and the function that renders a reply from its contents.
+/// A row whose value is on disk, and the function that renders a reply from both.
 struct UnreadValue {
-    value: LargeValue,
-    render: Box<dyn Fn(Bytes) -> Reply + Send + Sync>,
+    row: KvRow,
+    render: Box<dyn Fn(&KvRow, ValueBytes<'_>) -> Reply + Send + Sync>,
 }
 
 impl fmt::Debug for UnreadValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.value.fmt(f)
+        self.row.large_value().fmt(f)
     }
 }
 
@@ -189,18 +189,13 @@ impl Reply {
         row: &KvRow,
         render: impl Fn(&KvRow, ValueBytes<'_>) -> Self + Send + Sync + 'static,
     ) -> Self {
-        let value = match row.value() {
-            Value::Inline(bytes) => return render(row, ValueBytes::Borrowed(bytes)),
-            Value::Large(value) => value,
-        };
         if let Some(bytes) = row.value().read_cached() {
             return render(row, bytes);
         }
-        let (value, row) = (value.clone(), row.clone());
-        let render = Box::new(move |bytes| render(&row, ValueBytes::Shared(bytes)));
+        let (row, render) = (row.clone(), Box::new(render));
         Self::new(
             StatusCode::OK,
-            Payload::Unread(Arc::new(UnreadValue { value, render })),
+            Payload::Unread(Arc::new(UnreadValue { row, render })),
         )
     }
 
@@ -223,8 +218,8 @@ impl Reply {
     pub(crate) async fn read_next_value(mut self, values: &ValueReader) -> Result<Self, ValueError> {
         match &self.payload {
             Payload::Unread(unread) => {
-                let loaded = values.read(&unread.value, CachePolicy::Fill).await?;
-                self.payload = (unread.render)(Bytes::clone(&loaded)).payload;
+                let loaded = values.read(&unread.row, CachePolicy::Fill).await?;
+                self.payload = (unread.render)(&unread.row, ValueBytes::Shared(Bytes::clone(&loaded))).payload;
             }
             Payload::List(list, _) => {
                 let list = list.lock().take();

@@ -1,14 +1,16 @@
 //! Reads values from disk on blocking threads, so that a slow disk delays only the requests that need it.
 //!
 //! Requests for the same value share one read, and reads start in the order of their arrival. A response waits for
-//! one value at a time, so a long list does not starve the reads of single keys.
+//! one value at a time, so a long list does not starve the reads of single keys. A corrupt value is fetched from
+//! another server.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use lictor_state::{CachePolicy, LargeValue, Value, ValueError, ValueStub};
+use lictor_node::NodeReader;
+use lictor_state::{CachePolicy, KvRow, LargeValue, ValueBytes, ValueError, ValueStub};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
@@ -22,6 +24,8 @@ const READS_MAX: u32 = 32;
 #[derive(Debug)]
 pub(crate) struct ValueReader {
     runtime: Handle,
+    /// Repairs corrupt values. `None` only in tests.
+    node: Option<NodeReader>,
     /// One permit per byte in flight.
     capacity: Arc<Semaphore>,
     reads: Arc<SharedReads>,
@@ -48,28 +52,29 @@ pub(crate) struct LoadedValue {
 
 impl ValueReader {
     /// Creates a reader that uses the blocking threads of `runtime`.
-    pub(crate) fn new(runtime: Handle) -> Self {
+    pub(crate) fn new(runtime: Handle, node: Option<NodeReader>) -> Self {
         Self {
             runtime,
+            node,
             capacity: Arc::new(Semaphore::new(IN_FLIGHT_MAX_BYTES as usize)),
             reads: Arc::default(),
         }
     }
 
-    /// Returns the contents of `value`. Cancel safe.
+    /// Returns the value of `row`. Cancel safe.
     ///
     /// # Errors
     ///
-    /// Returns [`ValueError::Read`] if the value is unreadable or the server is shutting down. Later calls try again.
+    /// Returns an error if the value is unreadable on all servers, or the server is shutting down. Later calls try again.
     pub(crate) async fn read(
         &self,
-        value: &LargeValue,
+        row: &KvRow,
         cache: CachePolicy,
     ) -> Result<LoadedValue, ValueError> {
-        let read = self.join(value.stub());
+        let read = self.join(row.large_value().and_then(LargeValue::stub));
         let result = read
             .result
-            .get_or_init(|| self.read_from_disk(value, cache))
+            .get_or_init(|| self.read_from_disk(row, cache))
             .await;
         let bytes = result.as_ref().map_err(Clone::clone)?.0.clone();
         Ok(LoadedValue { bytes, _read: read })
@@ -97,17 +102,23 @@ impl ValueReader {
 
     async fn read_from_disk(
         &self,
-        value: &LargeValue,
+        row: &KvRow,
         cache: CachePolicy,
     ) -> Result<(Bytes, OwnedSemaphorePermit), ValueError> {
         let stopping = || ValueError::Read("the server is shutting down".to_owned());
-        let len_bytes = u32::try_from(Value::Large(value).len()).unwrap_or(u32::MAX);
+        let len_bytes = u32::try_from(row.value().len()).unwrap_or(u32::MAX);
         let weight = len_bytes.clamp(IN_FLIGHT_MAX_BYTES / READS_MAX, IN_FLIGHT_MAX_BYTES);
         let permit = Arc::clone(&self.capacity).acquire_many_owned(weight).await;
-        let (permit, value) = (permit.map_err(|_| stopping())?, value.clone());
+        let (permit, owned) = (permit.map_err(|_| stopping())?, row.clone());
         // The thread owns the permit, because it keeps running if the request is cancelled.
-        let read = move || Ok((Value::Large(&value).read(cache)?.into_bytes(), permit));
-        self.runtime.spawn_blocking(read).await.map_err(|_| stopping())?
+        let read = move || (owned.value().read(cache).map(ValueBytes::into_bytes), permit);
+        let (read, permit) = self.runtime.spawn_blocking(read).await.map_err(|_| stopping())?;
+        let contents = match (read, &self.node) {
+            // Box this rarely needed future to keep the future of every read small.
+            (Err(ValueError::Corrupt(cause)), Some(node)) => Box::pin(node.repair_value(row, cause)).await?,
+            (read, _) => read?,
+        };
+        Ok((contents, permit))
     }
 }
 

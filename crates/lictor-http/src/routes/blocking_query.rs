@@ -368,7 +368,7 @@ struct Due {
 struct Seen {
     /// The client's cursor. After the first evaluation, it always has a history.
     cursor: Cursor,
-    /// [`State::replaced_at`] when the query arrived. A resync replaces wrong rows without changing their indexes.
+    /// [`State::replaced_at`] when the query arrived. A restore can replace rows with others of the same indexes.
     replaced_at: LogIndex,
     /// Whether the queried object was missing at the previous evaluation.
     was_missing: bool,

@@ -1,9 +1,11 @@
-//! Handlers for `/v1/operator`: Raft membership, autopilot, the keyring, security settings and server versions.
+//! Handlers for `/v1/operator`: Raft membership, autopilot, the keyring, security settings, stored values and server
+//! versions.
 
 mod autopilot;
 pub(crate) mod keyring;
 mod raft;
 mod security;
+mod values;
 mod version;
 
 pub(crate) use autopilot::{
@@ -11,6 +13,7 @@ pub(crate) use autopilot::{
 };
 pub(crate) use raft::{configuration, remove_peer, transfer_leader};
 pub(crate) use security::security;
+pub(crate) use values::values;
 pub(crate) use version::version;
 
 use std::sync::Arc;

@@ -189,6 +189,7 @@ const LISTED: &[Route] = &[
     route("/v1/operator/autopilot/state", &[Get], CLUSTER, to!(operator::state)).enterprise(Skip),
     route("/v1/operator/security", &[Get], CLUSTER, to!(operator::security)),
     route("/v1/operator/usage", &[Get], CLUSTER, to!(operator_usage::usage)),
+    route("/v1/operator/values", &[Get], ANY_KEY, to!(operator::values)).filtered(),
     route("/v1/operator/version", &[Get], CLUSTER, to!(operator::version)),
     route("/v1/operator/adopt", &[Put], ANY_KEY, to!(session::adopt)),
     // Prepared queries.

@@ -163,15 +163,15 @@ async fn write(ctx: &RequestContext, mut request: request::TxnRequest) -> Result
 /// occurred after the commit.
 async fn applied_reply(ctx: &RequestContext, outcome: TxnOutcome) -> Result<Reply, ApiError> {
     let is_applied = outcome.errors.is_empty();
-    let values: Vec<_> = outcome.large_values().cloned().collect();
+    let rows: Vec<_> = outcome.rows_with_large_values().cloned().collect();
     let reply = ctx.api.read_values(write_reply(outcome), ctx.authz()).await?;
     if reply.is_streamed_list() {
         // An aborted body could not tell the client that the transaction was applied, so check the values first.
-        for value in values.iter().filter(|value| value.stub().is_some()) {
+        for row in rows.iter().filter(|row| row.large_value().is_some_and(|value| !value.is_in_memory())) {
             ctx.api
                 .writer_pool
                 .values()
-                .read(value, CachePolicy::Bypass)
+                .read(row, CachePolicy::Bypass)
                 .await?;
         }
     }
@@ -311,7 +311,7 @@ fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
         let tail = [&b"],\"Errors\":null"[..], end].concat();
         return json_list_encoder::embedded_json_array(head, tail, async move |mut out: ListWriter| {
             for result in &outcome.results {
-                out.entry_with_value(result.value(), |text, value| push_result(text, result, value))
+                out.entry_with_value(result.row_with_value(), |text, value| push_result(text, result, value))
                     .await;
             }
             out

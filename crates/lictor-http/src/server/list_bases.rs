@@ -327,7 +327,7 @@ mod tests {
 
     impl Agent {
         fn new() -> Self {
-            Self(ListBases::default(), WriterPool::start().unwrap())
+            Self(ListBases::default(), WriterPool::start(None).unwrap())
         }
 
         /// Passes the list `id` with the content `text` to `query`, as a delta if there is a base.

@@ -128,12 +128,13 @@ async fn tunnel_serves_only_the_routes_for_cluster_state() {
 
 #[tokio::test]
 async fn blocked_key_prefix_blocks_every_route_that_can_reach_its_keys() {
-    const ANY_KEY: [&str; 6] = [
+    const ANY_KEY: [&str; 7] = [
         "/v1/txn",
         "/v1/snapshot",
         "/v1/locks",
         "/v1/kv-watch",
         "/v1/operator/adopt",
+        "/v1/operator/values",
         "/key",
     ];
     let blocked_prefixes = vec!["/v1/kv/app/secret/".to_owned()];

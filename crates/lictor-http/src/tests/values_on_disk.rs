@@ -57,6 +57,10 @@ impl ValueStore for Disk {
         self.values.put(value, sha256)
     }
 
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
+        self.values.repair(stub, value)
+    }
+
     fn get_cached(&self, _stub: &ValueStub) -> Option<Bytes> {
         None
     }

@@ -16,11 +16,6 @@ pub(crate) fn row_len_bound(row: &KvRow) -> usize {
     ROW_FIXED_BYTES + json::str_len_bound(row.key()) + row.value().len().div_ceil(3) * 4 + session
 }
 
-/// Returns the value of `row` if the response includes it, and otherwise an empty value, which needs no read.
-pub(crate) fn sent_value(row: &KvRow, with_value: bool) -> Value<'_> {
-    if with_value { row.value() } else { Value::default() }
-}
-
 /// Appends a KV entry with the contents `value`, in Consul's field order. `Session` is present only while the key
 /// is locked, and an empty value is `null`.
 pub(crate) fn push_row(out: &mut Vec<u8>, row: &KvRow, value: &[u8]) {

@@ -177,7 +177,6 @@ mod tests {
         fn fetch(
             &self,
             _: RaftId,
-            _: u16,
             _: Bytes,
             _: lictor_state::ValueLoader,
         ) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
@@ -197,7 +196,8 @@ mod tests {
     async fn reelected_leader_receives_departed_waiters_again() {
         let replica = Replica::for_test();
         let (transport, reads) = (Transport::new(&replica), Reads::new(&replica));
-        let proposer = Proposer::new(&replica, &transport, &reads);
+        let values = crate::value_repair::ValueRepairer::new(&replica, &transport);
+        let proposer = Proposer::new(&replica, &transport, &values, &reads);
         let queues = LockQueues::new(&replica, &transport, &reads, &proposer);
         let (sender, mut reports) = unbounded_channel();
         transport.link.set(Arc::new(MockLeader(sender))).unwrap();

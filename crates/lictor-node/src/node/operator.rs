@@ -11,6 +11,7 @@ use crate::keyring::{KeyringChange, KeyringResponse};
 use crate::membership::add_member::{AddMemberError, NewMember};
 use crate::membership::join_command::JoinError;
 use crate::node::Node;
+use crate::published_state::rebuild_request::RebuildReason;
 use crate::snapshot::restore::RestoreAuthorizer;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::SnapshotUpload;
@@ -76,16 +77,23 @@ impl Node {
         self.subsystems().members.join_server(contact).await
     }
 
-    /// Checks that the other voters would have a quorum while this server is down.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Self::remove_member`].
-    pub async fn check_outage(&self) -> Result<(), ProposeError> {
-        self.subsystems()
-            .members
-            .request_removal(None, self.raft_id(), RemovalKind::CheckOutage)
-            .await
+    /// Waits until this server should be rebuilt from the others. The caller must then stop it at once. A server whose
+    /// state is only old keeps voting until the others have a quorum without it. Cancel safe.
+    pub async fn needs_rebuild(&self) -> RebuildReason {
+        /// Interval at which a server that waits for a rebuild asks whether the cluster can do without it.
+        const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+        let (request, members) = (&self.replica().rebuild, &self.subsystems().members);
+        loop {
+            request.wait().await;
+            if let Some(reason @ RebuildReason::StateMismatch(_)) = request.reason() {
+                return reason;
+            }
+            let outage = members.request_removal(None, self.raft_id(), RemovalKind::CheckOutage);
+            if let (Ok(()), Some(reason)) = (outage.await, request.reason()) {
+                return reason;
+            }
+            tokio::time::sleep(OUTAGE_CHECK_INTERVAL).await;
+        }
     }
 
     /// Sets this server's local autopilot settings. They apply until [`Self::set_autopilot`] stores

@@ -10,9 +10,10 @@ use lictor_core::{AutopilotConfig, ClusterMembership, ProposeError};
 use lictor_peer::Peers;
 use lictor_proto::v1::{
     ClusterHealthReport, NodeRow, RemainingTtlRequest, RemainingTtlsMessage, ResolveTokenReply, ServerRow,
+    ValueHealth,
 };
 use lictor_proto::{LogIndex, RaftId, SessionId};
-use lictor_state::State;
+use lictor_state::{KvRow, State, ValueError};
 use lictor_telemetry::MetricsEncoder;
 use lictor_watch::Registry;
 use tokio::sync::broadcast;
@@ -119,11 +120,20 @@ impl NodeReader {
     /// # Errors
     ///
     /// Returns [`ReadError::NoLeader`] if the wait exceeds the RPC hold timeout, and [`ReadError::Stopping`]
-    /// during shutdown. Returns [`ReadError::Resyncing`] if this server failed the consistency check and has
-    /// not replaced its state machine before that timeout, and [`ReadError::Diverged`] if its log has diverged.
+    /// during shutdown. Returns [`ReadError::Diverged`] if this server's log has diverged.
     pub fn read(&self, consistency: Consistency) -> impl Future<Output = Result<ReadMeta, ReadError>> {
         // An `async fn` would add its own state to the future of every blocking query.
         self.subsystems().reads.read(consistency)
+    }
+
+    /// Returns the value of `row` from another server, after a read has failed with [`ValueError::Corrupt`] and this
+    /// `cause`. Also replaces the stored copy. Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ValueError::Corrupt`] if no server provides the value.
+    pub async fn repair_value(&self, row: &KvRow, cause: String) -> Result<Bytes, ValueError> {
+        self.subsystems().values.repair(row, cause).await
     }
 
     /// Waits until all locks of a destroyed session are released, which takes several Raft log entries if
@@ -217,6 +227,12 @@ impl NodeReader {
             .map(|agent| agent.node.clone())
             .collect();
         self.subsystems().settings.collect(agents).await
+    }
+
+    /// Returns the name of each server and the condition of its stored values, or `None` if it does not respond within
+    /// 3 seconds.
+    pub async fn value_health(&self) -> Vec<(String, Option<ValueHealth>)> {
+        self.subsystems().values.collect_health().await
     }
 
     /// Lists the keyring of every server that is not marked as failed, starting with this server.

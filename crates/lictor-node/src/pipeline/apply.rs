@@ -5,8 +5,6 @@
 //! sees new lock-delays), publishes the state, wakes watchers, delivers the results and passes the changed
 //! rows to the checkpoint thread.
 
-mod resync;
-
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -16,12 +14,10 @@ use lictor_core::{ClusterMembership, Event, LeadershipEpoch, WriteSet};
 use lictor_proto::{Command, LogIndex, RaftId, Term};
 use lictor_raft::{CommittedEntry, ConfChangeAck, Input, LogPosition, Membership, ProposalId};
 use lictor_state::{Dirty, Effects, Outcome, State};
-use tokio::sync::oneshot;
 
 use crate::lock_queue::LockQueues;
 use crate::mailbox::Mailbox;
 use crate::pipeline::abort_on_failure::fatal;
-use crate::pipeline::apply::resync::ResyncPhase;
 use crate::pipeline::checkpoint::{CheckpointWork, InstallRequest, InstallSource, weight};
 use crate::pipeline::stage::Worker;
 use crate::published_state::Replica;
@@ -29,7 +25,6 @@ use crate::published_state::value_loading::LOAD_RETRY_DELAY;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::restore_error::RestoreError;
-use crate::snapshot::restore_transfer::RestoreSource;
 use crate::snapshot::staging_dir::SnapshotChecksum;
 use crate::state_hash_check::ConsistencyChecker;
 use crate::subsystem_wiring::Subsystems;
@@ -77,21 +72,6 @@ pub(crate) enum ApplyWork {
         /// Log position of the snapshot's last entry.
         position: LogPosition,
     },
-    /// The state machine failed the consistency check: stop applying entries, and send back the applied
-    /// index.
-    Pause(oneshot::Sender<LogIndex>),
-    /// A copy of another server's state machine. It replaces the local one, which failed the consistency
-    /// check. The copy includes at least the entries applied before [`Self::Pause`].
-    ResyncedState(Box<State>),
-}
-
-/// The data with which a snapshot restore replaces the state.
-enum Replacement {
-    /// The contents of the snapshot file.
-    SnapshotFile(Box<State>),
-    /// A copy of the state machine of a server that has applied the restore and possibly later entries. Used
-    /// if no server has the snapshot file.
-    PeerState(Box<State>),
 }
 
 /// The worker of the apply stage.
@@ -115,12 +95,8 @@ pub(crate) struct ApplyWorker {
     batch_start: Option<(Instant, LogIndex)>,
     /// Size of the log entries applied since the last write to the checkpoint.
     log_bytes: usize,
-    /// Index of the last log entry taken from the apply queue. A copy of the state machine that was fetched
-    /// from another server may already include later entries.
-    consumed: LogIndex,
     /// The highest index that Raft knows to be applied.
     reported: LogIndex,
-    resync: ResyncPhase,
     /// The membership change entry at which the apply stage is paused.
     pending_conf_change: Option<CommittedEntry>,
     /// Set if shutdown interrupted the apply of an entry. No later entry may be applied, and the next start
@@ -142,7 +118,7 @@ impl ApplyWorker {
         membership: Arc<ClusterMembership>,
     ) -> Self {
         let (effects, results) = (Effects::default(), Vec::new());
-        let consumed = state.applied().0;
+        let reported = state.applied().0;
         Self {
             replica: Arc::clone(&subsystems.replica),
             transport: Arc::clone(&subsystems.transport),
@@ -159,9 +135,7 @@ impl ApplyWorker {
             results,
             batch_start: None,
             log_bytes: 0,
-            consumed,
-            reported: consumed,
-            resync: ResyncPhase::None,
+            reported,
             pending_conf_change: None,
             is_aborted: false,
         }
@@ -173,9 +147,6 @@ impl ApplyWorker {
             if self.is_aborted {
                 continue;
             }
-            let Some(item) = self.defer_if_paused(item) else {
-                continue;
-            };
             match item {
                 ApplyWork::Entries(entries) => {
                     for entry in entries {
@@ -199,25 +170,17 @@ impl ApplyWorker {
                     membership,
                     position,
                 } => {
-                    self.cancel_resync();
                     self.publish();
                     unpublished = 0;
                     self.membership = Arc::new(*membership);
                     // Raft is notified only once the checkpoint has persisted the snapshot.
-                    (self.consumed, self.reported) = (position.index, position.index);
+                    self.reported = position.index;
                     self.install(
                         state.installed(position.index),
                         InstallSource::RaftSnapshot(position),
                     );
-                    self.end_quarantine();
                 }
-                ApplyWork::Pause(sender) => {
-                    self.pause(sender);
-                    unpublished = 0;
-                }
-                ApplyWork::ResyncedState(state) => self.handle_resynced_state(*state),
             }
-            self.finish_resync();
         }
         if unpublished > 0 {
             self.publish();
@@ -231,21 +194,11 @@ impl ApplyWorker {
             data,
             proposal,
         } = committed;
-        if self.skip_if_included(index, proposal) {
-            return;
-        }
-        self.finish_resync();
         self.start_batch(index, proposal.is_some());
         self.log_bytes += ENTRY_OVERHEAD_BYTES + data.len();
         let detail = proposal.map_or(ResultDetail::Plain, |id| self.proposer.pending.detail_of(id));
         let outcome = self.apply_command(index, term, data, detail);
-        // If the snapshot file of a restore entry is unavailable, this server fetches a copy of another
-        // server's state machine instead. That copy may already include this entry.
-        if self.is_aborted || self.skip_if_included(index, proposal) {
-            return;
-        }
-        self.consumed = index;
-        if let Some(id) = proposal {
+        if let Some(id) = proposal.filter(|_| !self.is_aborted) {
             self.results.push((id, index, Ok(outcome)));
         }
     }
@@ -337,20 +290,18 @@ impl ApplyWorker {
         self.replica.watches.wake(&self.effects.dirty);
         self.effects.dirty.clear();
         self.proposer.pending.complete_all(self.results.drain(..));
-        if self.consumed > self.reported {
-            self.reported = self.consumed;
+        if applied.0 > self.reported {
+            self.reported = applied.0;
             self.replica.notify(Input::Applied {
-                index: self.consumed,
+                index: applied.0,
                 conf: None,
             });
         }
         let writes = std::mem::take(&mut self.effects.writes);
         let log_bytes = std::mem::take(&mut self.log_bytes);
         // Entries that changed no row must reach the checkpoint too, because the log is compacted only up to its
-        // applied index. Skip the write while the state machine is being replaced with another server's copy,
-        // because the whole checkpoint is rewritten afterwards.
-        let is_unchanged = log_bytes == 0 && writes.is_empty() && members.is_none();
-        if is_unchanged || matches!(self.resync, ResyncPhase::Skipping(_)) {
+        // applied index.
+        if log_bytes == 0 && writes.is_empty() && members.is_none() {
             return;
         }
         let weight = log_bytes.max(writes.iter().map(weight).sum());
@@ -382,34 +333,26 @@ impl ApplyWorker {
         let net = self.transport.net.get().filter(|_| self.replica.has_peers());
         let replica = Arc::clone(&self.replica);
         let avoiding = net.map(|net| net.runtime.spawn(async move { replica.avoid_leadership().await }));
-        let replacement = self.load_snapshot(index, digest);
+        let snapshot = self.load_snapshot(index, digest);
         if let Some(task) = avoiding {
             task.abort();
         }
-        let snapshot = match replacement {
-            Some(Replacement::SnapshotFile(snapshot)) => *snapshot,
-            Some(Replacement::PeerState(state)) => {
-                self.adopt_state(*state);
-                return Outcome::Bool(true);
-            }
-            None => {
-                self.is_aborted = true;
-                return Outcome::Bool(false);
-            }
+        let Some(snapshot) = snapshot else {
+            self.is_aborted = true;
+            return Outcome::Bool(false);
         };
         let state = self.state.restored(snapshot, index, term);
         tracing::info!(index = index.0, keys = state.kv_len(), "restored snapshot");
-        self.install(state, InstallSource::Restore(Some(digest)));
+        self.install(state, InstallSource::Restore(digest));
         Outcome::Bool(true)
     }
 
     /// Returns the contents of a staged snapshot file. If the file is missing, blocks while a task fetches
-    /// the file from another server. If no server has the file, the task fetches a copy of the state machine
-    /// instead. Returns `None` if the server shuts down first.
-    fn load_snapshot(&self, index: LogIndex, digest: SnapshotChecksum) -> Option<Replacement> {
+    /// the file from another server. Returns `None` if the server shuts down first.
+    fn load_snapshot(&self, index: LogIndex, digest: SnapshotChecksum) -> Option<State> {
         loop {
             let error = match self.restorer.staging.take(&digest, &self.replica.value_loader()) {
-                Ok(snapshot) => return Some(Replacement::SnapshotFile(Box::new(snapshot))),
+                Ok(snapshot) => return Some(snapshot),
                 Err(RestoreError::Value(error)) => {
                     tracing::error!(
                         index = index.0,
@@ -439,14 +382,12 @@ impl ApplyWorker {
             let (done, fetched) = mpsc::channel();
             let restorer = Arc::clone(&self.restorer);
             net.runtime.spawn(async move {
-                if let Some(value) = restorer.fetch(digest, index).await {
+                if restorer.fetch(digest, index).await {
                     // Sending fails only if the apply thread has stopped waiting.
-                    let _ = done.send(value);
+                    let _ = done.send(());
                 }
             });
-            if let RestoreSource::State(state) = self.wait_for(&fetched)? {
-                return Some(Replacement::PeerState(state));
-            }
+            self.wait_for(&fetched)?;
         }
     }
 
@@ -514,11 +455,7 @@ impl ApplyWorker {
                 &index,
             );
         };
-        if !self.skip_if_included(entry.index, None) {
-            self.finish_resync();
-            self.state.apply_empty(entry.index, entry.term);
-            self.consumed = entry.index;
-        }
+        self.state.apply_empty(entry.index, entry.term);
         let (membership, is_applied) = self.membership.apply_change(members, entry.index, &entry.data);
         self.membership = Arc::new(membership);
         if let Some(id) = entry.proposal {
@@ -555,13 +492,5 @@ impl ApplyWorker {
     fn rearm_timers(&self) {
         let replica = &self.replica;
         replica.timers.restart(&self.state, || replica.clock.now());
-    }
-
-    /// Allows reads again after the state machine that failed the consistency check has been replaced. The
-    /// Raft thread is notified first, because a new state hash mismatch can be reported as soon as reads are
-    /// allowed.
-    fn end_quarantine(&self) {
-        self.replica.notify(Event::Resynced);
-        self.replica.raft_status.lift_quarantine();
     }
 }

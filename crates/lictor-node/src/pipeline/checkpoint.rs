@@ -74,8 +74,6 @@ pub(crate) struct InstallRequest {
     pub(crate) state: State,
     /// The encoded membership, or `None` to keep the current one.
     pub(crate) members: Option<Vec<u8>>,
-    /// Whether the copy comes from a restored snapshot file, from another server's state machine or from a
-    /// Raft snapshot.
     pub(crate) source: InstallSource,
 }
 
@@ -83,10 +81,7 @@ pub(crate) struct InstallRequest {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum InstallSource {
     /// A restored snapshot. Its staged file is no longer needed locally once the checkpoint is durable.
-    Restore(Option<SnapshotChecksum>),
-    /// A copy fetched from another server, because the local state machine was corrupt or could not apply a
-    /// restore.
-    Resync,
+    Restore(SnapshotChecksum),
     /// A Raft snapshot at this position. Raft waits until the checkpoint is durable.
     RaftSnapshot(LogPosition),
 }
@@ -223,17 +218,10 @@ impl<C: CheckpointStore> CheckpointThread<C> {
     }
 
     fn delete_released_values(&mut self) {
-        let Some(values) = &mut self.large_values else {
-            return;
-        };
-        if values.collect_released(|| self.replica.view().applied().0) {
-            // A resync can replace the state without changing its index. The apply stage queues the new checkpoint
-            // before it releases the old values, so install that checkpoint first.
-            self.step();
-        }
         let Some(values) = self.large_values.as_mut().filter(|_| !self.is_aborted) else {
             return;
         };
+        values.collect_released(|| self.replica.view().applied().0);
         match values
             .delete_released(self.durable)
             .map_err(CheckpointError::from)
@@ -356,21 +344,20 @@ impl<C: CheckpointStore> CheckpointThread<C> {
         self.unflushed = Unflushed::default();
         match install.source {
             // Keep the restored snapshot file, because lagging servers may need to fetch it.
-            InstallSource::Restore(Some(digest)) if self.replica.has_peers() => {
+            InstallSource::Restore(digest) if self.replica.has_peers() => {
                 tracing::debug!(
                     sha256 = hex::encode(digest),
                     "keeping restored snapshot file for other servers"
                 );
             }
-            InstallSource::Restore(Some(digest)) => self.restorer.staging.remove(&digest),
-            InstallSource::Restore(None) | InstallSource::Resync => {}
+            InstallSource::Restore(digest) => self.restorer.staging.remove(&digest),
             InstallSource::RaftSnapshot(position) => {
                 self.replica.notify(Input::Installed { position, ok: true });
             }
         }
         let durable = match install.source {
             InstallSource::Restore(_) => Input::Restored(applied),
-            InstallSource::Resync | InstallSource::RaftSnapshot(_) => Input::Flushed {
+            InstallSource::RaftSnapshot(_) => Input::Flushed {
                 durable: applied,
                 compactable: applied,
             },
@@ -583,8 +570,14 @@ mod tests {
 
     /// Returns the state in which the only key was set at `index`, and the work for that write.
     fn set_key(index: u64) -> (State, CheckpointWork) {
-        let (mut state, mut effects) = (State::default(), Effects::default());
+        let mut state = State::default();
         state.set_large_value_min_bytes(1);
+        let write = apply_set(&mut state, index);
+        (state, write)
+    }
+
+    fn apply_set(state: &mut State, index: u64) -> CheckpointWork {
+        let mut effects = Effects::default();
         let set = Command::KvSet(KvSet {
             key: "key".into(),
             value: "value".into(),
@@ -596,34 +589,27 @@ mod tests {
             members: None,
             writes: effects.writes,
         };
-        (state, CheckpointWork::Write(set, 1))
+        CheckpointWork::Write(set, 1)
     }
 
     #[test]
-    fn resync_at_the_durable_index_keeps_the_old_values_until_its_checkpoint_is_installed() {
+    fn rewritten_value_is_readable_at_once_and_replaces_its_corrupt_copy_before_the_flush() {
         let (mut thread, values) = start();
-        let (old, write) = set_key(1);
-        thread.replica.view.store(Arc::new(old));
+        let (mut state, write) = set_key(1);
         thread.inbox.push(write).unwrap();
         thread.step();
         thread.flush();
+        values.corrupt(0);
 
-        // The apply stage finishes a resync after the thread has drained its mailbox.
-        let (state, _) = set_key(1);
-        let install = InstallRequest {
-            state: state.clone(),
-            members: None,
-            source: InstallSource::Resync,
-        };
-        thread
-            .inbox
-            .push(CheckpointWork::Install(Box::new(install)))
-            .unwrap();
-        thread.replica.view.store(Arc::new(state));
-        thread.maintain();
+        let write = apply_set(&mut state, 2);
 
-        thread.checkpoint.assert_survives_a_crash();
-        assert_eq!(values.ids(), [1]);
+        let row = state.kv_get(b"key").unwrap();
+        assert_eq!((&*row.read_or_repair(None).unwrap(), row.modify_index()), (&b"value"[..], 1));
+        thread.inbox.push(write).unwrap();
+        thread.step();
+        thread.flush();
+        assert!(!row.large_value().unwrap().is_in_memory() && !values.is_corrupt(0));
+        assert_eq!(thread.checkpoint.durable, (LogIndex(2), Some(0)));
     }
 
     #[test]

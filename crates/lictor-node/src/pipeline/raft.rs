@@ -8,7 +8,6 @@ use lictor_core::{AclCheckInputs, Action, Event, ProposeError, Role, Server, Ste
 use lictor_proto::{Command, MonoTime};
 use lictor_raft::{CommittedEntry, DiskStatus, Input, LogReader, LogWriter, Output, Proposal};
 use lictor_state::Outcome;
-use tokio::sync::oneshot;
 
 use crate::busy_poll::BusyPoll;
 use crate::clock::now;
@@ -225,15 +224,6 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
                     tracing::warn!(node, status, "updating the node's serfHealth check");
                 }
             }),
-            Action::Resync => {
-                let (sender, paused_at) = oneshot::channel();
-                expect_sent(self.apply.send(ApplyWork::Pause(sender)));
-                let send = self.apply_sender();
-                let deliver = move |state| send(ApplyWork::ResyncedState(state));
-                subsystems
-                    .transport
-                    .spawn(Arc::clone(&subsystems.consistency).resync(paused_at, deliver));
-            }
             Action::ReportHealth(callback, health) => callback.0(*health),
             Action::Proposed(count) => {
                 subsystems.replica.metrics.proposals.add(count as u64);

@@ -53,6 +53,11 @@ impl DiskMonitor {
         self.checkpoint_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the status of this server's own disk at the last measurement.
+    pub(crate) fn status(&self) -> DiskStatus {
+        self.last.lock().status()
+    }
+
     /// Returns how many bytes may be written between two measurements.
     pub(super) fn measure_after_bytes(&self) -> u64 {
         self.last.lock().usage.measure_after_bytes()

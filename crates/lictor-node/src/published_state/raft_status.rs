@@ -7,7 +7,7 @@ use lictor_core::{ProposeError, Role};
 use lictor_proto::{LogIndex, MonoTime, Term};
 use lictor_raft::DiskStatus;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 /// Sentinel for a time or index that is never reached.
 const NEVER: u64 = u64::MAX;
@@ -29,9 +29,6 @@ pub(crate) struct RaftStatus {
     is_started: AtomicBool,
     /// The code of the [`DiskStatus`] that limits proposals: this server's, or a quorum's if that is worse.
     disk_status: AtomicU8,
-    /// Whether reads are blocked because this server's state machine failed the consistency check.
-    quarantined: AtomicBool,
-    quarantine_lifted: Notify,
     /// Whether this server's log has diverged from the cluster's, which blocks reads permanently.
     diverged: AtomicBool,
     /// Whether this process is a copy of a running server.
@@ -105,8 +102,6 @@ impl RaftStatus {
             is_serving: AtomicBool::new(false),
             is_started: AtomicBool::new(false),
             disk_status: AtomicU8::new(DiskStatus::Ok.code()),
-            quarantined: AtomicBool::new(false),
-            quarantine_lifted: Notify::new(),
             diverged: AtomicBool::new(false),
             duplicate: AtomicBool::new(false),
             lease_until: AtomicU64::new(0),
@@ -148,22 +143,6 @@ impl RaftStatus {
         self.role.subscribe()
     }
 
-    /// Blocks all reads, because the local state failed the consistency check. Returns `false` if they were
-    /// already blocked.
-    pub(crate) fn quarantine(&self) -> bool {
-        !self.quarantined.swap(true, Ordering::SeqCst)
-    }
-
-    /// Allows reads again after the state machine that failed the consistency check has been replaced.
-    pub(crate) fn lift_quarantine(&self) {
-        self.quarantined.store(false, Ordering::SeqCst);
-        self.quarantine_lifted.notify_waiters();
-    }
-
-    pub(crate) fn is_quarantined(&self) -> bool {
-        self.quarantined.load(Ordering::SeqCst) || self.has_diverged()
-    }
-
     /// Blocks all reads permanently, because this server has applied entries that the cluster does not have.
     pub(crate) fn set_diverged(&self) {
         self.diverged.store(true, Ordering::SeqCst);
@@ -181,17 +160,6 @@ impl RaftStatus {
 
     pub(crate) fn has_diverged(&self) -> bool {
         self.diverged.load(Ordering::SeqCst)
-    }
-
-    /// Waits until reads are no longer blocked by a failed consistency check. Cancel safe.
-    pub(crate) async fn wait_until_unquarantined(&self) {
-        loop {
-            let quarantine_lifted = self.quarantine_lifted.notified();
-            if !self.is_quarantined() {
-                return;
-            }
-            quarantine_lifted.await;
-        }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

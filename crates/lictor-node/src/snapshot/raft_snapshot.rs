@@ -23,12 +23,15 @@ use lictor_proto::RaftId;
 use lictor_proto::v1::SnapshotDescriptor;
 use lictor_raft::{Input, LogPosition};
 use lictor_state::State;
+use lictor_state::snapshot::LoadedSnapshot;
 use parking_lot::Mutex;
 use prost::Message as _;
 
 use crate::published_state::Replica;
+use crate::published_state::value_loading::LOAD_RETRY_DELAY;
 use crate::transport::state_stream::{SnapshotThrottle, stream_state};
-use crate::transport::{Transport, rpc_kind};
+use crate::transport::Transport;
+use crate::value_repair::ValueRepairer;
 
 /// A Raft snapshot that the leader retains for a follower: the follower's ID, the state and the encoded
 /// membership.
@@ -39,15 +42,17 @@ type PinnedSnapshot = (RaftId, State, Vec<u8>);
 pub(crate) struct RaftSnapshots {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
+    values: Arc<ValueRepairer>,
     /// The snapshots that followers may fetch, by ID.
     pinned: Mutex<BTreeMap<u64, PinnedSnapshot>>,
 }
 
 impl RaftSnapshots {
-    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>) -> Arc<Self> {
+    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>, values: &Arc<ValueRepairer>) -> Arc<Self> {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
+            values: Arc::clone(values),
             pinned: Mutex::default(),
         })
     }
@@ -75,7 +80,7 @@ impl RaftSnapshots {
             .filter(|(to, ..)| *to == follower)?
             .clone();
         self.replica.notify(Event::SnapshotFetchStarted(snapshot_id));
-        Some((snapshot_id, state, members))
+        Some((snapshot_id, state.with_value_repair(self.values.blocking()), members))
     }
 
     /// Sends a lagging follower the Raft snapshot that the leader has retained in memory for it.
@@ -122,10 +127,7 @@ impl RaftSnapshots {
         deliver: impl FnOnce(State, ClusterMembership) -> bool + Send,
     ) {
         let started = Instant::now();
-        let fetched = self
-            .transport
-            .receive_state(from, rpc_kind::RAFT_SNAPSHOT, descriptor.into())
-            .await;
+        let fetched = self.fetch(from, descriptor.into()).await;
         let fetched = fetched.and_then(|received| {
             let members = ClusterMembership::decode(&received.meta.conf_state);
             let (index, term) = received.state.applied();
@@ -167,5 +169,24 @@ impl RaftSnapshots {
         if !delivered {
             tracing::debug!("discarding Raft snapshot because the server is shutting down");
         }
+    }
+
+    /// Receives the contents of a Raft snapshot, and writes its large values to the value store.
+    async fn fetch(&self, from: RaftId, descriptor: Bytes) -> io::Result<LoadedSnapshot> {
+        let link = self.transport.link.get();
+        let link = link.ok_or_else(|| io::Error::other("peer transport is not configured"))?;
+        let received = link.fetch(from, descriptor, self.replica.value_loader()).await;
+        if let Err(error) = &received
+            && error.kind() == io::ErrorKind::StorageFull
+        {
+            tracing::error!(
+                %error,
+                retry_in = ?LOAD_RETRY_DELAY,
+                "failed to store the state of another server; free disk space or enlarge the disk"
+            );
+            // Raft retries, and each attempt makes the sender read its values again.
+            tokio::time::sleep(LOAD_RETRY_DELAY).await;
+        }
+        received
     }
 }

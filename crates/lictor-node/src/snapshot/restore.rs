@@ -16,7 +16,7 @@
 //!
 //! Only the apply stage changes the state, and it does no network I/O. If the file is missing, the apply
 //! stage blocks until a task has fetched the file from another server (see `restore_transfer`). In a cluster,
-//! each server keeps the last two files for that purpose. A server that lags further fetches the whole state
+//! each server keeps the last two files for that purpose. A server that lags further rejoins as a learner
 //! instead.
 
 use std::fmt;
@@ -193,7 +193,7 @@ impl Restorer {
     /// Creates a snapshot of the current state without blocking writes. May block the calling thread for a
     /// pass over all rows.
     pub(crate) fn save(&self) -> io::Result<SnapshotWriter> {
-        let state = Arc::clone(&self.replica.view());
+        let state = Arc::new(self.replica.view().with_value_repair(self.proposer.values.blocking()));
         let identity = &self.replica.identity;
         let server = SnapshotServer {
             suffrage: 0,

@@ -4,11 +4,9 @@
 //! PUT /v1/snapshot ─at a follower─> SNAPSHOT_RESTORE ─> leader stages the file ─SNAPSHOT_STAGE─> other members stage it
 //!                                                       staged on a quorum: Restore{digest} is proposed
 //! a member reaches the entry without the file: apply blocks ─SNAPSHOT_FETCH─> any member that has the file
-//!                                                           ─FETCH_STATE────> else any member that applied the entry
-//! ``` A blocked member always makes progress. A quorum persists the file before the entry is proposed, and
-//! each server keeps the last two files that it staged. The leader distributes no further files until it has
-//! applied the entry. So if every server has deleted the file, some server has already applied the restore
-//! and can supply a copy of its state machine.
+//! ```
+//! A quorum persists the file before the entry is proposed, and each server keeps the last two files that it staged.
+//! A blocked member that cannot get the file asks to be rebuilt, and then receives a Raft snapshot as a learner.
 
 use std::io;
 use std::path::Path;
@@ -20,11 +18,11 @@ use lictor_core::ProposeError;
 use lictor_peer::{BulkReader, BulkStream, BulkWriter, NotSentReason, RemotePeer};
 use lictor_proto::v1::{SnapshotFileHeader, SnapshotFileReply};
 use lictor_proto::{LogIndex, RaftId};
-use lictor_state::State;
 use prost::Message as _;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 
+use crate::published_state::rebuild_request::RebuildReason;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::restore_error::RestoreError;
 use crate::snapshot::staging_dir::{SnapshotChecksum, SnapshotUpload, StagedSnapshot};
@@ -40,6 +38,8 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 const TIMEOUT_STEP_BYTES: u64 = 64 << 20;
 /// Delay before asking all members for a snapshot file again.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Number of times that all members are asked for a snapshot file before this server asks to be rebuilt.
+const FETCH_ATTEMPTS_BEFORE_REBUILD: u32 = 5;
 /// Number of chunks buffered between the connection and the disk.
 const CHUNK_BUFFER: usize = 4;
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -88,15 +88,6 @@ fn to_staging_error(error: &RestoreError) -> ProposeError {
         }
         _ => ProposeError::Refused(error.to_string()),
     }
-}
-
-/// The data fetched for an apply thread that reached a restore entry without having the snapshot file.
-pub(crate) enum RestoreSource {
-    /// The snapshot file was fetched and is now staged.
-    SnapshotFile,
-    /// No server had the snapshot file, so this is a copy of the state machine of a server that has applied
-    /// the restore.
-    State(Box<State>),
 }
 
 impl Restorer {
@@ -330,14 +321,10 @@ impl Restorer {
         Ok(staged_count)
     }
 
-    /// Fetches the snapshot file for the restore entry at `index` from another server. If no server has the
-    /// file, fetches a copy of the state machine from a server that has applied the entry. Retries until one
-    /// of the two succeeds. Returns `None` if the server shuts down.
-    pub(crate) async fn fetch(
-        self: Arc<Self>,
-        digest: SnapshotChecksum,
-        index: LogIndex,
-    ) -> Option<RestoreSource> {
+    /// Fetches and stages the snapshot file for the restore entry at `index`, retrying until a server provides it.
+    /// Returns `false` if this server shuts down first.
+    pub(crate) async fn fetch(self: Arc<Self>, digest: SnapshotChecksum, index: LogIndex) -> bool {
+        let mut attempts = 0;
         while !self.replica.raft_status.is_stopping() {
             let membership = self.replica.membership();
             for server in membership
@@ -351,19 +338,26 @@ impl Restorer {
                             peer_id = server.raft_id,
                             "fetched snapshot file for restore"
                         );
-                        return Some(RestoreSource::SnapshotFile);
+                        self.replica.rebuild.withdraw();
+                        return true;
                     }
                     Err(error) => {
                         tracing::debug!(peer = server.name, peer_id = server.raft_id, %error, "failed to fetch snapshot file");
                     }
                 }
             }
-            if let Some(state) = self.transport.fetch_state_from_any(index).await {
-                return Some(RestoreSource::State(Box::new(state)));
+            attempts += 1;
+            if attempts == FETCH_ATTEMPTS_BEFORE_REBUILD {
+                tracing::error!(
+                    index = index.0,
+                    "failed to fetch the snapshot file of a committed restore from any server; applying no entries \
+                     until one provides it, or the others have a quorum without this server and can rebuild it"
+                );
+                self.replica.rebuild.request(RebuildReason::MissingRestoreFile(index));
             }
             tokio::time::sleep(FETCH_RETRY_DELAY).await;
         }
-        None
+        false
     }
 
     async fn fetch_from(self: &Arc<Self>, from: RaftId, digest: &SnapshotChecksum) -> io::Result<()> {

@@ -78,12 +78,11 @@ impl PeerTransport for Network {
     fn fetch(
         &self,
         from: RaftId,
-        kind: u16,
         head: Bytes,
         values: ValueLoader,
     ) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {
         let peers = self.peers.clone();
-        Box::pin(async move { fetch_state(&peers, from, kind, &head, values).await })
+        Box::pin(async move { fetch_state(&peers, from, &head, values).await })
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

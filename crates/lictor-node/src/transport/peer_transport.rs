@@ -57,12 +57,10 @@ pub trait PeerTransport: fmt::Debug + Send + Sync {
         CLUSTER_VERSION_MAX
     }
 
-    /// Opens a stream of the given `kind` to another server, and receives a complete copy of that server's
-    /// state machine. Its large values go to `values`.
+    /// Receives the Raft snapshot that `head` describes from another server. Its large values go to `values`.
     fn fetch(
         &self,
         from: RaftId,
-        kind: u16,
         head: Bytes,
         values: ValueLoader,
     ) -> BoxFuture<'static, io::Result<LoadedSnapshot>>;

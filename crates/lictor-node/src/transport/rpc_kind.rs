@@ -40,10 +40,11 @@ pub(crate) const SNAPSHOT_FETCH: u16 = 12;
 pub(crate) const STATE_HASH: u16 = 70;
 /// Notifies a server of a state hash mismatch. Request: `StateHashRequest` with the quorum's hash. The
 /// response is empty.
-pub(crate) const RESYNC: u16 = 71;
-/// Stream that fetches a complete copy of a server's state machine. Header: `StateHashRequest` with the
-/// minimum applied index.
-pub(crate) const FETCH_STATE: u16 = 72;
+pub(crate) const STATE_MISMATCH: u16 = 71;
+/// Requests a value whose copy on the sender's disk is corrupt. Request: `ValueRequest`. Response: `ValueReply`.
+pub(crate) const FETCH_VALUE: u16 = 73;
+/// Requests the condition of a server's stored values. The request is empty. Response: `ValueHealth`.
+pub(crate) const VALUE_HEALTH: u16 = 74;
 /// Heartbeat from a client agent. Request: `AgentHeartbeat`. Response: `AgentHeartbeatReply`.
 pub(crate) const AGENT_HEARTBEAT: u16 = 60;
 /// Write from a client agent. Any server accepts it and forwards it to the leader. Request: `AgentProposal`.
@@ -117,8 +118,9 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (SNAPSHOT_RESTORE, Channel::Stream, Callers::Server),
     (SNAPSHOT_FETCH, Channel::Stream, Callers::Server),
     (STATE_HASH, Channel::Rpc, Callers::Server),
-    (RESYNC, Channel::Rpc, Callers::Server),
-    (FETCH_STATE, Channel::Stream, Callers::Server),
+    (STATE_MISMATCH, Channel::Rpc, Callers::Server),
+    (FETCH_VALUE, Channel::Rpc, Callers::Server),
+    (VALUE_HEALTH, Channel::Rpc, Callers::Server),
     (AGENT_HEARTBEAT, Channel::Rpc, Callers::Member),
     (AGENT_PROPOSE, Channel::Rpc, Callers::Member),
     (AGENT_ALIVE, Channel::Rpc, Callers::Server),

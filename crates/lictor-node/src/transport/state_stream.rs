@@ -1,5 +1,4 @@
-//! Sends and receives a complete copy of the state machine on a bulk stream. The copy is either a Raft
-//! snapshot for a lagging follower, or a replacement for a server's corrupt or incomplete data.
+//! Sends and receives the contents of a Raft snapshot on a bulk stream.
 
 use std::io;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use lictor_state::{State, ValueLoader, snapshot};
 use tokio::sync::mpsc;
 
 use crate::published_state::Replica;
+use crate::transport::rpc_kind;
 use crate::transport::stream_timeout::with_idle_timeout;
 
 /// Maximum pause between two chunks of a snapshot. It is far below the follower's stream idle timeout.
@@ -104,16 +104,14 @@ impl io::Write for ChannelWriter {
     }
 }
 
-/// Opens a stream of the given `kind` to another server, and receives a complete copy of that server's state
-/// machine. Its large values go to `values`.
+/// Receives the Raft snapshot that `head` describes from another server. Its large values go to `values`.
 pub(crate) async fn fetch_state(
     peers: &Peers,
     from: RaftId,
-    kind: u16,
     head: &[u8],
     values: ValueLoader,
 ) -> io::Result<LoadedSnapshot> {
-    let stream = peers.open_bulk_stream(from, kind, head).await;
+    let stream = peers.open_bulk_stream(from, rpc_kind::RAFT_SNAPSHOT, head).await;
     receive(stream.map_err(io::Error::other)?.reader, values).await
 }
 
@@ -151,7 +149,6 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::transport::rpc_kind;
     use parking_lot::Mutex;
 
     /// A handler that passes each incoming stream to the test.

@@ -15,7 +15,7 @@ use lictor_raft::LogPosition;
 use lictor_state::{Outcome, TxnError, TxnOutcome};
 use lictor_telemetry::request_trace;
 
-use crate::clock::{Clock, now};
+use crate::clock::now;
 use crate::transport::{leader_reply, rpc_kind};
 use crate::write::Proposer;
 use crate::write::pending_proposals::ResultDetail;
@@ -107,25 +107,20 @@ impl Proposer {
             Outcome::Txn(txn) if txn.message_bytes() > RESULTS_MAX_BYTES => {
                 return Err(ProposeError::ResultsTooLarge(txn.message_bytes()));
             }
-            // The simulator has one thread, and its disk never blocks.
-            Outcome::Txn(txn) => {
-                txn.large_values().next().is_some() && matches!(self.replica.clock, Clock::System(_))
-            }
+            Outcome::Txn(txn) => txn.rows_with_large_values().next().is_some(),
             _ => false,
         };
-        let convert = move || outcome.to_message().map_err(|error| error.to_string());
         let message = if may_block {
-            // The thread owns the permit, because it keeps running if the request is cancelled.
             let permit = Arc::clone(&self.result_reads).acquire_owned().await;
-            let read = tokio::task::spawn_blocking(move || (convert(), permit)).await;
-            read.map_or_else(
-                |_| Err(ProposeError::Stopping.to_string()),
-                |(message, _)| message,
-            )
+            let repair = self.values.blocking();
+            // The thread owns the permit, because it keeps running if the request is cancelled.
+            let read = self.replica.clock.unblock(move || (outcome.to_message(Some(&repair)), permit));
+            let stopping = || ProposeError::ResultsUnavailable(ProposeError::Stopping.to_string());
+            read.await.ok_or_else(stopping)?.0
         } else {
-            convert()
+            outcome.to_message(None)
         };
-        message.map_err(ProposeError::ResultsUnavailable)
+        message.map_err(|error| ProposeError::ResultsUnavailable(error.to_string()))
     }
 }
 

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_node::{
+use futures_util::FutureExt as _;
+use lictor_node::{RebuildReason, 
     AutopilotConfig, CheckpointError, CheckpointStore, Consistency, ConsistencyReport, Identity,
     InitialState, Node, NodeOptions, ProposeError, WriteSet,
 };
@@ -720,55 +721,26 @@ async fn identical_states_pass_consistency_check() {
 }
 
 /// Runs twice: with corrupt data on a follower, and on the leader. In the second run, the followers' matching
-/// state hashes form the majority. The leader is thus found to be corrupt and transfers leadership.
+/// state hashes form the majority.
 #[tokio::test(flavor = "multi_thread")]
-async fn server_with_corrupt_state_serves_no_reads_until_resynced() {
+async fn only_the_server_with_a_corrupt_state_requests_its_rebuild() {
     for leader_index in [1, 0] {
         let dir = tempfile::tempdir().unwrap();
-        let (specs, initial_members, mut servers) = corrupted_cluster(dir.path(), |id, state| {
+        let (_, _, servers) = corrupted_cluster(dir.path(), |id, state| {
             if id == RaftId(1) {
                 add_ghost_key(state);
             }
         })
         .await;
         make_leader(&servers, leader_index).await;
-        let writes = tokio::spawn({
-            let node = servers[2].node.clone();
-            async move {
-                // Keep writing in the background, so that some writes arrive while the corrupt state machine
-                // is being replaced.
-                for n in 0..500 {
-                    // A write to the leader can have an unknown outcome while its state machine is being
-                    // replaced. These writes are idempotent, so retry them.
-                    while try_set(&node, &format!("k/{n}"), "v").await.is_err() {}
-                }
-            }
-        });
         assert!(holds_ghost(&servers[0]));
 
         let report = check_consistency(&servers).await;
-        assert_eq!(report.differing, [RaftId(1)]);
-        let mut read = servers[0].node.read(Consistency::Stale).await;
-        while read.is_err() {
-            read = servers[0].node.read(Consistency::Stale).await;
-        }
-        assert!(
-            !holds_ghost(&servers[0]),
-            "server served a read from its corrupt state"
-        );
-        writes.await.unwrap();
 
-        set(&servers[0].node, "after", "v").await;
-        assert_eq!(get(&servers[0].node, "k/499").await.as_deref(), Some("v"));
-        assert_eq!(check_consistency(&servers).await.differing, []);
-        // Replacing the state machine left the server's Raft log intact, so the server can form a quorum with
-        // one other server.
-        servers.pop().unwrap().stop().await;
-        set(&servers[0].node, "with two", "v").await;
-        assert_eq!(get(&servers[1].node, "with two").await.as_deref(), Some("v"));
-        servers.push(specs[2].start(&initial_members, 2).await);
-        set(&servers[2].node, "with three", "v").await;
-        assert_eq!(check_consistency(&servers).await.differing, []);
+        assert_eq!(report.differing, [RaftId(1)]);
+        let reasons = servers.iter().map(|server| server.node.needs_rebuild().now_or_never());
+        let expected = [Some(RebuildReason::StateMismatch(report.index)), None, None];
+        assert_eq!(reasons.collect::<Vec<_>>(), expected);
         for server in servers {
             server.stop().await;
         }

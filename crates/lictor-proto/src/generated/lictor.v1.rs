@@ -1866,8 +1866,8 @@ pub struct UserEvent {
 }
 // ---------------------------------------------------------------- consistency check
 
-/// The request of three RPCs: get a server's state hash at a log index, notify a server of a state hash
-/// mismatch, and fetch a copy of a server's state machine to replace the requester's own.
+/// The request of two RPCs: get a server's state hash at a log index, and notify a server of a state hash
+/// mismatch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StateHashRequest {
     #[prost(uint64, tag = "1")]
@@ -1876,16 +1876,67 @@ pub struct StateHashRequest {
     /// otherwise.
     #[prost(bytes = "bytes", tag = "2")]
     pub expected_hash: ::prost::bytes::Bytes,
-    /// The requester's applied index, when it fetches a copy of the state machine. The copy must include
-    /// the log entry at this index.
-    #[prost(uint64, tag = "3")]
-    pub min_index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StateHashReply {
     /// Empty if the server has no state hash for the requested index.
     #[prost(bytes = "bytes", tag = "1")]
     pub state_hash: ::prost::bytes::Bytes,
+}
+// ---------------------------------------------------------------- repair of values
+
+/// Requests a value that the sender cannot read from its own disk.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ValueRequest {
+    /// The key whose current or retained rows have the value. It spares the receiver an index of digests.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub len_bytes: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub sha256: ::prost::bytes::Bytes,
+}
+/// A response with neither field says nothing about the value.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ValueReply {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub value: ::prost::bytes::Bytes,
+    /// The server has no such value, or its copy is corrupt too.
+    #[prost(bool, tag = "2")]
+    pub has_no_copy: bool,
+}
+/// The condition of the values on one server's disk.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ValueHealth {
+    /// The time since the end of the last complete scrub. Absent if there was none since the process started.
+    #[prost(uint64, optional, tag = "1")]
+    pub scrub_age_ms: ::core::option::Option<u64>,
+    #[prost(bool, tag = "2")]
+    pub is_scrub_enabled: bool,
+    /// The number of values that were repaired since the process started.
+    #[prost(uint64, tag = "3")]
+    pub repaired: u64,
+    /// The number of values that are known to be corrupt and have not been repaired yet.
+    #[prost(uint64, tag = "4")]
+    pub corrupt: u64,
+    /// The number of those that no other server has either.
+    #[prost(uint64, tag = "5")]
+    pub lost: u64,
+    /// The first of the corrupt values, ordered by key.
+    #[prost(message, repeated, tag = "6")]
+    pub values: ::prost::alloc::vec::Vec<CorruptValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CorruptValue {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub modify_index: u64,
+    /// Whether the value is that of an earlier version of the key.
+    #[prost(bool, tag = "3")]
+    pub is_history: bool,
+    #[prost(bool, tag = "4")]
+    pub is_lost: bool,
 }
 // ---------------------------------------------------------------- snapshot files
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use lictor_proto::Sha256;
-use lictor_state::{LargeValue, MemValueStore, State, ValueError, ValueStub};
+use lictor_state::{LargeValue, MemValueStore, State, ValueStub};
 
 use super::{CheckResult, InvariantViolation, ensure};
 
@@ -23,19 +23,23 @@ pub(crate) fn check_values_durable(
     }
 }
 
-/// Checks that `store` holds exactly the large values of `state`, so that neither disk space nor memory has leaked.
+/// Checks that `store` holds exactly the large values of `state`, so that neither disk space nor memory has leaked,
+/// and that all of them are intact.
 pub(crate) fn check_values_at_rest(store: &MemValueStore, state: &State) -> CheckResult {
-    let stubs: Option<BTreeSet<_>> = state.large_values().map(LargeValue::stub).collect();
+    let stub = |value: &LargeValue| value.stub().filter(|_| !value.is_in_memory());
+    let stubs: Option<BTreeSet<_>> = state.large_values().map(stub).collect();
     let stubs = stubs.ok_or_else(|| InvariantViolation("a large value stays in memory".to_owned()))?;
     let (stored, referenced): (_, Vec<_>) = (store.ids(), stubs.iter().map(|stub| stub.id).collect());
     ensure(stored == referenced, || {
         format!("the value store holds the values {stored:?} at rest, but the state refers to {referenced:?}")
-    })
+    })?;
+    let corrupt: Vec<_> = stored.into_iter().filter(|id| store.is_corrupt(*id)).collect();
+    ensure(corrupt.is_empty(), || format!("the corrupt values {corrupt:?} were not repaired"))
 }
 
-/// Checks the result of a read without an injected fault. A row keeps its value readable for as long as it is held.
-pub(crate) fn check_value_read(stub: &ValueStub, result: Result<&[u8], &ValueError>) -> CheckResult {
-    let bytes = result.map_err(|error| InvariantViolation(format!("a row has lost its value: {error}")))?;
+/// Checks the bytes that a store has for a value. A row keeps its value in the store for as long as it is held.
+pub(crate) fn check_value_read(stub: &ValueStub, bytes: Option<&[u8]>) -> CheckResult {
+    let bytes = bytes.ok_or_else(|| InvariantViolation(format!("a row has lost its value {}", stub.id)))?;
     ensure(Sha256::digest(bytes) == stub.sha256, || {
         format!("value {} has the contents of another value", stub.id)
     })
@@ -75,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn value_in_memory_or_without_a_row_is_a_violation_at_rest() {
+    fn value_in_memory_or_corrupt_or_without_a_row_is_a_violation_at_rest() {
         let store = Arc::new(MemValueStore::new(1));
         let mut state = State::default();
         state.set_large_value_min_bytes(1);
@@ -94,6 +98,14 @@ mod tests {
             .unwrap();
         assert_eq!(check_values_at_rest(&store, &state), Ok(()));
 
+        store.flush().unwrap();
+        store.corrupt(0);
+        let stub = state.large_values().next().unwrap().stub().unwrap();
+        store.repair(&stub, b"one").unwrap();
+        assert!(check_values_at_rest(&store, &state).unwrap_err().0.contains("not repaired"));
+        store.flush().unwrap();
+        assert_eq!(check_values_at_rest(&store, &state), Ok(()));
+
         put(&store, b"two");
         assert!(check_values_at_rest(&store, &state).is_err());
     }
@@ -102,8 +114,8 @@ mod tests {
     fn missing_or_different_value_is_a_violation() {
         let stub = put(&MemValueStore::new(1), b"one");
 
-        assert_eq!(check_value_read(&stub, Ok(b"one")), Ok(()));
-        assert!(check_value_read(&stub, Ok(b"two")).is_err());
-        assert!(check_value_read(&stub, Err(&ValueError::Read("missing".to_owned()))).is_err());
+        assert_eq!(check_value_read(&stub, Some(b"one")), Ok(()));
+        assert!(check_value_read(&stub, Some(b"two")).is_err());
+        assert!(check_value_read(&stub, None).is_err());
     }
 }

@@ -20,7 +20,7 @@ use super::corruption::REPAIR_ID_STEP;
 use super::disk::{LogEvents, RecordingLog};
 use super::tasks::Tasks;
 use super::transport::SimTransport;
-use super::values::SimValueStore;
+use super::values::{Reader, SCRUB, SimValueStore};
 use super::{Micros, Process, ServerAction, ServerEvent, SimContext, SimServer, configure, restore};
 use crate::invariants::{CheckResult, InvariantViolation};
 use crate::request::{Packet, PeerMessage, ProcessId, Sender};
@@ -217,7 +217,7 @@ impl SimServer {
         let log = RecordingLog::open(&self.disk, &log_events).map_err(|error| self.start_failed(&error))?;
         let Joining {
             member,
-            tasks,
+            mut tasks,
             transport,
             values,
         } = joining;
@@ -225,6 +225,9 @@ impl SimServer {
         let sim_node = SimNode::start(member.clone(), initial, log, self.checkpoint.clone(), staged);
         let mut sim_node = sim_node.map_err(|error| self.start_failed(&error))?;
         configure(&mut sim_node, self.id, context);
+        if context.has_values_on_disk {
+            tasks.add(values.polled_as(Reader::Repair, Box::pin(sim_node.node().scrub_values(SCRUB))));
+        }
         self.volume.track_log(sim_node.log_reader());
         self.process = Some(Process::new(
             sim_node, member, tasks, transport, values, log_events,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_node::{Consistency, LockRequest, Node, ProposeError, Topic};
 use lictor_proto::Command;
-use lictor_state::{CachePolicy, KvFields, KvRow, Outcome, State, ValueError, WatchScope};
+use lictor_state::{CachePolicy, KvFields, KvRow, Outcome, State, ValueBytes, ValueError, WatchScope};
 
 use super::RunStats;
 use super::values::{Reader, SimValueStore};
@@ -64,12 +64,29 @@ impl Response {
             values.count(|stats| stats.outdated_value_reads += outdated as u64);
         }
         values.count_reads(&rows);
-        match (values.read_as(Reader::Client, || read_values(&rows)), version) {
+        match (read_or_repair(&rows, node, values).await, version) {
             (Ok(rows), None) => Reply::Rows(rows),
             (Ok(rows), Some(version)) => Reply::Changed(rows, version),
             (Err(_), _) => Reply::Rejected,
         }
     }
+}
+
+async fn read_or_repair(rows: &[KvRow], node: &Node, values: &SimValueStore) -> Result<Vec<Row>, ValueError> {
+    let mut result = Vec::new();
+    for row in rows {
+        let read = || row.value().read(CachePolicy::Fill).map(ValueBytes::into_bytes);
+        let value = match values.read_as(Reader::Client, read) {
+            Err(ValueError::Corrupt(cause)) => {
+                let value = node.repair_value(row, cause).await?;
+                values.count(|stats| stats.repairing_reads += 1);
+                value
+            }
+            read => read?,
+        };
+        result.push(with_value(row, value));
+    }
+    Ok(result)
 }
 
 pub(super) async fn serve(node: &Node, request: Request) -> (Response, Option<bool>) {
@@ -190,14 +207,16 @@ pub(crate) fn select(state: &State, query: &Query) -> Vec<KvRow> {
 
 /// Reads the values of all rows, and fails if any of them is unreadable.
 pub(crate) fn read_values(rows: &[KvRow]) -> Result<Vec<Row>, ValueError> {
-    let read = |row: &KvRow| {
-        Ok(Row {
-            key: Bytes::copy_from_slice(row.key()),
-            value: row.value().read(CachePolicy::Fill)?.into_bytes(),
-            modify_index: row.modify_index(),
-        })
-    };
+    let read = |row: &KvRow| Ok(with_value(row, row.value().read(CachePolicy::Fill)?.into_bytes()));
     rows.iter().map(read).collect()
+}
+
+fn with_value(row: &KvRow, value: Bytes) -> Row {
+    Row {
+        key: Bytes::copy_from_slice(row.key()),
+        value,
+        modify_index: row.modify_index(),
+    }
 }
 
 /// Returns the keys and modify indexes that match `query`, which suffice to detect a change.

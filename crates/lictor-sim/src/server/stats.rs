@@ -85,6 +85,12 @@ pub struct RunStats {
     pub failed_snapshots: u64,
     /// Number of unflushed values that crashes discarded.
     pub values_lost: u64,
+    /// Number of stored values that were corrupted.
+    pub corrupted_values: u64,
+    /// Number of corrupt values that were replaced.
+    pub value_repairs: u64,
+    /// Number of values that clients received from another server, because the local copy was corrupt.
+    pub repairing_reads: u64,
     /// Number of rows that were added to the history of a key.
     pub history_rows: u64,
     /// Number of servers that were added to a running cluster.
@@ -150,6 +156,9 @@ impl RunStats {
         self.failed_value_reads += other.failed_value_reads;
         self.failed_snapshots += other.failed_snapshots;
         self.values_lost += other.values_lost;
+        self.corrupted_values += other.corrupted_values;
+        self.value_repairs += other.value_repairs;
+        self.repairing_reads += other.repairing_reads;
         self.history_rows += other.history_rows;
         self.scale_ups += other.scale_ups;
         self.dead_removals += other.dead_removals;

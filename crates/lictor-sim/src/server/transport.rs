@@ -273,7 +273,6 @@ impl PeerTransport for SimTransport {
     fn fetch(
         &self,
         from: RaftId,
-        _kind: u16,
         head: Bytes,
         values: ValueLoader,
     ) -> BoxFuture<'static, io::Result<LoadedSnapshot>> {

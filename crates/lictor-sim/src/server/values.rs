@@ -1,13 +1,16 @@
-//! The value store of a simulated machine. It injects read faults, and checks each read as it happens.
+//! The value store of a simulated machine. It injects read faults and corruption, and checks each read as it happens.
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use lictor_node::ScrubSettings;
 use lictor_raft::SplitMix;
 use lictor_state::{
-    CachePolicy, KvRow, LARGE_VALUE_MIN_BYTES, MemValueStore, ValueError, ValueLoader, ValueStore, ValueStub,
+    CachePolicy, KvRow, LARGE_VALUE_MIN_BYTES, MemValueStore, ScrubCursor, ValueError, ValueLoader, ValueStore, ValueStub,
 };
 use parking_lot::Mutex;
 
@@ -19,6 +22,12 @@ use crate::invariants::{
 /// The longest delay of a slow read, in microseconds. It outlasts the interval between checkpoint flushes, but not the
 /// client's timeout.
 const READ_DELAY_MAX: u64 = 1_900_000;
+
+/// A scrub takes about a second, so that faults interrupt it, and most corrupt values wait for it or for a client.
+pub(super) const SCRUB: ScrubSettings = ScrubSettings {
+    bytes_per_second: 1024,
+    interval: Duration::from_secs(5),
+};
 
 /// The fault that currently affects the reads of a value store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,6 +45,8 @@ pub(crate) enum ReadFault {
 pub(super) enum Reader {
     Client,
     Snapshot,
+    /// The scrubber, or a server that requests a value.
+    Repair,
     /// The simulator itself, which is exempt from faults.
     Checker,
 }
@@ -156,6 +167,12 @@ impl SimValueStore {
         result
     }
 
+    /// Attributes the reads of `task` to `reader`.
+    pub(super) fn polled_as<T: 'static>(self: &Arc<Self>, reader: Reader, mut task: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+        let store = Arc::clone(self);
+        Box::pin(poll_fn(move |context| store.read_as(reader, || task.as_mut().poll(context))))
+    }
+
     /// Returns the time for which the next request waits for its values, if it is slow.
     pub(super) fn next_delay(&self) -> Option<Duration> {
         let mut state = self.state.lock();
@@ -207,7 +224,7 @@ impl SimValueStore {
         let reader = self.state.lock().reader;
         self.record(reader.map(drop).ok_or_else(|| {
             InvariantViolation(format!(
-                "value {} was read, but not for a client or a snapshot",
+                "value {} was read, but not for a client, a snapshot or a repair",
                 stub.id
             ))
         }));
@@ -229,22 +246,32 @@ impl ValueStore for SimValueStore {
         self.values.put(value, sha256)
     }
 
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
+        self.record(check_value_read(stub, self.values.written(stub.id).as_deref()));
+        self.record(check_value_read(stub, Some(value)));
+        let was_corrupt = self.values.is_corrupt(stub.id);
+        self.count(|stats| stats.value_repairs += u64::from(was_corrupt));
+        self.values.repair(stub, value)
+    }
+
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes> {
         self.reader(stub);
         None
     }
 
     fn get(&self, stub: &ValueStub, cache: CachePolicy) -> Result<Bytes, ValueError> {
-        let result = self.values.get(stub, cache);
-        self.record(check_value_read(stub, result.as_deref()));
+        let written = self.values.written(stub.id);
+        self.record(check_value_read(stub, written.as_deref()));
         match self.reader(stub) {
+            Some(Reader::Checker) => return written.map_or_else(|| self.values.get(stub, cache), Ok),
+            Some(Reader::Repair) if self.next_read_fails() => {}
             Some(Reader::Client) if self.next_read_fails() => {
                 self.count(|stats| stats.failed_value_reads += 1);
             }
             Some(Reader::Snapshot) if self.next_read_fails() => {
                 self.count(|stats| stats.failed_snapshots += 1);
             }
-            _ => return result,
+            _ => return self.values.get(stub, cache),
         }
         Err(ValueError::Read("injected fault".to_owned()))
     }
@@ -277,12 +304,33 @@ impl SimServer {
         self.checkpoint.values.state.lock().fault = ReadFault::None;
     }
 
+    /// Returns the current and retained rows whose values are on disk, and would be intact after a crash.
+    pub(crate) fn rows_with_intact_values(&self) -> Vec<KvRow> {
+        let (state, store) = (self.state().unwrap_or_default(), &self.checkpoint.values.values);
+        let (mut rows, mut cursor) = (Vec::new(), Some(ScrubCursor::default()));
+        while let Some(batch) = cursor.map(|cursor| state.scrub_batch(&cursor, u64::MAX)) {
+            rows.extend(batch.rows);
+            cursor = batch.next;
+        }
+        rows.retain(|row| stored_id(row).is_some_and(|id| store.is_durable(id) && !store.is_corrupt(id)));
+        rows
+    }
+
+    /// Corrupts the stored value of one of this server's rows.
+    pub(crate) fn corrupt_value(&self, row: &KvRow) {
+        stored_id(row).inspect(|id| self.checkpoint.values.values.corrupt(*id));
+    }
+
     /// Checks that the value store holds exactly the large values of the published state.
     pub(crate) fn check_values_at_rest(&self) -> CheckResult {
         let state = self.state().unwrap_or_default();
         check_values_at_rest(&self.checkpoint.values.values, &state)
             .map_err(|violation| on_server(self.id, &violation))
     }
+}
+
+fn stored_id(row: &KvRow) -> Option<u64> {
+    Some(row.large_value()?.stub()?.id)
 }
 
 fn on_server(id: u64, violation: &InvariantViolation) -> InvariantViolation {

@@ -20,7 +20,7 @@ use super::operator::{DOWNGRADE, LEAVE, OLD_BUILDS, TRANSFER, UPGRADE};
 use super::process_faults::{CLOCK_DRIFT, CRASH, PAUSE, POWER_OUTAGE};
 use super::snapshot_restore::SNAPSHOT_RESTORE;
 use super::stalls::{APPLY_STALL, SLOW_DISK, SLOW_DISKS};
-use super::values::{READ_FAULT, RETENTION_CHANGE, VALUES_ON_DISK};
+use super::values::{CORRUPT_VALUES, READ_FAULT, RETENTION_CHANGE, VALUES_ON_DISK};
 
 /// All fault profiles.
 pub const PROFILES: &[Profile] = &[
@@ -97,6 +97,16 @@ pub const PROFILES: &[Profile] = &[
         name: "corruption",
         length: 1,
         faults: &[BACKGROUND, OUTAGES, &[CORRUPTION.every_ms(400)]],
+    },
+    Profile {
+        name: "corrupt-values",
+        length: 1,
+        faults: &[
+            BACKGROUND,
+            OUTAGES,
+            DISK_FILLS,
+            &[SMALL_DISKS.at_start().in_percent_of_runs(20), CORRUPT_VALUES.every_ms(700)],
+        ],
     },
     Profile {
         name: "stale-disks",

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use lictor_proto::Command;
 use lictor_proto::v1::{KvHistoryPurge, KvRetentionDelete, KvRetentionSet};
+use lictor_state::KvRow;
 
 use super::faults::FaultKind;
 use super::{Event, SECOND, World};
@@ -34,6 +35,31 @@ pub(super) const READ_FAULT: FaultKind = FaultKind::new("read fault", |world, ra
     if let Some(server) = world.servers.get(&id).filter(|_| world.disks.has_values) {
         world.trace(|| format!("setting the fault of value reads on server {id} to {fault:?}"));
         server.set_read_fault(fault, fork(random));
+    }
+    Ok(())
+});
+
+/// Corrupts about a third of the stored values on each running server, but leaves an intact copy of each value on one
+/// of them. No other fault of the run may lose data.
+pub(super) const CORRUPT_VALUES: FaultKind = FaultKind::new("corrupt values", |world, random| {
+    let mut ids = world.server_ids();
+    let first = random.below(ids.len() as u64);
+    ids.rotate_left(usize::try_from(first).unwrap_or(0));
+    for id in ids {
+        let others = world.servers.values().filter(|other| other.id != id);
+        let copies: Vec<_> = others.map(SimServer::rows_with_intact_values).collect();
+        let Some(server) = world.servers.get(&id) else { continue };
+        // Several versions of a key can share one stored value. Each of them needs a copy.
+        let rows = server.rows_with_intact_values();
+        let same_version = |a: &KvRow, b: &KvRow| (a.key(), a.modify_index(), a.value()) == (b.key(), b.modify_index(), b.value());
+        let has_copy = |row: &KvRow| copies.iter().flatten().any(|copy| same_version(copy, row));
+        for row in rows.iter().filter(|_| random.below(3) == 0) {
+            if rows.iter().filter(|other| other.value() == row.value()).all(has_copy) {
+                world.trace(|| format!("corrupting the value of {} on server {id}", row.key().escape_ascii()));
+                server.corrupt_value(row);
+                world.stats.corrupted_values += 1;
+            }
+        }
     }
     Ok(())
 });
@@ -82,7 +108,7 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether each value store holds exactly the large values of its server's state, or the violation if that
+    /// Returns whether each value store holds exactly the large values of its server's state, all intact, or the violation if that
     /// is overdue. The cluster must have recovered.
     pub(super) fn are_values_at_rest(&self) -> Result<bool, InvariantViolation> {
         if let Some(snapshot) = &self.model.saved_snapshot {

@@ -37,7 +37,7 @@ impl Apply<'_> {
     }
 
     /// Replaces `old`, the current row of `key`, with the value, flags, session and `LockIndex` of `new`.
-    /// Does nothing if all four are unchanged.
+    /// The state does not change if all four are the same.
     pub(super) fn kv_write(&mut self, key: &Bytes, old: Option<&KvRow>, new: &KvFields<'_>) {
         let large = match new.value {
             Value::Inline(bytes) => LargeValue::copy_if_large(bytes, self.state.large_value_min_bytes()),
@@ -46,10 +46,21 @@ impl Apply<'_> {
         let value = large.as_ref().map_or(new.value, Value::Large);
         // Reusing an equal value saves writing it to disk again.
         let old_value = old.map(KvRow::value).filter(|old| *old == value);
+        let is_rewritten = match (old_value, new.value) {
+            (Some(Value::Large(stored)), Value::Inline(contents)) => {
+                stored.rewrite(contents);
+                true
+            }
+            _ => false,
+        };
         let same = |old: KvFields<'_>| {
             (old.flags, old.lock_index, old.session) == (new.flags, new.lock_index, new.session)
         };
-        if old_value.is_some() && old.is_some_and(|old| same(old.fields())) {
+        if let Some(old) = old.filter(|old| old_value.is_some() && same(old.fields())) {
+            if is_rewritten {
+                // The checkpoint thread verifies the stored copy when it handles the row.
+                self.record_put(TableRow::Kv(old.clone()));
+            }
             return;
         }
         let create_index = old.map_or(self.index, KvRow::create_index);

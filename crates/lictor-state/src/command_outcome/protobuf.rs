@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use lictor_proto::ConsulIndex;
 use lictor_proto::v1::{
     ApplyFailure, ApplyFailureKind, KvWriteDetailsMessage, OutcomeMessage, QueueOutcomeKind,
@@ -13,7 +14,7 @@ use prost::Message as _;
 
 use super::{ApplyError, Outcome, TxnError, TxnOutcome, TxnResult};
 use crate::{
-    CachePolicy, KvFields, KvRow, KvWriteDetails, LargeValue, QueueOutcome, RefusalReason, Value, ValueError,
+    KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason, Value, ValueError, ValueRepair,
 };
 
 impl Outcome {
@@ -22,15 +23,15 @@ impl Outcome {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Value::read`].
-    pub fn to_message(&self) -> Result<OutcomeMessage, ValueError> {
+    /// Returns the errors of [`KvRow::read_or_repair`].
+    pub fn to_message(&self, repair: Option<&Arc<dyn ValueRepair>>) -> Result<OutcomeMessage, ValueError> {
         let kind = match self {
             Self::Bool(done) => outcome_message::Kind::Done(*done),
             Self::Txn(txn) => outcome_message::Kind::Txn(TxnOutcomeMessage {
                 results: txn
                     .results
                     .iter()
-                    .map(result_to_message)
+                    .map(|result| result_to_message(result, repair))
                     .collect::<Result<_, _>>()?,
                 errors: txn.errors.iter().map(error_to_message).collect(),
             }),
@@ -66,12 +67,10 @@ impl Outcome {
 }
 
 impl TxnOutcome {
-    /// Returns the large values that the results include. They may be on disk.
-    pub fn large_values(&self) -> impl Iterator<Item = &LargeValue> {
-        self.results.iter().filter_map(|result| match result.value() {
-            Value::Large(value) => Some(value),
-            Value::Inline(_) => None,
-        })
+    /// Returns the rows whose large values the results include. Those values may be on disk.
+    pub fn rows_with_large_values(&self) -> impl Iterator<Item = &KvRow> {
+        let rows = self.results.iter().filter_map(TxnResult::row_with_value);
+        rows.filter(|row| row.large_value().is_some())
     }
 
     /// Returns a close upper bound on the size of the encoded message, without encoding it.
@@ -83,15 +82,20 @@ impl TxnOutcome {
 }
 
 impl TxnResult {
-    /// Returns the value that the client receives. It is empty for most verbs.
-    pub fn value(&self) -> Value<'_> {
+    /// Returns the row if the client receives its value, which only some verbs request.
+    pub fn row_with_value(&self) -> Option<&KvRow> {
         match self {
             Self::Kv {
                 row,
                 with_value: true,
-            } => row.value(),
-            _ => Value::default(),
+            } => Some(row),
+            _ => None,
         }
+    }
+
+    /// Returns the value that the client receives. It is empty for most verbs.
+    pub fn value(&self) -> Value<'_> {
+        self.row_with_value().map(KvRow::value).unwrap_or_default()
     }
 
     /// Returns a close upper bound on the encoded size of this row.
@@ -109,11 +113,11 @@ impl TxnResult {
 /// Upper bound on the bytes that integers, tags and length prefixes add to one row or error.
 const OVERHEAD_BYTES: usize = 96;
 
-fn result_to_message(result: &TxnResult) -> Result<TxnResultMessage, ValueError> {
+fn result_to_message(result: &TxnResult, repair: Option<&Arc<dyn ValueRepair>>) -> Result<TxnResultMessage, ValueError> {
     let row = match result {
         TxnResult::Kv { row, with_value } => txn_result_message::Row::Kv(TxnKvMessage {
             key: row.key().to_vec().into(),
-            value: result.value().read(CachePolicy::Bypass)?.into_bytes(),
+            value: if *with_value { row.read_or_repair(repair)?.into_bytes() } else { Bytes::new() },
             flags: row.flags(),
             session: row.session().map(str::to_owned),
             create_index: row.create_index(),
@@ -272,7 +276,7 @@ mod tests {
     use super::*;
 
     fn round_trip(outcome: &Outcome) -> Outcome {
-        Outcome::from_message(outcome.to_message().unwrap())
+        Outcome::from_message(outcome.to_message(None).unwrap())
             .expect("an outcome encoded by this build should decode")
     }
 
@@ -331,7 +335,7 @@ mod tests {
         };
         let estimate = txn.message_bytes();
 
-        let actual = Outcome::Txn(txn).to_message().unwrap().encoded_len();
+        let actual = Outcome::Txn(txn).to_message(None).unwrap().encoded_len();
 
         assert!(actual <= estimate, "actual size {actual}, estimate {estimate}");
         assert!(

@@ -125,7 +125,7 @@ fn for_each_frame(
     // Fast path for KV rows, which are the vast majority: encode them without cloning.
     for row in state.kv.rows.iter() {
         add(Table::Kv, kv_record_len(row.key(), row), &|records| {
-            put_kv_record(Table::Kv, row.key(), row, records)
+            put_kv_record(state, Table::Kv, row.key(), row, records)
         })?;
     }
     let mut rest = state.clone();
@@ -134,7 +134,7 @@ fn for_each_frame(
         let (table, key) = (row.table(), row.key_bytes());
         if let Some(row) = row.kv_row() {
             add(table, kv_record_len(&key, row), &|records| {
-                put_kv_record(table, &key, row, records)
+                put_kv_record(state, table, &key, row, records)
             })?;
             continue;
         }
@@ -162,8 +162,8 @@ fn kv_record_len(key: &[u8], row: &KvRow) -> usize {
     2 + fields[0] + fields[1]
 }
 
-/// Appends a KV row, encoded as a `SnapshotRow`.
-fn put_kv_record(table: Table, key: &[u8], row: &KvRow, records: &mut Vec<u8>) -> Result<(), ValueError> {
+/// Appends a KV row of `state`, encoded as a `SnapshotRow`. May block on the disk.
+fn put_kv_record(state: &State, table: Table, key: &[u8], row: &KvRow, records: &mut Vec<u8>) -> Result<(), ValueError> {
     records.push(TABLE_TAG);
     encode_varint(table.number().into(), records);
     records.push(KEY_TAG);
@@ -171,7 +171,8 @@ fn put_kv_record(table: Table, key: &[u8], row: &KvRow, records: &mut Vec<u8>) -
     records.extend_from_slice(key);
     records.push(VALUE_TAG);
     encode_varint(encoded_kv_len(row) as u64, records);
-    encode_kv_with_value(row, records)
+    encode_kv_with_value(row, &row.read_or_repair(state.value_repair.as_ref())?, records);
+    Ok(())
 }
 
 /// Compresses the records into a frame, using `buffer` as storage.

@@ -1,4 +1,4 @@
-//! Moves the files of a corrupt server aside, so that it can resync as a new member.
+//! Moves the files of a corrupt server aside, so that it can rejoin as a new member.
 //!
 //! ```text
 //! create corrupt.new/ ── move the log and checkpoint into it ── write CLUSTER and FORMAT ── rename to corrupt/

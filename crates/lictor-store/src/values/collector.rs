@@ -8,7 +8,7 @@
 //!
 //! RocksDB's own collection is off. It rewrites the oldest files whether or not they contain garbage, cannot be limited
 //! to the free space, and makes the database read-only when it meets a corrupt blob. This collector leaves a
-//! corrupt value in its file, which goes away once the key is overwritten or deleted.
+//! corrupt value in its file, which goes away once the value is repaired or deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -133,7 +133,7 @@ impl Worker {
             self.database.compact()?;
             self.pause_until = Instant::now() + PAUSE_MIN.max(from.elapsed() * PAUSE_FACTOR);
 
-            let mut files = self.database.check_blob_files();
+            let mut files = self.database.complete_blob_files();
             // A rewritten file that still exists has a value that cannot be read.
             let remaining = rewritten
                 .iter()
@@ -179,7 +179,7 @@ impl Worker {
         });
         for key in keys.into_iter().take_while(|_| !self.is_stopped()) {
             match self.database.rewrite(key) {
-                Ok(()) | Err(ValueError::Read(_)) => {}
+                Ok(()) | Err(ValueError::Corrupt(_) | ValueError::Read(_)) => {}
                 Err(error) => return Err(error),
             }
         }

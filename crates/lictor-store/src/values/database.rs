@@ -7,10 +7,9 @@
 //!
 //! Iterating over the values would read every blob, so the `i` rows list their keys. One batch writes both rows.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use lictor_state::{CachePolicy, ValueError, ValueStub};
@@ -75,60 +74,6 @@ impl ValueKey {
 
 type Contents = (Vec<ValueKey>, Vec<BlobFile>);
 
-/// The values and blob files that are known to be corrupt or missing.
-#[derive(Debug, Default)]
-pub(super) struct CorruptValues(Mutex<Findings>);
-
-#[derive(Debug, Default)]
-struct Findings {
-    keys: BTreeSet<ValueKey>,
-    /// The cause for the latest addition to `keys`.
-    key_cause: String,
-    /// Describes a blob file that is missing or truncated. Its keys cannot be listed.
-    file_cause: Option<String>,
-}
-
-impl CorruptValues {
-    pub(super) fn add(&self, keys: &[ValueKey], cause: &str) {
-        let mut findings = lock(&self.0);
-        let is_first = findings.keys.is_empty();
-        findings.keys.extend(keys);
-        cause.clone_into(&mut findings.key_cause);
-        drop(findings);
-        if is_first {
-            log_corruption(cause);
-        }
-    }
-
-    pub(super) fn remove(&self, keys: &[ValueKey]) {
-        let mut findings = lock(&self.0);
-        for key in keys {
-            findings.keys.remove(key);
-        }
-    }
-
-    pub(super) fn cause(&self) -> Option<String> {
-        let findings = lock(&self.0);
-        let of_key = || (!findings.keys.is_empty()).then(|| findings.key_cause.clone());
-        findings.file_cause.clone().or_else(of_key)
-    }
-
-    fn set_file_cause(&self, cause: Option<&str>) {
-        let before = std::mem::replace(&mut lock(&self.0).file_cause, cause.map(str::to_owned));
-        if let (None, Some(cause)) = (before, cause) {
-            log_corruption(cause);
-        }
-    }
-}
-
-fn log_corruption(cause: &str) {
-    tracing::error!(
-        cause,
-        "stored values are corrupt or missing; reads of their keys fail until this server is repaired from its \
-         peers, or the keys are overwritten or deleted"
-    );
-}
-
 /// An open database. Any thread may use it.
 pub(super) struct Database {
     db: DB,
@@ -139,8 +84,7 @@ pub(super) struct Database {
     read_and_bypass: ReadOptions,
     /// Held while values are deleted or rewritten, so that a rewrite cannot bring a deleted value back.
     deleting: Mutex<()>,
-    corrupt: Arc<CorruptValues>,
-    /// The length of the values that were deleted since the collector's last pass.
+    /// The length of the values that were deleted or repaired since the collector's last pass.
     pub(super) deleted_bytes: AtomicU64,
     /// Whether the disk is nearly full.
     pub(super) is_conserving: AtomicBool,
@@ -151,7 +95,6 @@ impl Database {
     pub(super) fn open(
         path: &Path,
         cache_bytes: usize,
-        corrupt: Arc<CorruptValues>,
     ) -> Result<Self, ValueError> {
         let usage = DataVolume::containing(path).usage_or_unlimited();
         let memtable_bytes = usage.buffer_bytes(MEMTABLE_BYTES);
@@ -168,7 +111,7 @@ impl Database {
             options.fill_cache(is_filling);
             options
         };
-        let database = Self {
+        Ok(Self {
             db,
             path: path.to_owned(),
             memtable_bytes: memtable_bytes as u64,
@@ -176,12 +119,9 @@ impl Database {
             read_and_fill: read_options(ReadTier::All, true),
             read_and_bypass: read_options(ReadTier::All, false),
             deleting: Mutex::default(),
-            corrupt,
             deleted_bytes: AtomicU64::new(0),
             is_conserving: AtomicBool::new(false),
-        };
-        database.check_blob_files();
-        Ok(database)
+        })
     }
 
     pub(super) fn put(&self, key: ValueKey, value: &[u8]) -> Result<(), ValueError> {
@@ -210,8 +150,7 @@ impl Database {
             {
                 let (id, path) = (key.id(), self.path.display());
                 let cause = format!("value {id} in {path} is corrupt or missing: {error}");
-                self.corrupt.add(&[key], &cause);
-                Err(ValueError::Read(cause))
+                Err(ValueError::Corrupt(cause))
             }
             Err(error) => Err(ValueError::Read(error.into_string())),
         }
@@ -248,7 +187,6 @@ impl Database {
             .map_err(|error| ValueError::Read(error.into_string()))?
             .is_none()
         {
-            self.corrupt.remove(&[key]);
             return Ok(());
         }
         value?.map_or(Ok(()), |value| self.put(key, &value))
@@ -272,29 +210,12 @@ impl Database {
         self.db.cancel_all_background_work(true);
     }
 
-    /// Returns the blob files that have their full length, and records whether any other exists. RocksDB does not
-    /// notice a missing or truncated blob file until it reads from it.
-    pub(super) fn check_blob_files(&self) -> Vec<BlobFile> {
-        let mut files = self.blob_files();
-        let mut faults = Vec::new();
-        files.retain(|file| {
-            let fault = file.fault(&self.path);
-            let is_intact = fault.is_none();
-            faults.extend(fault.map(|fault| (file.number, fault)));
-            is_intact
-        });
-        if !faults.is_empty() {
-            // A compaction may have deleted a file since it was listed.
-            let current: BTreeSet<_> = self.blob_files().iter().map(|file| file.number).collect();
-            faults.retain(|(number, _)| current.contains(number));
-        }
-        self.corrupt
-            .set_file_cause(faults.first().map(|(_, fault)| &**fault));
+    /// Returns the blob files that have their full length. RocksDB does not notice a missing or truncated blob file until
+    /// it reads from it.
+    pub(super) fn complete_blob_files(&self) -> Vec<BlobFile> {
+        let mut files = list_blob_files(&self.db);
+        files.retain(|file| file.fault(&self.path).is_none());
         files
-    }
-
-    fn blob_files(&self) -> Vec<BlobFile> {
-        list_blob_files(&self.db)
     }
 
     pub(super) fn blob_file_count(&self) -> u64 {

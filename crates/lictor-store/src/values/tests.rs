@@ -166,7 +166,8 @@ fn only_a_read_that_fills_the_cache_makes_a_value_available_without_io() {
             .get_cached(&stubs[0])
             .is_some_and(|cached| cached == value(0))
     });
-    assert_eq!((store.get_cached(&stubs[1]), store.corruption()), (None, None));
+    assert_eq!(store.get_cached(&stubs[1]), None);
+    assert!(!store.stats().was_incomplete);
 }
 
 #[test]
@@ -274,11 +275,11 @@ fn directory_of_another_server_yields_no_wrong_value_and_no_id_is_reused() {
 
     let store = open(other.path(), &stubs);
 
-    assert!(store.corruption().unwrap().contains("3 values are missing"));
+    assert!(store.stats().was_incomplete);
     assert!(!is_readable(&store, &stubs[0]));
     assert_eq!(put_all(&store, 20..21)[0].id, 3);
-    store.delete(&stubs).unwrap();
-    assert_eq!(store.corruption(), None);
+    store.repair(&stubs[0], &value(0)).unwrap();
+    assert!(is_readable(&store, &stubs[0]));
 }
 
 #[test]
@@ -297,10 +298,13 @@ fn missing_or_truncated_blob_file_is_found_at_startup_and_fails_only_its_values(
 
         let store = open(dir.path(), &stubs);
 
-        assert!(store.corruption().unwrap().contains(cause));
-        assert!(!is_readable(&store, &stubs[0]) && is_readable(&store, &stubs[1]));
-        store.delete(&stubs[..1]).unwrap();
-        wait_until(|| store.corruption().is_none());
+        assert!(store.stats().was_incomplete);
+        assert!(store.fault(&store.inspect(&stubs).unwrap()).unwrap().contains(cause));
+        assert!(matches!(store.get(&stubs[0], CachePolicy::Fill), Err(ValueError::Corrupt(_))));
+        assert!(is_readable(&store, &stubs[1]));
+        store.repair(&stubs[0], &value(0)).unwrap();
+        wait_until(|| store.inspect(&stubs).is_ok_and(|found| store.fault(&found).is_none()));
+        assert!(is_readable(&store, &stubs[0]));
         assert!(is_readable(&store, &put_all(&store, 2..3)[0]));
     }
 }
@@ -344,7 +348,6 @@ fn collection_passes_over_a_corrupt_value() {
     store.delete(&deleted).unwrap();
 
     wait_until(|| !before.last().unwrap().exists());
-    assert!(store.corruption().unwrap().contains("Corruption"));
     let error = store.get(&kept[0], CachePolicy::Fill).unwrap_err().to_string();
     assert!(
         error.contains("value 0 in") && error.contains("is corrupt"),
@@ -352,9 +355,9 @@ fn collection_passes_over_a_corrupt_value() {
     );
     assert!(kept[1..].iter().all(|stub| is_readable(&store, stub)));
     assert!(is_readable(&store, &put_all(&store, 300..301)[0]));
-    store.delete(&kept[..1]).unwrap();
+    store.repair(&kept[0], &value(0)).unwrap();
     wait_until(|| !before[0].exists());
-    assert_eq!(store.corruption(), None);
+    assert!(is_readable(&store, &kept[0]));
 }
 
 #[test]
@@ -367,11 +370,24 @@ fn read_error_that_is_not_corruption_requests_no_repair() {
     fs::rename(path, dir.path().join("aside")).unwrap();
     std::os::unix::fs::symlink(path, path).unwrap();
 
-    assert!(!is_readable(&store, &stubs[0]));
+    let result = store.get(&stubs[0], CachePolicy::Fill);
 
-    assert_eq!(store.corruption(), None);
+    assert!(matches!(result, Err(ValueError::Read(_))), "{result:?}");
     fs::rename(dir.path().join("aside"), path).unwrap();
     assert!(is_readable(&store, &stubs[0]));
+}
+
+#[test]
+fn repair_of_an_intact_value_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path(), &[]);
+    let stubs = put_all(&store, 0..1);
+    let before = blob_files(dir.path());
+
+    store.repair(&stubs[0], &value(0)).unwrap();
+
+    store.flush().unwrap();
+    assert_eq!(blob_files(dir.path()), before);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use anyhow::{Context as _, bail};
 use lictor_config::RuntimeConfig;
 use lictor_node::{
     AutopilotConfig, BootstrapStore as _, ClusterMembership, Identity, JoinSettings, Node, NodeOptions,
+    ScrubSettings,
 };
 use lictor_peer::{ClusterId, Peers};
 use lictor_proto::v1::{BootstrapRecord, NodeRow};
@@ -31,6 +32,7 @@ pub(super) struct PendingServer {
     /// The configured addresses of other servers.
     pub(super) join_addresses: RetryJoinAddresses,
     raft: lictor_raft::Config,
+    scrub: ScrubSettings,
     backend: Backend,
 }
 
@@ -97,6 +99,10 @@ impl PendingServer {
             peers,
             join_addresses: RetryJoinAddresses::new(config),
             raft,
+            scrub: ScrubSettings {
+                bytes_per_second: config.storage.scrub_bytes_per_second,
+                interval: config.storage.scrub_interval,
+            },
             backend,
         })
     }
@@ -129,10 +135,13 @@ impl PendingServer {
         if let Some(peers) = &self.peers {
             peers.set_cluster(ClusterId(cluster));
         }
+        let scrubbing = self.node.scrub_values(self.scrub);
         let (node, raft, backend) = (self.node, self.raft, self.backend);
         tokio::task::spawn_blocking(move || backend.start(&node, raft, formed))
             .await
-            .context("failed to start the Raft, log and apply threads")?
+            .context("failed to start the Raft, log and apply threads")??;
+        tokio::spawn(scrubbing);
+        Ok(())
     }
 }
 

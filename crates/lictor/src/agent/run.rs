@@ -47,7 +47,6 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
         return Ok(());
     };
     let dns_listeners = dns::bind(&config.dns).await?;
-    let value_repair = backend.value_repair();
     let server = PendingServer::open(config, &dir, backend)?;
     let (node, join_addresses) = (server.node.clone(), server.join_addresses.clone());
     node.set_slow_threshold(config.log.slow_threshold);
@@ -77,7 +76,7 @@ pub(super) async fn run(context: StartContext) -> anyhow::Result<()> {
     let peers = node.peers().cloned();
     let reloader = Reloader::new(&context, &node, &agent, &http, &dns, tls_sender);
     let serving = serve_until_stop(&context, reloader, Some(bootstrap_task));
-    let result = value_repair.during(&node, Box::pin(serving)).await;
+    let result = storage_backend::serve_until_rebuild(config, &node, Box::pin(serving)).await;
 
     http.shutdown().await;
     agent.stop().await;

@@ -1,4 +1,5 @@
-//! Repairs a server whose Raft log, checkpoint or values are corrupt, by replacing it with a new member.
+//! Repairs a server whose Raft log, checkpoint or state is corrupt, by replacing it with a new member. This is the only
+//! way to refill a server. The node repairs single values by itself.
 //!
 //! ```text
 //! corruption while running ── the process restarts itself ─┐
@@ -9,16 +10,13 @@
 //! The leader responds to the join request once it has committed a membership change that removes the old Raft
 //! ID. The corrupt server takes no part in that, so the response proves that the other servers have a quorum,
 //! and with it every committed entry.
-//!
-//! A server with corrupt values can still vote and serve all other keys. It therefore restarts for a repair only while
-//! the others have a quorum without it.
 
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use lictor_config::RuntimeConfig;
@@ -26,7 +24,7 @@ use lictor_node::{BootstrapStore, JoinAddresses as _, JoinSettings, Node, NodeOp
 use lictor_peer::{ClusterId, Peers};
 use lictor_proto::RaftId;
 use lictor_proto::v1::BootstrapRecord;
-use lictor_store::{DataDir, RocksValueStore, StoreError};
+use lictor_store::{DataDir, StoreError};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -37,15 +35,6 @@ use super::storage_backend::Backend;
 /// How long a corrupt server waits for a leader. It covers an election and the time after which the leader
 /// considers the old member dead.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The interval between checks for corrupt values.
-const VALUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The range of the random delay between finding a corrupt value and a repair, in milliseconds. The failed request gets
-/// its response meanwhile, and two servers with corrupt values are unlikely to leave at the same time.
-const VALUE_REPAIR_DELAY_MS: (u64, u64) = (1000, 3000);
-/// The least time between two leadership transfers because of corrupt values. The next leader may have some too.
-const TRANSFER_INTERVAL: Duration = Duration::from_secs(60);
-/// Starts the description of corruption that affects only values, with which the server can also run unrepaired.
-const VALUES_PREFIX: &str = "unreadable values: ";
 /// The environment variable in which a process passes the description of the corruption to its next start.
 /// Startup reads only live data, so it would not find every corrupt block again.
 const CORRUPTION_VARIABLE: &str = "LICTOR_CORRUPTION";
@@ -61,51 +50,6 @@ pub(super) fn open_backend(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Res
         Err(Ok(error)) => Err(error.into()),
         Err(Err(error)) => Err(error),
     }
-}
-
-/// Waits until `values` has corrupt values and the cluster can do without this server. Returns the description of the
-/// corruption.
-pub(super) async fn repairable_corruption(node: &Node, values: &RocksValueStore) -> String {
-    let (mut is_postponed, mut transfer_at) = (false, Instant::now());
-    loop {
-        tokio::time::sleep(VALUE_CHECK_INTERVAL).await;
-        if values.corruption().is_none() || node.membership().servers().count() < 2 {
-            continue;
-        }
-        let (min_ms, max_ms) = VALUE_REPAIR_DELAY_MS;
-        let delay_ms = min_ms + Uuid::new_v4().as_u64_pair().1 % (max_ms - min_ms);
-        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-        let reason = if !values.has_space_for_a_copy() {
-            "the disk has no space for a second copy of the values"
-        } else if node.check_outage().await.is_err() {
-            "the other servers have no quorum without this one"
-        } else if let Some(detail) = values.corruption() {
-            return format!("{VALUES_PREFIX}{detail}");
-        } else {
-            continue;
-        };
-        if !std::mem::replace(&mut is_postponed, true) {
-            tracing::warn!(reason, "postponing the repair of corrupt values");
-        }
-        if Instant::now() >= transfer_at && is_needed_for_a_snapshot(node).await {
-            transfer_at = Instant::now() + TRANSFER_INTERVAL;
-            if let Err(error) = node.request_leadership_transfer(None, None).await {
-                tracing::warn!(%error, "failed to transfer leadership away from this server, which has corrupt values");
-            }
-        }
-    }
-}
-
-/// Returns whether this server leads while a running member is behind. That member may need a snapshot, which a server
-/// with corrupt values cannot send.
-async fn is_needed_for_a_snapshot(node: &Node) -> bool {
-    if node.leader() != Some(node.raft_id()) || node.membership().members().is_sole_voter(node.raft_id()) {
-        return false;
-    }
-    let servers = node.server_health().await.unwrap_or_default().servers;
-    servers
-        .iter()
-        .any(|server| server.alive && !server.healthy && server.raft_id != node.raft_id().0)
 }
 
 /// Replaces the process with a new start of the same command, which then repairs the server. Like a crash, this
@@ -130,7 +74,7 @@ pub(super) fn restart_for_repair(detail: &str) -> ! {
 }
 
 /// Has the leader replace this server with the new member `raft_id`, and prepares `dir` for that member.
-/// `detail` describes the corruption. If it affects only values and no leader responds, `dir` stays as it is.
+/// `detail` describes the corruption.
 pub(super) async fn repair(
     config: &RuntimeConfig,
     dir: &mut DataDir,
@@ -140,17 +84,8 @@ pub(super) async fn repair(
     let path = dir.path().display().to_string();
     let record = match join_as_new_member(config, dir, raft_id, detail).await {
         Ok(record) => record,
-        // Another server may have left at the same time, and the cluster then needs this one.
-        Err(error) if detail.starts_with(VALUES_PREFIX) => {
-            let error = format!("{error:#}");
-            tracing::warn!(
-                error,
-                "failed to repair corrupt values; starting with the existing files"
-            );
-            return Ok(());
-        }
         Err(error) => bail!(
-            "data directory {path}: corrupt ({detail}); no data was modified. Failed to resync from other \
+            "data directory {path}: corrupt ({detail}); no data was modified. Failed to rebuild it from other \
              servers: {error:#}. If they have a quorum, start this server again, with -retry-join. Otherwise \
              copy the directory and run `lictor recover -discard-corrupt-log {path}`, which needs an intact \
              checkpoint and can lose recent writes, or restore a backup with `lictor snapshot restore`"
@@ -160,7 +95,7 @@ pub(super) async fn repair(
     tracing::warn!(
         path = %dir.corrupt_files_path().display(),
         %raft_id,
-        "moved the corrupt files aside; resyncing as a learner under a new Raft ID. Check the disk, then delete them"
+        "moved the corrupt files aside; rejoining as a learner under a new Raft ID. Check the disk, then delete them"
     );
     Ok(())
 }

@@ -19,30 +19,21 @@ pub(super) enum Backend {
     Disk(Box<DiskBackend>),
 }
 
-/// Watches the value store, if there is one, for corruption.
-#[derive(Default)]
-pub(super) struct ValueRepair {
-    #[cfg(feature = "durable")]
-    values: Option<std::sync::Arc<lictor_store::RocksValueStore>>,
-}
-
-impl ValueRepair {
-    /// Runs `serving` to its end, unless the process restarts for a repair first.
-    #[cfg_attr(
-        not(feature = "durable"),
-        expect(unused_variables, reason = "there is no value store")
-    )]
-    pub(super) async fn during<T>(self, node: &Node, serving: impl Future<Output = T>) -> T {
+/// Runs `serving` to its end, unless the server must be rebuilt first. The process then restarts for the repair, or
+/// fails if it has no data directory from which it could rejoin.
+pub(super) async fn serve_until_rebuild<T>(
+    config: &RuntimeConfig,
+    node: &Node,
+    serving: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let reason = tokio::select! {
+        done = serving => return done,
+        reason = node.needs_rebuild() => reason,
+    };
+    match config.data_dir {
         #[cfg(feature = "durable")]
-        if let Some(values) = self.values {
-            tokio::select! {
-                done = serving => return done,
-                detail = super::self_repair::repairable_corruption(node, &values) => {
-                    super::self_repair::restart_for_repair(&detail)
-                }
-            }
-        }
-        serving.await
+        config::DataDir::Persistent(_) => super::self_repair::restart_for_repair(&reason.to_string()),
+        _ => bail!("this development server cannot continue: {reason}; start it again"),
     }
 }
 
@@ -87,17 +78,6 @@ impl Backend {
             Self::Memory => None,
             #[cfg(feature = "durable")]
             Self::Disk(disk) => disk.members(),
-        }
-    }
-
-    /// Returns the task that repairs the server if this backend finds corrupt values.
-    pub(super) fn value_repair(&self) -> ValueRepair {
-        match self {
-            Self::Memory => ValueRepair::default(),
-            #[cfg(feature = "durable")]
-            Self::Disk(disk) => ValueRepair {
-                values: Some(std::sync::Arc::clone(disk.store.values())),
-            },
         }
     }
 
@@ -152,7 +132,7 @@ mod disk {
     };
 
     pub(crate) struct DiskBackend {
-        pub(super) store: StateStore,
+        store: StateStore,
         opened: OpenedState,
         log: PathBuf,
         watermark: PathBuf,

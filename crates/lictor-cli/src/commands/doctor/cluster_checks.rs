@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::Severity::{Critical, Note, Warning};
-use super::{EXPIRY_WARNING_DAYS, Findings, member_checks, value_checks};
+use super::{EXPIRY_WARNING_DAYS, Findings, member_checks, repair_checks, value_checks};
 use crate::commands::{CommandError, query_failed};
 
 /// ID of the built-in `global-management` policy.
@@ -83,12 +83,13 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
         checker.check_tokens(now).await?;
     }
     checker.check_server_health().await?;
-    checker.check_quotas().await?;
+    let has_large_values = checker.check_quotas().await?;
     checker.check_versions().await?;
     checker.check_rpc_authentication().await?;
     checker.check_sessions().await?;
     checker.check_members(now).await?;
     checker.check_values().await?;
+    checker.check_repairs(has_large_values).await?;
     if !checker.skipped.is_empty() {
         let skipped = checker.skipped.join(", ");
         let text = format!(
@@ -351,13 +352,14 @@ impl ClusterChecker {
         Ok(())
     }
 
-    /// Checks the state against the quotas that this server would enforce as the leader.
-    async fn check_quotas(&mut self) -> Result<(), CommandError> {
+    /// Checks the state against the quotas that this server would enforce as the leader. Returns whether the state is
+    /// known to have large values.
+    async fn check_quotas(&mut self) -> Result<bool, CommandError> {
         let Some(metrics) = self
             .fetch_if_permitted::<Value>("quotas (agent:read)", "agent/metrics")
             .await?
         else {
-            return Ok(());
+            return Ok(false);
         };
         let gauge = |name: &str| {
             let gauges = metrics["Gauges"].as_array()?;
@@ -374,7 +376,7 @@ impl ClusterChecker {
                 self.findings.add(Warning, text);
             }
         }
-        Ok(())
+        Ok(gauge("lictor.state.value_bytes") > Some(0))
     }
 
     async fn check_versions(&mut self) -> Result<(), CommandError> {
@@ -448,6 +450,23 @@ impl ClusterChecker {
             }
             Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
                 self.skipped.push("values on disk (agent:read)");
+            }
+            Err(error) => return Err(query_failed(error)),
+        }
+        Ok(())
+    }
+
+    async fn check_repairs(&mut self, has_large_values: bool) -> Result<(), CommandError> {
+        match self.client.send(ApiRequest::get("operator/values")).await {
+            Ok(response) => {
+                let servers: Vec<_> = response.json().map_err(query_failed)?;
+                repair_checks::run_checks(&servers, has_large_values, &mut self.findings);
+                if response.is_filtered {
+                    self.skipped.push("names of some corrupt keys (key:read)");
+                }
+            }
+            Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                self.skipped.push("corrupt values (operator:read)");
             }
             Err(error) => return Err(query_failed(error)),
         }

@@ -1,7 +1,7 @@
 //! `doctor` checks of the values that a server keeps on disk, based on its metrics.
 
 use super::Findings;
-use super::Severity::{Critical, Note, Warning};
+use super::Severity::{Note, Warning};
 
 /// Garbage is reported if it exceeds both the live values and this size. A server normally frees it much earlier.
 const GARBAGE_WARNING_BYTES: u64 = 256 << 20;
@@ -27,14 +27,8 @@ pub(super) fn run_checks(server: &str, metrics: &str, findings: &mut Findings) {
         metric("garbage_bytes"),
         metric("read_errors_total"),
     );
-    if metric("corrupt") > 0 {
-        let text = format!(
-            "Server {server} has corrupt or missing values, so reads of their keys fail. It repairs itself once the \
-             other servers have a quorum without it. On a single server, overwrite or delete the keys, and \
-             purge their history."
-        );
-        findings.add(Critical, text);
-    } else if errors > 0 {
+    // `repair_checks` reports the values that are corrupt.
+    if errors > 0 && metric("corrupt") == 0 && metric("repaired_total") == 0 {
         let text = format!(
             "Server {server} has failed to read {errors} values from disk since it started. Check its log, its disk \
              and its open file limit."
@@ -116,7 +110,7 @@ mod tests {
 
     #[test]
     fn errors_garbage_and_a_full_cache_that_misses_are_reported() {
-        assert!(check(&[("corrupt", 1)])[0].starts_with("Critical"));
+        assert_eq!(check(&[("corrupt", 1), ("read_errors_total", 2)]), [""; 0]);
         assert!(check(&[("read_errors_total", 2)])[0].starts_with("Warning"));
         assert!(check(&[("garbage_bytes", 1 << 30)])[0].starts_with("Warning"));
         assert_eq!(

@@ -19,7 +19,7 @@ impl Fixture {
     fn new() -> Self {
         Self {
             cache: ResponseCache::default(),
-            pool: WriterPool::start().unwrap(),
+            pool: WriterPool::start(None).unwrap(),
             reader: RequestAuthorizer::default(),
             is_woken: true,
         }

@@ -10,7 +10,7 @@ use crate::request::acl::{RequestAuthorizer, Resource};
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
-use crate::wire::kv_json::{push_row, sent_value};
+use crate::wire::kv_json::push_row;
 
 /// Response header that marks a list of all current keys, sent instead of a list of changes because the
 /// change history no longer reaches back to the client's cursor. The client must discard its local copy.
@@ -47,7 +47,7 @@ fn to_owned_spans(spans: &[KeySelector<'_>]) -> Vec<OwnedKeySelector> {
 
 /// Appends a KV entry to a list, with `null` for its value unless `with_value` is set.
 async fn write_row(out: &mut ListWriter, row: &KvRow, with_value: bool) {
-    out.entry_with_value(sent_value(row, with_value), |text, value| {
+    out.entry_with_value(with_value.then_some(row), |text, value| {
         push_row(text, row, value);
     })
     .await;

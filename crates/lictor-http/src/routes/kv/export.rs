@@ -19,7 +19,7 @@ pub(super) fn reply(state: &Arc<State>, prefix: &[u8], reader: &RequestAuthorize
     let (state, prefix, filter) = (Arc::clone(state), prefix.to_vec(), reader.key_filter());
     let walk = async move |mut out: ListWriter| {
         for row in state.kv_list_visible(&prefix, &prefix, filter.mask()) {
-            out.entry_with_value(row.value(), |text, value| push(text, row, value))
+            out.entry_with_value(Some(row), |text, value| push(text, row, value))
                 .await;
         }
         out

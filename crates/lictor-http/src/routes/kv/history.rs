@@ -14,7 +14,7 @@ use crate::request::kv_extensions::{HistoryRead, KvExtensions};
 use crate::request::position::X_NEXT;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
-use crate::wire::kv_json::{push_row, sent_value};
+use crate::wire::kv_json::push_row;
 
 /// Response header with the oldest index at which the requested keys can be read.
 const X_FLOOR: HeaderName = HeaderName::from_static("x-lictor-floor");
@@ -189,7 +189,7 @@ async fn write_version(
                 push_row(text, row, value);
                 extend(text, row);
             };
-            out.entry_with_value(sent_value(row, with_value), push).await;
+            out.entry_with_value(with_value.then_some(row), push).await;
         }
         KvVersion::Deleted { key, index } => out.entry(|text| push_delete(text, "Key", key, index)).await,
     }

@@ -13,7 +13,7 @@ use crate::request::position::X_NEXT;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::wire::json;
-use crate::wire::kv_json::{push_row, sent_value};
+use crate::wire::kv_json::push_row;
 
 /// Maximum number of keys that one page tests against `?match`. At this limit the page ends early and sets
 /// [`X_NEXT`].
@@ -92,8 +92,8 @@ impl KvList {
                 if self.separator.is_some() {
                     out.entry(|text| json::push_str(text, name)).await;
                 } else {
-                    let value = sent_value(row, !self.no_value && self.source != Source::Deleted);
-                    out.entry_with_value(value, |text, value| self.push(text, row, value, &state))
+                    let with_value = !self.no_value && self.source != Source::Deleted;
+                    out.entry_with_value(with_value.then_some(row), |text, value| self.push(text, row, value, &state))
                         .await;
                 }
             }

@@ -54,18 +54,16 @@ impl LargeValues {
         self.store.flush()
     }
 
-    /// Takes over the values that were released so far, and returns whether there were any. `published` returns the
+    /// Takes over the values that were released so far. `published` returns the
     /// applied index of the published state.
     ///
     /// That state holds a reference to each of its values. A released value is therefore absent from any state that
     /// is published after the release, so the index must be read after the values are taken.
-    pub(super) fn collect_released(&mut self, published: impl FnOnce() -> LogIndex) -> bool {
+    pub(super) fn collect_released(&mut self, published: impl FnOnce() -> LogIndex) {
         let stubs = self.store.take_released();
-        if stubs.is_empty() {
-            return false;
+        if !stubs.is_empty() {
+            self.released.push_back((published(), stubs));
         }
-        self.released.push_back((published(), stubs));
-        true
     }
 
     /// Deletes the released values that a checkpoint at index `durable` cannot refer to. Returns whether there were any.
