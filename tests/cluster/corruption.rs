@@ -1,6 +1,6 @@
 //! Truncated and corrupt files in a server's data directory: detection, self-repair and manual recovery.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -256,6 +256,70 @@ fn single_server_with_corrupt_log_recovers_its_readable_entries() -> Result<()> 
 
         recover_first_half(server, &["-discard-corrupt-log"])
     })
+}
+
+/// Deletes each file and directory of a stopped server in turn. The server must then serve all keys, or refuse to start
+/// and leave the other files as they are. Returns the paths whose loss prevents the start.
+fn lose_each_file(server: &mut Server) -> Result<Vec<PathBuf>> {
+    let dir = server.data_dir().to_owned();
+    let files = read_files(&dir)?;
+    let paths = files.keys().flat_map(|file| file.ancestors().take_while(|path| *path != dir));
+    let mut refused = Vec::new();
+    for lost in paths.collect::<BTreeSet<_>>() {
+        fs::remove_dir_all(&dir)?;
+        for (path, bytes) in files.iter().filter(|(path, _)| !path.starts_with(lost)) {
+            fs::create_dir_all(path.parent().context("the file has no directory")?)?;
+            fs::write(path, bytes)?;
+        }
+        let (name, before) = (lost.strip_prefix(&dir)?, read_files(&dir)?);
+        server.relaunch()?;
+        let found = wait_until(&format!("a start or an exit without {}", name.display()), TIMEOUT, || {
+            if server.has_exited()? {
+                return Ok(Some(None));
+            }
+            Ok(Some(Some(server.get("/v1/kv/data/?keys&consistent")?.json()?)))
+        })?;
+        if let Some(keys) = found {
+            ensure!(keys.as_array().map(Vec::len) == Some(KEYS), "keys are lost with {}", name.display());
+            server.kill()?;
+            continue;
+        }
+        let (status, log) = (server.await_exit()?, server.log_tail());
+        ensure!(status.code() == Some(1), "without {}: {status}: {log}", name.display());
+        ensure!(read_files(&dir)? == before, "the server modified its files without {}: {log}", name.display());
+        refused.push(name.to_owned());
+    }
+    Ok(refused)
+}
+
+#[test]
+fn server_that_has_lost_a_file_serves_all_keys_or_changes_no_file() -> Result<()> {
+    if lictor_tests::is_consul()? {
+        return skip("this test is specific to Lictor servers");
+    }
+    let hcl = format!("encrypt = \"{}\"", STANDARD.encode([1; 32]));
+    for (is_restored, signal) in [(true, Signal::TERM), (true, Signal::KILL), (false, Signal::KILL)] {
+        Cluster::new(1, 1)?.with_hcl(&hcl).run_test(|cluster| {
+            cluster.start()?;
+            let server = cluster.server_mut(0);
+            ensure!(server.put("/v1/kv/large", vec![7; 1 << 16])?.is_true());
+            if is_restored {
+                ensure!(server.put("/v1/snapshot", server.get("/v1/snapshot")?.body)?.status == 200);
+            }
+            write_keys(server, 10)?;
+            server.signal(signal)?;
+            server.await_exit()?;
+            // It holds no data, and copying it would take most of the time.
+            fs::write(server.data_dir().join("BALLAST"), "")?;
+
+            let refused = lose_each_file(server)?;
+
+            let is_refused = |name: &str| refused.contains(&PathBuf::from(name));
+            ensure!(is_refused("FORMAT") && is_refused("CLUSTER") && !is_refused("state.at"), "{refused:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 #[test]

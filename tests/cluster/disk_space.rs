@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use lictor_tests::{Client, Cluster, Response, Server, SmallDisk, binary, skip, wait_until};
+use lictor_tests::{Client, Cluster, Response, Server, SmallDisk, binary, run_binary, skip, wait_until};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::Signal;
@@ -96,6 +96,22 @@ fn put(client: &mut Client, key: &str, value: &[u8]) -> Result<bool> {
         );
         Ok(Some(response.is_true()))
     })
+}
+
+/// Writes the keys `data/N%4/N` until the disk is nearly full, and returns their number.
+fn fill_with_keys(server: &Server) -> Result<usize> {
+    let (mut client, mut keys) = (server.client(), 0);
+    // The first rejections may be temporary, because the servers then free their garbage.
+    let mut rejections = 0;
+    while rejections < 20 {
+        if put(&mut client, &format!("data/{}/{keys}", keys % 4), &random_value()?)? {
+            (keys, rejections) = (keys + 1, 0);
+        } else {
+            rejections += 1;
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+    Ok(keys)
 }
 
 /// Repeats an idempotent request until its status is 200.
@@ -242,21 +258,7 @@ fn cluster_on_filled_disks_keeps_serving_essential_requests_after_a_restart() ->
 fn deleting_data_ends_the_disk_full_condition() -> Result<()> {
     with_small_disks(3, DISK_BYTES, |cluster, _| {
         let server = cluster.server(cluster.await_leader(&[0, 1, 2])?);
-        let (mut client, mut keys) = (server.client(), 0);
-        // The first rejections may be temporary, because the servers then free their garbage.
-        let mut rejections = 0;
-        while rejections < 20 {
-            if put(
-                &mut client,
-                &format!("data/{}/{keys}", keys % 4),
-                &random_value()?,
-            )? {
-                (keys, rejections) = (keys + 1, 0);
-            } else {
-                rejections += 1;
-                std::thread::sleep(Duration::from_millis(100));
-            }
-        }
+        let (mut client, keys) = (server.client(), fill_with_keys(server)?);
         ensure!(keys * VALUE_BYTES > DISK_BYTES / 5, "only {keys} keys fit");
 
         // Delete three quarters of the data, by prefix and key by key.
@@ -273,6 +275,35 @@ fn deleting_data_ends_the_disk_full_condition() -> Result<()> {
         }
         ensure!(server.get("/v1/kv/data/1/1?raw")?.body.len() == VALUE_BYTES);
         Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn full_disk_under_a_retention_rule_names_the_purge_that_frees_it() -> Result<()> {
+    const REMEDY: &str = "`lictor kv retention purge PREFIX`";
+    with_small_disks(1, DISK_BYTES, |cluster, _| {
+        let server = cluster.server(0);
+        let rule = format!(r#"{{"MaxAge": "1h", "MaxBytes": {DISK_BYTES}}}"#);
+        ensure!(server.put("/v1/kv-retention/data/", rule)?.status == 200);
+        fill_with_keys(server)?;
+
+        await_ok(server, "DELETE", "/v1/kv/data/?recurse")?;
+
+        let error = wait_until("a write to be rejected", TIMEOUT, || {
+            Ok(Some(server.put("/v1/kv/other", random_value()?)?).filter(is_out_of_space))
+        })?;
+        ensure!(error.text().contains("history") && error.text().contains(REMEDY), "{}", error.text());
+        let address = format!("-http-addr={}", server.http_addr());
+        wait_until("doctor to name the purge", TIMEOUT, || {
+            let report = String::from_utf8(run_binary(&["doctor", &address])?.stdout)?;
+            Ok(report.split_whitespace().collect::<Vec<_>>().join(" ").contains(REMEDY).then_some(()))
+        })?;
+        ensure!(run_binary(&["kv", "retention", "purge", &address, "data/"])?.status.success());
+        wait_until("half of the disk to be free", TIMEOUT, || {
+            Ok((free_bytes(server.data_dir())? > DISK_BYTES as u64 / 2).then_some(()))
+        })?;
+        await_writes(server, true)
     })
 }
 

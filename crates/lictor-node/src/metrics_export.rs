@@ -120,7 +120,7 @@ pub(crate) async fn encode(subsystems: &Subsystems, encoder: &mut MetricsEncoder
     encoder.gauge(
         "lictor.kv.history_bytes",
         "Total size of the retained history of keys, as it counts against the MaxBytes of the retention rules.",
-        replica.view().retention_rules(b"").map(lictor_state::RetentionRule::bytes).sum::<u64>(),
+        replica.view().history_bytes(),
     );
     encoder.gauge(
         "consul.session_ttl.active",

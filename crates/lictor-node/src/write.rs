@@ -167,9 +167,7 @@ impl Proposer {
             self.replicate_session_ttl_min().await?;
             session_ttl::check(row, self.replica.view().session_ttl_min())?;
         }
-        self.replica
-            .raft_status
-            .check_disk_for(|| self.replica.view().is_essential(&command))?;
+        self.check_disk(&command)?;
         if matches!(
             command,
             Command::KvLock(_) | Command::KvLockEnqueue(_) | Command::Txn(_)
@@ -203,6 +201,18 @@ impl Proposer {
         Ok(match u32::try_from(rows) {
             Ok(rows @ 1..) => self.work_permits.acquire_many(rows).await.ok(),
             _ => None,
+        })
+    }
+
+    /// Returns an error if there is no disk space for `command`. The error names the history if a purge would free space.
+    fn check_disk(&self, command: &Command) -> Result<(), ProposeError> {
+        let (status, view) = (&self.replica.raft_status, || self.replica.view());
+        status.check_disk_for(|| view().is_essential(command)).map_err(|error| match (error, view().history_bytes()) {
+            (ProposeError::Storage(text), bytes @ 1..) if status.check_disk().is_ok() => ProposeError::Storage(format!(
+                "{text}. Deleted keys stay in the history, which holds {bytes} bytes; free it with `lictor kv \
+                 retention purge PREFIX`"
+            )),
+            (error, _) => error,
         })
     }
 

@@ -126,7 +126,8 @@ pub fn open<S: LogStore>(
     Ok((core, writer))
 }
 
-/// Performs the checks of [`open`] for member `id`, without writing to the log.
+/// Performs the checks of [`open`] for member `id`, without writing to the log. Returns the log's reader, and the
+/// indexes of the entries that follow `state`.
 ///
 /// # Errors
 ///
@@ -136,9 +137,11 @@ pub fn verify<S: LogStore>(
     id: RaftId,
     watermark: &LogWatermark,
     state: &StateMetadata,
-) -> Result<(), OpenError> {
+) -> Result<(S::Reader, std::ops::Range<LogIndex>), OpenError> {
     let (log, reader, _) = store.split();
-    examine(&log, &reader, id, watermark, state).map(drop)
+    let findings = examine(&log, &reader, id, watermark, state)?;
+    let last = if findings.needs_reset { state.applied } else { log.last };
+    Ok((reader, LogIndex(state.applied.index.0 + 1)..LogIndex(last.index.0 + 1)))
 }
 
 /// The conditions of a log from which a member can start.

@@ -259,6 +259,11 @@ impl State {
         self.history.overlapping(prefix)
     }
 
+    /// Returns the total size of the retained history in bytes, as it counts against the limits of the rules.
+    pub fn history_bytes(&self) -> u64 {
+        self.retention_rules(b"").map(RetentionRule::bytes).sum()
+    }
+
     /// Returns the lowest cluster version that supports the retention rules and the history of this state.
     pub fn history_cluster_version(&self) -> u32 {
         if self.history.rules.is_empty() && self.history.rows.is_empty() && !self.history.has_skipped_rows {

@@ -79,12 +79,20 @@ impl Drop for OwnedValueStore {
 }
 
 /// A checkpoint that was read without modifying any file.
-struct LoadedCheckpoint {
+pub(crate) struct LoadedCheckpoint {
+    base_path: PathBuf,
     /// `None` if there is no checkpoint, or if it was never flushed.
-    meta: Option<MetaRow>,
+    pub(crate) meta: Option<MetaRow>,
     state: State,
     values: OwnedValueStore,
     inventory: Inventory,
+}
+
+impl LoadedCheckpoint {
+    /// Opens the checkpoint for writing, which modifies its files.
+    pub(crate) fn open(self) -> Result<(StateStore, OpenedState), StoreError> {
+        StateStore::open_loaded(self, open::MEMTABLES_BYTES)
+    }
 }
 
 /// The data that [`StateStore::open`] loaded from the checkpoint.
@@ -121,12 +129,13 @@ impl StateStore {
     }
 
     /// Loads the checkpoint and compares its stubs with the value store, without modifying either.
-    fn read(base_path: &Path, options: ValueOptions) -> Result<LoadedCheckpoint, StoreError> {
+    pub(crate) fn read(base_path: &Path, options: ValueOptions) -> Result<LoadedCheckpoint, StoreError> {
         let values = RocksValueStore::new(base_path.with_file_name("values"), options);
         let values = OwnedValueStore(Arc::new(values));
         let loader = ValueLoader::for_checkpoint(values.shared());
         let (meta, state) = Self::read_rows(base_path, &loader)?.unzip();
         Ok(LoadedCheckpoint {
+            base_path: base_path.to_owned(),
             meta,
             state: state.unwrap_or_default(),
             inventory: values.0.inspect(&loader.stubs())?,
@@ -155,27 +164,12 @@ impl StateStore {
         MetaRow::decode(&row[..]).ok()
     }
 
-    /// Like [`Self::open`], but modifies nothing unless all rows are intact and `verify` accepts the meta row.
-    pub(crate) fn open_after(
-        base_path: &Path,
-        options: ValueOptions,
-        verify: impl FnOnce(&MetaRow) -> Result<(), StoreError>,
-    ) -> Result<(Self, OpenedState), StoreError> {
-        let loaded = Self::read(base_path, options)?;
-        verify(&loaded.meta.clone().unwrap_or_default())?;
-        Self::open_loaded(base_path, open::MEMTABLES_BYTES, loaded)
-    }
-
     fn open_with(base_path: &Path, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
-        let loaded = Self::read(base_path, ValueOptions::OFFLINE)?;
-        Self::open_loaded(base_path, memtables_bytes, loaded)
+        Self::open_loaded(Self::read(base_path, ValueOptions::OFFLINE)?, memtables_bytes)
     }
 
-    fn open_loaded(
-        base_path: &Path,
-        memtables_bytes: usize,
-        loaded: LoadedCheckpoint,
-    ) -> Result<(Self, OpenedState), StoreError> {
+    fn open_loaded(loaded: LoadedCheckpoint, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
+        let base_path = loaded.base_path.as_path();
         let path = &directory_switch::resolve_and_clean_up(base_path)?;
         let volume = DataVolume::containing(base_path);
         let memtables_bytes = volume.usage_or_unlimited().buffer_bytes(memtables_bytes);

@@ -45,6 +45,8 @@ pub use quorum_recovery::{RecoverError, SurvivingServer};
 pub use read_watermark_file::WatermarkFile;
 #[cfg(feature = "rocksdb")]
 pub use values::{RocksValueStore, ValueOptions};
+#[cfg(feature = "rocksdb")]
+pub use verification::VerifiedState;
 
 /// Returns the error that has made a database without a WAL read-only, if there is one. Must precede every flush.
 ///

@@ -142,7 +142,7 @@ impl RocksLog {
         Self::open_verified(path, options)
     }
 
-    /// Like [`Self::open`], for a log that [`crate::DataDir::verify_and_open_state`] has already checked.
+    /// Like [`Self::open`], for a log that [`crate::DataDir::verify_state`] has already checked.
     ///
     /// # Errors
     ///

@@ -1,30 +1,75 @@
 //! Verifies a server's checkpoint and Raft log at startup. Opening a RocksDB database for writing modifies
 //! it, so both are first read completely in read-only mode.
 
-use lictor_core::{BootstrapStore as _, ClusterMembership, address};
-use lictor_proto::LogIndex;
-use lictor_proto::v1::MetaRow;
-use lictor_raft::{LogError, LogPosition, MemLog, OpenError, StateMetadata};
+use std::fmt;
+use std::path::PathBuf;
 
+use lictor_core::{BootstrapStore as _, ClusterMembership, address};
+use lictor_fs::write_atomic;
+use lictor_proto::v1::MetaRow;
+use lictor_proto::{Command, LogIndex};
+use lictor_raft::{EntryKind, LogError, LogPosition, LogReader, LogStore, MemLog, OpenError, StateMetadata};
+
+use crate::checkpoint::LoadedCheckpoint;
 use crate::log::RocksLog;
+use crate::version_check::VERSION;
 use crate::{DataDir, OpenedState, StateStore, StoreError, ValueOptions, WatermarkFile};
 
+/// Maximum size of the Raft log entries that are in memory at a time.
+const READ_BATCH_BYTES: u64 = 4 << 20;
+
+/// A checkpoint that is loaded, but not open for writing yet. A server that drops it has changed none of its files.
+pub struct VerifiedState {
+    pub(crate) checkpoint: LoadedCheckpoint,
+    /// The file `RELEASE`, unless it names this version or a newer one.
+    pub(crate) outdated_release_file: Option<PathBuf>,
+}
+
+impl fmt::Debug for VerifiedState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("VerifiedState").finish_non_exhaustive()
+    }
+}
+
+impl VerifiedState {
+    /// Returns the encoded membership as of the last flush, or `None` if none has been stored yet.
+    pub fn members(&self) -> Option<&[u8]> {
+        let members = &self.checkpoint.meta.as_ref()?.conf_state;
+        (!members.is_empty()).then_some(members)
+    }
+
+    /// Opens the checkpoint and the value store for writing. Open the log with [`RocksLog::open_verified`] afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`StoreError`] if the files cannot be written.
+    pub fn open(self) -> Result<(StateStore, OpenedState), StoreError> {
+        let opened = self.checkpoint.open()?;
+        if let Some(path) = self.outdated_release_file {
+            // The file only improves the error messages of older builds, so ignore failures such as a full disk.
+            let _ = write_atomic(&path, format!("{VERSION}\n").as_bytes());
+        }
+        Ok(opened)
+    }
+}
+
 impl DataDir {
-    /// Verifies the checkpoint and every entry of the Raft log, and then opens the checkpoint. Open the log with
-    /// [`RocksLog::open_verified`] afterwards. Corrupt or missing values are no error.
+    /// Verifies the checkpoint and every entry of the Raft log, without modifying any file. Corrupt or missing values
+    /// are no error.
     ///
     /// # Errors
     ///
     /// Returns [`StoreError::Corrupt`] if the server cannot start from this data, and another [`StoreError`] if
-    /// the data cannot be accessed or is from another version. Nothing has been modified then.
-    pub fn verify_and_open_state(
-        &self,
-        options: ValueOptions,
-    ) -> Result<(StateStore, OpenedState), StoreError> {
+    /// the data cannot be accessed or is from another version.
+    pub fn verify_state(&self, options: ValueOptions) -> Result<VerifiedState, StoreError> {
         if self.has_interrupted_repair() {
             return Err(self.corrupt("an earlier repair was interrupted".to_owned()));
         }
-        self.open_state_after(options, |meta| self.verify_log(&self.state_metadata(meta)?))
+        let state = self.read_state(options)?;
+        let metadata = self.state_metadata(&state.checkpoint.meta.clone().unwrap_or_default());
+        let verified = metadata.and_then(|metadata| self.verify_log(&metadata));
+        verified.map_err(|error| self.attribute_to_newer_version(error))?;
+        Ok(state)
     }
 
     /// Returns the RPC addresses of the other servers, as far as the directory is still readable.
@@ -65,27 +110,52 @@ impl DataDir {
     }
 
     fn verify_log(&self, state: &StateMetadata) -> Result<(), StoreError> {
-        let (path, me) = (self.raft_log_path(), self.identity().raft_id);
-        let watermark = WatermarkFile::load_log_watermark(&self.read_watermark_path());
+        let path = self.raft_log_path();
         let verify = || {
             if RocksLog::exists(&path)? {
-                lictor_raft::verify(
-                    RocksLog::open_read_only(&path, LogIndex(0))?,
-                    me,
-                    &watermark,
-                    state,
-                )
+                self.verify_entries(RocksLog::open_read_only(&path, LogIndex(0))?, state)
             } else {
-                lictor_raft::verify(MemLog::default(), me, &watermark, state)
+                self.verify_entries(MemLog::default(), state)
             }
         };
-        verify().map_err(|error| match error {
-            OpenError::Log(LogError::Io { operation, source }) => StoreError::Io {
-                path: path.clone(),
+        match verify() {
+            Ok(None) => Ok(()),
+            Ok(Some(detail)) => Err(self.corrupt(detail)),
+            Err(OpenError::Log(LogError::Io { operation, source })) => Err(StoreError::Io {
+                path,
                 cause: std::io::Error::other(format!("{operation}: {source}")),
-            },
-            error => self.corrupt(error.to_string()),
-        })
+            }),
+            Err(error) => Err(self.corrupt(error.to_string())),
+        }
+    }
+
+    /// Checks that Raft can start from the log. Returns the reason if the server could then not apply its entries.
+    fn verify_entries(&self, log: impl LogStore, state: &StateMetadata) -> Result<Option<String>, OpenError> {
+        let me = self.identity().raft_id;
+        let watermark = WatermarkFile::load_log_watermark(&self.read_watermark_path());
+        let (reader, unapplied) = lictor_raft::verify(log, me, &watermark, state)?;
+        // A server with peers fetches the file of a restore from them.
+        if !state.members.is_sole_voter(me) || state.members.learners().next().is_some() {
+            return Ok(None);
+        }
+        let (mut next, mut missing) = (unapplied.start, None);
+        while next < unapplied.end {
+            for entry in reader.entries(next, unapplied.end, READ_BATCH_BYTES)? {
+                next = LogIndex(entry.index.0 + 1);
+                if entry.kind == EntryKind::ConfV2 {
+                    return Ok(None);
+                }
+                if Command::rebases_indexes(&entry.data)
+                    && let Ok(Some(Command::Restore(restore))) = Command::from_entry_bytes(entry.data)
+                {
+                    let name = format!("restore/{}", hex::encode(restore.sha256));
+                    missing = missing.or((!self.path().join(&name).exists()).then_some((entry.index, name)));
+                }
+            }
+        }
+        Ok(missing.map(|(index, name)| {
+            format!("the restore at index {index} needs the file {name}; copy the restored snapshot file there")
+        }))
     }
 
     fn corrupt(&self, detail: String) -> StoreError {

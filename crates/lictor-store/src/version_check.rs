@@ -5,9 +5,7 @@ use std::fs;
 
 use lictor_proto::v1::MetaRow;
 
-use lictor_fs::write_atomic;
-
-use crate::{DataDir, OpenedState, StateStore, StoreError, ValueOptions};
+use crate::{DataDir, OpenedState, StateStore, StoreError, ValueOptions, VerifiedState};
 
 /// The version of this build.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -20,23 +18,17 @@ impl DataDir {
     /// Returns a [`StoreError`] if the checkpoint cannot be loaded. Unreadable data from a newer build is
     /// reported as [`StoreError::NewerVersion`], not as corruption.
     pub fn open_state(&self) -> Result<(StateStore, OpenedState), StoreError> {
-        self.open_state_after(ValueOptions::OFFLINE, |_| Ok(()))
+        self.read_state(ValueOptions::OFFLINE)?.open()
     }
 
-    /// Like [`Self::open_state`], but modifies nothing unless `verify` accepts the checkpoint's meta row.
-    pub(crate) fn open_state_after(
-        &self,
-        options: ValueOptions,
-        verify: impl FnOnce(&MetaRow) -> Result<(), StoreError>,
-    ) -> Result<(StateStore, OpenedState), StoreError> {
-        let opened = StateStore::open_after(&self.checkpoint_path(), options, verify)
-            .map_err(|error| self.attribute_to_newer_version(error))?;
-        if parse_version(&self.recorded_version()) < parse_version(VERSION) {
-            // Record this version in the `RELEASE` file. The file only improves the error messages of older
-            // builds, so ignore failures such as a full disk.
-            let _ = write_atomic(&self.path().join("RELEASE"), format!("{VERSION}\n").as_bytes());
-        }
-        Ok(opened)
+    /// Loads the checkpoint without modifying any file.
+    pub(crate) fn read_state(&self, options: ValueOptions) -> Result<VerifiedState, StoreError> {
+        let is_older = parse_version(&self.recorded_version()) < parse_version(VERSION);
+        Ok(VerifiedState {
+            checkpoint: StateStore::read(&self.checkpoint_path(), options)
+                .map_err(|error| self.attribute_to_newer_version(error))?,
+            outdated_release_file: is_older.then(|| self.path().join("RELEASE")),
+        })
     }
 
     /// Verifies the checkpoint without modifying it, and returns its meta row. See [`StateStore::inspect`].
@@ -50,7 +42,7 @@ impl DataDir {
         written.unwrap_or_default().trim_end().to_owned()
     }
 
-    fn attribute_to_newer_version(&self, error: StoreError) -> StoreError {
+    pub(crate) fn attribute_to_newer_version(&self, error: StoreError) -> StoreError {
         let written = self.recorded_version();
         let is_newer = parse_version(&written) > parse_version(VERSION);
         match error {

@@ -1,6 +1,6 @@
 //! JSON encoding of KV entries in Consul's format.
 
-use lictor_state::{KvRow, Value};
+use lictor_state::KvRow;
 
 use super::json;
 

@@ -20,6 +20,10 @@ pub(super) fn resolve_and_clean_up(base_path: &Path) -> Result<PathBuf, StoreErr
         cause,
     };
     let current = resolve(base_path)?;
+    if current != base_path && !pointer_path(base_path).exists() {
+        tracing::warn!(path = %current.display(), "the file state.at is missing; using the only checkpoint");
+        activate(base_path, &current).map_err(io_error)?;
+    }
     for other in checkpoint_dirs(base_path).map_err(io_error)? {
         if other != current {
             fs::remove_dir_all(&other).map_err(io_error)?;
@@ -44,10 +48,27 @@ pub(super) fn resolve(base_path: &Path) -> Result<PathBuf, StoreError> {
             }
             Ok(dir)
         }
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(base_path.to_owned()),
+        Err(error) if error.kind() == ErrorKind::NotFound => resolve_without_pointer(base_path),
         Err(cause) => Err(StoreError::Io {
             path: base_path.to_owned(),
             cause,
+        }),
+    }
+}
+
+/// The initial directory is removed only after the pointer file is durable. If both are missing while a replacement
+/// exists, the pointer file was lost.
+fn resolve_without_pointer(base_path: &Path) -> Result<PathBuf, StoreError> {
+    let dirs = checkpoint_dirs(base_path).map_err(|cause| StoreError::Io {
+        path: base_path.to_owned(),
+        cause,
+    })?;
+    match &dirs[..] {
+        [only] => Ok(only.clone()),
+        _ if dirs.is_empty() || dirs.iter().any(|dir| dir == base_path) => Ok(base_path.to_owned()),
+        _ => Err(StoreError::Corrupt {
+            path: pointer_path(base_path),
+            detail: "the file state.at is missing, and several directories may hold the current checkpoint".to_owned(),
         }),
     }
 }

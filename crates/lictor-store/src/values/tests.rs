@@ -101,7 +101,7 @@ struct Server {
 
 impl Server {
     fn open(dir: &Path, options: ValueOptions) -> Self {
-        let (checkpoint, opened) = StateStore::open_after(&dir.join("state"), options, |_| Ok(())).unwrap();
+        let (checkpoint, opened) = StateStore::read(&dir.join("state"), options).unwrap().open().unwrap();
         let mut state = opened.state;
         state.set_large_value_min_bytes(options.value_min_bytes);
         Self { state, checkpoint }
@@ -203,8 +203,7 @@ fn failed_verification_modifies_nothing() {
     };
     let before = contents();
 
-    let reject = |_: &_| Err(StoreError::Uninitialized { path: PathBuf::new() });
-    assert!(StateStore::open_after(&dir.path().join("state"), OPTIONS, reject).is_err());
+    assert!(StateStore::read(&dir.path().join("state"), OPTIONS).is_ok());
     checkpoint_format(dir.path());
 
     assert!(contents() == before);

@@ -60,6 +60,10 @@ impl PendingServer {
                 dir.path().join("CLUSTER").display()
             )
         };
+        // Without the file, the server would wait forever for the ID of its cluster.
+        if backend.members().is_some() && !dir.path().join("CLUSTER").exists() {
+            return Err(anyhow::anyhow!("the file is missing").context(read_failed()));
+        }
         let store = dir.bootstrap_file();
         let has_cluster = store
             .load()

@@ -124,46 +124,46 @@ mod disk {
     use anyhow::Context as _;
     use lictor_raft::LogPosition;
     use lictor_store::log::{LogOptions, RocksLog};
-    use lictor_store::{OpenedState, StateStore, ValueOptions, WatermarkFile};
+    use lictor_store::{ValueOptions, VerifiedState, WatermarkFile};
 
     use super::{
         BootstrapRecord, ClusterMembership, DataDir, InitialState, Node, ReadWatermark, RuntimeConfig,
         initial_state,
     };
 
+    /// Writes nothing before [`Self::start`], so that a server that refuses to start leaves its data as it was.
     pub(crate) struct DiskBackend {
-        store: StateStore,
-        opened: OpenedState,
+        state: VerifiedState,
         log: PathBuf,
         watermark: PathBuf,
     }
 
     impl DiskBackend {
         pub(super) fn open(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<Self> {
-            let (store, opened) = dir.verify_and_open_state(ValueOptions {
+            let state = dir.verify_state(ValueOptions {
                 cache_bytes: crate::agent::memory_limit::value_cache_bytes(config),
                 value_min_bytes: config.storage.large_value_min_bytes,
             })?;
             lictor_store::set_corruption_handler(crate::agent::self_repair::restart_for_repair);
             Ok(Self {
-                store,
-                opened,
+                state,
                 log: dir.raft_log_path(),
                 watermark: dir.read_watermark_path(),
             })
         }
 
         pub(super) fn members(&self) -> Option<&[u8]> {
-            self.opened.members.as_deref()
+            self.state.members()
         }
 
         pub(super) fn start(
-            mut self,
+            self,
             node: &Node,
             raft: lictor_raft::Config,
             formed: BootstrapRecord,
         ) -> anyhow::Result<()> {
-            let (index, term) = self.opened.state.applied();
+            let (mut store, opened) = self.state.open()?;
+            let (index, term) = opened.state.applied();
             let position = LogPosition { index, term };
             let is_first = position <= LogPosition::BOOTSTRAP;
             let watermark = WatermarkFile::open(&self.watermark, (!is_first).then_some(position))
@@ -174,27 +174,27 @@ mod disk {
                         self.watermark.display()
                     )
                 })?;
-            let mut initial = if let Some(members) = self.opened.members {
+            let mut initial = if let Some(members) = opened.members {
                 InitialState {
                     raft,
                     membership: ClusterMembership::decode(&members)
                         .context("the cluster membership in the state checkpoint is corrupt")?,
-                    installed: self.opened.is_installed || is_first,
-                    state: self.opened.state,
+                    installed: opened.is_installed || is_first,
+                    state: opened.state,
                     read_watermark: ReadWatermark::default(),
                 }
             } else {
                 let is_initial_member = formed.coordinator != 0;
                 let initial = initial_state(raft, formed);
                 if is_initial_member {
-                    self.store
+                    store
                         .bootstrap(&initial.state, initial.membership.encode())?;
                 }
                 initial
             };
             initial.read_watermark = watermark;
             let log = RocksLog::open_verified(&self.log, LogOptions::default())?;
-            Ok(node.start(initial, log, self.store)?)
+            Ok(node.start(initial, log, store)?)
         }
     }
 }

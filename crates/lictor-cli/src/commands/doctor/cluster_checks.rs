@@ -82,8 +82,8 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
     if checker.check_anonymous_access().await? {
         checker.check_tokens(now).await?;
     }
-    checker.check_server_health().await?;
-    let has_large_values = checker.check_quotas().await?;
+    let is_short_of_space = checker.check_server_health().await?;
+    let has_large_values = checker.check_sizes(is_short_of_space).await?;
     checker.check_versions().await?;
     checker.check_rpc_authentication().await?;
     checker.check_sessions().await?;
@@ -304,13 +304,14 @@ impl ClusterChecker {
         Ok(())
     }
 
-    async fn check_server_health(&mut self) -> Result<(), CommandError> {
+    /// Returns whether a server is short of disk space.
+    async fn check_server_health(&mut self) -> Result<bool, CommandError> {
         let path = "operator/autopilot/state";
         let Some(health) = self
             .fetch_if_permitted::<AutopilotState>("server health (operator:read)", path)
             .await?
         else {
-            return Ok(());
+            return Ok(false);
         };
         for server in health.servers.values() {
             if let Some(reason) = &server.not_promoted_reason {
@@ -349,12 +350,12 @@ impl ClusterChecker {
                 "The cluster will lose quorum if one more server fails. Run three or five healthy servers.";
             self.findings.add(Warning, text);
         }
-        Ok(())
+        Ok(health.servers.values().any(|server| server.disk_status.ends_with("full")))
     }
 
     /// Checks the state against the quotas that this server would enforce as the leader. Returns whether the state is
     /// known to have large values.
-    async fn check_quotas(&mut self) -> Result<bool, CommandError> {
+    async fn check_sizes(&mut self, mut is_short_of_space: bool) -> Result<bool, CommandError> {
         let Some(metrics) = self
             .fetch_if_permitted::<Value>("quotas (agent:read)", "agent/metrics")
             .await?
@@ -374,7 +375,16 @@ impl ClusterChecker {
                      data. Delete data, or {remedy}."
                 );
                 self.findings.add(Warning, text);
+                is_short_of_space = true;
             }
+        }
+        if let Some(size @ 1..) = gauge("lictor.kv.history_bytes").filter(|_| is_short_of_space) {
+            let text = format!(
+                "The history of keys holds {size} bytes. Deleting a key under a retention rule frees no space, because \
+                 its value moves to the history. List the rules with `lictor kv retention list`, and free their space \
+                 with `lictor kv retention purge PREFIX`."
+            );
+            self.findings.add(Warning, text);
         }
         Ok(gauge("lictor.state.value_bytes") > Some(0))
     }
