@@ -1221,7 +1221,7 @@ paths:
       responses:
         "200":
           description: |
-            A snapshot as a gzip-compressed tar archive. With `log`, the line `LICTOR-LOG 2` followed by the binary records
+            A snapshot as a gzip-compressed tar archive. With `log`, the line `LICTOR-LOG 3` followed by the binary records
             that `crates/lictor-archive/src/backup_log.rs` specifies; this response has none of the headers below.
           headers:
             X-Consul-Index:
@@ -1264,6 +1264,106 @@ paths:
             application/octet-stream: {}
         "403": {$ref: "#/components/responses/Forbidden"}
         "408": {$ref: "#/components/responses/RequestTimeout"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /v1/operator/backup:
+    get:
+      operationId: readBackupSource
+      tags: [Operations]
+      summary: Read the ID under which the backups of this cluster are stored (extension)
+      description: Requires `acl:write`, as a snapshot does.
+      parameters:
+        - $ref: "#/components/parameters/dc"
+        - $ref: "#/components/parameters/pretty"
+      responses:
+        "200":
+          description: The ID that the cluster got when it was bootstrapped or recovered.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [ClusterID]
+                properties:
+                  ClusterID: {type: string}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    put:
+      operationId: reportBackup
+      tags: [Operations]
+      summary: Report how far the backup log has been stored (extension)
+      description: Requires `acl:write`. It only sets the metric `lictor_backup_log_age_seconds` on every server.
+      parameters:
+        - $ref: "#/components/parameters/dc"
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                RestorableUntilMs: {type: integer, minimum: 0, description: A Unix time in milliseconds.}
+      responses:
+        "200":
+          description: The report was recorded.
+          content:
+            application/json:
+              schema: {type: boolean}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "408": {$ref: "#/components/responses/RequestTimeout"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /v1/operator/values:
+    get:
+      operationId: readValueHealth
+      tags: [Operations]
+      summary: Read the condition of the values on each server's disk (extension)
+      description: Requires `operator:read`. A key is listed only with `key:read`.
+      parameters:
+        - $ref: "#/components/parameters/dc"
+        - $ref: "#/components/parameters/pretty"
+      responses:
+        "200":
+          description: The servers, ordered by name.
+          content:
+            application/json:
+              schema:
+                type: array
+                items:
+                  type: object
+                  required: [Node, Values]
+                  properties:
+                    Node: {type: string}
+                    Values:
+                      description: Null if the server is unreachable.
+                      type: [object, "null"]
+                      properties:
+                        ScrubEnabled: {type: boolean}
+                        ScrubAgeSeconds:
+                          description: The time since the last complete scrub. Null if there was none since the server started.
+                          type: [integer, "null"]
+                        Repaired: {type: integer, description: The number of values that were repaired since the server started.}
+                        Corrupt: {type: integer, description: The number of corrupt values that have not been repaired yet.}
+                        Lost: {type: integer, description: The number of those that no other server has either.}
+                        Keys:
+                          description: The first 1,000 corrupt values.
+                          type: array
+                          items:
+                            type: object
+                            properties:
+                              Key: {type: string}
+                              ModifyIndex: {type: integer}
+                              History: {type: boolean, description: Whether this is an earlier version of the key.}
+                              Lost: {type: boolean}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/TooManyRequests"}
         "500": {$ref: "#/components/responses/ServerError"}
         "503": {$ref: "#/components/responses/Unavailable"}

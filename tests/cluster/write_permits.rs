@@ -122,6 +122,7 @@ PUT /v1/agent/leave
 PUT /v1/snapshot x
 PUT /v1/operator/adopt {}
 PUT /v1/operator/autopilot/configuration {}
+PUT /v1/operator/backup {}
 POST /v1/operator/keyring {}
 PUT /v1/operator/keyring {}
 DELETE /v1/operator/keyring {}

@@ -168,7 +168,10 @@ def acls_and_migration():
     call("PUT /v1/snapshot", 500, data="x")
     call("GET /v1/snapshot?log", endless=True)
     call("GET /v1/snapshot?log&from=1000000", 410)
+    call("GET /v1/operator/backup")
+    call("PUT /v1/operator/backup", json={"RestorableUntilMs": 1797775500000})
     call("GET /v1/operator/security")
+    call("GET /v1/operator/values")
     call("GET /v1/operator/version")
     sessions = [{"ID": ID, "Node": "node-1"}]
     locks = [{"Key": "app/config", "Session": ID, "LockIndex": 3}]

@@ -1,7 +1,7 @@
-//! File format of the backup log that accompanies a snapshot: consecutive committed Raft entries, each with
-//! the time at which the server streamed it.
+//! File format of the backup log that accompanies a snapshot: consecutive committed Raft entries, and bounds on their
+//! times.
 //!
-//! A log starts with the line `LICTOR-LOG 2`, followed by records. Integers are little-endian.
+//! A log starts with the line `LICTOR-LOG 3`, followed by records. Integers are little-endian.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -9,19 +9,22 @@
 //! | 4 | 4 | CRC-32 of the rest of the record |
 //! | 8 | 8 | index of the entry |
 //! | 16 | 8 | term of the entry |
-//! | 24 | 8 | Unix time in milliseconds, or [`UNKNOWN_TIME`] |
+//! | 24 | 8 | Unix time in milliseconds |
 //! | 32 | | data |
 //!
 //! The index determines the record type:
 //!
 //! * An *entry* has the previous record's index plus one. Its data is the payload of the Raft entry, or empty
-//!   if the entry changes no row.
-//! * A *marker* repeats the previous record's index and states that no later entry existed up to its
-//!   timestamp. Its data is the offset from Raft indexes to client-visible indexes (8 bytes), then the CRC-32
+//!   if the entry changes no row. The entry was committed before the record's time.
+//! * A *marker* repeats the previous record's index. Every write that was acknowledged before its time is at or before
+//!   that index. Its data is the offset from Raft indexes to client-visible indexes (8 bytes), then the CRC-32
 //!   of the data of the entry at that index (4 bytes, 0 if unknown).
 //!
-//! The first record is always a marker. Readers ignore everything from the first incomplete or corrupt record
-//! on, because an interrupted writer can leave a partial record at the end.
+//! The first record is the *header*. It has the layout of a marker, but its time means the same as that of an entry.
+//! Readers ignore everything from the first incomplete or corrupt record on, because an interrupted writer can leave a
+//! partial record at the end.
+
+use std::io::{self, Read};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use lictor_proto::limits::ENTRY_MAX_BYTES;
@@ -29,12 +32,13 @@ use lictor_proto::{LogIndex, Term};
 
 /// The first line of every backup log. Its number is the format version, which must be raised whenever an
 /// existing entry would decode or apply differently.
-pub const MAGIC: &[u8] = b"LICTOR-LOG 2\n";
+pub const MAGIC: &[u8] = b"LICTOR-LOG 3\n";
 /// The part of [`MAGIC`] that all format versions share.
 const MAGIC_PREFIX: &[u8] = b"LICTOR-LOG ";
-/// Placeholder timestamp of a Raft entry that was backed up too late for its commit time to be known. The
-/// real time lies between the nearest records that have a timestamp.
-pub const UNKNOWN_TIME: u64 = 0;
+/// The resolution of a restore to a time, in milliseconds. The state may lack the writes that were acknowledged this
+/// long before that time, but no earlier ones.
+pub const RESOLUTION_MS: u64 = 500;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 const RECORD_HEADER_BYTES: usize = 32;
 const MARKER_DATA_BYTES: usize = 12;
 
@@ -76,8 +80,8 @@ impl BackupLogPosition {
         self.index.0.saturating_add(self.offset)
     }
 
-    /// Appends a marker record to `out`, which states that no Raft entry followed this position up to
-    /// `time_ms`.
+    /// Appends a marker record to `out`, which states that no write after this position was acknowledged before
+    /// `time_ms`. As the first record of a log, it is the header.
     pub fn write_marker(&self, time_ms: u64, out: &mut Vec<u8>) {
         let mut data = self.offset.to_le_bytes().to_vec();
         data.extend_from_slice(&self.checksum.to_le_bytes());
@@ -106,16 +110,14 @@ fn write_record(position: &BackupLogPosition, time_ms: u64, data: &[u8], out: &m
     out[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// A decoded record of the backup log: a Raft entry, or a marker, which states that no newer entry existed at
-/// its timestamp.
+/// A decoded record of the backup log: a Raft entry, a marker or the header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     /// Position of the log after this record.
     pub position: BackupLogPosition,
     /// Unix time of the record, in milliseconds.
     pub time_ms: u64,
-    /// Payload of the Raft entry, or `None` for a marker record, which carries only a position and a
-    /// timestamp.
+    /// Payload of the Raft entry, or `None` for a marker and for the header.
     pub entry: Option<Bytes>,
 }
 
@@ -138,6 +140,32 @@ pub enum InvalidLogError {
     /// The log has another format version. Replaying it could yield a state that the cluster never had.
     #[error("the backup log has an unsupported format; use the Lictor version that wrote it")]
     UnsupportedFormat,
+}
+
+/// Returns the records of a log, up to the first one that is incomplete or corrupt.
+///
+/// An item is an error if reading fails, or [`io::ErrorKind::Unsupported`] if the log has another format version.
+pub fn records(mut log: impl Read) -> impl Iterator<Item = io::Result<Record>> {
+    let (mut decoder, mut buffer) = (Decoder::default(), vec![0; READ_BUFFER_BYTES]);
+    let mut next = move || loop {
+        match decoder.next() {
+            Ok(None) => {}
+            Ok(record) => return Ok(record),
+            Err(InvalidLogError::Corrupt) => return Ok(None),
+            Err(error) => return Err(io::Error::new(io::ErrorKind::Unsupported, error)),
+        }
+        match log.read(&mut buffer)? {
+            0 => return Ok(None),
+            len => decoder.push(&buffer[..len]),
+        }
+    };
+    let mut has_failed = false;
+    let next_item = move || {
+        let item = (!has_failed).then(&mut next)?;
+        has_failed = item.is_err();
+        item.transpose()
+    };
+    std::iter::from_fn(next_item).fuse()
 }
 
 /// Incremental decoder for the backup log.
@@ -265,7 +293,7 @@ mod tests {
     #[test]
     fn encoding_matches_documented_format() {
         let expected = [
-            &b"LICTOR-LOG 2\n"[..],
+            &b"LICTOR-LOG 3\n"[..],
             &[12, 0, 0, 0],
             &crc32fast::hash(&log()[MAGIC.len() + 8..][..36]).to_le_bytes(),
             &[7, 0, 0, 0, 0, 0, 0, 0],

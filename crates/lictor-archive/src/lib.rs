@@ -43,7 +43,7 @@ mod tar_container;
 pub use consul::ConsulExport;
 pub use error::ArchiveError;
 pub use inspect::{KvBreakdownOptions, RecordStats, SnapshotStats, inspect};
-pub use log_replay::{ReplayError, RestorePoint, RestoreTarget, first_restore_point, replay};
+pub use log_replay::{ReplayError, RestorePoint, RestoreTarget, replay};
 pub use snapshot_metadata::{SnapshotMetadata, SnapshotServer};
 pub use snapshot_reader::{SnapshotContents, read, read_with};
 pub use snapshot_writer::SnapshotWriter;

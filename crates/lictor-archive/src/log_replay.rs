@@ -1,17 +1,17 @@
 //! Point-in-time restore. Replaying the [backup log](crate::backup_log) on top of a snapshot reconstructs any state
 //! between the snapshot and the end of the log.
+//!
+//! A restore to a time applies the entries whose times are not later, so it has no write that began afterwards. It
+//! succeeds only if a marker proves that those entries include all writes from [`RESOLUTION_MS`] before that time.
 
 use std::io::{self, Read};
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use lictor_proto::{Command, DecodeError};
 use lictor_state::{Effects, KvRow, RowWrite, State, ValueError, ValueLoader};
 
-use crate::backup_log::{BackupLogPosition, Decoder, InvalidLogError, Record, UNKNOWN_TIME};
+use crate::backup_log::{BackupLogPosition, RESOLUTION_MS, Record, records};
 use crate::{ArchiveError, SnapshotContents, SnapshotMetadata, SnapshotWriter};
-
-const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// The index or time up to which a point-in-time restore replays the backup log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,10 +57,10 @@ pub enum ReplayError {
     /// The backup log ends before the restore target.
     #[error("the backup log ends at index {}, before the restore target", .0.index)]
     LogTooShort(RestorePoint),
-    /// The requested restore time lies between these two restore points, and the Raft entries between them
-    /// have no timestamps.
-    #[error("the backup log has no timestamps for the entries from index {} to {}", .0.index, .1.index)]
-    UnknownTime(RestorePoint, RestorePoint),
+    /// The restore time lies between these two points, and the log does not show when the entries between them were
+    /// committed.
+    #[error("the backup log has no exact times for the entries from index {} to {}", .0.index, .1.index)]
+    UncertainTime(RestorePoint, RestorePoint),
 }
 
 impl RestoreTarget {
@@ -90,190 +90,139 @@ pub fn replay<R: Read>(
         state,
         values: values.clone(),
         effects: Effects::default(),
-        target,
-        last: None,
-        untimed_since: None,
+        committed_ms: 0,
+        complete_ms: None,
     };
-    for segment in log {
-        if replay.replay_segment(segment?)?.is_break() {
-            return replay.finish(meta);
-        }
+    let mut log = joined(log);
+    replay.skip_to_snapshot(&mut log)?;
+    if target.is_before(replay.point_at(replay.committed_ms)) {
+        return Err(ReplayError::SnapshotTooNew(replay.point_at(replay.committed_ms)));
     }
-    // The backup log has ended. The restore succeeds only if the requested index or time is exactly that of
-    // the last record.
-    let last = replay.current_point();
-    let reached_target = match target {
-        RestoreTarget::Index(index) => index == last.index,
-        RestoreTarget::Time(time_ms) => time_ms == last.time_ms && replay.has_reached_snapshot(),
-    };
-    if reached_target {
-        replay.finish(meta)
-    } else {
-        Err(ReplayError::LogTooShort(last))
-    }
+    let point = replay.apply_until(target, &mut log)?;
+    let (state, servers) = (replay.state, meta.configuration.servers);
+    let meta = SnapshotMetadata::new(point.index, state.applied().1.0, point.time_ms, servers);
+    let row = state.meta();
+    Ok((SnapshotWriter::new(Arc::new(state), row, meta)?, point))
 }
 
-/// Returns the index and time of the first record of a backup log.
-///
-/// # Errors
-///
-/// Returns [`io::ErrorKind::InvalidData`] if `log` does not start like a backup log,
-/// [`io::ErrorKind::Unsupported`] if it has another format version, or the error from reading `log`.
-pub fn first_restore_point(mut log: impl Read) -> io::Result<RestorePoint> {
-    let (mut decoder, mut buffer) = (Decoder::default(), [0; 64]);
-    loop {
-        let len = log.read(&mut buffer)?;
-        decoder.push(&buffer[..len]);
-        match decoder.next().map_err(to_io_error)? {
-            Some(Record {
-                position, time_ms, ..
-            }) => {
-                let index = position.visible_index();
-                return Ok(RestorePoint { index, time_ms });
-            }
-            None if len == 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            None => {}
-        }
-    }
-}
+type NextRecord = Result<Record, ReplayError>;
 
-fn to_io_error(error: InvalidLogError) -> io::Error {
-    let kind = match error {
-        InvalidLogError::Corrupt => io::ErrorKind::InvalidData,
-        InvalidLogError::UnsupportedFormat => io::ErrorKind::Unsupported,
-    };
-    io::Error::new(kind, error)
+/// Returns the records of consecutive segments as one log, which has only the first header.
+fn joined<R: Read>(segments: impl IntoIterator<Item = io::Result<R>>) -> impl Iterator<Item = NextRecord> {
+    let numbered = segments.into_iter().flat_map(|segment| {
+        let (segment, error) = segment.map_or_else(|error| (None, Some(Err(error))), |it| (Some(it), None));
+        segment.into_iter().flat_map(records).chain(error).enumerate()
+    });
+    let mut last = None::<BackupLogPosition>;
+    numbered.filter_map(move |(number, record)| {
+        let record = match record {
+            Ok(record) => record,
+            Err(error) => return Some(Err(error.into())),
+        };
+        match last.replace(record.position) {
+            Some(last) if number == 0 => (!last.matches(&record.position)).then_some(Err(ReplayError::LogMismatch)),
+            _ => Some(Ok(record)),
+        }
+    })
 }
 
 struct Replayer {
     state: State,
     values: ValueLoader,
     effects: Effects,
-    target: RestoreTarget,
-    /// Position of the last record read, and the latest timestamp seen so far.
-    last: Option<(BackupLogPosition, u64)>,
-    /// The last restore point before a run of Raft entries that have no timestamp. Cleared when a later
-    /// timestamp is read.
-    untimed_since: Option<RestorePoint>,
+    /// A time before which all entries in the state were committed. It is the latest of their times, because several
+    /// servers with different clocks may have streamed them.
+    committed_ms: u64,
+    /// The latest time of a marker. The state has every write that was acknowledged before it.
+    complete_ms: Option<u64>,
 }
 
 impl Replayer {
-    /// Replays one segment of the backup log. Returns `Break` once the requested index or time is reached.
-    fn replay_segment(&mut self, mut log: impl Read) -> Result<ControlFlow<()>, ReplayError> {
-        let (mut decoder, mut buffer) = (Decoder::default(), vec![0; READ_BUFFER_BYTES]);
-        let mut is_first = true;
-        loop {
-            let len = log.read(&mut buffer)?;
-            if len == 0 {
-                return Ok(ControlFlow::Continue(()));
+    /// Reads the header, and the records of the entries that the snapshot includes.
+    fn skip_to_snapshot(&mut self, log: &mut impl Iterator<Item = NextRecord>) -> Result<(), ReplayError> {
+        let (index, term) = self.state.applied();
+        for (number, record) in log.enumerate() {
+            let record = record?;
+            if number == 0 || record.entry.is_some() {
+                self.committed_ms = self.committed_ms.max(record.time_ms);
+            } else {
+                self.complete_ms = self.complete_ms.max(Some(record.time_ms));
             }
-            decoder.push(&buffer[..len]);
-            // Treat an invalid record as the end of the segment, because an interrupted writer can leave a
-            // partial record.
-            while let Ok(Some(record)) = decoder.next() {
-                if std::mem::take(&mut is_first)
-                    && self.last.is_some_and(|(last, _)| !last.matches(&record.position))
-                {
-                    return Err(ReplayError::LogMismatch);
-                }
-                if self.apply_record(record)?.is_break() {
-                    return Ok(ControlFlow::Break(()));
-                }
+            if record.position.index >= index {
+                let is_same = (record.position.index, record.position.term) == (index, term);
+                return is_same.then_some(()).ok_or(ReplayError::LogMismatch);
             }
         }
+        Err(ReplayError::SnapshotTooNew(self.point_at(self.committed_ms)))
     }
 
-    fn apply_record(&mut self, record: Record) -> Result<ControlFlow<()>, ReplayError> {
-        let Record {
-            position,
-            time_ms,
-            entry,
-        } = record;
-        let applied = self.state.applied().0;
-        if time_ms == UNKNOWN_TIME && entry.as_ref().is_some_and(|data| !data.is_empty()) {
-            self.untimed_since = self.untimed_since.or(Some(self.current_point()));
-        } else if let Some(before) = self.untimed_since.take_if(|before| before.time_ms < time_ms)
-            && matches!(self.target, RestoreTarget::Time(target_ms) if target_ms < time_ms)
-        {
-            return Err(ReplayError::UnknownTime(
-                before,
-                RestorePoint {
-                    time_ms,
-                    ..self.current_point()
-                },
-            ));
-        }
-        // Keep timestamps monotonic, because the log may have been streamed by several servers with different
-        // clocks.
-        let time_ms = self.last.map_or(time_ms, |(_, last)| last.max(time_ms));
-        let index = position.visible_index();
-        if self.target.is_before(RestorePoint { index, time_ms }) {
-            // This record is past the requested index or time, so stop without applying it.
-            return if self.has_reached_snapshot() {
-                Ok(ControlFlow::Break(()))
-            } else {
-                Err(ReplayError::SnapshotTooNew(self.current_point()))
+    fn apply_until(
+        &mut self,
+        target: RestoreTarget,
+        log: &mut impl Iterator<Item = NextRecord>,
+    ) -> Result<RestorePoint, ReplayError> {
+        // The first write after the restore time.
+        let mut excluded = None;
+        let mut latest_ms = self.committed_ms;
+        while target != RestoreTarget::Index(self.point_at(0).index) {
+            let Some(record) = log.next().transpose()? else { break };
+            let Some(data) = record.entry else {
+                self.complete_ms = self.complete_ms.max(Some(record.time_ms));
+                continue;
             };
-        }
-        if self.last.is_none() && position.index > applied {
-            return Err(ReplayError::LogMismatch);
-        }
-        if let Some(data) = entry.filter(|_| position.index > applied) {
-            let command = if data.is_empty() {
-                None
-            } else {
-                Command::from_entry_bytes(data)?
-            };
+            let (position, time_ms) = (record.position, record.time_ms.max(self.committed_ms));
+            let command = if data.is_empty() { None } else { Command::from_entry_bytes(data)? };
             match command {
-                None | Some(Command::ComputeStateHash(_)) => {
-                    self.state.apply_empty(position.index, position.term);
-                }
-                // A backup log cannot continue across a snapshot restore or an index rebase (`Adopt`), so
-                // treat this entry as its end.
-                Some(Command::Restore(_) | Command::Adopt(_)) => {
-                    return Err(ReplayError::LogTooShort(self.current_point()));
+                // These change no row, so their time does not matter. Often a marker follows that does.
+                None | Some(Command::ComputeStateHash(_)) => self.state.apply_empty(position.index, position.term),
+                // A backup log cannot continue across a snapshot restore or an index rebase.
+                Some(Command::Restore(_) | Command::Adopt(_)) => break,
+                Some(_) if matches!(target, RestoreTarget::Time(target_ms) if target_ms < time_ms) => {
+                    excluded = Some(RestorePoint { index: position.visible_index(), time_ms });
+                    break;
                 }
                 Some(command) => {
-                    self.state
-                        .apply(position.index, position.term, &command, &mut self.effects);
-                    self.offload_written_values().map_err(ArchiveError::Value)?;
-                    self.effects.clear();
+                    self.apply(position, &command).map_err(ArchiveError::Value)?;
+                    self.committed_ms = time_ms;
                 }
             }
+            latest_ms = latest_ms.max(time_ms);
         }
-        self.last = Some((position, time_ms));
-        Ok(ControlFlow::Continue(()))
+        let end = self.point_at(latest_ms.max(self.complete_ms.unwrap_or(0)));
+        match target {
+            RestoreTarget::Index(index) if index == end.index => Ok(self.point_at(latest_ms)),
+            RestoreTarget::Time(time_ms) if time_ms <= excluded.unwrap_or(end).time_ms => {
+                if self.complete_ms.is_some_and(|complete_ms| time_ms <= complete_ms.saturating_add(RESOLUTION_MS)) {
+                    return Ok(self.point_at(time_ms));
+                }
+                let from = self.point_at(self.complete_ms.unwrap_or(self.committed_ms));
+                Err(ReplayError::UncertainTime(from, excluded.map_or(end, |first| end_of_batch(first, log))))
+            }
+            _ => Err(ReplayError::LogTooShort(end)),
+        }
     }
 
-    /// Moves the large values of the last entry out of memory.
-    fn offload_written_values(&self) -> Result<(), ValueError> {
+    /// Applies an entry, and moves its large values out of memory.
+    fn apply(&mut self, position: BackupLogPosition, command: &Command) -> Result<(), ValueError> {
+        self.effects.clear();
+        self.state.apply(position.index, position.term, command, &mut self.effects);
         let rows = self.effects.writes.iter().filter_map(|write| match write {
             RowWrite::Put(row) => row.kv_row(),
             RowWrite::Delete(..) | RowWrite::DeletePrefix(..) => None,
         });
-        rows.filter_map(KvRow::large_value)
-            .try_for_each(|value| self.values.offload(value))
+        rows.filter_map(KvRow::large_value).try_for_each(|value| self.values.offload(value))
     }
 
-    /// Returns the index and time of the current state.
-    fn current_point(&self) -> RestorePoint {
-        RestorePoint {
-            index: self.state.consul_index(self.state.applied().0).0,
-            time_ms: self.last.map_or(0, |(_, time_ms)| time_ms),
-        }
+    /// Returns the index of the current state, with this time.
+    fn point_at(&self, time_ms: u64) -> RestorePoint {
+        let index = self.state.consul_index(self.state.applied().0).0;
+        RestorePoint { index, time_ms }
     }
+}
 
-    /// Returns `true` if the log has been read at least up to the snapshot's index.
-    fn has_reached_snapshot(&self) -> bool {
-        let applied = self.state.applied().0;
-        self.last.is_some_and(|(last, _)| last.index >= applied)
-    }
-
-    fn finish(self, meta: SnapshotMetadata) -> Result<(SnapshotWriter, RestorePoint), ReplayError> {
-        let point = self.current_point();
-        let (_, term) = self.state.applied();
-        let meta = SnapshotMetadata::new(point.index, term.0, point.time_ms, meta.configuration.servers);
-        let row = self.state.meta();
-        Ok((SnapshotWriter::new(Arc::new(self.state), row, meta)?, point))
-    }
+/// Returns the last of the entries that have the same time as `first`.
+fn end_of_batch(first: RestorePoint, log: &mut impl Iterator<Item = NextRecord>) -> RestorePoint {
+    let batch = log.map_while(Result::ok).take_while(|record| record.time_ms <= first.time_ms);
+    let index = batch.last().map_or(first.index, |record| record.position.visible_index());
+    RestorePoint { index, ..first }
 }

@@ -429,6 +429,12 @@ impl Node {
         self.subsystems().broadcasts.broadcast(body);
     }
 
+    /// Records that the backup log can restore the state up to this Unix time in milliseconds, for a metric on every
+    /// server. Delivery is best effort, and the call does not wait.
+    pub fn report_backup(&self, restorable_ms: u64) {
+        self.subsystems().backup.report(restorable_ms);
+    }
+
     /// Removes a node from the catalog, which also invalidates its sessions.
     ///
     /// # Errors

@@ -263,6 +263,10 @@ impl Handler for PeerHandler {
                 subsystems.values.handle_fetch(request).await
             }),
             rpc_kind::VALUE_HEALTH => Box::pin(ready(subsystems.values.health().encode_to_vec().into())),
+            rpc_kind::BACKUP_PROGRESS => {
+                subsystems.backup.handle_report(&body);
+                empty_response()
+            }
             rpc_kind::BROADCAST => {
                 subsystems.broadcasts.handle_broadcast(body);
                 empty_response()

@@ -3,6 +3,7 @@
 //! (`backup_log_stream`).
 
 pub(crate) mod backup_log_stream;
+pub(crate) mod backup_progress;
 pub(crate) mod raft_snapshot;
 pub(crate) mod restore;
 pub(crate) mod restore_error;

@@ -15,6 +15,7 @@ use crate::published_state::Replica;
 use crate::read::Reads;
 use crate::session::Sessions;
 use crate::snapshot::backup_log_stream::LogTails;
+use crate::snapshot::backup_progress::BackupProgress;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
 use crate::state_hash_check::ConsistencyChecker;
@@ -37,6 +38,7 @@ pub(crate) struct Subsystems {
     pub(crate) raft_snapshots: Arc<RaftSnapshots>,
     pub(crate) restorer: Arc<Restorer>,
     pub(crate) log_tails: Arc<LogTails>,
+    pub(crate) backup: BackupProgress,
     pub(crate) members: Arc<Members>,
     pub(crate) keyrings: Arc<Keyrings>,
     pub(crate) settings: Arc<SettingsCollector>,
@@ -58,6 +60,7 @@ impl Subsystems {
         let raft_snapshots = RaftSnapshots::new(&replica, &transport, &values);
         let restorer = Restorer::new(&replica, &transport, &proposer, staging_dir);
         let log_tails = LogTails::new(&replica, &reads);
+        let backup = BackupProgress::new(&transport);
         let members = Members::new(&replica, &transport, &proposer);
         let keyrings = Keyrings::new(&replica, &transport);
         let settings = SettingsCollector::new(&replica, &transport);
@@ -76,6 +79,7 @@ impl Subsystems {
             raft_snapshots,
             restorer,
             log_tails,
+            backup,
             members,
             keyrings,
             settings,

@@ -4,9 +4,9 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
-use lictor_archive::backup_log::{BackupLogPosition, MAGIC, UNKNOWN_TIME};
+use lictor_archive::backup_log::{BackupLogPosition, MAGIC, RESOLUTION_MS};
 use lictor_archive::{
-    ReplayError, RestorePoint, RestoreTarget, SnapshotMetadata, SnapshotWriter, first_restore_point, read,
+    ReplayError, RestorePoint, RestoreTarget, SnapshotMetadata, SnapshotWriter, read,
     replay,
 };
 use lictor_proto::v1::{KvSet, Restore};
@@ -52,8 +52,8 @@ fn archive(index: u64) -> Vec<u8> {
     archive
 }
 
-/// Builds a backup log of the entries after `from` up to `to`. Each entry's timestamp is ten times its index,
-/// and a marker follows 5 ms after the last entry.
+/// Builds a backup log of the entries after `from` up to `to`. Each entry's time is ten times its index.
+/// A marker follows the header, and another one 5 ms after the last entry.
 fn log(from: u64, to: u64) -> Vec<u8> {
     let mut position = BackupLogPosition {
         index: LogIndex(from),
@@ -62,6 +62,7 @@ fn log(from: u64, to: u64) -> Vec<u8> {
         checksum: 0,
     };
     let mut log = MAGIC.to_vec();
+    position.write_marker(from * 10, &mut log);
     position.write_marker(from * 10, &mut log);
     for index in from + 1..=to {
         let data = command(index).map(Command::to_entry_bytes).unwrap_or_default();
@@ -102,18 +103,14 @@ fn restores_every_state_between_snapshot_and_end_of_log() {
         ] {
             let (restored, restored_at) = restore(&archive, &segments, target).unwrap();
 
-            assert_eq!(restored.applied().0, LogIndex(index), "{target:?}");
-            assert_eq!(restored_at.index, index, "{target:?}");
+            // A restore to a time includes the empty entries that follow.
+            let is_time = matches!(target, RestoreTarget::Time(_));
+            let last = index + u64::from(is_time && command(index + 1).is_none());
+            assert_eq!(restored.applied().0, LogIndex(last), "{target:?}");
+            assert_eq!(restored_at.index, last, "{target:?}");
             assert_eq!(rows(&restored), rows(&state(index)), "{target:?}");
         }
     }
-    assert_eq!(
-        first_restore_point(&segments[0][..]).unwrap(),
-        RestorePoint {
-            index: 15,
-            time_ms: 150
-        }
-    );
 }
 
 #[test]
@@ -201,42 +198,59 @@ fn replay_stops_at_a_restore_entry() {
     );
 }
 
-#[test]
-fn entries_without_timestamps_are_reachable_only_by_index() {
-    let mut position = BackupLogPosition {
-        index: LogIndex(21),
-        term: Term(1),
-        offset: 0,
-        checksum: 0,
-    };
-    let mut late = MAGIC.to_vec();
-    position.write_marker(215, &mut late);
-    for index in [22, 23] {
-        position.write_entry(
-            Term(1),
-            UNKNOWN_TIME,
-            &command(index).unwrap().to_entry_bytes(),
-            &mut late,
-        );
+/// Returns a log from index 20. `Ok` stands for the time of an entry, and `Err` for that of a marker.
+fn timed_log(term: u64, header_ms: u64, records: &[Result<u64, u64>]) -> Vec<u8> {
+    let mut position = BackupLogPosition { index: LogIndex(20), term: Term(term), offset: 0, checksum: 0 };
+    let mut log = MAGIC.to_vec();
+    position.write_marker(header_ms, &mut log);
+    for record in records {
+        let data = command(position.index.0 + 1).map(Command::to_entry_bytes);
+        match *record {
+            Ok(time_ms) => position.write_entry(Term(term), time_ms, &data.unwrap_or_default(), &mut log),
+            Err(time_ms) => position.write_marker(time_ms, &mut log),
+        }
     }
-    position.write_marker(900, &mut late);
-    let segments = [log(20, 21), late];
+    log
+}
+
+#[test]
+fn time_is_restored_only_within_the_resolution_of_a_marker() {
+    // Entries 21 and 24 are empty. The server stalled from 1,000 to 4,000, and again before 9,000.
+    let records = [Ok(900), Err(1000), Ok(4000), Ok(4000), Err(3990), Ok(9000), Err(8990)];
+    let segments = [timed_log(1, 200, &records)];
     let index = |target| restore(&archive(20), &segments, target).map(|(_, restored_at)| restored_at.index);
 
-    assert!(matches!(
-        index(RestoreTarget::Time(500)),
-        Err(ReplayError::UnknownTime(
-            RestorePoint { index: 21, .. },
-            RestorePoint { index: 23, .. }
-        ))
-    ));
-    assert_eq!(
-        [
-            RestoreTarget::Time(212),
-            RestoreTarget::Index(22),
-            RestoreTarget::Time(900)
-        ]
-        .map(|target| index(target).unwrap()),
-        [21, 22, 23]
-    );
+    for time_ms in [1001 + RESOLUTION_MS, 3999] {
+        let Err(ReplayError::UncertainTime(from, to)) = index(RestoreTarget::Time(time_ms)) else {
+            panic!("the restore to {time_ms} should fail");
+        };
+        assert_eq!([from.index, from.time_ms, to.index, to.time_ms], [21, 1000, 23, 4000]);
+    }
+    assert_eq!(index(RestoreTarget::Index(22)).unwrap(), 22);
+    for (time_ms, expected) in [(1000 + RESOLUTION_MS, 21), (4000, 24), (6000, 24), (9000, 24)] {
+        assert_eq!(index(RestoreTarget::Time(time_ms)).unwrap(), expected, "{time_ms}");
+    }
+}
+
+#[test]
+fn header_and_late_entries_prove_no_time() {
+    let error = |log: Vec<u8>, time_ms| {
+        restore(&archive(20), &[log], RestoreTarget::Time(time_ms)).map(|_| ()).unwrap_err()
+    };
+
+    let after_header = error(timed_log(1, 1000, &[Ok(1100), Ok(1100)]), 1050);
+    // The server paused between its read barrier and the reading of its clock.
+    let after_pause = error(timed_log(1, 1000, &[Ok(4000), Ok(4000), Err(1000)]), 4000);
+
+    assert!(matches!(after_header, ReplayError::UncertainTime(..)), "{after_header}");
+    assert!(matches!(after_pause, ReplayError::UncertainTime(..)), "{after_pause}");
+}
+
+#[test]
+fn log_of_another_history_is_rejected() {
+    let segments = [timed_log(2, 200, &[Ok(300), Ok(400)])];
+
+    let result = restore(&archive(20), &segments, RestoreTarget::Index(22));
+
+    assert!(matches!(result, Err(ReplayError::LogMismatch)));
 }

@@ -119,7 +119,7 @@ pub(crate) struct RestoreArgs {
     /// Snapshot file saved by Lictor or Consul, or `s3://BUCKET/KEY` for a snapshot in S3.
     pub(crate) file: Vec<String>,
     /// Restore the state as of this log index or time, such as 2026-12-20T14:05:00Z. FILE must then be the
-    /// directory or `s3://BUCKET/PREFIX` that `snapshot agent -log` writes to.
+    /// directory or `s3://BUCKET/PREFIX` that `snapshot agent -log` writes to, or one snapshot in it.
     #[arg(long, value_name = "TIME|INDEX")]
     pub(crate) at: Option<String>,
     #[command(flatten)]

@@ -10,6 +10,7 @@ mod storage;
 use std::fs::{self, File};
 use std::io::{BufWriter, Read};
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -18,6 +19,7 @@ use lictor_client::RequestBody;
 use lictor_client::{ApiRequest, Client, os_error};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::s3::StoreArgs;
@@ -28,6 +30,8 @@ use crate::commands::version::CONSUL_VERSION;
 const S3_SCHEME: &str = "s3://";
 /// Maximum number of downloaded chunks that wait for the verification thread.
 const VERIFY_QUEUE_CAPACITY: usize = 64;
+/// Silence after which a download fails. A server that works on a snapshot sends data every few seconds.
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(command: SnapshotCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
@@ -91,7 +95,8 @@ async fn download(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(TempS
     let temp_file = TempSnapshot(unverified.clone());
     let (chunk_tx, chunk_rx) = mpsc::channel(VERIFY_QUEUE_CAPACITY);
     let verified = tokio::task::spawn_blocking(|| verify(ChunkReader(chunk_rx, Bytes::new())));
-    while let Some(chunk) = stream.next().await.map_err(failed)? {
+    let stalled = |_| CommandError("Error saving snapshot: the server has stopped sending it".to_owned());
+    while let Some(chunk) = timeout(DOWNLOAD_IDLE_TIMEOUT, stream.next()).await.map_err(stalled)?.map_err(failed)? {
         out.write_all(&chunk)
             .await
             .map_err(|error| write_failed(&error))?;
@@ -223,8 +228,7 @@ async fn restore(args: RestoreArgs, ui: &mut Ui<'_>) -> CommandResult {
     let file = match &args.at {
         None => open(&args.file, args.store, ui).await?,
         Some(at) => {
-            let mut storage = settings::parse_location(file_argument(&args.file)?, args.store, ui.env)?;
-            point_in_time::build_snapshot(at, &mut storage, ui).await?
+            point_in_time::build_snapshot(at, file_argument(&args.file)?, args.store, ui).await?
         }
     };
     let mut client = ui.client(&args.client)?;

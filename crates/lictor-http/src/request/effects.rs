@@ -167,6 +167,12 @@ impl GuardedNode {
         Ok(())
     }
 
+    pub(crate) async fn report_backup(&self, permit: &Permit, restorable_ms: u64) -> Result<(), ApiError> {
+        permit.confirm().await?;
+        self.0.report_backup(restorable_ms);
+        Ok(())
+    }
+
     /// Renews a session. This takes no permit, because the leader checks the token as it renews: a renewal
     /// must not wait for this server's apply stage. A denial is [`ProposeError::Refused`].
     pub(crate) async fn renew_session(

@@ -1,7 +1,8 @@
-//! Handlers for `/v1/operator`: Raft membership, autopilot, the keyring, security settings, stored values and server
-//! versions.
+//! Handlers for `/v1/operator`: Raft membership, autopilot, the keyring, security settings, stored values, backups and
+//! server versions.
 
 mod autopilot;
+mod backup;
 pub(crate) mod keyring;
 mod raft;
 mod security;
@@ -11,6 +12,7 @@ mod version;
 pub(crate) use autopilot::{
     add_metrics as add_autopilot_metrics, configuration as autopilot_configuration, health, state,
 };
+pub(crate) use backup::backup;
 pub(crate) use raft::{configuration, remove_peer, transfer_leader};
 pub(crate) use security::security;
 pub(crate) use values::values;

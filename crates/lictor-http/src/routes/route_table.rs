@@ -187,6 +187,7 @@ const LISTED: &[Route] = &[
         .enterprise(Skip).body(BodyKind::AutopilotConfig),
     route("/v1/operator/autopilot/health", &[Get], CLUSTER, to!(operator::health)).enterprise(Skip),
     route("/v1/operator/autopilot/state", &[Get], CLUSTER, to!(operator::state)).enterprise(Skip),
+    route("/v1/operator/backup", &[Get, Put], CLUSTER, to!(operator::backup)),
     route("/v1/operator/security", &[Get], CLUSTER, to!(operator::security)),
     route("/v1/operator/usage", &[Get], CLUSTER, to!(operator_usage::usage)),
     route("/v1/operator/values", &[Get], ANY_KEY, to!(operator::values)).filtered(),

@@ -5,32 +5,34 @@
 //! unused. While a stream is active, log compaction is delayed by one checkpoint flush. A stream that lags
 //! further finds its entries compacted.
 //!
+//! Entries have no time of their own, and a server may apply or stream them long after they were acknowledged. The times
+//! in a stream therefore come from [`Sample`]s, which stay true however long the server or the client stalls.
+//!
 //! A snapshot restore ends the stream, because the restore entry refers to a snapshot file that is not in the
 //! log.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lictor_archive::backup_log::{BackupLogPosition, MAGIC, UNKNOWN_TIME};
+use lictor_archive::backup_log::{BackupLogPosition, MAGIC};
 use lictor_proto::{Command, LogIndex};
 use lictor_raft::{EntryKind, LogEntry, LogError, LogReader};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::published_state::Replica;
 use crate::read::{Consistency, Reads};
 
 /// Maximum number of bytes read from the log at once.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Delay before a caught-up backup stream reads new log entries, so that it reads them in batches instead of
-/// waking for each write.
-const BATCH_DELAY: Duration = Duration::from_millis(250);
-/// Interval at which an idle backup stream sends a marker record with the current time and log position.
-const MARK_INTERVAL: Duration = Duration::from_secs(5);
-/// A backup client that stops reading for this long receives entries without timestamps until it has caught
-/// up, because the time at which they were applied is unknown.
-const LATE_AFTER: Duration = Duration::from_secs(2);
+/// Interval between two samples. The rest of the resolution of a restore is left for their read barriers.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which an idle stream sends a marker.
+const MARKER_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of samples that wait for a slow client. Beyond that, the times of later entries are less exact.
+const SAMPLES_MAX: usize = 1024;
 
 type ReadEntriesFn = Box<dyn Fn(LogIndex, LogIndex) -> Result<Vec<LogEntry>, LogError> + Send>;
 
@@ -98,14 +100,20 @@ pub(crate) struct LogTails {
 pub struct LogTail {
     tails: Arc<LogTails>,
     position: BackupLogPosition,
-    /// Whether the stream header and the marker with the starting log position have been sent.
-    is_header_sent: bool,
-    /// Whether more entries were available than one read returned.
-    is_behind: bool,
-    /// Whether the next entries may have been applied long ago, so that the current time is not a valid
-    /// timestamp for them.
-    is_late: bool,
-    last_sent: Instant,
+    /// `None` until the header has been sent.
+    samples: Option<mpsc::Receiver<Sample>>,
+    /// The sample whose entries are being sent.
+    sample: Option<Sample>,
+}
+
+/// The result of one linearizable read of the applied index. Times are Unix times in milliseconds.
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    index: LogIndex,
+    /// Every write that was acknowledged before this time is at or before `index`.
+    started_ms: u64,
+    /// Every entry up to `index` was committed before this time.
+    ended_ms: u64,
 }
 
 impl Drop for LogTail {
@@ -142,10 +150,8 @@ impl LogTails {
                 offset,
                 checksum: 0,
             },
-            is_header_sent: false,
-            is_behind: true,
-            is_late: from.is_some(),
-            last_sent: Instant::now(),
+            samples: None,
+            sample: None,
         };
         if let Some(from) = from {
             if from > applied {
@@ -161,79 +167,78 @@ impl LogTails {
         }
         Ok(tail)
     }
+
+    /// Takes samples until there is no leader. Of those that find no new entry, it sends only the last one before a
+    /// write, and one per [`MARKER_INTERVAL`].
+    async fn send_samples(&self, samples: &mpsc::Sender<Sample>) -> Option<()> {
+        let status = &self.replica.raft_status;
+        let (mut sent, mut unsent) = (None::<(LogIndex, Instant)>, None);
+        loop {
+            let (started, started_ms) = (Instant::now(), now_ms());
+            self.reads.read(Consistency::Default).await.ok()?;
+            let index = status.applied_index();
+            // The time is rounded up, so that it is not before the commit.
+            let sample = Sample { index, started_ms, ended_ms: now_ms() + 1 };
+            let is_idle = sent.is_some_and(|(last, _)| last == index);
+            if is_idle && sent.is_some_and(|(_, at)| started < at + MARKER_INTERVAL) {
+                unsent = Some(sample);
+            } else {
+                for sample in unsent.take().filter(|_| !is_idle).into_iter().chain([sample]) {
+                    samples.send(sample).await.ok()?;
+                }
+                sent = Some((index, started));
+            }
+            if is_idle {
+                // The first write after a pause gets an exact time. Later ones share a sample.
+                let _ = timeout_at(started + SAMPLE_INTERVAL, status.wait_applied(LogIndex(index.0 + 1))).await;
+            } else {
+                sleep_until(started + SAMPLE_INTERVAL).await;
+            }
+        }
+    }
 }
 
 impl LogTail {
     /// Returns the next complete records of the stream. Returns `None` if the stream ends because the server
     /// is stopping, there is no leader, or the entries are unavailable. Not cancel safe.
     pub async fn next(&mut self) -> Option<Vec<u8>> {
-        if !std::mem::replace(&mut self.is_header_sent, true) {
-            let mut header = MAGIC.to_vec();
-            self.position.write_marker(now_ms(), &mut header);
-            return Some(header);
-        }
-        if self.last_sent.elapsed() > LATE_AFTER {
-            (self.is_late, self.is_behind) = (true, true);
-        }
-        if self.is_late {
-            // This server may itself be behind the leader, so catch up first.
-            self.tails.reads.read(Consistency::Default).await.ok()?;
-        }
-        let records = self.records().await;
-        self.last_sent = Instant::now();
-        records
-    }
-
-    /// Waits for new log entries, or until the next marker with the current time is due, and returns the
-    /// encoded records.
-    async fn records(&mut self) -> Option<Vec<u8>> {
-        let next = LogIndex(self.position.index.0 + 1);
-        loop {
-            let raft_status = &self.tails.replica.raft_status;
-            if !self.is_behind {
-                if let Ok(applied) = timeout(MARK_INTERVAL, raft_status.wait_applied(next)).await {
-                    applied.ok()?;
-                    tokio::time::sleep(BATCH_DELAY).await;
-                } else {
-                    let now = now_ms();
-                    // A partitioned server may be missing entries, so confirm with the leader before marking
-                    // the log as idle.
-                    self.tails.reads.read(Consistency::Default).await.ok()?;
-                    if raft_status.applied_index() < next {
-                        let mut mark = Vec::new();
-                        self.position.write_marker(now, &mut mark);
-                        return Some(mark);
-                    }
-                    self.is_late = true;
-                }
+        let Some(samples) = &mut self.samples else {
+            return Some(self.start());
+        };
+        let sample = match self.sample.take() {
+            Some(sample) => sample,
+            None => samples.recv().await?,
+        };
+        let mut records = Vec::new();
+        if self.position.index < sample.index {
+            let (tails, next) = (Arc::clone(&self.tails), LogIndex(self.position.index.0 + 1));
+            let read = move || tails.source.entries(next, LogIndex(sample.index.0 + 1));
+            let entries = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
+            for entry in entries.iter().take_while(|entry| !rebases_indexes(entry)) {
+                self.position.write_entry(entry.term, sample.ended_ms, data(entry), &mut records);
             }
-            let applied = raft_status.applied_index();
-            if applied >= next {
-                return self.read(next, applied).await;
-            }
-            (self.is_late, self.is_behind) = (false, false);
         }
-    }
-
-    /// Reads and encodes the entries `next..=last`, up to `CHUNK_BYTES`.
-    async fn read(&mut self, next: LogIndex, last: LogIndex) -> Option<Vec<u8>> {
-        let tails = Arc::clone(&self.tails);
-        let read = move || tails.source.entries(next, LogIndex(last.0 + 1));
-        let entries = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
-        let (now, mut records) = (now_ms(), Vec::new());
-        let time_ms = if self.is_late { UNKNOWN_TIME } else { now };
-        for entry in entries {
-            if rebases_indexes(&entry) {
-                break;
-            }
-            self.position
-                .write_entry(entry.term, time_ms, data(&entry), &mut records);
-        }
-        self.is_behind = self.position.index < last;
-        if !self.is_behind && std::mem::take(&mut self.is_late) {
-            self.position.write_marker(now, &mut records);
+        if self.position.index < sample.index {
+            self.sample = Some(sample);
+        } else {
+            self.position.write_marker(sample.started_ms, &mut records);
         }
         (!records.is_empty()).then_some(records)
+    }
+
+    /// Starts to take samples, and returns the header. A task of its own keeps a slow client from delaying them.
+    fn start(&mut self) -> Vec<u8> {
+        let (tails, (sender, samples)) = (Arc::clone(&self.tails), mpsc::channel(SAMPLES_MAX));
+        self.samples = Some(samples);
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = tails.send_samples(&sender) => {}
+                () = sender.closed() => {}
+            }
+        });
+        let mut header = MAGIC.to_vec();
+        self.position.write_marker(now_ms() + 1, &mut header);
+        header
     }
 }
 
@@ -250,7 +255,7 @@ fn rebases_indexes(entry: &LogEntry) -> bool {
     entry.kind == EntryKind::Normal && Command::rebases_indexes(&entry.data)
 }
 
-fn now_ms() -> u64 {
+pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

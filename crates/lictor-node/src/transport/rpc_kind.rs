@@ -45,6 +45,8 @@ pub(crate) const STATE_MISMATCH: u16 = 71;
 pub(crate) const FETCH_VALUE: u16 = 73;
 /// Requests the condition of a server's stored values. The request is empty. Response: `ValueHealth`.
 pub(crate) const VALUE_HEALTH: u16 = 74;
+/// Passes on a snapshot agent's report. Request: a Unix time in milliseconds, big-endian. The response is empty.
+pub(crate) const BACKUP_PROGRESS: u16 = 75;
 /// Heartbeat from a client agent. Request: `AgentHeartbeat`. Response: `AgentHeartbeatReply`.
 pub(crate) const AGENT_HEARTBEAT: u16 = 60;
 /// Write from a client agent. Any server accepts it and forwards it to the leader. Request: `AgentProposal`.
@@ -121,6 +123,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (STATE_MISMATCH, Channel::Rpc, Callers::Server),
     (FETCH_VALUE, Channel::Rpc, Callers::Server),
     (VALUE_HEALTH, Channel::Rpc, Callers::Server),
+    (BACKUP_PROGRESS, Channel::Rpc, Callers::Server),
     (AGENT_HEARTBEAT, Channel::Rpc, Callers::Member),
     (AGENT_PROPOSE, Channel::Rpc, Callers::Member),
     (AGENT_ALIVE, Channel::Rpc, Callers::Server),

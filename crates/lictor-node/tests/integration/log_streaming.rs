@@ -31,12 +31,13 @@ fn set(value: &str) -> Command {
     })
 }
 
-/// Reads the next `count` records from the stream.
-async fn records(tail: &mut LogTail, decoder: &mut Decoder, count: usize) -> Vec<Record> {
+/// Reads the next `count` records from the stream. Of the markers, it returns only those that `keep_markers` requests.
+async fn records(tail: &mut LogTail, decoder: &mut Decoder, count: usize, keep_markers: bool) -> Vec<Record> {
     let mut found = Vec::new();
     while found.len() < count {
         match decoder.next().unwrap() {
-            Some(record) => found.push(record),
+            Some(record) if keep_markers || found.is_empty() || record.entry.is_some() => found.push(record),
+            Some(_) => {}
             None => decoder.push(&tail.next().await.unwrap()),
         }
     }
@@ -54,7 +55,7 @@ async fn entries_arrive_in_order_and_stream_can_resume() {
         node.propose(write.clone()).await.unwrap();
     }
 
-    let found = records(&mut tail, &mut decoder, 301).await;
+    let found = records(&mut tail, &mut decoder, 301, false).await;
 
     assert_eq!((found[0].position.index, &found[0].entry), (start_index, &None));
     let commands = found[1..].iter().map(|record| {
@@ -65,7 +66,7 @@ async fn entries_arrive_in_order_and_stream_can_resume() {
     assert!(commands.eq(writes));
     let from = found[200].position;
     let (mut resumed, mut decoder) = (node.tail_log(Some(from.index)).unwrap(), Decoder::default());
-    let rest = records(&mut resumed, &mut decoder, 101).await;
+    let rest = records(&mut resumed, &mut decoder, 101, false).await;
     assert!(rest[0].position.matches(&from) && rest[0].position.checksum == from.checksum);
     let entries = |records: &[Record]| {
         records
@@ -81,10 +82,38 @@ async fn idle_stream_emits_time_marks() {
     let node = node().await;
     let (mut tail, mut decoder) = (node.tail_log(None).unwrap(), Decoder::default());
 
-    let found = records(&mut tail, &mut decoder, 2).await;
+    let found = records(&mut tail, &mut decoder, 3, true).await;
 
-    assert_eq!(found[1].position, found[0].position);
-    assert!(found[1].entry.is_none() && found[1].time_ms > found[0].time_ms);
+    assert_eq!(found[2].position, found[0].position);
+    assert!(found[2].entry.is_none() && found[2].time_ms > found[1].time_ms);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn times_bound_each_write_however_late_the_client_reads() {
+    let now_ms = || u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    let node = node().await;
+    let (mut tail, mut decoder) = (node.tail_log(None).unwrap(), Decoder::default());
+    let start = records(&mut tail, &mut decoder, 1, true).await[0].position.index;
+    let (mut writes, end_ms) = (Vec::new(), now_ms() + 1000);
+    while now_ms() < end_ms {
+        let began_ms = now_ms();
+        node.propose(set(&writes.len().to_string())).await.unwrap();
+        writes.push((began_ms, now_ms()));
+    }
+
+    let (mut count, mut markers) = (0, 0);
+    while count < writes.len() {
+        let record = records(&mut tail, &mut decoder, 1, true).await.remove(0);
+        count = usize::try_from(record.position.index.0 - start.0).unwrap();
+        if record.entry.is_some() {
+            assert!(record.time_ms > writes[count - 1].0, "the time precedes the write");
+        } else {
+            let acknowledged_ms = writes.get(count).map_or(u64::MAX, |next| next.1);
+            assert!(record.time_ms <= acknowledged_ms, "the marker misses a write");
+            markers += u32::from(record.time_ms < end_ms);
+        }
+    }
+    assert!(markers > 0, "no sample was taken while the client did not read");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,12 +124,19 @@ async fn restore_ends_stream_and_missing_entries_are_unavailable() {
     node.save().unwrap().write_to(&mut snapshot).unwrap();
     let last = node.view().applied().0;
     let mut tail = node.tail_log(None).unwrap();
-    assert!(tail.next().await.is_some(), "the stream must start with a header");
+    let header = tail.next().await.unwrap();
     let mut upload = node.upload().unwrap();
     upload.write(&snapshot).unwrap();
     node.restore(upload).await.unwrap();
 
-    assert_eq!(tail.next().await, None);
+    let mut decoder = Decoder::default();
+    decoder.push(&header);
+    while let Some(records) = tail.next().await {
+        decoder.push(&records);
+    }
+    while let Some(record) = decoder.next().unwrap() {
+        assert_eq!(record.position.index, last);
+    }
     assert_eq!(node.tail_log(Some(last)).map(|_| ()), Err(LogUnavailable));
     assert_eq!(
         node.tail_log(Some(LogIndex(1_000_000))).map(|_| ()),

@@ -353,8 +353,8 @@ impl ClusterChecker {
         Ok(health.servers.values().any(|server| server.disk_status.ends_with("full")))
     }
 
-    /// Checks the state against the quotas that this server would enforce as the leader. Returns whether the state is
-    /// known to have large values.
+    /// Checks the state against the quotas that this server would enforce as the leader. Names the history if a quota
+    /// or a disk is short of space. Returns whether the state is known to have large values.
     async fn check_sizes(&mut self, mut is_short_of_space: bool) -> Result<bool, CommandError> {
         let Some(metrics) = self
             .fetch_if_permitted::<Value>("quotas (agent:read)", "agent/metrics")

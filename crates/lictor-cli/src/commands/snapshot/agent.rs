@@ -3,23 +3,31 @@
 
 use std::ops::ControlFlow;
 use std::pin::pin;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use lictor_client::Client;
-use tokio::time::{sleep, timeout};
+use lictor_client::{ApiRequest, Client};
+use serde_json::Value;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::backup_log::BackupLogWriter;
 use super::settings::SnapshotAgentSettings;
+use super::storage::BackupId;
 use super::{CommandError, CommandResult, Ui};
 use crate::args::snapshot::SnapshotAgentArgs;
 use crate::commands::lock::HeldLock;
 use crate::commands::signals::ShutdownSignals;
 
-/// Delay before retrying after an error.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for uploading the last segment of the backup log (the saved Raft entries) when the snapshot agent
-/// exits or loses its lock.
-const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay before retrying to acquire the lock after an error.
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before an attempt to start a new backup log. It doubles with each snapshot whose log ends within
+/// [`LOG_STABLE_AFTER`], so that a lasting fault cannot displace the retained snapshots.
+const LOG_RETRY_DELAY: Duration = Duration::from_secs(1);
+const LOG_STABLE_AFTER: Duration = Duration::from_secs(30);
+/// How long the backup log continues without the lock while the cluster is available. The agent may have to wait 45 s
+/// for its own lock. If another agent took it, that one starts its log meanwhile.
+const LOG_WITHOUT_LOCK: Duration = Duration::from_secs(60);
+/// Timeout for the request of the cluster's ID. It exceeds the time for which a server waits for a leader.
+const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(15);
 /// Period after startup in which a failed snapshot makes the snapshot agent exit, because the cause is
 /// probably a misconfiguration. After this period, an agent that takes over the lock must survive transient
 /// errors.
@@ -29,11 +37,22 @@ struct SnapshotAgent {
     settings: SnapshotAgentSettings,
     client: Client,
     log: Option<BackupLogWriter>,
-    /// Number of consecutive failed snapshots.
+    /// Number of consecutive scheduled snapshots that failed.
     failures: u32,
     /// Deadline until which a failure is treated as a fatal misconfiguration. `None` once a snapshot has
     /// succeeded.
     fail_fast_until: Option<Instant>,
+    /// The number of consecutive snapshots that were requested only to start a new backup log.
+    log_restarts: u32,
+}
+
+/// The reason for a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    /// The snapshot is saved even without a backup log.
+    Scheduled,
+    /// No backup log is open, and a new one needs a snapshot.
+    NewLog,
 }
 
 pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResult {
@@ -49,72 +68,87 @@ pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResu
         log,
         failures: 0,
         fail_fast_until: Some(Instant::now() + FAIL_FAST_PERIOD),
+        log_restarts: 0,
     };
     if agent.settings.interval.is_zero() {
-        return agent.save(ui).await;
+        return agent.save(Occasion::Scheduled, ui).await;
     }
-    let mut signals = ShutdownSignals::new()?;
-    loop {
-        let key = &agent.settings.lock_key;
-        let lock = tokio::select! {
-            lock = HeldLock::acquire(&agent.client, key, "Lictor snapshot agent") => lock,
-            () = signals.next() => return Ok(()),
-        };
-        match lock {
-            Ok(mut lock) => {
-                ui.flush_line(format_args!("Acquired lock {key}; saving snapshots"))?;
-                let result = agent.save_periodically(&lock, &mut signals, ui).await;
-                if let Some(log) = &mut agent.log
-                    && let Ok(Err(failure)) = timeout(LOG_CLOSE_TIMEOUT, log.close()).await
-                {
-                    ui.warn(failure.0)?;
-                }
-                if !matches!(result, Ok(ControlFlow::Continue(()))) {
-                    lock.release().await;
-                    return result.map(|_| ());
-                }
-                ui.flush_line("Lost the snapshot agent lock; waiting to reacquire it")?;
-                // The server may still consider the session valid. Release the lock as soon as a server
-                // responds, so that the next agent need not wait for the TTL.
-                tokio::select! {
-                    () = lock.wait_for_server() => lock.release().await,
-                    () = signals.next() => return Ok(()),
-                }
-            }
-            Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
-            Err(failure) => {
-                ui.warn(failure.0)?;
-                tokio::select! {
-                    () = sleep(RETRY_INTERVAL) => {}
-                    () = signals.next() => return Ok(()),
-                }
-            }
-        }
+    let (mut signals, mut lock) = (ShutdownSignals::new()?, None);
+    let result = tokio::select! {
+        result = agent.run(&mut lock, ui) => result,
+        () = signals.next() => Ok(()),
+    };
+    let closed = agent.close_log(ui).await;
+    if let Some(lock) = lock {
+        lock.release().await;
     }
+    result.and(closed)
 }
 
 impl SnapshotAgent {
-    /// Saves snapshots periodically. Returns `Continue` if the lock is lost, and `Break` on a shutdown
-    /// signal.
-    async fn save_periodically(
-        &mut self,
-        lock: &HeldLock,
-        signals: &mut ShutdownSignals,
-        ui: &mut Ui<'_>,
-    ) -> Result<ControlFlow<()>, CommandError> {
+    /// Saves snapshots whenever it holds the lock, which it leaves in `held`. Returns only after a fatal error.
+    async fn run(&mut self, held: &mut Option<HeldLock>, ui: &mut Ui<'_>) -> CommandResult {
+        let (client, key) = (self.client.with_new_connection(), self.settings.lock_key.clone());
         loop {
-            let saved = tokio::select! {
-                saved = self.save(ui) => saved,
-                () = signals.next() => return Ok(ControlFlow::Break(())),
-            };
-            match saved {
-                Ok(()) => self.failures = 0,
-                Err(failure) if self.fail_fast_until.is_some_and(|end| Instant::now() < end) => {
-                    return Err(failure);
+            let log_ends = Instant::now() + LOG_WITHOUT_LOCK;
+            let lock = loop {
+                let acquiring = HeldLock::acquire(&client, &key, "Lictor snapshot agent");
+                match self.continue_log_during(acquiring, Some(log_ends), ui).await? {
+                    Ok(lock) => break held.insert(lock),
+                    Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
+                    Err(failure) => ui.warn(failure.0)?,
                 }
+                self.continue_log_during(sleep(LOCK_RETRY_INTERVAL), Some(log_ends), ui).await?;
+            };
+            ui.flush_line(format_args!("Acquired lock {key}; saving snapshots"))?;
+            self.save_until_lost(lock, ui).await?;
+            ui.flush_line("Lost the snapshot agent lock; waiting to reacquire it")?;
+            // The server may still consider the session valid. Release the lock as soon as a server
+            // responds, so that the next agent need not wait for the TTL.
+            if let Some(mut lock) = held.take() {
+                let releasing = async {
+                    lock.wait_for_server().await;
+                    lock.release().await;
+                };
+                self.continue_log_during(releasing, None, ui).await?;
+            }
+        }
+    }
+
+    /// Runs `work`, and meanwhile continues an open backup log until `log_ends`. An outage of the cluster thus leaves no
+    /// gap in the log, although it costs the lock.
+    async fn continue_log_during<T>(
+        &mut self,
+        work: impl Future<Output = T>,
+        log_ends: Option<Instant>,
+        ui: &mut Ui<'_>,
+    ) -> Result<T, CommandError> {
+        let mut work = pin!(work);
+        tokio::select! {
+            done = &mut work => return Ok(done),
+            failure = stream_log(&mut self.log) => ui.warn(failure.0)?,
+            () = sleep_until(log_ends.unwrap_or_else(Instant::now)), if log_ends.is_some() => {}
+        }
+        let (closed, done) = tokio::join!(self.close_log(ui), work);
+        closed.map(|()| done)
+    }
+
+    /// Saves snapshots periodically, and whenever a new backup log needs one. Returns when the lock is lost.
+    async fn save_until_lost(&mut self, lock: &HeldLock, ui: &mut Ui<'_>) -> CommandResult {
+        let (mut occasion, mut due, mut last_warning) = (Occasion::Scheduled, Instant::now(), String::new());
+        loop {
+            let saved = self.save(occasion, ui).await;
+            if saved.is_ok() || occasion == Occasion::Scheduled {
+                due = Instant::now() + self.settings.interval;
+            }
+            match saved {
+                Ok(()) => (self.failures, last_warning) = (0, String::new()),
+                Err(failure) if self.fail_fast_until.is_some_and(|end| Instant::now() < end) => return Err(failure),
+                Err(failure) if occasion == Occasion::NewLog && failure.0 == last_warning => {}
                 Err(failure) => {
-                    ui.warn(failure.0)?;
-                    self.failures += 1;
+                    ui.warn(&failure.0)?;
+                    last_warning = failure.0;
+                    self.failures += u32::from(occasion == Occasion::Scheduled);
                 }
             }
             if self.failures > self.settings.max_failures {
@@ -124,38 +158,50 @@ impl SnapshotAgent {
                 );
                 return Err(CommandError(text));
             }
-            let log_error = tokio::select! {
-                () = sleep(self.settings.interval) => None,
-                log_error = stream_log(&mut self.log) => Some(log_error),
-                () = lock.lost() => return Ok(ControlFlow::Continue(())),
-                () = signals.next() => return Ok(ControlFlow::Break(())),
+            match self.wait(due, lock, ui).await? {
+                ControlFlow::Continue(next) => occasion = next,
+                ControlFlow::Break(()) => return Ok(()),
+            }
+        }
+    }
+
+    /// Writes the backup log until the next snapshot is needed. Returns `Break` if the lock is lost.
+    async fn wait(&mut self, due: Instant, lock: &HeldLock, ui: &mut Ui<'_>) -> Result<ControlFlow<(), Occasion>, CommandError> {
+        let since = Instant::now();
+        loop {
+            let needs_log = self.log.as_ref().is_some_and(|log| !log.is_active());
+            let delay = LOG_RETRY_DELAY * (1 << self.log_restarts.min(16));
+            let failure = tokio::select! {
+                biased;
+                () = lock.lost() => return Ok(ControlFlow::Break(())),
+                () = sleep_until(due) => return Ok(ControlFlow::Continue(Occasion::Scheduled)),
+                () = sleep(delay), if needs_log => return Ok(ControlFlow::Continue(Occasion::NewLog)),
+                failure = stream_log(&mut self.log) => failure,
             };
-            if let Some(failure) = log_error {
-                ui.warn(format_args!(
-                    "{}; starting a new backup log with a new snapshot",
-                    failure.0
-                ))?;
-                self.close_log().await;
-                tokio::select! {
-                    () = sleep(RETRY_INTERVAL) => {}
-                    () = signals.next() => return Ok(ControlFlow::Break(())),
-                }
+            ui.warn(format_args!("{}; starting a new backup log with a new snapshot", failure.0))?;
+            self.close_log(ui).await?;
+            if since.elapsed() >= LOG_STABLE_AFTER {
+                self.log_restarts = 0;
             }
         }
     }
 
     /// Saves one snapshot and deletes those beyond the retention limit.
-    async fn save(&mut self, ui: &mut Ui<'_>) -> CommandResult {
+    async fn save(&mut self, occasion: Occasion, ui: &mut Ui<'_>) -> CommandResult {
+        let cluster_id = cluster_id(&mut self.client).await?;
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let id = since_epoch.as_nanos();
-        // Keep a failure to open the backup log for later, because the snapshot must be saved even without
-        // its log.
+        let id = BackupId::new(since_epoch.as_nanos(), &cluster_id);
         let mut log = match &mut self.log {
-            Some(log) => log.open_log(id).await,
+            Some(log) => log.open_log(&id, &cluster_id).await,
             None => Ok(()),
         };
+        match occasion {
+            Occasion::Scheduled => self.log_restarts = 0,
+            Occasion::NewLog if log.is_err() => return log,
+            Occasion::NewLog => self.log_restarts += 1,
+        }
         let saved = {
-            let mut saving = pin!(self.settings.target.save(id, &mut self.client, ui));
+            let mut saving = pin!(self.settings.target.save(&id, &mut self.client, ui));
             tokio::select! {
                 saved = &mut saving => saved,
                 log_error = stream_log(&mut self.log) => {
@@ -164,31 +210,41 @@ impl SnapshotAgent {
                 }
             }
         };
-        let (location, index) = saved.inspect_err(|_| {
-            if let Some(log) = &mut self.log {
-                log.snapshot_failed(id);
-            }
-        })?;
-        self.fail_fast_until = None;
-        ui.flush_line(format_args!("Saved and verified {location} to index {index}"))?;
-        if let (Some(writer), Ok(())) = (&mut self.log, &log) {
-            log = writer.snapshot_saved(id, index).await;
+        if let Ok((location, index)) = &saved {
+            self.fail_fast_until = None;
+            ui.flush_line(format_args!("Saved and verified {location} to index {index}"))?;
+        }
+        match (&mut self.log, &saved, &log) {
+            (Some(writer), Ok((_, index)), Ok(())) => log = writer.snapshot_saved(&id, *index).await,
+            (Some(writer), Err(_), _) => writer.snapshot_failed(&id).await,
+            _ => {}
         }
         if log.is_err() {
-            self.close_log().await;
+            self.close_log(ui).await?;
         }
-        self.settings.target.prune(self.settings.retain, id).await?;
+        saved?;
+        self.settings.target.prune(self.settings.retain, &id).await?;
         log
     }
 
-    /// Closes the backup log after a failure. The records written so far remain usable.
-    async fn close_log(&mut self) {
-        if let Some(log) = &mut self.log {
-            // Ignore a failure to close the log, because the caller reports the earlier failure that led
-            // here.
-            let _ = log.close().await;
+    /// Closes the backup log. The records written so far remain usable.
+    async fn close_log(&mut self, ui: &mut Ui<'_>) -> CommandResult {
+        if let Some(log) = &mut self.log
+            && let Err(failure) = log.close().await
+        {
+            ui.warn(failure.0)?;
         }
+        Ok(())
     }
+}
+
+/// Returns the ID of the cluster, or an empty string if the server has no such endpoint.
+async fn cluster_id(client: &mut Client) -> Result<String, CommandError> {
+    let failed = |reason: &dyn std::fmt::Display| CommandError(format!("Error saving snapshot: {reason}"));
+    let response = timeout(CLUSTER_ID_TIMEOUT, client.send(ApiRequest::get("operator/backup"))).await;
+    let response = response.map_err(|_| failed(&"the server does not respond"))?;
+    let cluster: Value = response.map_err(|error| failed(&error))?.json().unwrap_or_default();
+    Ok(cluster["ClusterID"].as_str().unwrap_or_default().to_owned())
 }
 
 /// Copies the server's committed Raft entries into the backup log until an error occurs. Never returns if no

@@ -8,11 +8,11 @@
 //! ```
 //!
 //! Consecutive logs overlap, so each snapshot and its log cover every state up to the next snapshot without a
-//! gap. In a local directory, a log is one file that is synced after each write. In an S3 bucket, it is
-//! uploaded in segments, so the newest entries arrive a few seconds late.
+//! gap. A log consists of segments. In a local directory, the last one is synced after each write. For an S3 bucket,
+//! only whole segments are uploaded, so the newest entries arrive a few seconds late.
 
 use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
+use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,27 +21,33 @@ use hyper::StatusCode;
 use indicatif::ProgressBar;
 use lictor_archive::backup_log::{BackupLogPosition, Decoder, MAGIC};
 use lictor_client::{ApiRequest, Client, ClientError, ResponseStream};
+use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::CommandError;
-use super::storage::{SnapshotDestination, SnapshotStorage, log_name, object_key, scratch_error};
+use super::storage::{BackupId, SnapshotDestination, SnapshotStorage, object_key, scratch_error};
 
 /// Age at which a backup log segment that contains Raft entries is uploaded to S3. `IDLE_SEGMENT_MAX_AGE`
 /// applies to a segment without entries.
 const SEGMENT_MAX_AGE: Duration = Duration::from_secs(10);
 const IDLE_SEGMENT_MAX_AGE: Duration = Duration::from_secs(60);
-/// Size at which a backup log segment is uploaded to S3 regardless of its age, in bytes.
+/// Size at which a segment ends regardless of its age. It bounds what a restore reads to find the end of a log.
 const SEGMENT_MAX_BYTES: usize = 16 << 20;
 /// Maximum age of a backup log segment whose upload to S3 keeps failing. Until then, the upload is retried
 /// and the local segment keeps growing.
 const UPLOAD_RETRY_MAX_AGE: Duration = Duration::from_secs(30 * 60);
 /// Read timeout of the server's stream of committed Raft entries. The server sends a record every few
 /// seconds, so silence triggers a reconnect.
-const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(30);
+const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for the server's stream of committed Raft entries to reach the index of a newly saved
 /// snapshot.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for uploading the last segments of the logs that are closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Least interval between two reports of the latest restorable time.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Writes the server's log stream to the backup logs of the current snapshots. See the [module
 /// documentation](self).
@@ -49,39 +55,62 @@ pub(super) struct BackupLogWriter {
     client: Client,
     storage: SnapshotStorage,
     scratch: PathBuf,
+    /// The ID of the cluster whose entries are in the open logs.
+    cluster_id: String,
     stream: Option<ResponseStream>,
     decoder: Decoder,
-    /// Whether the first record of the current stream, which gives its starting position, has been received.
-    has_first_record: bool,
-    /// Position of the last record received, and the latest timestamp seen so far.
-    last: Option<(BackupLogPosition, u64)>,
+    /// Whether the header of the current stream, which gives its starting position, has been received.
+    has_header: bool,
+    last: Option<Progress>,
     /// Open backup logs: one for the latest snapshot, and one for the snapshot being saved.
     logs: Vec<OpenLog>,
+    /// The latest time that the stored files can restore. A task reports it to the server.
+    restorable_ms: watch::Sender<u64>,
+}
+
+/// A summary of the records that have been received.
+#[derive(Clone, Copy)]
+struct Progress {
+    position: BackupLogPosition,
+    /// The latest time of an entry or of the first header.
+    committed_ms: u64,
+    /// The latest time of a marker.
+    complete_ms: Option<u64>,
 }
 
 /// A backup log that is open for writing.
 struct OpenLog {
-    id: u128,
+    id: BackupId,
     /// Index at which the backup log starts, as API clients see it in `X-Consul-Index`.
     start_index: u64,
-    segment: u32,
+    has_snapshot: bool,
+    segment: Segment,
+}
+
+struct Segment {
+    number: u32,
+    /// The final file in a local directory, or a temporary file for the upload to a bucket.
     file: File,
-    segment_bytes: usize,
-    segment_started: Instant,
+    len_bytes: usize,
+    started: Instant,
     has_entries: bool,
 }
 
 impl BackupLogWriter {
     pub(super) fn new(client: &Client, target: &SnapshotDestination) -> Self {
+        let (restorable_ms, reports) = watch::channel(0);
+        tokio::spawn(send_reports(client.with_new_connection(), reports));
         Self {
             client: client.with_new_connection(),
             storage: target.storage.with_new_connection(),
             scratch: target.scratch.clone(),
+            cluster_id: String::new(),
             stream: None,
             decoder: Decoder::default(),
-            has_first_record: false,
+            has_header: false,
             last: None,
             logs: Vec::new(),
+            restorable_ms,
         }
     }
 
@@ -90,29 +119,28 @@ impl BackupLogWriter {
         !self.logs.is_empty()
     }
 
-    /// Opens the log for the snapshot `id`. Call it before saving that snapshot.
+    /// Opens the log for the snapshot `id` of the cluster `cluster_id`. Call it before saving that snapshot.
     ///
     /// # Errors
     ///
     /// Returns an error if the server does not stream its log, or if the log file cannot be written.
-    pub(super) async fn open_log(&mut self, id: u128) -> Result<(), CommandError> {
-        let (last, time_ms) = loop {
+    pub(super) async fn open_log(&mut self, id: &BackupId, cluster_id: &str) -> Result<(), CommandError> {
+        if self.cluster_id != cluster_id || !self.is_active() {
+            self.close().await?;
+            cluster_id.clone_into(&mut self.cluster_id);
+        }
+        let last = loop {
             match self.last {
                 Some(last) => break last,
                 None => self.step().await?,
             }
         };
-        let mut log = OpenLog {
-            id,
-            start_index: last.visible_index(),
-            segment: 1,
-            file: create_segment_file(&self.storage, &self.scratch, id)?,
-            segment_bytes: 0,
-            segment_started: Instant::now(),
-            has_entries: false,
-        };
-        log.write(&segment_header(&last, time_ms))?;
-        self.logs.push(log);
+        self.logs.push(OpenLog {
+            id: id.clone(),
+            start_index: last.position.visible_index(),
+            has_snapshot: false,
+            segment: Segment::create(&self.storage, &self.scratch, id, 1, &last)?,
+        });
         Ok(())
     }
 
@@ -123,19 +151,14 @@ impl BackupLogWriter {
     ///
     /// Returns an error if the snapshot's log starts after `index`, does not catch up in time, or cannot be
     /// written.
-    pub(super) async fn snapshot_saved(&mut self, id: u128, index: u64) -> Result<(), CommandError> {
-        let start_index = self
-            .logs
-            .iter()
-            .find(|log| log.id == id)
-            .map(|log| log.start_index);
-        if start_index.is_none_or(|start| start > index) {
+    pub(super) async fn snapshot_saved(&mut self, id: &BackupId, index: u64) -> Result<(), CommandError> {
+        if !self.logs.iter().any(|log| log.id == *id && log.start_index <= index) {
             let text = "Error writing the backup log: the snapshot is older than the first Raft log entry \
              streamed for the backup; run `lictor snapshot agent` without -stale";
             return Err(CommandError(text.to_owned()));
         }
         let catching_up = async {
-            while self.last.is_none_or(|(last, _)| last.visible_index() < index) {
+            while self.last.is_none_or(|last| last.position.visible_index() < index) {
                 self.step().await?;
             }
             Ok(())
@@ -147,18 +170,24 @@ impl BackupLogWriter {
                     .to_owned(),
             ))
         };
-        timeout(CATCH_UP_TIMEOUT, catching_up)
-            .await
-            .unwrap_or_else(timed_out)?;
-        self.upload_segments(|log| log.id != id).await?;
-        self.logs.retain(|log| log.id == id);
+        timeout(CATCH_UP_TIMEOUT, catching_up).await.unwrap_or_else(timed_out)?;
+        self.close_logs(|log| log.id != *id).await?;
+        for log in &mut self.logs {
+            log.has_snapshot = true;
+        }
+        self.report_local_progress();
         Ok(())
     }
 
-    /// Closes the backup log of a snapshot that could not be saved. The previous snapshot's backup log
-    /// continues.
-    pub(super) fn snapshot_failed(&mut self, id: u128) {
-        self.logs.retain(|log| log.id != id);
+    /// Deletes the backup log of a snapshot that could not be saved. The previous snapshot's backup log continues.
+    pub(super) async fn snapshot_failed(&mut self, id: &BackupId) {
+        let Some(at) = self.logs.iter().position(|log| log.id == *id) else { return };
+        for number in 1..=self.logs.remove(at).segment.number {
+            // Retention deletes what remains.
+            if self.storage.remove(&id.log_name(number)).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Copies the server's committed Raft entries into the open backup logs until an error occurs. This
@@ -173,21 +202,26 @@ impl BackupLogWriter {
 
     /// Uploads any pending segments, then closes the stream and all logs.
     pub(super) async fn close(&mut self) -> Result<(), CommandError> {
-        let stored = self.upload_segments(|_| true).await;
+        let stored = timeout(CLOSE_TIMEOUT, self.close_logs(|_| true)).await;
         (self.stream, self.last) = (None, None);
         self.logs.clear();
-        stored
+        stored.unwrap_or_else(|_| Err(CommandError("Error storing the backup log: the upload timed out".to_owned())))
     }
 
-    /// Uploads the backup log segments that are due, then reads one chunk of the server's log stream, or
+    async fn close_logs(&mut self, is_selected: impl Fn(&OpenLog) -> bool) -> Result<(), CommandError> {
+        for log in self.logs.iter().filter(|log| is_selected(log)) {
+            log.upload(&mut self.storage).await?;
+        }
+        self.logs.retain(|log| !is_selected(log));
+        Ok(())
+    }
+
+    /// Ends the backup log segments that are due, then reads one chunk of the server's log stream, or
     /// reconnects if the stream is closed. This method is cancel safe: the next call repeats any unfinished
     /// work.
     async fn step(&mut self) -> Result<(), CommandError> {
-        if let Err(failure) = self.upload_segments(OpenLog::is_due).await
-            && self
-                .logs
-                .iter()
-                .any(|log| log.segment_started.elapsed() >= UPLOAD_RETRY_MAX_AGE)
+        if let Err(failure) = self.end_due_segments().await
+            && (!self.is_uploading() || self.logs.iter().any(|log| log.segment.started.elapsed() >= UPLOAD_RETRY_MAX_AGE))
         {
             return Err(failure);
         }
@@ -203,27 +237,30 @@ impl BackupLogWriter {
     }
 
     async fn connect(&mut self) -> Result<(), CommandError> {
-        let from = self.last.map(|(last, _)| last.index.to_string());
+        let from = self.last.map(|last| last.position.index.to_string());
         let request = ApiRequest::get("snapshot")
             .with("log", "")
+            .with("cluster", &self.cluster_id)
             .with_optional("from", from);
-        match self.client.stream(request).await {
-            Ok(stream) => {
-                (self.stream, self.decoder, self.has_first_record) =
-                    (Some(stream), Decoder::default(), false);
-                Ok(())
+        let (reason, is_transient) = match timeout(STREAM_READ_TIMEOUT, self.client.stream(request)).await {
+            Ok(Ok(stream)) => {
+                (self.stream, self.decoder, self.has_header) = (Some(stream), Decoder::default(), false);
+                return Ok(());
             }
-            // Retry: this server or the next leader can resume the stream from the same index.
-            Err(error) if self.last.is_some() && error.is_retryable() => {
-                sleep(RETRY_INTERVAL).await;
-                Ok(())
-            }
-            Err(ClientError::Status { status, .. }) if status == StatusCode::GONE => {
+            Ok(Err(ClientError::Status { status: StatusCode::GONE, .. })) => {
                 let text = "The server cannot resume the log stream from the last backed-up index";
-                Err(CommandError(text.to_owned()))
+                return Err(CommandError(text.to_owned()));
             }
-            Err(error) => Err(CommandError(format!("Error streaming the server's log: {error}"))),
+            Ok(Err(error @ ClientError::Status { status: StatusCode::TOO_MANY_REQUESTS, .. })) => (error.to_string(), true),
+            Ok(Err(error)) => (error.to_string(), error.is_retryable()),
+            Err(_) => ("the server does not respond".to_owned(), true),
+        };
+        if self.last.is_none() || !is_transient {
+            return Err(CommandError(format!("Error streaming the server's log: {reason}")));
         }
+        // This server or the next leader can resume the stream from the same index.
+        sleep(RETRY_INTERVAL).await;
+        Ok(())
     }
 
     /// Appends all complete records from the decoder to every open log.
@@ -233,10 +270,13 @@ impl BackupLogWriter {
             CommandError(format!("Error streaming the server's log: {reason}"))
         };
         while let Some(record) = self.decoder.next().map_err(|error| failed(&error))? {
-            if !std::mem::replace(&mut self.has_first_record, true)
-                && let Some((last, _)) = self.last
-            {
-                if last.matches(&record.position) {
+            let last = self.last.get_or_insert(Progress {
+                position: record.position,
+                committed_ms: record.time_ms,
+                complete_ms: None,
+            });
+            if !std::mem::replace(&mut self.has_header, true) {
+                if last.position.matches(&record.position) {
                     continue;
                 }
                 return Err(failed(
@@ -245,78 +285,100 @@ impl BackupLogWriter {
                 ));
             }
             record.encode(&mut records);
-            has_entries |= record.entry.is_some();
-            let time_ms = self.last.map_or(0, |(_, time_ms)| time_ms).max(record.time_ms);
-            self.last = Some((record.position, time_ms));
+            last.position = record.position;
+            if record.entry.is_some() {
+                (has_entries, last.committed_ms) = (true, last.committed_ms.max(record.time_ms));
+            } else {
+                last.complete_ms = last.complete_ms.max(Some(record.time_ms));
+            }
         }
         for log in self.logs.iter_mut().filter(|_| !records.is_empty()) {
-            log.write(&records)?;
-            log.has_entries |= has_entries;
+            log.segment.write(&records)?;
+            log.segment.has_entries |= has_entries;
+        }
+        self.report_local_progress();
+        Ok(())
+    }
+
+    /// Starts the next segment of each log whose segment is large or, for a bucket, old.
+    async fn end_due_segments(&mut self) -> Result<(), CommandError> {
+        let (Some(last), is_uploading) = (self.last, self.is_uploading()) else {
+            return Ok(());
+        };
+        for log in self.logs.iter_mut().filter(|log| log.segment.is_due(is_uploading)) {
+            log.upload(&mut self.storage).await?;
+            log.segment = Segment::create(&self.storage, &self.scratch, &log.id, log.segment.number + 1, &last)?;
+            if let Some(complete_ms) = last.complete_ms.filter(|_| log.has_snapshot) {
+                self.restorable_ms.send_replace(complete_ms);
+            }
         }
         Ok(())
     }
 
-    /// Uploads the current segment of each selected log and starts the next segment. Does nothing for a local
-    /// directory.
-    async fn upload_segments(&mut self, is_selected: impl Fn(&OpenLog) -> bool) -> Result<(), CommandError> {
-        let (SnapshotStorage::Bucket { bucket, prefix }, Some((last, time_ms))) =
-            (&mut self.storage, self.last)
-        else {
-            return Ok(());
-        };
-        for log in self.logs.iter_mut().filter(|log| is_selected(log)) {
-            let key = object_key(prefix, &log_name(log.id, log.segment));
-            bucket
-                .put(&key, log.file.try_clone()?, &ProgressBar::hidden())
-                .await?;
-            log.file.set_len(0)?;
-            log.file.rewind()?;
-            log.segment += 1;
-            (log.segment_bytes, log.segment_started, log.has_entries) = (0, Instant::now(), false);
-            log.write(&segment_header(&last, time_ms))?;
+    fn report_local_progress(&self) {
+        let is_stored = !self.is_uploading() && self.logs.iter().any(|log| log.has_snapshot);
+        if let Some(complete_ms) = self.last.and_then(|last| last.complete_ms).filter(|_| is_stored) {
+            self.restorable_ms.send_replace(complete_ms);
         }
-        Ok(())
+    }
+
+    fn is_uploading(&self) -> bool {
+        matches!(self.storage, SnapshotStorage::Bucket { .. })
     }
 }
 
 impl OpenLog {
+    /// Uploads the current segment. Does nothing for a local directory.
+    async fn upload(&self, storage: &mut SnapshotStorage) -> Result<(), CommandError> {
+        if let SnapshotStorage::Bucket { bucket, prefix } = storage {
+            let key = object_key(prefix, &self.id.log_name(self.segment.number));
+            bucket.put(&key, self.segment.file.try_clone()?, &ProgressBar::hidden()).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Segment {
+    /// Creates a segment that continues from `last`.
+    fn create(storage: &SnapshotStorage, scratch: &Path, id: &BackupId, number: u32, last: &Progress) -> Result<Self, CommandError> {
+        let file = if let SnapshotStorage::Directory(dir) = storage {
+            let path = dir.join(id.log_name(number));
+            // The log contains token secrets and values.
+            let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
+            // As for a snapshot, the directory may be write-only or unable to fsync.
+            let _ = lictor_fs::sync_parent(&path);
+            created.map_err(|error| CommandError(format!("Error writing {}: {error}", path.display())))?
+        } else {
+            tempfile::tempfile_in(scratch).map_err(|error| scratch_error(scratch, &error))?
+        };
+        let mut segment = Self { number, file, len_bytes: 0, started: Instant::now(), has_entries: false };
+        // The latest marker follows the header, because it also holds for any later position.
+        let mut start = MAGIC.to_vec();
+        for time_ms in [last.committed_ms].into_iter().chain(last.complete_ms) {
+            last.position.write_marker(time_ms, &mut start);
+        }
+        segment.write(&start)?;
+        Ok(segment)
+    }
+
     fn write(&mut self, records: &[u8]) -> Result<(), CommandError> {
         let written = self.file.write_all(records).and_then(|()| self.file.sync_data());
-        self.segment_bytes += records.len();
+        self.len_bytes += records.len();
         written.map_err(|error| CommandError(format!("Error writing the backup log: {error}")))
     }
 
-    fn is_due(&self) -> bool {
-        let max_age = if self.has_entries {
-            SEGMENT_MAX_AGE
-        } else {
-            IDLE_SEGMENT_MAX_AGE
-        };
-        self.segment_bytes >= SEGMENT_MAX_BYTES || self.segment_started.elapsed() >= max_age
+    fn is_due(&self, is_uploading: bool) -> bool {
+        let max_age = if self.has_entries { SEGMENT_MAX_AGE } else { IDLE_SEGMENT_MAX_AGE };
+        self.len_bytes >= SEGMENT_MAX_BYTES || is_uploading && self.started.elapsed() >= max_age
     }
 }
 
-/// Returns the header of a backup log segment: the magic bytes, and a marker record with the current log
-/// position and time.
-fn segment_header(position: &BackupLogPosition, time_ms: u64) -> Vec<u8> {
-    let mut bytes = MAGIC.to_vec();
-    position.write_marker(time_ms, &mut bytes);
-    bytes
-}
-
-/// Creates the segment file: the final file in a local directory, or a temporary file for upload to a bucket.
-fn create_segment_file(storage: &SnapshotStorage, scratch: &Path, id: u128) -> Result<File, CommandError> {
-    let SnapshotStorage::Directory(dir) = storage else {
-        return tempfile::tempfile_in(scratch).map_err(|error| scratch_error(scratch, &error));
-    };
-    let path = dir.join(log_name(id, 1));
-    // The log contains token secrets and values.
-    let mut options = File::options();
-    let created: io::Result<File> = options
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&path);
-    created.map_err(|error| CommandError(format!("Error writing {}: {error}", path.display())))
+/// Tells the cluster how far the log is stored, until the writer is dropped.
+async fn send_reports(mut client: Client, mut restorable_ms: watch::Receiver<u64>) {
+    while restorable_ms.changed().await.is_ok() {
+        let report = json!({"RestorableUntilMs": *restorable_ms.borrow_and_update()}).to_string();
+        // A lost report only lets the metric grow until the next one.
+        let _ = timeout(REPORT_INTERVAL, client.send(ApiRequest::put("operator/backup", report))).await;
+        sleep(REPORT_INTERVAL).await;
+    }
 }

@@ -1,91 +1,268 @@
 //! Point-in-time restore (`snapshot restore -at`): rebuilds an earlier state from a snapshot and its backup
 //! log.
+//!
+//! One location can hold the backups of several clusters, such as a lost one and its successor. Their indexes overlap,
+//! so the command never chooses between two histories that cover the target.
 
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{BufWriter, ErrorKind, Read as _, Seek as _, Write as _};
+use std::io::{self, BufWriter, ErrorKind, Read as _, Seek as _, Write as _};
 
-use lictor_archive::{ReplayError, RestorePoint, RestoreTarget};
+use lictor_archive::backup_log::{BackupLogPosition, Record, records};
+use lictor_archive::{ReplayError, RestorePoint, RestoreTarget, SnapshotWriter};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::storage::{BackupFiles, SnapshotStorage, group_by_id};
-use super::{CommandError, Ui};
+use super::storage::{BackupFiles, BackupId, SnapshotStorage, group_by_id, read_error};
+use super::{CommandError, Ui, settings};
+use crate::args::s3::StoreArgs;
 
-/// Builds a snapshot of the state at `at`, in a temporary file that is deleted when it is closed.
-pub(super) async fn build_snapshot(
-    at: &str,
-    storage: &mut SnapshotStorage,
-    ui: &mut Ui<'_>,
-) -> Result<File, CommandError> {
+/// A snapshot with a readable backup log.
+struct Backup {
+    /// Empty if the cluster is unknown.
+    cluster: String,
+    snapshot: String,
+    segments: Vec<String>,
+    /// The start of the log, which may be a little before the snapshot.
+    first: RestorePoint,
+    last: RestorePoint,
+}
+
+/// The backups in one directory or bucket.
+struct Backups {
+    storage: SnapshotStorage,
+    /// Oldest first.
+    all: Vec<Backup>,
+    /// The reason why the newest log of another format cannot be read.
+    unsupported: Option<String>,
+}
+
+/// Builds a snapshot of the state at `at`, in a temporary file that is deleted when it is closed. `location` is a
+/// directory or an S3 prefix, or one snapshot in it.
+pub(super) async fn build_snapshot(at: &str, location: &str, store: StoreArgs, ui: &mut Ui<'_>) -> Result<File, CommandError> {
     let target = parse_restore_target(at)?;
-    let mut after = None;
-    let backups = group_by_id(storage.list().await?).into_values().rev();
-    let mut backups = backups
-        .filter(|backup| backup.snapshot.is_some() && !backup.log.is_empty())
-        .peekable();
-    while let Some(BackupFiles { snapshot, log }) = backups.next() {
-        let (Some(snapshot), Some(first)) = (snapshot, log.values().next()) else {
-            continue;
-        };
-        let log_start = match lictor_archive::first_restore_point(storage.fetch(first).await?) {
-            Ok(log_start) => log_start,
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                let earliest = after.map(format_restore_point);
-                let earliest = earliest.map(|point| format!("; the next restore point is {point}"));
-                return Err(CommandError(format!(
-                    "Error reading {first}: {error}, or restore {snapshot} without -at{}",
-                    earliest.unwrap_or_default()
-                )));
+    let (dir, name) = location.rsplit_once('/').unwrap_or((".", location));
+    let (dir, only) = match BackupId::parse(name) {
+        Some((id, "snap")) => (if dir.is_empty() { "/" } else { dir }, Some(id)),
+        _ => (location, None),
+    };
+    let Backups { mut storage, all, unsupported } = Backups::read(settings::parse_location(dir, store, ui.env)?, only).await?;
+    let candidates: Vec<_> = all.iter().filter(|backup| backup.covers(target)).collect();
+    if let choices @ [_, _, ..] = &histories(&candidates, target, &mut storage).await?[..] {
+        return Err(ambiguous_error(at, dir, choices));
+    }
+    let mut failure = None;
+    // Consecutive logs overlap. The older one reaches the target for certain, because its snapshot is older.
+    for backup in candidates {
+        match backup.replay(target, &mut storage).await {
+            Ok(Ok((writer, point))) => {
+                let is_mixed = all.iter().any(|other| other.cluster != backup.cluster);
+                let cluster = if is_mixed { format!(", from {}", backup.cluster_name()) } else { String::new() };
+                let (snapshot, point) = (&backup.snapshot, format_restore_point(point));
+                ui.flush_line(format_args!("Replayed the backup log of {snapshot} up to {point}{cluster}"))?;
+                return write_temporary_file(&writer).map_err(temporary_file_error);
             }
-            // Skip this backup if the first record of its log is unreadable, because its starting point is
-            // then unknown.
-            Err(_) => continue,
-        };
-        // Skip a backup that starts after the requested index or time. The oldest backup is replayed anyway,
-        // so that the error can report the earliest restorable index.
-        if target.is_before(log_start) && backups.peek().is_some() {
-            after = Some(log_start);
-            continue;
-        }
-        let source = storage.fetch(&snapshot).await?;
-        // All log segments are read from one temporary file through a shared cursor. This works because
-        // `replay` reads each segment to its end before the next.
-        let (segments, lengths) = storage.fetch_all(log.values().map(String::as_str)).await?;
-        let log = lengths.into_iter().map(|len| Ok((&segments).take(len)));
-        let failed = |error| CommandError(format!("Error writing a temporary file: {error}"));
-        let values = lictor_archive::spill_to(tempfile::tempfile().map_err(failed)?);
-        match lictor_archive::replay(source, log, target, &values) {
-            Ok((writer, restored_at)) => {
-                let mut file = BufWriter::new(tempfile::tempfile().map_err(failed)?);
-                writer
-                    .write_to(&mut file)
-                    .and_then(|()| file.flush())
-                    .map_err(failed)?;
-                let mut file = file.into_inner().map_err(|error| failed(error.into_error()))?;
-                file.rewind().map_err(failed)?;
-                ui.flush_line(format_args!(
-                    "Replayed the backup log of {snapshot} up to {}",
-                    format_restore_point(restored_at)
-                ))?;
-                return Ok(file);
-            }
-            Err(ReplayError::SnapshotTooNew(first)) => {
-                let time_ms = log_start.time_ms;
-                after = Some(RestorePoint { time_ms, ..first });
-            }
-            Err(ReplayError::LogTooShort(last)) => return Err(not_covered_error(at, Some(last), after)),
-            Err(ReplayError::UnknownTime(before, after)) => {
-                return Err(CommandError(format!(
-                    "Error restoring snapshot: the backup log has no timestamps between {} and {}, \
-                     because the snapshot agent was disconnected; pass an index to -at instead",
-                    format_restore_point(before),
-                    format_restore_point(after)
-                )));
-            }
-            Err(error) => return Err(CommandError(format!("Error reading {snapshot}: {error}"))),
+            Ok(Err(ReplayError::SnapshotTooNew(_))) => {}
+            Ok(Err(error)) => failure = failure.or(Some(replay_error(at, backup, error))),
+            Err(error) => failure = failure.or(Some(error)),
         }
     }
-    Err(not_covered_error(at, None, after))
+    match failure {
+        Some(failure) => Err(failure),
+        None => Err(explain_coverage(at, target, (&all, unsupported), &mut storage).await),
+    }
+}
+
+impl Backups {
+    /// Reads the first and the last segment of each backup's log, or `only` of this one.
+    async fn read(mut storage: SnapshotStorage, only: Option<BackupId>) -> Result<Self, CommandError> {
+        let (mut all, mut unsupported) = (Vec::new(), None);
+        for (id, BackupFiles { snapshot, log }) in group_by_id(storage.list().await?) {
+            let Some(snapshot) = snapshot.filter(|_| only.as_ref().is_none_or(|only| *only == id)) else {
+                continue;
+            };
+            let segments: Vec<_> = log.into_values().collect();
+            let Some(name) = segments.first() else { continue };
+            let first = match records(storage.fetch(name).await?).next().transpose() {
+                Ok(Some(header)) => point_of(&header),
+                Ok(None) => continue,
+                Err(error) if error.kind() == ErrorKind::Unsupported => {
+                    unsupported = Some(format!("Error reading {name}: {error}, or restore {snapshot} without -at"));
+                    continue;
+                }
+                Err(error) => return Err(read_error(name, &error)),
+            };
+            let last = end_of_log(&segments, &mut storage).await?.unwrap_or(first);
+            all.push(Backup { cluster: id.cluster, snapshot, segments, first, last });
+        }
+        Ok(Self { storage, all, unsupported })
+    }
+}
+
+/// Returns the last index and the latest time of a log. The last segment is empty if the agent crashed as it began.
+async fn end_of_log(segments: &[String], storage: &mut SnapshotStorage) -> Result<Option<RestorePoint>, CommandError> {
+    let mut last = None::<RestorePoint>;
+    for name in segments.iter().rev() {
+        for record in records(storage.fetch(name).await?) {
+            let point = point_of(&record.map_err(|error| read_error(name, &error))?);
+            let time_ms = last.map_or(0, |last| last.time_ms).max(point.time_ms);
+            last = Some(RestorePoint { time_ms, ..point });
+        }
+        if last.is_some() {
+            break;
+        }
+    }
+    Ok(last)
+}
+
+impl Backup {
+    fn covers(&self, target: RestoreTarget) -> bool {
+        !target.is_before(self.first) && !self.ends_before(target)
+    }
+
+    fn ends_before(&self, target: RestoreTarget) -> bool {
+        match target {
+            RestoreTarget::Index(index) => self.last.index < index,
+            RestoreTarget::Time(time_ms) => self.last.time_ms < time_ms,
+        }
+    }
+
+    fn cluster_name(&self) -> String {
+        match self.cluster.as_str() {
+            "" => "an unknown cluster".to_owned(),
+            cluster => format!("cluster {cluster}"),
+        }
+    }
+
+    /// Returns the outer error if the files cannot be fetched.
+    async fn replay(
+        &self,
+        target: RestoreTarget,
+        storage: &mut SnapshotStorage,
+    ) -> Result<Result<(SnapshotWriter, RestorePoint), ReplayError>, CommandError> {
+        let source = storage.fetch(&self.snapshot).await?;
+        // All log segments are read from one temporary file, so that there are few open files.
+        let (segments, lengths) = storage.fetch_all(self.segments.iter().map(String::as_str)).await?;
+        let mut end = 0;
+        let log = lengths.into_iter().map(|len| {
+            (&segments).seek(io::SeekFrom::Start(end))?;
+            end += len;
+            Ok((&segments).take(len))
+        });
+        let values = lictor_archive::spill_to(tempfile::tempfile().map_err(temporary_file_error)?);
+        Ok(lictor_archive::replay(source, log, target, &values))
+    }
+
+    /// Returns the position of the entry with the client-visible `index`.
+    async fn position(&self, index: u64, storage: &mut SnapshotStorage) -> Result<Option<BackupLogPosition>, CommandError> {
+        for name in &self.segments {
+            let mut positions = records(storage.fetch(name).await?).map_while(|record| Some(record.ok()?.position));
+            if let Some(position) = positions.find(|position| position.visible_index() == index) {
+                return Ok(Some(position));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the oldest candidate of each history. A cluster that is started from copies of its data directories keeps its
+/// ID and uses its indexes again, so the entries at a target index are compared too.
+async fn histories<'a>(
+    candidates: &[&'a Backup],
+    target: RestoreTarget,
+    storage: &mut SnapshotStorage,
+) -> Result<Vec<&'a Backup>, CommandError> {
+    let mut found = Vec::<(&Backup, Option<BackupLogPosition>)>::new();
+    for &backup in candidates {
+        let position = match target {
+            RestoreTarget::Index(index) if candidates.len() > 1 => backup.position(index, storage).await?,
+            _ => None,
+        };
+        let is_same = |(other, at): &(&Backup, Option<BackupLogPosition>)| {
+            other.cluster == backup.cluster && at.zip(position).is_none_or(|(a, b)| a.matches(&b))
+        };
+        if !found.iter().any(is_same) {
+            found.push((backup, position));
+        }
+    }
+    Ok(found.into_iter().map(|(backup, _)| backup).collect())
+}
+
+fn ambiguous_error(at: &str, dir: &str, choices: &[&Backup]) -> CommandError {
+    let lines = choices.iter().map(|backup| {
+        let [first, last] = [backup.first, backup.last].map(format_restore_point);
+        let (dir, snapshot, cluster) = (dir.trim_end_matches('/'), &backup.snapshot, backup.cluster_name());
+        format!("  {dir}/{snapshot}\n    {cluster}, from {first} to {last}")
+    });
+    CommandError(format!(
+        "Error restoring snapshot: -at={at} is ambiguous, because the backups of {} cluster histories cover it. Pass one \
+         of these snapshots instead of {dir}:\n{}",
+        choices.len(),
+        lines.collect::<Vec<_>>().join("\n")
+    ))
+}
+
+fn replay_error(at: &str, backup: &Backup, error: ReplayError) -> CommandError {
+    match error {
+        ReplayError::UncertainTime(from, to) => CommandError(format!(
+            "Error restoring snapshot: the state at {at} is uncertain: the backup log has no exact times between {} \
+             and {}, because the snapshot agent or its server was stalled or disconnected; pass a time outside this \
+             interval, or an index",
+            format_restore_point(from),
+            format_restore_point(to)
+        )),
+        ReplayError::LogTooShort(last) => not_covered_error(at, &describe_coverage(Some(last), None)),
+        error => read_error(&backup.snapshot, &error),
+    }
+}
+
+/// Returns the error for a target that no backup covers. It names the nearest restore points of each cluster.
+async fn explain_coverage(
+    at: &str,
+    target: RestoreTarget,
+    (all, unsupported): (&[Backup], Option<String>),
+    storage: &mut SnapshotStorage,
+) -> CommandError {
+    let clusters: BTreeSet<_> = all.iter().map(Backup::cluster_name).collect();
+    let mut parts = Vec::new();
+    for cluster in &clusters {
+        let own = all.iter().filter(|backup| backup.cluster_name() == *cluster);
+        let (earlier, later): (Vec<_>, Vec<_>) = own.partition(|backup| backup.ends_before(target));
+        let mut after = None;
+        if let Some(next) = later.first() {
+            // Only the snapshot itself shows where the restore points begin.
+            after = Some(match next.replay(RestoreTarget::Index(0), storage).await {
+                Ok(Err(ReplayError::SnapshotTooNew(point))) => point,
+                _ => next.first,
+            });
+        }
+        let coverage = describe_coverage(earlier.last().map(|backup| backup.last), after);
+        parts.push(if clusters.len() > 1 { format!("for {cluster}, {coverage}") } else { coverage });
+    }
+    match unsupported {
+        Some(text) if parts.is_empty() => CommandError(text),
+        Some(text) => CommandError(format!("{text}; of the other backups, {}", parts.join("; "))),
+        None if parts.is_empty() => not_covered_error(at, &describe_coverage(None, None)),
+        None => not_covered_error(at, &parts.join("; ")),
+    }
+}
+
+fn write_temporary_file(writer: &SnapshotWriter) -> io::Result<File> {
+    let mut file = BufWriter::new(tempfile::tempfile()?);
+    writer.write_to(&mut file)?;
+    file.flush()?;
+    let mut file = file.into_inner()?;
+    file.rewind()?;
+    Ok(file)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "passed directly to map_err")]
+fn temporary_file_error(error: io::Error) -> CommandError {
+    CommandError(format!("Error writing a temporary file: {error}"))
+}
+
+fn point_of(record: &Record) -> RestorePoint {
+    RestorePoint { index: record.position.visible_index(), time_ms: record.time_ms }
 }
 
 /// Parses the value of `-at`: an index or an RFC 3339 timestamp.
@@ -103,8 +280,8 @@ fn parse_restore_target(text: &str) -> Result<RestoreTarget, CommandError> {
     })
 }
 
-fn not_covered_error(at: &str, before: Option<RestorePoint>, after: Option<RestorePoint>) -> CommandError {
-    let coverage = match (before, after) {
+fn describe_coverage(before: Option<RestorePoint>, after: Option<RestorePoint>) -> String {
+    match (before, after) {
         (None, None) => "no snapshot has a backup log (enable it with snapshot agent -log)".to_owned(),
         (None, Some(after)) => format!("the earliest restore point is {}", format_restore_point(after)),
         (Some(before), None) => format!("the latest restore point is {}", format_restore_point(before)),
@@ -115,7 +292,10 @@ fn not_covered_error(at: &str, before: Option<RestorePoint>, after: Option<Resto
                 format_restore_point(after)
             )
         }
-    };
+    }
+}
+
+fn not_covered_error(at: &str, coverage: &str) -> CommandError {
     CommandError(format!(
         "Error restoring snapshot: no backup covers {at}: {coverage}"
     ))
@@ -157,18 +337,16 @@ mod tests {
         };
 
         assert_eq!(
-            not_covered_error("500", at(480), at(700)).0,
+            not_covered_error("500", &describe_coverage(at(480), at(700))).0,
             "Error restoring snapshot: no backup covers 500: the backups have a gap between index \
              480 at 2026-12-20T14:05:00Z and index 700 at 2026-12-20T14:05:00Z"
         );
         assert!(
-            not_covered_error("5", None, at(7))
-                .0
+            describe_coverage(None, at(7))
                 .ends_with("the earliest restore point is index 7 at 2026-12-20T14:05:00Z")
         );
         assert!(
-            not_covered_error("5", None, None)
-                .0
+            describe_coverage(None, None)
                 .ends_with("snapshot agent -log)")
         );
     }

@@ -3,10 +3,14 @@
 //!
 //! | name | contents |
 //! |---|---|
-//! | `lictor-ID.snap` | a snapshot; the ID is the Unix time in nanoseconds at which the save started |
-//! | `lictor-ID.SEGMENT.log` | a segment of that snapshot's backup log, numbered from 1; a local directory has only one |
+//! | `lictor-TIME-CLUSTER.snap` | a snapshot |
+//! | `lictor-TIME-CLUSTER.SEGMENT.log` | a segment of that snapshot's backup log, numbered from 1 |
+//!
+//! `TIME` is the Unix time in nanoseconds at which the save started. `CLUSTER` is the start of the cluster's ID. It is
+//! absent if the server has no such ID, like Consul.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Seek as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -20,6 +24,45 @@ use super::{CommandError, Ui, progress_bar, save_to};
 
 /// Prefix of all snapshot and backup log file names.
 const FILE_PREFIX: &str = "lictor-";
+/// The number of characters of a cluster's ID in a file name.
+const CLUSTER_CHARS: usize = 8;
+
+/// Identifies a snapshot and its backup log. It is displayed as the start of their file names.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BackupId {
+    pub(super) time_ns: u128,
+    /// Empty if the cluster is unknown.
+    pub(super) cluster: String,
+}
+
+impl BackupId {
+    pub(super) fn new(time_ns: u128, cluster_id: &str) -> Self {
+        let cluster = cluster_id.chars().filter(char::is_ascii_hexdigit).take(CLUSTER_CHARS).collect();
+        Self { time_ns, cluster }
+    }
+
+    /// Returns the file name of a backup log segment.
+    pub(super) fn log_name(&self, segment: u32) -> String {
+        format!("{self}.{segment}.log")
+    }
+
+    /// Splits a file name into the ID and the text after the first dot.
+    pub(super) fn parse(name: &str) -> Option<(Self, &str)> {
+        let (stem, rest) = name.split_once('.')?;
+        let fields = stem.strip_prefix(FILE_PREFIX)?;
+        let (time_ns, cluster) = fields.split_once('-').unwrap_or((fields, ""));
+        let id = Self::new(time_ns.parse().ok()?, cluster);
+        let is_own = id.to_string() == stem && [0, CLUSTER_CHARS].contains(&cluster.len());
+        is_own.then_some((id, rest))
+    }
+}
+
+impl fmt::Display for BackupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.cluster.is_empty() { "" } else { "-" };
+        write!(f, "{FILE_PREFIX}{}{separator}{}", self.time_ns, self.cluster)
+    }
+}
 
 /// The destination to which the snapshot agent saves snapshots.
 pub(super) struct SnapshotDestination {
@@ -79,11 +122,11 @@ impl SnapshotDestination {
     /// failure.
     pub(super) async fn save(
         &mut self,
-        id: u128,
+        id: &BackupId,
         client: &mut Client,
         ui: &Ui<'_>,
     ) -> Result<(String, u64), CommandError> {
-        let name = format!("{FILE_PREFIX}{id}.snap");
+        let name = format!("{id}.snap");
         let (bucket, prefix) = match &mut self.storage {
             SnapshotStorage::Bucket { bucket, prefix } => (bucket, prefix),
             SnapshotStorage::Directory(dir) => {
@@ -111,17 +154,18 @@ impl SnapshotDestination {
         Ok((format!("s3://{}/{key}", bucket.name()), index))
     }
 
-    /// Deletes all but the latest `retain` snapshots, together with their logs. Does nothing if `retain`
-    /// is 0. Files with an ID after `newest`, written while a clock was ahead, are neither counted nor
-    /// deleted.
-    pub(super) async fn prune(&mut self, retain: usize, newest: u128) -> Result<(), CommandError> {
+    /// Deletes all but the latest `retain` snapshots, together with their logs. Does nothing if `retain` is 0.
+    ///
+    /// The backups of other clusters are neither counted nor deleted, so that an empty cluster cannot displace those of
+    /// its predecessor. The same holds for files after `newest`, which were written while a clock was ahead.
+    pub(super) async fn prune(&mut self, retain: usize, newest: &BackupId) -> Result<(), CommandError> {
         // With a static snapshot name, each upload overwrites the same S3 object, and the bucket's versioning
         // handles retention.
         if retain == 0 || self.static_name.is_some() {
             return Ok(());
         }
         let mut backups = group_by_id(self.storage.list().await?);
-        backups.retain(|id, _| *id <= newest);
+        backups.retain(|id, _| id <= newest && (id.cluster == newest.cluster || id.cluster.is_empty()));
         for name in expired_files(backups, retain) {
             self.storage.remove(&name).await?;
         }
@@ -207,7 +251,7 @@ impl SnapshotStorage {
         Ok((combined, lengths))
     }
 
-    async fn remove(&mut self, name: &str) -> Result<(), CommandError> {
+    pub(super) async fn remove(&mut self, name: &str) -> Result<(), CommandError> {
         match self {
             Self::Directory(dir) => Ok(fs::remove_file(dir.join(name))?),
             Self::Bucket { bucket, prefix } => Ok(bucket.delete(&object_key(prefix, name)).await?),
@@ -215,7 +259,7 @@ impl SnapshotStorage {
     }
 }
 
-fn read_error(name: &str, error: &dyn std::fmt::Display) -> CommandError {
+pub(super) fn read_error(name: &str, error: &dyn std::fmt::Display) -> CommandError {
     CommandError(format!("Error reading {name}: {error}"))
 }
 
@@ -227,43 +271,27 @@ pub(super) fn object_key(prefix: &str, name: &str) -> String {
     }
 }
 
-/// Returns the file name of a backup log segment.
-pub(super) fn log_name(id: u128, segment: u32) -> String {
-    format!("{FILE_PREFIX}{id}.{segment}.log")
-}
-
-/// Groups snapshot and backup log file names by snapshot ID, ignoring all other names.
-pub(super) fn group_by_id(names: Vec<String>) -> BTreeMap<u128, BackupFiles> {
-    let mut backups = BTreeMap::<u128, BackupFiles>::new();
+/// Groups snapshot and backup log file names by backup, oldest first. Ignores all other names.
+pub(super) fn group_by_id(names: Vec<String>) -> BTreeMap<BackupId, BackupFiles> {
+    let mut backups = BTreeMap::<BackupId, BackupFiles>::new();
     for name in names {
-        let components: Vec<_> = name
-            .strip_prefix(FILE_PREFIX)
-            .into_iter()
-            .flat_map(|rest| rest.split('.'))
-            .collect();
-        let Some(id) = components.first().and_then(|id| id.parse().ok()) else {
-            continue;
-        };
-        match components[1..] {
-            ["snap"] => backups.entry(id).or_default().snapshot = Some(name),
-            [segment, "log"] => {
-                if let Ok(segment) = segment.parse() {
-                    backups.entry(id).or_default().log.insert(segment, name);
-                }
-            }
-            _ => {}
+        let Some((id, rest)) = BackupId::parse(&name) else { continue };
+        if rest == "snap" {
+            backups.entry(id).or_default().snapshot = Some(name);
+        } else if let Some(Ok(segment)) = rest.strip_suffix(".log").map(str::parse) {
+            backups.entry(id).or_default().log.insert(segment, name);
         }
     }
     backups
 }
 
 /// Returns the names of the files that are older than the latest `retain` snapshots.
-fn expired_files(mut backups: BTreeMap<u128, BackupFiles>, retain: usize) -> Vec<String> {
+fn expired_files(mut backups: BTreeMap<BackupId, BackupFiles>, retain: usize) -> Vec<String> {
     let snapshots = backups
         .iter()
         .rev()
         .filter(|(_, backup)| backup.snapshot.is_some());
-    let Some((&first_kept, _)) = snapshots.take(retain).last() else {
+    let Some(first_kept) = snapshots.take(retain).last().map(|(id, _)| id.clone()) else {
         return Vec::new();
     };
     let _ = backups.split_off(&first_kept);
@@ -287,7 +315,9 @@ mod tests {
                 "lictor-9.2.log",
                 "lictor-10.snap",
                 "lictor-10.1.log",
-                "lictor-11.snap",
+                "lictor-11-0123abcd.snap",
+                "lictor-1-keep.snap",
+                "lictor-1-abc.snap",
                 "lictor-12.1.log",
                 "lictor-x.snap",
                 "lictor-1.snap.unverified.tmp7",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use lictor_node::{LogTail, Waiter};
+use lictor_node::{Consistency, LogTail, Waiter};
 use lictor_proto::{LogIndex, go_compat};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -21,7 +21,7 @@ use crate::response::quota::Charge;
 use crate::response::reply::Reply;
 
 /// Streams committed Raft log entries, starting at the current end of the log or after the log index in
-/// `?from`. Responds with 410 if the log cannot be resumed from that index.
+/// `?from`. Responds with 410 if the log cannot be resumed from that index, or if `?cluster` names another cluster.
 pub(super) async fn stream_log(ctx: &RequestContext) -> Result<Reply, ApiError> {
     let from = ctx.query().non_empty("from").map(|from| {
         let index = go_compat::parse_uint(from.as_bytes());
@@ -30,7 +30,11 @@ pub(super) async fn stream_log(ctx: &RequestContext) -> Result<Reply, ApiError> 
     let from = from.transpose()?.map(LogIndex);
     // Catch up with the leader first. The stream starts at the end of this server's log, which could
     // otherwise lag behind the cluster.
-    ctx.read_barrier(ctx.read_options()?.consistency).await?;
+    ctx.read_options()?;
+    ctx.read_barrier(Consistency::Default).await?;
+    if (ctx.query().non_empty("cluster")).is_some_and(|id| *id != ctx.api.node.cluster_id().to_string()) {
+        return Err(ApiError::new(StatusCode::GONE, "this server belongs to another cluster; save a new snapshot"));
+    }
     let slot = ctx.api.admit_backup(ctx.authz())?;
     let shutdown = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;
     let node = ctx.api.node.clone();
