@@ -1214,6 +1214,10 @@ paths:
           in: query
           description: Extension. With `log`, resumes after this Raft index. By default the stream starts at the end of the log.
           schema: {$ref: "#/components/schemas/Uint64"}
+        - name: cluster
+          in: query
+          description: Extension. With `log`, the response is 410 unless this is the `ClusterID` of `/v1/operator/backup`.
+          schema: {type: string}
         - $ref: "#/components/parameters/stale"
         - $ref: "#/components/parameters/consistent"
         - $ref: "#/components/parameters/max_stale"

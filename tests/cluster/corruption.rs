@@ -263,7 +263,9 @@ fn single_server_with_corrupt_log_recovers_its_readable_entries() -> Result<()> 
 fn lose_each_file(server: &mut Server) -> Result<Vec<PathBuf>> {
     let dir = server.data_dir().to_owned();
     let files = read_files(&dir)?;
-    let paths = files.keys().flat_map(|file| file.ancestors().take_while(|path| *path != dir));
+    let paths = files
+        .keys()
+        .flat_map(|file| file.ancestors().take_while(|path| *path != dir));
     let mut refused = Vec::new();
     for lost in paths.collect::<BTreeSet<_>>() {
         fs::remove_dir_all(&dir)?;
@@ -273,20 +275,36 @@ fn lose_each_file(server: &mut Server) -> Result<Vec<PathBuf>> {
         }
         let (name, before) = (lost.strip_prefix(&dir)?, read_files(&dir)?);
         server.relaunch()?;
-        let found = wait_until(&format!("a start or an exit without {}", name.display()), TIMEOUT, || {
-            if server.has_exited()? {
-                return Ok(Some(None));
-            }
-            Ok(Some(Some(server.get("/v1/kv/data/?keys&consistent")?.json()?)))
-        })?;
+        let found = wait_until(
+            &format!("a start or an exit without {}", name.display()),
+            TIMEOUT,
+            || {
+                if server.has_exited()? {
+                    return Ok(Some(None));
+                }
+                Ok(Some(Some(server.get("/v1/kv/data/?keys&consistent")?.json()?)))
+            },
+        )?;
         if let Some(keys) = found {
-            ensure!(keys.as_array().map(Vec::len) == Some(KEYS), "keys are lost with {}", name.display());
+            ensure!(
+                keys.as_array().map(Vec::len) == Some(KEYS),
+                "keys are lost with {}",
+                name.display()
+            );
             server.kill()?;
             continue;
         }
         let (status, log) = (server.await_exit()?, server.log_tail());
-        ensure!(status.code() == Some(1), "without {}: {status}: {log}", name.display());
-        ensure!(read_files(&dir)? == before, "the server modified its files without {}: {log}", name.display());
+        ensure!(
+            status.code() == Some(1),
+            "without {}: {status}: {log}",
+            name.display()
+        );
+        ensure!(
+            read_files(&dir)? == before,
+            "the server modified its files without {}: {log}",
+            name.display()
+        );
         refused.push(name.to_owned());
     }
     Ok(refused)
@@ -304,7 +322,12 @@ fn server_that_has_lost_a_file_serves_all_keys_or_changes_no_file() -> Result<()
             let server = cluster.server_mut(0);
             ensure!(server.put("/v1/kv/large", vec![7; 1 << 16])?.is_true());
             if is_restored {
-                ensure!(server.put("/v1/snapshot", server.get("/v1/snapshot")?.body)?.status == 200);
+                ensure!(
+                    server
+                        .put("/v1/snapshot", server.get("/v1/snapshot")?.body)?
+                        .status
+                        == 200
+                );
             }
             write_keys(server, 10)?;
             server.signal(signal)?;
@@ -315,7 +338,10 @@ fn server_that_has_lost_a_file_serves_all_keys_or_changes_no_file() -> Result<()
             let refused = lose_each_file(server)?;
 
             let is_refused = |name: &str| refused.contains(&PathBuf::from(name));
-            ensure!(is_refused("FORMAT") && is_refused("CLUSTER") && !is_refused("state.at"), "{refused:?}");
+            ensure!(
+                is_refused("FORMAT") && is_refused("CLUSTER") && !is_refused("state.at"),
+                "{refused:?}"
+            );
             Ok(())
         })?;
     }
@@ -464,7 +490,11 @@ fn server_with_a_wrong_value_is_rebuilt_after_the_consistency_check() -> Result<
         let response = query.join().ok().context("the client thread panicked")?;
         ensure!(response.is_err(), "the query returned before the rebuild");
         let response = read(server)?;
-        ensure!(response.body == VALUE && response.index()? == index, "{}", response.text());
+        ensure!(
+            response.body == VALUE && response.index()? == index,
+            "{}",
+            response.text()
+        );
         ensure!(server.log().contains(REPAIRED) && raft_id(server)? != old_id);
         await_voters(cluster, &[0, 1, 2])
     })

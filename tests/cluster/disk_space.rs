@@ -104,7 +104,11 @@ fn fill_with_keys(server: &Server) -> Result<usize> {
     // The first rejections may be temporary, because the servers then free their garbage.
     let mut rejections = 0;
     while rejections < 20 {
-        if put(&mut client, &format!("data/{}/{keys}", keys % 4), &random_value()?)? {
+        if put(
+            &mut client,
+            &format!("data/{}/{keys}", keys % 4),
+            &random_value()?,
+        )? {
             (keys, rejections) = (keys + 1, 0);
         } else {
             rejections += 1;
@@ -293,13 +297,26 @@ fn full_disk_under_a_retention_rule_names_the_purge_that_frees_it() -> Result<()
         let error = wait_until("a write to be rejected", TIMEOUT, || {
             Ok(Some(server.put("/v1/kv/other", random_value()?)?).filter(is_out_of_space))
         })?;
-        ensure!(error.text().contains("history") && error.text().contains(REMEDY), "{}", error.text());
+        ensure!(
+            error.text().contains("history") && error.text().contains(REMEDY),
+            "{}",
+            error.text()
+        );
         let address = format!("-http-addr={}", server.http_addr());
         wait_until("doctor to name the purge", TIMEOUT, || {
             let report = String::from_utf8(run_binary(&["doctor", &address])?.stdout)?;
-            Ok(report.split_whitespace().collect::<Vec<_>>().join(" ").contains(REMEDY).then_some(()))
+            Ok(report
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" ")
+                .contains(REMEDY)
+                .then_some(()))
         })?;
-        ensure!(run_binary(&["kv", "retention", "purge", &address, "data/"])?.status.success());
+        ensure!(
+            run_binary(&["kv", "retention", "purge", &address, "data/"])?
+                .status
+                .success()
+        );
         wait_until("half of the disk to be free", TIMEOUT, || {
             Ok((free_bytes(server.data_dir())? > DISK_BYTES as u64 / 2).then_some(()))
         })?;

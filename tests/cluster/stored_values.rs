@@ -68,7 +68,9 @@ fn blob_files(server: &Server) -> Result<Vec<PathBuf>> {
 
 /// Waits until the first value of `key` is in a blob file, and flips one of its bits.
 fn corrupt(server: &Server, key: u64) -> Result<()> {
-    wait_until("the value to reach a blob file", TIMEOUT, || flip_bit(server, key).map(Some))
+    wait_until("the value to reach a blob file", TIMEOUT, || {
+        flip_bit(server, key).map(Some)
+    })
 }
 
 fn flip_bit(server: &Server, key: u64) -> Result<()> {
@@ -107,15 +109,24 @@ fn await_metric(server: &Server, name: &str, expected: usize) -> Result<()> {
 fn ensure_healed(cluster: &mut Cluster, raft_ids: &[String]) -> Result<()> {
     for number in cluster.all() {
         let server = cluster.server_mut(number);
-        ensure!(!server.log().contains(REPAIRED) && raft_id(server)? == raft_ids[number], "server {number} was rebuilt");
+        ensure!(
+            !server.log().contains(REPAIRED) && raft_id(server)? == raft_ids[number],
+            "server {number} was rebuilt"
+        );
         stop(server)?;
     }
     for number in cluster.all() {
         let server = cluster.server_mut(number);
         server.relaunch()?;
         for key in 0..4 {
-            let response = wait_until("a response", TIMEOUT, || server.get(&format!("/v1/kv/large/{key}?raw&stale")).map(Some))?;
-            ensure!(response.body == value(key, 0), "server {number}, key {key}: status {}", response.status);
+            let response = wait_until("a response", TIMEOUT, || {
+                server.get(&format!("/v1/kv/large/{key}?raw&stale")).map(Some)
+            })?;
+            ensure!(
+                response.body == value(key, 0),
+                "server {number}, key {key}: status {}",
+                response.status
+            );
         }
         server.kill()?;
     }
@@ -126,7 +137,11 @@ fn ensure_healed(cluster: &mut Cluster, raft_ids: &[String]) -> Result<()> {
 fn write_to_all(cluster: &Cluster) -> Result<Vec<String>> {
     write(cluster.server(0), 0..4, 0)?;
     cluster.await_convergence(&cluster.all())?;
-    cluster.all().into_iter().map(|number| raft_id(cluster.server(number))).collect()
+    cluster
+        .all()
+        .into_iter()
+        .map(|number| raft_id(cluster.server(number)))
+        .collect()
 }
 
 fn doctor(server: &Server) -> Result<String> {
@@ -211,7 +226,10 @@ fn corrupt_value_is_readable_once_it_is_written_again() -> Result<()> {
         ensure!(server.put("/v1/txn", set.to_string())?.status == 200);
 
         ensure_values(server, 0..4, 0)?;
-        ensure!(server.get("/v1/kv/large/0")?.index()? < index, "an equal write changed the key's index");
+        ensure!(
+            server.get("/v1/kv/large/0")?.index()? < index,
+            "an equal write changed the key's index"
+        );
         await_metric(server, "lictor_values_corrupt", 0)?;
         ensure_healed(cluster, &raft_ids)
     })
@@ -237,32 +255,41 @@ fn read_of_a_corrupt_value_succeeds_with_the_copy_of_a_peer() -> Result<()> {
 #[test]
 fn every_kind_of_read_repairs_a_corrupt_value() -> Result<()> {
     // The scrub is disabled, because it would find the other corrupt values before the reads do.
-    Cluster::new(3, 3)?.with_hcl("storage { scrub_bytes_per_second = 0 }").run_test(|cluster| {
-        cluster.start()?;
-        let leader = cluster.await_leader(&cluster.all())?;
-        let (server, follower) = (cluster.server(leader), cluster.server(cluster.others(leader)[0]));
-        write(server, 0..8, 0)?;
-        let get = |key| json!({"KV": {"Verb": "get", "Key": format!("large/{key}")}});
-        let with_write = |key| json!([get(key), {"KV": {"Verb": "set", "Key": "other"}}]).to_string();
-        let reads = [
-            (server, "GET", "/v1/kv/large/0", String::new()),
-            (server, "GET", "/v1/kv/large/1?recurse", String::new()),
-            (server, "GET", "/v1/kv/large/2?index=1&wait=1s", String::new()),
-            (server, "PUT", "/v1/txn", json!([get(3)]).to_string()),
-            (server, "PUT", "/v1/txn", with_write(4)),
-            (follower, "PUT", "/v1/txn", with_write(5)),
-        ];
-        for (key, (via, method, target, body)) in (0..).zip(reads) {
-            corrupt(server, key)?;
+    Cluster::new(3, 3)?
+        .with_hcl("storage { scrub_bytes_per_second = 0 }")
+        .run_test(|cluster| {
+            cluster.start()?;
+            let leader = cluster.await_leader(&cluster.all())?;
+            let (server, follower) = (cluster.server(leader), cluster.server(cluster.others(leader)[0]));
+            write(server, 0..8, 0)?;
+            let get = |key| json!({"KV": {"Verb": "get", "Key": format!("large/{key}")}});
+            let with_write = |key| json!([get(key), {"KV": {"Verb": "set", "Key": "other"}}]).to_string();
+            let reads = [
+                (server, "GET", "/v1/kv/large/0", String::new()),
+                (server, "GET", "/v1/kv/large/1?recurse", String::new()),
+                (server, "GET", "/v1/kv/large/2?index=1&wait=1s", String::new()),
+                (server, "PUT", "/v1/txn", json!([get(3)]).to_string()),
+                (server, "PUT", "/v1/txn", with_write(4)),
+                (follower, "PUT", "/v1/txn", with_write(5)),
+            ];
+            for (key, (via, method, target, body)) in (0..).zip(reads) {
+                corrupt(server, key)?;
 
-            let response = via.client().request(method, target, &[], body.as_bytes())?;
+                let response = via.client().request(method, target, &[], body.as_bytes())?;
 
-            let is_right = response.text().contains(&STANDARD.encode(value(key, 0)));
-            ensure!(response.status == 200 && is_right, "read {key}: status {}", response.status);
-            ensure!(server.metric("lictor_values_repaired_total")? as u64 == key + 1, "read {key}");
-        }
-        Ok(())
-    })
+                let is_right = response.text().contains(&STANDARD.encode(value(key, 0)));
+                ensure!(
+                    response.status == 200 && is_right,
+                    "read {key}: status {}",
+                    response.status
+                );
+                ensure!(
+                    server.metric("lictor_values_repaired_total")? as u64 == key + 1,
+                    "read {key}"
+                );
+            }
+            Ok(())
+        })
 }
 
 #[test]

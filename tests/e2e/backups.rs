@@ -25,6 +25,12 @@ fn snapshot_command(server: &Server, arguments: &[&str]) -> Result<Command> {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("AWS_")) {
         command.env_remove(name);
     }
+    // No lookup of credentials may leave this machine, or find those of its user.
+    command.env("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://127.0.0.1:1");
+    command.env(
+        "AWS_SHARED_CREDENTIALS_FILE",
+        server.temp_dir().join("credentials"),
+    );
     Ok(command)
 }
 
@@ -292,9 +298,28 @@ fn s3_errors_are_reported_in_one_actionable_line() -> Result<()> {
     assert!(
         output
             .expect_err("the upload should fail without credentials")
-            .starts_with("Missing S3 credentials: set AWS_ACCESS_KEY_ID")
+            .starts_with("Error storing snapshot: no S3 credentials (failed to find AWS credentials in")
     );
     assert_eq!(store.keys().len(), 0);
+    Ok(())
+}
+
+#[test]
+fn s3_credentials_come_from_an_instance_role_or_the_shared_file() -> Result<()> {
+    let (server, store) = (Server::start()?, FakeS3::start()?);
+    let save = ["agent", "-interval=0", "-aws-s3-bucket=backups"];
+
+    run(snapshot_command(&server, &save)?.envs(store.instance_role_env()))?.map_err(anyhow::Error::msg)?;
+    let file = format!(
+        "[default]\naws_access_key_id = {}\naws_secret_access_key = {}\n",
+        FakeS3::KEY_ID,
+        FakeS3::SECRET
+    );
+    fs::write(server.temp_dir().join("credentials"), file)?;
+    run(snapshot_command(&server, &save)?.envs(store.env().into_iter().skip(2)))?
+        .map_err(anyhow::Error::msg)?;
+
+    assert_eq!(store.keys().len(), 2);
     Ok(())
 }
 

@@ -120,7 +120,9 @@ fn joined<R: Read>(segments: impl IntoIterator<Item = io::Result<R>>) -> impl It
             Err(error) => return Some(Err(error.into())),
         };
         match last.replace(record.position) {
-            Some(last) if number == 0 => (!last.matches(&record.position)).then_some(Err(ReplayError::LogMismatch)),
+            Some(last) if number == 0 => {
+                (!last.matches(&record.position)).then_some(Err(ReplayError::LogMismatch))
+            }
             _ => Some(Ok(record)),
         }
     })
@@ -165,20 +167,31 @@ impl Replayer {
         let mut excluded = None;
         let mut latest_ms = self.committed_ms;
         while target != RestoreTarget::Index(self.point_at(0).index) {
-            let Some(record) = log.next().transpose()? else { break };
+            let Some(record) = log.next().transpose()? else {
+                break;
+            };
             let Some(data) = record.entry else {
                 self.complete_ms = self.complete_ms.max(Some(record.time_ms));
                 continue;
             };
             let (position, time_ms) = (record.position, record.time_ms.max(self.committed_ms));
-            let command = if data.is_empty() { None } else { Command::from_entry_bytes(data)? };
+            let command = if data.is_empty() {
+                None
+            } else {
+                Command::from_entry_bytes(data)?
+            };
             match command {
                 // These change no row, so their time does not matter. Often a marker follows that does.
-                None | Some(Command::ComputeStateHash(_)) => self.state.apply_empty(position.index, position.term),
+                None | Some(Command::ComputeStateHash(_)) => {
+                    self.state.apply_empty(position.index, position.term)
+                }
                 // A backup log cannot continue across a snapshot restore or an index rebase.
                 Some(Command::Restore(_) | Command::Adopt(_)) => break,
                 Some(_) if matches!(target, RestoreTarget::Time(target_ms) if target_ms < time_ms) => {
-                    excluded = Some(RestorePoint { index: position.visible_index(), time_ms });
+                    excluded = Some(RestorePoint {
+                        index: position.visible_index(),
+                        time_ms,
+                    });
                     break;
                 }
                 Some(command) => {
@@ -192,11 +205,17 @@ impl Replayer {
         match target {
             RestoreTarget::Index(index) if index == end.index => Ok(self.point_at(latest_ms)),
             RestoreTarget::Time(time_ms) if time_ms <= excluded.unwrap_or(end).time_ms => {
-                if self.complete_ms.is_some_and(|complete_ms| time_ms <= complete_ms.saturating_add(RESOLUTION_MS)) {
+                if self
+                    .complete_ms
+                    .is_some_and(|complete_ms| time_ms <= complete_ms.saturating_add(RESOLUTION_MS))
+                {
                     return Ok(self.point_at(time_ms));
                 }
                 let from = self.point_at(self.complete_ms.unwrap_or(self.committed_ms));
-                Err(ReplayError::UncertainTime(from, excluded.map_or(end, |first| end_of_batch(first, log))))
+                Err(ReplayError::UncertainTime(
+                    from,
+                    excluded.map_or(end, |first| end_of_batch(first, log)),
+                ))
             }
             _ => Err(ReplayError::LogTooShort(end)),
         }
@@ -205,12 +224,14 @@ impl Replayer {
     /// Applies an entry, and moves its large values out of memory.
     fn apply(&mut self, position: BackupLogPosition, command: &Command) -> Result<(), ValueError> {
         self.effects.clear();
-        self.state.apply(position.index, position.term, command, &mut self.effects);
+        self.state
+            .apply(position.index, position.term, command, &mut self.effects);
         let rows = self.effects.writes.iter().filter_map(|write| match write {
             RowWrite::Put(row) => row.kv_row(),
             RowWrite::Delete(..) | RowWrite::DeletePrefix(..) => None,
         });
-        rows.filter_map(KvRow::large_value).try_for_each(|value| self.values.offload(value))
+        rows.filter_map(KvRow::large_value)
+            .try_for_each(|value| self.values.offload(value))
     }
 
     /// Returns the index of the current state, with this time.
@@ -222,7 +243,11 @@ impl Replayer {
 
 /// Returns the last of the entries that have the same time as `first`.
 fn end_of_batch(first: RestorePoint, log: &mut impl Iterator<Item = NextRecord>) -> RestorePoint {
-    let batch = log.map_while(Result::ok).take_while(|record| record.time_ms <= first.time_ms);
-    let index = batch.last().map_or(first.index, |record| record.position.visible_index());
+    let batch = log
+        .map_while(Result::ok)
+        .take_while(|record| record.time_ms <= first.time_ms);
+    let index = batch
+        .last()
+        .map_or(first.index, |record| record.position.visible_index());
     RestorePoint { index, ..first }
 }

@@ -1,27 +1,30 @@
 //! A client for one bucket of an S3-compatible service.
 //!
-//! `rusty-s3` presigns each request in its query string, and reqwest sends it. A presigned URL grants access
-//! until it expires, so URLs are never logged or printed.
-//!
-//! Each uploaded part carries a `Content-MD5` header, a checksum that all S3-compatible services verify.
+//! The credentials and the signatures come from [`lictor_outbound::aws`]. A signature does not cover the body. Instead, each
+//! uploaded part carries a signed `Content-MD5` header, a checksum that all S3-compatible services verify.
 
+use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::{StatusCode, header};
 use indicatif::ProgressBar;
-pub use lictor_outbound::AwsVariables;
-use lictor_outbound::{OutboundError, TlsOptions, client_builder, read_body};
+pub use lictor_outbound::aws::{AwsVariables, Credentials};
+use lictor_outbound::aws::{PAYLOAD_HASH_HEADER, find_credentials, service_url, sign};
+use lictor_outbound::{
+    CloudRequest, Environment, OutboundError, TlsOptions, client_builder, encode_query, escape, read_body,
+    xml_text,
+};
 use md5::{Digest as _, Md5};
-use reqwest::{Body, Method, Response};
-use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
-use rusty_s3::{Credentials, S3Action, UrlStyle};
+use reqwest::{Body, Method, Response, Url};
+use roxmltree::Document;
+use time::OffsetDateTime;
 
 use crate::connection_settings::{Address, parse_address};
 use crate::request_body::RequestBody;
@@ -31,8 +34,10 @@ use crate::request_body::RequestBody;
 const PART_BYTES: u64 = 16 << 20;
 /// The number of parts that S3 allows. A file that would need more gets larger parts.
 const PARTS_MAX: u64 = 10_000;
-/// Validity period of a presigned request.
-const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
+/// Age at which credentials are looked up again. Temporary ones are valid for a minute longer, at least.
+const CREDENTIALS_MAX_AGE: Duration = Duration::from_secs(240);
+/// Timeout for looking up credentials.
+const CREDENTIALS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of attempts if the service is unreachable or overloaded. The backoff starts at
 /// `INITIAL_BACKOFF` and doubles after each attempt.
 const ATTEMPTS_MAX: u32 = 4;
@@ -47,7 +52,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 /// The error of an S3 operation. Each message is one line and suggests a remedy where possible.
 #[derive(Debug, thiserror::Error)]
 pub enum S3Error {
-    /// A setting is missing or invalid.
+    /// A setting is missing or invalid, or there are no credentials.
     #[error("{0}")]
     Setup(String),
     /// The service is unreachable or the connection failed.
@@ -75,12 +80,8 @@ pub struct S3Settings {
     pub region: Option<String>,
     /// Scheme, host and port of the service. Defaults to the Amazon S3 endpoint of the region.
     pub endpoint: Option<String>,
-    /// The ID of the access key.
-    pub access_key_id: String,
-    /// The secret of the access key.
-    pub secret_access_key: Secret,
-    /// The session token of temporary credentials.
-    pub session_token: Option<Secret>,
+    /// Defaults to the same sources as cloud auto-join, such as the role of an instance.
+    pub credentials: Option<Credentials>,
     /// Whether to put the bucket name in the URL path instead of the host name.
     pub path_style: bool,
     /// Server-side encryption headers for new objects.
@@ -105,30 +106,49 @@ impl std::fmt::Debug for Secret {
 }
 
 /// A client for one bucket; see the [module documentation](self). Requests are sent sequentially.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Bucket {
-    location: rusty_s3::Bucket,
-    credentials: Credentials,
-    encryption: Vec<(&'static str, String)>,
-    part_bytes: u64,
-    transport: S3Transport,
-}
-
-/// The connection to the S3 service.
-#[derive(Debug)]
-struct S3Transport {
+    name: String,
+    region: String,
+    /// The URL of the bucket, to which an object's key is appended.
+    url: Url,
     address: Address,
+    credentials: CredentialSource,
+    encryption: Vec<(&'static str, String)>,
     /// Created by the first request, because that may have to load the system's CA certificates.
     client: Option<reqwest::Client>,
 }
 
-/// Describes an S3 operation for error messages.
-#[derive(Debug, Clone, Copy)]
-struct S3Operation<'a> {
+#[derive(Debug, Clone)]
+enum CredentialSource {
+    Configured(Credentials),
+    /// The result and the time of the last lookup.
+    Platform(Option<(Credentials, Instant)>),
+}
+
+/// One request to the bucket.
+struct Operation<'a> {
+    method: Method,
     /// Name of the required IAM action, without the `s3:` prefix.
     permission: &'static str,
-    bucket: &'a str,
+    /// Empty for the bucket itself.
     key: &'a str,
+    query: &'a [(&'a str, &'a str)],
+    headers: Vec<(&'static str, String)>,
+    body: RequestBody,
+}
+
+impl<'a> Operation<'a> {
+    fn new(method: Method, permission: &'static str, key: &'a str, query: &'a [(&'a str, &'a str)]) -> Self {
+        Self {
+            method,
+            permission,
+            key,
+            query,
+            headers: Vec::new(),
+            body: RequestBody::default(),
+        }
+    }
 }
 
 impl Bucket {
@@ -147,9 +167,7 @@ impl Bucket {
                 return Err(S3Error::Setup(text.to_owned()));
             }
         };
-        let endpoint = settings
-            .endpoint
-            .unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+        let endpoint = settings.endpoint.unwrap_or_else(|| service_url("s3", &region));
         let invalid = |reason: &dyn std::fmt::Display| {
             S3Error::Setup(format!(
                 "invalid -aws-s3-endpoint={endpoint} for bucket {:?}: {reason}",
@@ -173,15 +191,15 @@ impl Bucket {
         // Virtual-hosted URLs do not work with an IP address, nor with a dot in the bucket name, because a
         // wildcard certificate covers only one label.
         let in_path = settings.path_style || is_ip || settings.bucket.contains('.');
-        let style = if in_path {
-            UrlStyle::Path
+        let mut url: Url = url.parse().map_err(|error| invalid(&error))?;
+        let mut path = url.path().trim_end_matches('/').to_owned();
+        if in_path {
+            path = format!("{path}/{}", escape(&settings.bucket));
         } else {
-            UrlStyle::VirtualHost
-        };
-        let url = url.parse().map_err(|error| invalid(&error))?;
-        let location = rusty_s3::Bucket::new(url, style, settings.bucket.clone(), region);
-        let location = location.map_err(|error| invalid(&error))?;
-        let url = location.base_url();
+            let host = format!("{}.{}", settings.bucket, url.host_str().unwrap_or_default());
+            url.set_host(Some(&host)).map_err(|error| invalid(&error))?;
+        }
+        url.set_path(&format!("{path}/"));
         let is_tls = url.scheme() == "https";
         let address = Address::Tcp {
             host: url
@@ -192,20 +210,16 @@ impl Bucket {
             port: url.port_or_known_default().unwrap_or_default(),
             tls: is_tls,
         };
-        let (key, secret) = (settings.access_key_id, settings.secret_access_key.0);
-        let credentials = match settings.session_token {
-            Some(Secret(token)) => Credentials::new_with_token(key, secret, token),
-            None => Credentials::new(key, secret),
-        };
         Ok(Self {
-            location,
-            credentials,
+            name: settings.bucket,
+            region,
+            url,
+            address,
+            credentials: settings
+                .credentials
+                .map_or(CredentialSource::Platform(None), CredentialSource::Configured),
             encryption: settings.encryption,
-            part_bytes: PART_BYTES,
-            transport: S3Transport {
-                address,
-                client: None,
-            },
+            client: None,
         })
     }
 
@@ -213,20 +227,14 @@ impl Bucket {
     #[must_use]
     pub fn with_new_connection(&self) -> Self {
         Self {
-            location: self.location.clone(),
-            credentials: self.credentials.clone(),
-            encryption: self.encryption.clone(),
-            part_bytes: self.part_bytes,
-            transport: S3Transport {
-                address: self.transport.address.clone(),
-                client: None,
-            },
+            client: None,
+            ..self.clone()
         }
     }
 
     /// Returns the bucket's name.
     pub fn name(&self) -> &str {
-        self.location.name()
+        &self.name
     }
 
     /// Uploads a file to `key`, replacing any existing object atomically.
@@ -236,41 +244,34 @@ impl Bucket {
     /// Returns an [`S3Error`] if the file cannot be read or the upload fails.
     pub async fn put(&mut self, key: &str, file: File, bar: &ProgressBar) -> Result<(), S3Error> {
         let len_bytes = file.metadata()?.len();
-        let file = Arc::new(file);
-        if len_bytes <= self.part_bytes {
-            let (part, md5) = part(&file, 0..len_bytes, bar)?;
-            let action = self.location.put_object(Some(&self.credentials), key);
-            let headers = self.encryption.iter().cloned().chain([("content-md5", md5)]);
-            let operation = operation("PutObject", &self.location, key);
-            self.transport
-                .send_and_read(action, headers, part, operation)
-                .await?;
-            return Ok(());
+        let (file, mut headers) = (Arc::new(file), self.encryption.clone());
+        if len_bytes <= PART_BYTES {
+            let (body, md5) = part(&file, 0..len_bytes, bar)?;
+            headers.push(("content-md5", md5));
+            let put = Operation {
+                headers,
+                body,
+                ..Operation::new(Method::PUT, "PutObject", key, &[])
+            };
+            return self.send_and_read(put).await.map(drop);
         }
-        let created = {
-            let action = self
-                .location
-                .create_multipart_upload(Some(&self.credentials), key);
-            let headers = self.encryption.iter().cloned();
-            let operation = operation("PutObject", &self.location, key);
-            self.transport
-                .send_and_read(action, headers, RequestBody::default(), operation)
-                .await?
+        let create = Operation {
+            headers,
+            ..Operation::new(Method::POST, "PutObject", key, &[("uploads", "")])
         };
-        let created =
-            CreateMultipartUpload::parse_response(&created).map_err(|error| invalid_response(&error))?;
-        let upload = created.upload_id();
-        let result = self.put_parts(key, upload, &file, len_bytes, bar).await;
+        let upload = element(&self.send_and_read(create).await?, "UploadId");
+        let upload = upload.ok_or_else(|| invalid_response(&"a new multipart upload has no ID"))?;
+        let result = self.put_parts(key, &upload, &file, len_bytes, bar).await;
         if result.is_err() {
-            let action = self
-                .location
-                .abort_multipart_upload(Some(&self.credentials), key, upload);
-            let operation = operation("PutObject", &self.location, key);
             // Return the original error even if the abort fails. A lifecycle rule of the bucket, if it has
             // one, removes leftover parts.
             let _ = self
-                .transport
-                .send_and_read(action, [], RequestBody::default(), operation)
+                .send_and_read(Operation::new(
+                    Method::DELETE,
+                    "PutObject",
+                    key,
+                    &[("uploadId", &upload)],
+                ))
                 .await;
         }
         result
@@ -284,41 +285,44 @@ impl Bucket {
         len_bytes: u64,
         bar: &ProgressBar,
     ) -> Result<(), S3Error> {
-        let operation = operation("PutObject", &self.location, key);
-        let mut etags = Vec::new();
-        let mut offset = 0;
-        for number in 1_u16.. {
-            let end = len_bytes.min(offset + self.part_bytes.max(len_bytes.div_ceil(PARTS_MAX)));
-            let (part, md5) = part(file, offset..end, bar)?;
-            let action = self
-                .location
-                .upload_part(Some(&self.credentials), key, number, upload);
-            let headers = [("content-md5", md5)];
-            let response = self.transport.send(action, headers, part, operation).await?;
+        let (part_bytes, mut parts) = (PART_BYTES.max(len_bytes.div_ceil(PARTS_MAX)), String::new());
+        for index in 0..len_bytes.div_ceil(part_bytes) {
+            let (body, md5) = part(
+                file,
+                index * part_bytes..len_bytes.min((index + 1) * part_bytes),
+                bar,
+            )?;
+            let (number, headers) = ((index + 1).to_string(), vec![("content-md5", md5)]);
+            let query = [("partNumber", number.as_str()), ("uploadId", upload)];
+            let response = self
+                .send(Operation {
+                    headers,
+                    body,
+                    ..Operation::new(Method::PUT, "PutObject", key, &query)
+                })
+                .await?;
             let etag = response
                 .headers()
                 .get(header::ETAG)
                 .and_then(|etag| etag.to_str().ok());
-            etags.push(
-                etag.ok_or_else(|| {
-                    invalid_response(&"the response to a part of an S3 multipart upload has no ETag header")
-                })?
-                .to_owned(),
+            let etag = etag.ok_or_else(|| {
+                invalid_response(&"the response to a part of an S3 multipart upload has no ETag header")
+            })?;
+            let etag = etag.replace('&', "&amp;").replace('<', "&lt;");
+            // Writing to a string cannot fail.
+            let _ = write!(
+                parts,
+                "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
             );
-            self.transport.read(response).await?;
-            offset = end;
-            if offset == len_bytes {
-                break;
-            }
+            self.read(response).await?;
         }
-        let etags = etags.iter().map(String::as_str);
-        let action = self
-            .location
-            .complete_multipart_upload(Some(&self.credentials), key, upload, etags);
-        let body = action.clone().body();
+        let body = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into();
+        let query = [("uploadId", upload)];
         let response = self
-            .transport
-            .send_and_read(action, [], body.into(), operation)
+            .send_and_read(Operation {
+                body,
+                ..Operation::new(Method::POST, "PutObject", key, &query)
+            })
             .await?;
         // S3 can report a failure to complete the upload in the body of a 200 response.
         match element(&response, "Code") {
@@ -335,13 +339,10 @@ impl Bucket {
     ///
     /// Returns an [`S3Error`] if the download fails or the file cannot be written.
     pub async fn get(&mut self, key: &str, out: &mut File, bar: &ProgressBar) -> Result<(), S3Error> {
-        let action = self.location.get_object(Some(&self.credentials), key);
-        let operation = operation("GetObject", &self.location, key);
         let mut response = self
-            .transport
-            .send(action, [], RequestBody::default(), operation)
+            .send(Operation::new(Method::GET, "GetObject", key, &[]))
             .await?;
-        let unreachable = |error: reqwest::Error| self.transport.unreachable(&error.into());
+        let unreachable = |error: reqwest::Error| self.unreachable(&error.into());
         while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
             out.write_all(&chunk)?;
             bar.inc(chunk.len() as u64);
@@ -355,22 +356,17 @@ impl Bucket {
     ///
     /// Returns an [`S3Error`] if a request fails.
     pub async fn list(&mut self, prefix: &str) -> Result<Vec<String>, S3Error> {
-        let mut keys = Vec::new();
-        let mut next: Option<String> = None;
+        let (mut keys, mut next) = (Vec::new(), None::<String>);
         loop {
-            let mut action = self.location.list_objects_v2(Some(&self.credentials));
-            action.with_prefix(prefix);
-            if let Some(next) = next {
-                action.with_continuation_token(next);
-            }
-            let operation = operation("ListBucket", &self.location, prefix);
+            let mut query = vec![("list-type", "2"), ("prefix", prefix)];
+            query.extend(next.as_deref().map(|token| ("continuation-token", token)));
             let page = self
-                .transport
-                .send_and_read(action, [], RequestBody::default(), operation)
+                .send_and_read(Operation::new(Method::GET, "ListBucket", "", &query))
                 .await?;
-            let page = ListObjectsV2::parse_response(&page).map_err(|error| invalid_response(&error))?;
-            keys.extend(page.contents.into_iter().map(|object| object.key));
-            next = page.next_continuation_token;
+            let page = Document::parse(&page).map_err(|error| invalid_response(&error))?;
+            let names = page.descendants().filter(|node| node.has_tag_name("Key"));
+            keys.extend(names.filter_map(|node| node.text()).map(str::to_owned));
+            next = xml_text(&page, "NextContinuationToken").map(str::to_owned);
             if next.is_none() {
                 return Ok(keys);
             }
@@ -383,34 +379,14 @@ impl Bucket {
     ///
     /// Returns an [`S3Error`] if the request fails.
     pub async fn delete(&mut self, key: &str) -> Result<(), S3Error> {
-        let action = self.location.delete_object(Some(&self.credentials), key);
-        let operation = operation("DeleteObject", &self.location, key);
-        self.transport
-            .send_and_read(action, [], RequestBody::default(), operation)
-            .await?;
-        Ok(())
+        self.send_and_read(Operation::new(Method::DELETE, "DeleteObject", key, &[]))
+            .await
+            .map(drop)
     }
-}
 
-fn operation<'a>(permission: &'static str, location: &'a rusty_s3::Bucket, key: &'a str) -> S3Operation<'a> {
-    let bucket = location.name();
-    S3Operation {
-        permission,
-        bucket,
-        key,
-    }
-}
-
-impl S3Transport {
     /// Sends a request and returns the response body as text.
-    async fn send_and_read<'a, A: S3Action<'a>>(
-        &mut self,
-        action: A,
-        headers: impl IntoIterator<Item = (&'static str, String)>,
-        body: RequestBody,
-        operation: S3Operation<'_>,
-    ) -> Result<String, S3Error> {
-        let response = self.send(action, headers, body, operation).await?;
+    async fn send_and_read(&mut self, operation: Operation<'_>) -> Result<String, S3Error> {
+        let response = self.send(operation).await?;
         self.read(response).await
     }
 
@@ -422,27 +398,12 @@ impl S3Transport {
 
     /// Sends a request, retrying if the service is unreachable or overloaded. Returns the response if its
     /// status is 2xx.
-    async fn send<'a, A: S3Action<'a>>(
-        &mut self,
-        mut action: A,
-        headers: impl IntoIterator<Item = (&'static str, String)>,
-        body: RequestBody,
-        operation: S3Operation<'_>,
-    ) -> Result<Response, S3Error> {
-        let invalid =
-            || S3Error::Setup("failed to build the S3 request: invalid character in a header".to_owned());
-        let method = Method::from_bytes(A::METHOD.to_str().as_bytes()).map_err(|_| invalid())?;
-        let mut header_map = header::HeaderMap::new();
-        for (name, value) in headers {
-            header_map.insert(name, value.parse().map_err(|_| invalid())?);
-            action.headers_mut().insert(name, value);
-        }
+    async fn send(&mut self, operation: Operation<'_>) -> Result<Response, S3Error> {
         let (mut attempts, mut backoff) = (0, INITIAL_BACKOFF);
         loop {
-            let mut request = reqwest::Request::new(method.clone(), action.sign(SIGNATURE_TTL));
-            request.headers_mut().clone_from(&header_map);
-            *request.body_mut() = Some(Body::wrap(body.clone()));
-            // The future is large. Box it so that it does not enlarge every caller's future.
+            // The futures are large. Box them so that they do not enlarge every caller's future.
+            let credentials = Box::pin(self.credentials.current(&self.region)).await?;
+            let request = self.signed_request(&operation, &credentials)?;
             let result = Box::pin(self.send_once(request)).await;
             let should_retry = match &result {
                 Ok(response) => is_retryable(response.status()),
@@ -458,8 +419,47 @@ impl S3Transport {
             if response.status().is_success() {
                 return Ok(response);
             }
-            return Err(self.error_from_response(response, operation).await);
+            if let CredentialSource::Platform(found) = &mut self.credentials {
+                // They may have been revoked or replaced early.
+                *found = None;
+            }
+            return Err(self
+                .error_from_response(response, operation.permission, operation.key)
+                .await);
         }
+    }
+
+    fn signed_request(
+        &self,
+        operation: &Operation<'_>,
+        credentials: &Credentials,
+    ) -> Result<reqwest::Request, S3Error> {
+        let invalid = |reason: &dyn std::fmt::Display| {
+            S3Error::Setup(format!("failed to build the S3 request: {reason}"))
+        };
+        let path: Vec<_> = operation.key.split('/').map(escape).collect();
+        let url = format!("{}{}", self.url, path.join("/"));
+        let mut head = CloudRequest::new(operation.method.clone(), &url).map_err(|error| invalid(&error))?;
+        head.url
+            .set_query(Some(&*encode_query(operation.query)).filter(|query| !query.is_empty()));
+        head.headers.clone_from(&operation.headers);
+        head.headers
+            .push((PAYLOAD_HASH_HEADER, "UNSIGNED-PAYLOAD".to_owned()));
+        sign(
+            &mut head,
+            credentials,
+            (&self.region, "s3"),
+            OffsetDateTime::now_utc(),
+        );
+        let mut request = reqwest::Request::new(head.method, head.url);
+        for (name, value) in head.headers {
+            let value = value
+                .parse()
+                .map_err(|_| invalid(&"invalid character in a header"))?;
+            request.headers_mut().insert(name, value);
+        }
+        *request.body_mut() = Some(Body::wrap(operation.body.clone()));
+        Ok(request)
     }
 
     async fn send_once(&mut self, request: reqwest::Request) -> Result<Response, OutboundError> {
@@ -484,21 +484,16 @@ impl S3Transport {
     }
 
     /// Converts an error response into an error message with a remedy.
-    async fn error_from_response(&self, response: Response, operation: S3Operation<'_>) -> S3Error {
+    async fn error_from_response(&self, response: Response, permission: &str, key: &str) -> S3Error {
         let status = response.status();
         let region = response.headers().get("x-amz-bucket-region");
         let region = region.and_then(|region| region.to_str().ok()).map(str::to_owned);
         let text = self.read(response).await.unwrap_or_default();
         let code = element(&text, "Code").unwrap_or_default();
-        let region = region.or_else(|| element(&text, "Region").map(str::to_owned));
-        let address = &self.address;
-        let S3Operation {
-            permission,
-            bucket,
-            key,
-        } = operation;
+        let region = region.or_else(|| element(&text, "Region"));
+        let (address, bucket) = (&self.address, &self.name);
         S3Error::Rejected(
-            match code {
+            match code.as_str() {
                 "NoSuchBucket" => format!(
                     "bucket {bucket:?} does not exist at {address}: create it or specify another bucket"
                 ),
@@ -511,7 +506,7 @@ impl S3Transport {
                     format!(
                         "{address} rejected the credentials ({code}): check AWS_ACCESS_KEY_ID, \
                      AWS_SECRET_ACCESS_KEY and, for temporary credentials, AWS_SESSION_TOKEN, or the \
-                     corresponding flags"
+                     corresponding flags or role"
                     )
                 }
                 "RequestTimeTooSkewed" => format!(
@@ -543,6 +538,32 @@ impl S3Transport {
     }
 }
 
+impl CredentialSource {
+    async fn current(&mut self, region: &str) -> Result<Credentials, S3Error> {
+        let last = match self {
+            Self::Configured(credentials) => return Ok(credentials.clone()),
+            Self::Platform(Some((credentials, at))) if at.elapsed() < CREDENTIALS_MAX_AGE => {
+                return Ok(credentials.clone());
+            }
+            Self::Platform(last) => last.clone(),
+        };
+        let (environment, now) = (Environment::of_process(), Instant::now());
+        let found = tokio::time::timeout(CREDENTIALS_TIMEOUT, find_credentials(&environment, region)).await;
+        let found = found.map_or_else(
+            |_| Err("the lookup timed out".to_owned()),
+            |found| found.map_err(|error| error.0),
+        );
+        // The last credentials usually outlast an outage of their source.
+        let credentials = found.or_else(|reason| {
+            let remedy = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or attach a role";
+            last.map(|(last, _)| last)
+                .ok_or_else(|| S3Error::Setup(format!("no S3 credentials ({reason}): {remedy}")))
+        })?;
+        *self = Self::Platform(Some((credentials.clone(), now)));
+        Ok(credentials)
+    }
+}
+
 /// Returns whether a request that failed with `status` may succeed if retried.
 fn is_retryable(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
@@ -554,10 +575,9 @@ fn invalid_response(reason: &dyn std::fmt::Display) -> S3Error {
 }
 
 /// Returns the text of the first XML element called `name`.
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    let (_, from) = xml.split_once(&format!("<{name}>"))?;
-    let (text, _) = from.split_once("</")?;
-    Some(text)
+fn element(xml: &str, name: &str) -> Option<String> {
+    // S3 sends white space while it completes an upload.
+    xml_text(&Document::parse(xml.trim_start()).ok()?, name).map(str::to_owned)
 }
 
 /// Returns a byte range of a file as a request body, with its base64-encoded MD5 digest.

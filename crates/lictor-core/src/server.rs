@@ -436,10 +436,7 @@ impl<R: LogReader> Server<R> {
             millis,
         ) = (self.raft.status(), self.millis());
         let leader_state = &mut self.leader_state;
-        if self.role == Role::NoLeader
-            && applied >= no_op
-            && !leader_state.is_arm_requested
-        {
+        if self.role == Role::NoLeader && applied >= no_op && !leader_state.is_arm_requested {
             leader_state.is_arm_requested = true;
             self.actions.push(Action::ArmTimers(self.epoch));
         }

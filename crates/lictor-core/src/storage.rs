@@ -39,7 +39,9 @@ impl From<ValueError> for CheckpointError {
     fn from(error: ValueError) -> Self {
         match error {
             ValueError::DiskFull(_) => Self::Full(error.to_string()),
-            ValueError::Corrupt(_) | ValueError::Read(_) | ValueError::Write(_) => Self::Failed(error.to_string()),
+            ValueError::Corrupt(_) | ValueError::Read(_) | ValueError::Write(_) => {
+                Self::Failed(error.to_string())
+            }
         }
     }
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lictor_outbound::{Context as _, Environment, LookupError};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::error::{Context as _, LookupError};
-use crate::provider::{Environment, Provider, is_provider_entry};
+use crate::provider::{Provider, is_provider_entry};
 
 /// Timeout for one lookup, including all of a provider's requests.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);

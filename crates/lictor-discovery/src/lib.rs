@@ -20,9 +20,10 @@ mod provider;
 mod subnet;
 mod template;
 
-pub use error::{LookupError, TemplateError};
+pub use error::TemplateError;
 pub use host_network::{HostNetwork, InterfaceAddress};
 pub use join_resolver::JoinResolver;
+pub use lictor_outbound::LookupError;
 pub use provider::is_provider_entry;
 pub use subnet::Subnet;
 pub use template::expand_template;

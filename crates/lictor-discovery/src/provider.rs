@@ -1,9 +1,6 @@
 //! Cloud auto-join: entries of the form `provider=NAME KEY=VALUE ...`.
 
 mod aws;
-mod aws_credentials;
-mod aws_signature;
-mod http;
 mod kubeconfig;
 mod kubernetes;
 #[cfg(test)]
@@ -12,9 +9,9 @@ mod yaml;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 
-use crate::error::{Context as _, LookupError};
+use lictor_outbound::{Environment, LookupError};
+
 use crate::go_string::split_quoted;
 
 /// Maximum number of pages of one listing.
@@ -106,49 +103,6 @@ fn split_word(text: &str) -> Option<(String, &str)> {
         (word.trim().to_owned(), rest)
     };
     Some((word, rest.trim_start()))
-}
-
-/// The sources of credentials that the platform gives to the process.
-pub(crate) struct Environment {
-    variables: BTreeMap<String, String>,
-    /// The directory in which Kubernetes mounts a pod's token and CA certificate.
-    service_account_dir: PathBuf,
-}
-
-impl Environment {
-    pub(crate) fn of_process() -> Self {
-        let variables = std::env::vars_os();
-        let variables =
-            variables.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let mut variables: BTreeMap<_, _> = variables.collect();
-        // A service manager may not set `HOME`, in which case the user database has the directory.
-        if let Some(home) = std::env::home_dir() {
-            variables.insert("HOME".to_owned(), home.to_string_lossy().into_owned());
-        }
-        Self {
-            variables,
-            service_account_dir: "/var/run/secrets/kubernetes.io/serviceaccount".into(),
-        }
-    }
-
-    /// Returns a variable, unless it is empty.
-    fn get(&self, name: &str) -> Option<&str> {
-        self.variables
-            .get(name)
-            .map(String::as_str)
-            .filter(|value| !value.is_empty())
-    }
-
-    /// Returns `configured`, or else the path `default` in the home directory.
-    fn path_or_in_home(&self, configured: Option<&str>, default: &str) -> PathBuf {
-        let in_home = || Path::new(self.get("HOME").unwrap_or("/")).join(default);
-        configured.map_or_else(in_home, PathBuf::from)
-    }
-}
-
-async fn read_file(path: &Path) -> Result<String> {
-    let text = tokio::fs::read_to_string(path).await;
-    text.failed_to(format!("read {}", path.display()))
 }
 
 /// Returns a JSON string, or an empty one for any other value.

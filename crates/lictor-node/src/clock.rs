@@ -33,7 +33,10 @@ impl Clock {
 
     /// Runs `work` on a blocking thread. Returns `None` if the runtime is shutting down. The simulator has one thread,
     /// and its disk never blocks, so there it runs in place.
-    pub(crate) async fn unblock<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub(crate) async fn unblock<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
         match self {
             Self::System(_) => tokio::task::spawn_blocking(work).await.ok(),
             Self::Simulated(..) => Some(work()),

@@ -220,7 +220,9 @@ impl Handler for PeerHandler {
         match kind {
             // A peer with another cluster version may encode the state differently, so its hashes are not
             // comparable.
-            rpc_kind::STATE_HASH | rpc_kind::STATE_MISMATCH if from.max_cluster_version != CLUSTER_VERSION_MAX => {
+            rpc_kind::STATE_HASH | rpc_kind::STATE_MISMATCH
+                if from.max_cluster_version != CLUSTER_VERSION_MAX =>
+            {
                 empty_response()
             }
             rpc_kind::PROPOSE => Box::pin(async move {

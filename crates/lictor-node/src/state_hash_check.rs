@@ -309,7 +309,12 @@ impl ConsistencyChecker {
             };
             let body = mismatch.encode_to_vec().into();
             let result = peers
-                .call(server, rpc_kind::STATE_MISMATCH, body, Instant::now() + CHECK_TIMEOUT)
+                .call(
+                    server,
+                    rpc_kind::STATE_MISMATCH,
+                    body,
+                    Instant::now() + CHECK_TIMEOUT,
+                )
                 .await;
             if let Err(error) = result {
                 // Do not retry now: the next consistency check detects the mismatch again.

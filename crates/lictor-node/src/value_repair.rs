@@ -135,13 +135,20 @@ impl ValueRepairer {
             Ok(()) if self.findings.lock().remove(&id).is_some() => {
                 self.repaired.inc();
                 if let Some(suppressed) = self.repair_log.try_acquire(now()) {
-                    tracing::warn!(suppressed, "repaired a corrupt value with the copy of another server; check the disk");
+                    tracing::warn!(
+                        suppressed,
+                        "repaired a corrupt value with the copy of another server; check the disk"
+                    );
                 }
             }
             Ok(()) => {}
             Err(error) => {
                 if let Some(suppressed) = self.failure_log.try_acquire(now()) {
-                    tracing::error!(error, suppressed, "failed to repair a corrupt value; will retry. `lictor doctor` lists the keys");
+                    tracing::error!(
+                        error,
+                        suppressed,
+                        "failed to repair a corrupt value; will retry. `lictor doctor` lists the keys"
+                    );
                 }
             }
         }
@@ -209,7 +216,11 @@ impl ValueRepairer {
             ValueHealth::decode(response).ok()
         };
         let reports = join_all(membership.servers().map(|server| request(RaftId(server.raft_id)))).await;
-        let mut reports: Vec<_> = membership.servers().map(|server| server.name.clone()).zip(reports).collect();
+        let mut reports: Vec<_> = membership
+            .servers()
+            .map(|server| server.name.clone())
+            .zip(reports)
+            .collect();
         reports.sort_by(|a, b| a.0.cmp(&b.0));
         reports
     }
@@ -273,7 +284,11 @@ impl ValueRepairer {
             drop(findings);
             self.has_new_finding.store(true, Ordering::Relaxed);
             if let Some(suppressed) = self.finding_log.try_acquire(now()) {
-                tracing::error!(cause, suppressed, "a stored value is corrupt or missing; fetching it from another server");
+                tracing::error!(
+                    cause,
+                    suppressed,
+                    "a stored value is corrupt or missing; fetching it from another server"
+                );
             }
         }
         id
@@ -291,7 +306,12 @@ impl ValueRepairer {
             .map(|server| RaftId(server.raft_id))
             .filter(|peer| *peer != self.replica.me)
             .collect();
-        peers.sort_by_cached_key(|peer| self.transport.link_to(*peer).since_contact.unwrap_or(Duration::MAX));
+        peers.sort_by_cached_key(|peer| {
+            self.transport
+                .link_to(*peer)
+                .since_contact
+                .unwrap_or(Duration::MAX)
+        });
         let mut error = FetchError::Lost;
         for peer in peers {
             let response = self.call(peer, rpc_kind::FETCH_VALUE, request.clone()).await;
@@ -350,7 +370,9 @@ impl ValueRepair for ValueRepairer {
 fn read_and_verify(row: &KvRow) -> Result<Bytes, ValueError> {
     let contents = row.value().read(CachePolicy::Bypass)?;
     if Sha256::digest(&*contents) != row.value().sha256() {
-        return Err(ValueError::Corrupt("the value does not match its SHA-256 digest".to_owned()));
+        return Err(ValueError::Corrupt(
+            "the value does not match its SHA-256 digest".to_owned(),
+        ));
     }
     Ok(contents.into_bytes())
 }

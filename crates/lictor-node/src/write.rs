@@ -53,7 +53,12 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>, values: &Arc<ValueRepairer>, reads: &Arc<Reads>) -> Arc<Self> {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        transport: &Arc<Transport>,
+        values: &Arc<ValueRepairer>,
+        reads: &Arc<Reads>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),

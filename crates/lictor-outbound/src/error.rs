@@ -1,6 +1,7 @@
 //! The errors of outbound requests, with the messages of Go's HTTP client where it has one.
 
 use std::error::Error;
+use std::fmt::Display;
 use std::io::{self, ErrorKind};
 
 use reqwest::Url;
@@ -61,6 +62,31 @@ impl From<reqwest::Error> for OutboundError {
     fn from(error: reqwest::Error) -> Self {
         Self::Transport(root_cause(&error.without_url()).to_string())
     }
+}
+
+/// The reason why a lookup of addresses or credentials failed. The message contains no credentials.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct LookupError(pub String);
+
+/// Adds the failed operation to the cause of a failure.
+pub trait Context<T> {
+    /// Converts the error to `failed to OPERATION: CAUSE`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the converted error.
+    fn failed_to(self, operation: impl Display) -> Result<T, LookupError>;
+}
+
+impl<T, E: Display> Context<T> for Result<T, E> {
+    fn failed_to(self, operation: impl Display) -> Result<T, LookupError> {
+        self.map_err(|cause| LookupError(format!("failed to {operation}: {cause}")))
+    }
+}
+
+pub(crate) fn fail<T>(message: impl Into<String>) -> Result<T, LookupError> {
+    Err(LookupError(message.into()))
 }
 
 /// Returns the innermost cause of `error`. The outer errors only say that a request failed.

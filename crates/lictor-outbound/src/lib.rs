@@ -6,13 +6,16 @@
 //!
 //! Start reading at [`Request::send`].
 
-mod aws_variables;
+pub mod aws;
+mod cloud_request;
+mod environment;
 mod error;
 mod proxy;
 mod request;
 mod tls;
 
-pub use aws_variables::AwsVariables;
-pub use error::{OutboundError, dial_error, go_error_message};
+pub use cloud_request::{CloudRequest, encode_query, escape, xml_text};
+pub use environment::{Environment, read_file};
+pub use error::{Context, LookupError, OutboundError, dial_error, go_error_message};
 pub use request::{Request, client_builder, read_body, redact_password};
 pub use tls::{InvalidCaPem, TlsOptions, parse_ca_pem};

@@ -140,8 +140,15 @@ pub fn verify<S: LogStore>(
 ) -> Result<(S::Reader, std::ops::Range<LogIndex>), OpenError> {
     let (log, reader, _) = store.split();
     let findings = examine(&log, &reader, id, watermark, state)?;
-    let last = if findings.needs_reset { state.applied } else { log.last };
-    Ok((reader, LogIndex(state.applied.index.0 + 1)..LogIndex(last.index.0 + 1)))
+    let last = if findings.needs_reset {
+        state.applied
+    } else {
+        log.last
+    };
+    Ok((
+        reader,
+        LogIndex(state.applied.index.0 + 1)..LogIndex(last.index.0 + 1),
+    ))
 }
 
 /// The conditions of a log from which a member can start.

@@ -34,7 +34,10 @@ struct Stored {
 
 impl Stored {
     fn new(value: &[u8]) -> Self {
-        Self { bytes: Bytes::copy_from_slice(value), is_corrupt: false }
+        Self {
+            bytes: Bytes::copy_from_slice(value),
+            is_corrupt: false,
+        }
     }
 }
 
@@ -152,7 +155,9 @@ impl ValueStore for MemValueStore {
             return Err(ValueError::Read("injected fault".to_owned()));
         }
         let value = contents.values.get(&stub.id).filter(|value| !value.is_corrupt);
-        value.map(|value| value.bytes.clone()).ok_or_else(|| ValueError::Corrupt(format!("value {} is corrupt or missing", stub.id)))
+        value
+            .map(|value| value.bytes.clone())
+            .ok_or_else(|| ValueError::Corrupt(format!("value {} is corrupt or missing", stub.id)))
     }
 
     fn release(&self, stub: ValueStub) {

@@ -60,11 +60,14 @@ impl KvRow {
     /// # Errors
     ///
     /// Returns the errors of both.
-    pub fn read_or_repair(&self, repair: Option<&Arc<dyn ValueRepair>>) -> Result<ValueBytes<'_>, ValueError> {
+    pub fn read_or_repair(
+        &self,
+        repair: Option<&Arc<dyn ValueRepair>>,
+    ) -> Result<ValueBytes<'_>, ValueError> {
         match (self.value().read(CachePolicy::Bypass), repair) {
-            (Err(ValueError::Corrupt(cause)), Some(repair)) => {
-                Arc::clone(repair).repair_blocking(self, cause).map(ValueBytes::Shared)
-            }
+            (Err(ValueError::Corrupt(cause)), Some(repair)) => Arc::clone(repair)
+                .repair_blocking(self, cause)
+                .map(ValueBytes::Shared),
             (read, _) => read,
         }
     }

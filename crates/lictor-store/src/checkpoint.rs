@@ -168,7 +168,10 @@ impl StateStore {
         Self::open_loaded(Self::read(base_path, ValueOptions::OFFLINE)?, memtables_bytes)
     }
 
-    fn open_loaded(loaded: LoadedCheckpoint, memtables_bytes: usize) -> Result<(Self, OpenedState), StoreError> {
+    fn open_loaded(
+        loaded: LoadedCheckpoint,
+        memtables_bytes: usize,
+    ) -> Result<(Self, OpenedState), StoreError> {
         let base_path = loaded.base_path.as_path();
         let path = &directory_switch::resolve_and_clean_up(base_path)?;
         let volume = DataVolume::containing(base_path);

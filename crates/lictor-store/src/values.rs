@@ -126,7 +126,10 @@ impl RocksValueStore {
     pub(crate) fn open(&self, inventory: &Inventory) -> Result<(), StoreError> {
         self.next_id.store(inventory.next_id, Ordering::Relaxed);
         if let Some(cause) = self.fault(inventory) {
-            tracing::error!(cause, "stored values are missing; will fetch them from other servers");
+            tracing::error!(
+                cause,
+                "stored values are missing; will fetch them from other servers"
+            );
             self.was_incomplete.store(true, Ordering::Relaxed);
         }
         if inventory.exists {
@@ -223,7 +226,13 @@ impl ValueStore for RocksValueStore {
             Some(database) => database.get(key, cache),
             None => Ok(None),
         };
-        let missing = || ValueError::Corrupt(format!("value {} is missing from {}", stub.id, self.path.display()));
+        let missing = || {
+            ValueError::Corrupt(format!(
+                "value {} is missing from {}",
+                stub.id,
+                self.path.display()
+            ))
+        };
         let value = found.and_then(|value| value.ok_or_else(missing));
         if value.is_err() {
             self.read_errors.fetch_add(1, Ordering::Relaxed);

@@ -154,7 +154,9 @@ impl DataDir {
             }
         }
         Ok(missing.map(|(index, name)| {
-            format!("the restore at index {index} needs the file {name}; copy the restored snapshot file there")
+            format!(
+                "the restore at index {index} needs the file {name}; copy the restored snapshot file there"
+            )
         }))
     }
 

@@ -1,5 +1,6 @@
 //! An in-memory S3-compatible object store on loopback. Like a real one, it verifies signatures (AWS
-//! Signature Version 4, in the query string), checksums and the parts of multipart uploads.
+//! Signature Version 4), checksums and the parts of multipart uploads. It also acts as the metadata service of an EC2
+//! instance with a role.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,6 +17,9 @@ use ring::{digest, hmac};
 
 /// Keys per list page. Kept small to exercise pagination.
 const PAGE_SIZE: usize = 2;
+/// The access key ID of the role, which is valid only with [`ROLE_TOKEN`].
+const ROLE_KEY_ID: &str = "ASIALICTOR";
+const ROLE_TOKEN: &str = "session/token";
 
 /// An in-memory S3-compatible object store.
 #[derive(Debug)]
@@ -82,6 +86,16 @@ impl FakeS3 {
         ]
     }
 
+    /// Like [`Self::env`], but the credentials are available only from the instance metadata service.
+    pub fn instance_role_env(&self) -> [(&'static str, String); 3] {
+        let [.., region, endpoint] = self.env();
+        [
+            ("AWS_EC2_METADATA_SERVICE_ENDPOINT", endpoint.1.clone()),
+            region,
+            endpoint,
+        ]
+    }
+
     /// Returns the keys of all objects.
     pub fn keys(&self) -> Vec<String> {
         lock(&self.contents).objects.keys().cloned().collect()
@@ -101,6 +115,7 @@ fn serve(stream: &TcpStream, contents: &Mutex<Contents>) -> Result<()> {
     let mut reader = BufReader::new(stream);
     while let Some(request) = Request::read(&mut reader)? {
         let response = match request.verify() {
+            _ if request.path.starts_with("/latest/") => request.instance_metadata(),
             Ok(()) => request
                 .handle(&mut lock(contents))
                 .unwrap_or_else(|error| error_response(400, &error.to_string())),
@@ -165,11 +180,21 @@ impl Request {
 
     /// Verifies the request's access key ID, signature and body checksum.
     fn verify(&self) -> std::result::Result<(), S3Response> {
-        let credential = self.query.get("X-Amz-Credential").cloned().unwrap_or_default();
-        if !credential.starts_with(&format!("{}%2F", FakeS3::KEY_ID)) {
+        let has_token = self
+            .headers
+            .get("x-amz-security-token")
+            .is_some_and(|token| token == ROLE_TOKEN);
+        let key_id = if has_token { ROLE_KEY_ID } else { FakeS3::KEY_ID };
+        if !self
+            .authorization("Credential")
+            .is_ok_and(|found| found.starts_with(&format!("{key_id}/")))
+        {
             return Err(error_response(403, "InvalidAccessKeyId"));
         }
-        if self.signature().ok().as_ref() != self.query.get("X-Amz-Signature") {
+        if !self.signature().is_ok_and(|expected| {
+            self.authorization("Signature")
+                .is_ok_and(|found| found == expected)
+        }) {
             return Err(error_response(403, "SignatureDoesNotMatch"));
         }
         let has_md5 = self.headers.get("content-md5") == Some(&STANDARD.encode(Md5::digest(&self.body)));
@@ -179,30 +204,70 @@ impl Request {
         Ok(())
     }
 
+    /// Responds like version 2 of the instance metadata service.
+    fn instance_metadata(&self) -> S3Response {
+        let has_token = self
+            .headers
+            .get("x-aws-ec2-metadata-token")
+            .is_some_and(|token| token == "imds");
+        let body = match self
+            .path
+            .strip_prefix("/latest/meta-data/iam/security-credentials/")
+        {
+            None => "imds".to_owned(),
+            Some(_) if !has_token => return error_response(401, "Unauthorized"),
+            Some("") => "backup-role".to_owned(),
+            Some(_) => format!(
+                r#"{{"AccessKeyId":"{ROLE_KEY_ID}","SecretAccessKey":"{}","Token":"{ROLE_TOKEN}"}}"#,
+                FakeS3::SECRET
+            ),
+        };
+        (200, String::new(), body.into_bytes())
+    }
+
+    /// Returns a field of the `Authorization` header.
+    fn authorization(&self, name: &str) -> Result<&str> {
+        let header = self
+            .headers
+            .get("authorization")
+            .context("the request is not signed")?;
+        let mut fields = header.split([' ', ',']);
+        fields
+            .find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+            .context("a signature field is missing")
+    }
+
     /// Computes the expected signature of the request.
     fn signature(&self) -> Result<String> {
-        let value = |name| {
-            self.query
-                .get(name)
-                .context("a signature query parameter is missing")
-        };
-        let (date, signed) = (value("X-Amz-Date")?, value("X-Amz-SignedHeaders")?);
-        let scope = value("X-Amz-Credential")?.replace("%2F", "/");
-        let (_, scope) = scope.split_once('/').context("X-Amz-Credential has no scope")?;
+        let header = |name| self.headers.get(name).context("a signed header is missing");
+        let (date, signed) = (header("x-amz-date")?, self.authorization("SignedHeaders")?);
+        let (_, scope) = self
+            .authorization("Credential")?
+            .split_once('/')
+            .context("the credential has no scope")?;
+        let mut required = self
+            .headers
+            .keys()
+            .filter(|name| name.starts_with("x-amz-") || *name == "host");
+        ensure!(
+            required.all(|name| signed.split(';').any(|signed| signed == name)),
+            "a header is not signed"
+        );
         ensure!(
             scope.ends_with(&format!("/{}/s3/aws4_request", FakeS3::REGION)),
             "the request is signed for another region"
         );
         let mut canonical = format!("{}\n{}\n", self.method, self.path);
-        let query = self.query.iter().filter(|(name, _)| *name != "X-Amz-Signature");
-        let query: Vec<_> = query.map(|(name, value)| format!("{name}={value}")).collect();
+        let query: Vec<_> = self
+            .query
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
         canonical.push_str(&query.join("&"));
-        let signed = signed.replace("%3B", ";");
         for name in signed.split(';') {
-            let value = self.headers.get(name).context("a signed header is missing")?;
-            write!(canonical, "\n{name}:{value}")?;
+            write!(canonical, "\n{name}:{}", header(name)?)?;
         }
-        write!(canonical, "\n\n{signed}\nUNSIGNED-PAYLOAD")?;
+        write!(canonical, "\n\n{signed}\n{}", header("x-amz-content-sha256")?)?;
         let hash = hex(digest::digest(&digest::SHA256, canonical.as_bytes()).as_ref());
         let to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{hash}");
         let mut key = format!("AWS4{}", FakeS3::SECRET).into_bytes();

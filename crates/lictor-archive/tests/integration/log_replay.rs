@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use lictor_archive::backup_log::{BackupLogPosition, MAGIC, RESOLUTION_MS};
 use lictor_archive::{
-    ReplayError, RestorePoint, RestoreTarget, SnapshotMetadata, SnapshotWriter, read,
-    replay,
+    ReplayError, RestorePoint, RestoreTarget, SnapshotMetadata, SnapshotWriter, read, replay,
 };
 use lictor_proto::v1::{KvSet, Restore};
 use lictor_proto::{Command, LogIndex, Term};
@@ -200,7 +199,12 @@ fn replay_stops_at_a_restore_entry() {
 
 /// Returns a log from index 20. `Ok` stands for the time of an entry, and `Err` for that of a marker.
 fn timed_log(term: u64, header_ms: u64, records: &[Result<u64, u64>]) -> Vec<u8> {
-    let mut position = BackupLogPosition { index: LogIndex(20), term: Term(term), offset: 0, checksum: 0 };
+    let mut position = BackupLogPosition {
+        index: LogIndex(20),
+        term: Term(term),
+        offset: 0,
+        checksum: 0,
+    };
     let mut log = MAGIC.to_vec();
     position.write_marker(header_ms, &mut log);
     for record in records {
@@ -216,7 +220,15 @@ fn timed_log(term: u64, header_ms: u64, records: &[Result<u64, u64>]) -> Vec<u8>
 #[test]
 fn time_is_restored_only_within_the_resolution_of_a_marker() {
     // Entries 21 and 24 are empty. The server stalled from 1,000 to 4,000, and again before 9,000.
-    let records = [Ok(900), Err(1000), Ok(4000), Ok(4000), Err(3990), Ok(9000), Err(8990)];
+    let records = [
+        Ok(900),
+        Err(1000),
+        Ok(4000),
+        Ok(4000),
+        Err(3990),
+        Ok(9000),
+        Err(8990),
+    ];
     let segments = [timed_log(1, 200, &records)];
     let index = |target| restore(&archive(20), &segments, target).map(|(_, restored_at)| restored_at.index);
 
@@ -224,26 +236,41 @@ fn time_is_restored_only_within_the_resolution_of_a_marker() {
         let Err(ReplayError::UncertainTime(from, to)) = index(RestoreTarget::Time(time_ms)) else {
             panic!("the restore to {time_ms} should fail");
         };
-        assert_eq!([from.index, from.time_ms, to.index, to.time_ms], [21, 1000, 23, 4000]);
+        assert_eq!(
+            [from.index, from.time_ms, to.index, to.time_ms],
+            [21, 1000, 23, 4000]
+        );
     }
     assert_eq!(index(RestoreTarget::Index(22)).unwrap(), 22);
     for (time_ms, expected) in [(1000 + RESOLUTION_MS, 21), (4000, 24), (6000, 24), (9000, 24)] {
-        assert_eq!(index(RestoreTarget::Time(time_ms)).unwrap(), expected, "{time_ms}");
+        assert_eq!(
+            index(RestoreTarget::Time(time_ms)).unwrap(),
+            expected,
+            "{time_ms}"
+        );
     }
 }
 
 #[test]
 fn header_and_late_entries_prove_no_time() {
     let error = |log: Vec<u8>, time_ms| {
-        restore(&archive(20), &[log], RestoreTarget::Time(time_ms)).map(|_| ()).unwrap_err()
+        restore(&archive(20), &[log], RestoreTarget::Time(time_ms))
+            .map(|_| ())
+            .unwrap_err()
     };
 
     let after_header = error(timed_log(1, 1000, &[Ok(1100), Ok(1100)]), 1050);
     // The server paused between its read barrier and the reading of its clock.
     let after_pause = error(timed_log(1, 1000, &[Ok(4000), Ok(4000), Err(1000)]), 4000);
 
-    assert!(matches!(after_header, ReplayError::UncertainTime(..)), "{after_header}");
-    assert!(matches!(after_pause, ReplayError::UncertainTime(..)), "{after_pause}");
+    assert!(
+        matches!(after_header, ReplayError::UncertainTime(..)),
+        "{after_header}"
+    );
+    assert!(
+        matches!(after_pause, ReplayError::UncertainTime(..)),
+        "{after_pause}"
+    );
 }
 
 #[test]

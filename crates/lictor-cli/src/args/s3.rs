@@ -23,7 +23,8 @@ pub(crate) struct StoreArgs {
     #[arg(long = "aws-s3-force-path-style")]
     #[serde(rename = "s3_force_path_style")]
     pub(crate) path_style: Option<bool>,
-    /// AWS access key ID. Default: `AWS_ACCESS_KEY_ID`.
+    /// AWS access key ID. Default: `AWS_ACCESS_KEY_ID`, the shared credentials file, or the role of the container or
+    /// instance.
     #[arg(long = "aws-access-key-id", value_name = "ID")]
     pub(crate) access_key_id: Option<String>,
     /// AWS secret access key. Default: `AWS_SECRET_ACCESS_KEY`, which is safer because other users can see

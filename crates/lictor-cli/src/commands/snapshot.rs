@@ -96,7 +96,11 @@ async fn download(client: &mut Client, file: &str, ui: &Ui<'_>) -> Result<(TempS
     let (chunk_tx, chunk_rx) = mpsc::channel(VERIFY_QUEUE_CAPACITY);
     let verified = tokio::task::spawn_blocking(|| verify(ChunkReader(chunk_rx, Bytes::new())));
     let stalled = |_| CommandError("Error saving snapshot: the server has stopped sending it".to_owned());
-    while let Some(chunk) = timeout(DOWNLOAD_IDLE_TIMEOUT, stream.next()).await.map_err(stalled)?.map_err(failed)? {
+    while let Some(chunk) = timeout(DOWNLOAD_IDLE_TIMEOUT, stream.next())
+        .await
+        .map_err(stalled)?
+        .map_err(failed)?
+    {
         out.write_all(&chunk)
             .await
             .map_err(|error| write_failed(&error))?;
@@ -227,9 +231,7 @@ fn datacenter(agent_self: &[u8]) -> Option<String> {
 async fn restore(args: RestoreArgs, ui: &mut Ui<'_>) -> CommandResult {
     let file = match &args.at {
         None => open(&args.file, args.store, ui).await?,
-        Some(at) => {
-            point_in_time::build_snapshot(at, file_argument(&args.file)?, args.store, ui).await?
-        }
+        Some(at) => point_in_time::build_snapshot(at, file_argument(&args.file)?, args.store, ui).await?,
     };
     let mut client = ui.client(&args.client)?;
     let failed = |error: &dyn std::fmt::Display| CommandError(format!("Error restoring snapshot: {error}"));

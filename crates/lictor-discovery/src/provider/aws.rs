@@ -2,16 +2,14 @@
 
 use std::net::IpAddr;
 
+use lictor_outbound::aws::{Credentials, find_credentials, find_region, service_url, sign};
+use lictor_outbound::{CloudRequest, Context as _};
 use reqwest::Method;
 use roxmltree::{Document, Node};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::aws_credentials::{self, Credentials};
-use super::aws_signature::sign;
-use super::http::HttpRequest;
 use super::{Environment, PAGES_MAX, Provider, Result, elements, fail, text};
-use crate::error::Context as _;
 
 /// The number of tasks that one `DescribeTasks` request may name.
 const TASKS_PER_REQUEST: usize = 100;
@@ -20,11 +18,21 @@ pub(super) async fn addresses(provider: &Provider, environment: &Environment) ->
     // As in Consul, an unknown `service` or `addr_type` selects the default.
     let is_ecs = provider.get("service") == Some("ecs");
     let service = if is_ecs { "ecs" } else { "ec2" };
-    let region = aws_credentials::region(provider, environment).await?;
+    let region = match provider.get("region") {
+        Some(region) => region.to_owned(),
+        None => find_region(environment)
+            .await
+            .failed_to("read the AWS region from the metadata service (set region=)")?,
+    };
+    let names = ["access_key_id", "secret_access_key", "session_token"];
+    let credentials = match Credentials::read(names, |name| provider.get(name)) {
+        Some(configured) => configured,
+        None => find_credentials(environment, &region).await?,
+    };
     let endpoint = provider.get("endpoint").map(str::to_owned);
     let api = Api {
-        url: endpoint.unwrap_or_else(|| aws_credentials::service_url(service, &region)),
-        credentials: aws_credentials::find(provider, environment, &region).await?,
+        url: endpoint.unwrap_or_else(|| service_url(service, &region)),
+        credentials,
         scope: (&region, service),
         tag_key: provider.get("tag_key").unwrap_or_default(),
         tag_value: provider.get("tag_value").unwrap_or_default(),
@@ -46,7 +54,7 @@ struct Api<'a> {
 }
 
 impl Api<'_> {
-    fn signed(&self, mut request: HttpRequest) -> HttpRequest {
+    fn signed(&self, mut request: CloudRequest) -> CloudRequest {
         sign(
             &mut request,
             &self.credentials,
@@ -76,7 +84,7 @@ impl Api<'_> {
             ];
             parameters.extend(next_token.as_deref().map(|token| ("NextToken", token)));
             let response = self
-                .signed(HttpRequest::form(&self.url, &parameters)?)
+                .signed(CloudRequest::form(&self.url, &parameters)?)
                 .send()
                 .await?;
             let page = Document::parse(&response).failed_to("parse the response")?;
@@ -138,7 +146,7 @@ impl Api<'_> {
     }
 
     async fn call_ecs(&self, action: &str, input: &Value) -> Result<Value> {
-        let request = HttpRequest {
+        let request = CloudRequest {
             headers: vec![
                 ("content-type", "application/x-amz-json-1.1".to_owned()),
                 (
@@ -147,7 +155,7 @@ impl Api<'_> {
                 ),
             ],
             body: input.to_string(),
-            ..HttpRequest::new(Method::POST, &self.url)?
+            ..CloudRequest::new(Method::POST, &self.url)?
         };
         self.signed(request).json().await
     }

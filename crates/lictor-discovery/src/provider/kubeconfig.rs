@@ -6,16 +6,14 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use lictor_outbound::TlsOptions;
+use lictor_outbound::{CloudRequest, Context as _, LookupError, TlsOptions, read_file};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use serde_json::{Value, json};
 
-use super::http::HttpRequest;
-use super::{Environment, Result, elements, fail, read_file, text, yaml};
-use crate::error::{Context as _, LookupError};
+use super::{Environment, Result, elements, fail, text, yaml};
 
 pub(super) struct ApiServer {
     pub(super) url: String,
@@ -40,7 +38,7 @@ impl ApiServer {
         }
     }
 
-    pub(super) fn authenticate(&self, request: &mut HttpRequest) {
+    pub(super) fn authenticate(&self, request: &mut CloudRequest) {
         request.tls.clone_from(&self.tls);
         if !self.token.is_empty() {
             request

@@ -2,13 +2,12 @@
 
 use std::net::SocketAddr;
 
+use lictor_outbound::{CloudRequest, Context as _, encode_query, escape};
 use reqwest::Method;
 use serde_json::Value;
 
-use super::http::{HttpRequest, encode_query, escape};
 use super::kubeconfig::ApiServer;
 use super::{Environment, PAGES_MAX, Provider, Result, elements, fail, text};
-use crate::error::Context as _;
 use crate::go_string::parse_int;
 
 /// The annotation with the name or the number of the port to join.
@@ -45,7 +44,7 @@ pub(super) async fn addresses(
             "{}/api/v1/namespaces/{namespace}/pods?{query}",
             server.url.trim_end_matches('/')
         );
-        let mut request = HttpRequest::new(Method::GET, &url)?;
+        let mut request = CloudRequest::new(Method::GET, &url)?;
         server.authenticate(&mut request);
         let page = request.json().await.failed_to("list Kubernetes pods")?;
         found.extend(

@@ -8,8 +8,6 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::aws_credentials::Credentials;
-use super::http::HttpRequest;
 use super::*;
 
 /// A fake API, and a home directory for the files with credentials.
@@ -224,25 +222,6 @@ async fn kubeconfig_tokens_come_from_files_and_plugins_and_stay_out_of_errors() 
     assert!(
         error.contains(".kube/config") && error.contains("KUBERNETES_SERVICE_HOST"),
         "{error}"
-    );
-}
-
-/// Uses the case `post-x-www-form-urlencoded` of the test suite that AWS publishes.
-#[test]
-fn signature_matches_the_published_example() {
-    let mut request = HttpRequest::form("example.amazonaws.com", &[("Param1", "value1")]).unwrap();
-    let credentials = Credentials {
-        access_key_id: "AKIDEXAMPLE".to_owned(),
-        secret_access_key: "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_owned(),
-        session_token: None,
-    };
-    let now = time::OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
-    aws_signature::sign(&mut request, &credentials, ("us-east-1", "service"), now);
-
-    assert_eq!(
-        request.headers.last().unwrap().1,
-        "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/service/aws4_request, \
-         SignedHeaders=content-type;host;x-amz-date, Signature=ff11897932ad3f4e8b18135d722051e5ac45fc38421b1da7b9d196a0fe09473a"
     );
 }
 

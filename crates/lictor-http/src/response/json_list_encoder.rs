@@ -198,7 +198,11 @@ impl ListWriter {
 
     /// Appends an entry like [`Self::entry`], and passes the value of `row` to `write`, or an empty one without a row.
     /// If the value is on disk, the list pauses until it has been read.
-    pub(crate) async fn entry_with_value(&mut self, row: Option<&KvRow>, write: impl FnOnce(&mut Vec<u8>, &[u8])) {
+    pub(crate) async fn entry_with_value(
+        &mut self,
+        row: Option<&KvRow>,
+        write: impl FnOnce(&mut Vec<u8>, &[u8]),
+    ) {
         let Some(row) = row else {
             return self.entry(|out| write(out, &[])).await;
         };

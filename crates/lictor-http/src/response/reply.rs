@@ -219,7 +219,8 @@ impl Reply {
         match &self.payload {
             Payload::Unread(unread) => {
                 let loaded = values.read(&unread.row, CachePolicy::Fill).await?;
-                self.payload = (unread.render)(&unread.row, ValueBytes::Shared(Bytes::clone(&loaded))).payload;
+                self.payload =
+                    (unread.render)(&unread.row, ValueBytes::Shared(Bytes::clone(&loaded))).payload;
             }
             Payload::List(list, _) => {
                 let list = list.lock().take();

@@ -66,16 +66,9 @@ impl ValueReader {
     /// # Errors
     ///
     /// Returns an error if the value is unreadable on all servers, or the server is shutting down. Later calls try again.
-    pub(crate) async fn read(
-        &self,
-        row: &KvRow,
-        cache: CachePolicy,
-    ) -> Result<LoadedValue, ValueError> {
+    pub(crate) async fn read(&self, row: &KvRow, cache: CachePolicy) -> Result<LoadedValue, ValueError> {
         let read = self.join(row.large_value().and_then(LargeValue::stub));
-        let result = read
-            .result
-            .get_or_init(|| self.read_from_disk(row, cache))
-            .await;
+        let result = read.result.get_or_init(|| self.read_from_disk(row, cache)).await;
         let bytes = result.as_ref().map_err(Clone::clone)?.0.clone();
         Ok(LoadedValue { bytes, _read: read })
     }

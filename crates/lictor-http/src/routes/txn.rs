@@ -167,7 +167,10 @@ async fn applied_reply(ctx: &RequestContext, outcome: TxnOutcome) -> Result<Repl
     let reply = ctx.api.read_values(write_reply(outcome), ctx.authz()).await?;
     if reply.is_streamed_list() {
         // An aborted body could not tell the client that the transaction was applied, so check the values first.
-        for row in rows.iter().filter(|row| row.large_value().is_some_and(|value| !value.is_in_memory())) {
+        for row in rows
+            .iter()
+            .filter(|row| row.large_value().is_some_and(|value| !value.is_in_memory()))
+        {
             ctx.api
                 .writer_pool
                 .values()
@@ -311,8 +314,10 @@ fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
         let tail = [&b"],\"Errors\":null"[..], end].concat();
         return json_list_encoder::embedded_json_array(head, tail, async move |mut out: ListWriter| {
             for result in &outcome.results {
-                out.entry_with_value(result.row_with_value(), |text, value| push_result(text, result, value))
-                    .await;
+                out.entry_with_value(result.row_with_value(), |text, value| {
+                    push_result(text, result, value)
+                })
+                .await;
             }
             out
         });

@@ -604,7 +604,10 @@ mod tests {
         let write = apply_set(&mut state, 2);
 
         let row = state.kv_get(b"key").unwrap();
-        assert_eq!((&*row.read_or_repair(None).unwrap(), row.modify_index()), (&b"value"[..], 1));
+        assert_eq!(
+            (&*row.read_or_repair(None).unwrap(), row.modify_index()),
+            (&b"value"[..], 1)
+        );
         thread.inbox.push(write).unwrap();
         thread.step();
         thread.flush();

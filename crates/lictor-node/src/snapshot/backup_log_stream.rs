@@ -178,7 +178,11 @@ impl LogTails {
             self.reads.read(Consistency::Default).await.ok()?;
             let index = status.applied_index();
             // The time is rounded up, so that it is not before the commit.
-            let sample = Sample { index, started_ms, ended_ms: now_ms() + 1 };
+            let sample = Sample {
+                index,
+                started_ms,
+                ended_ms: now_ms() + 1,
+            };
             let is_idle = sent.is_some_and(|(last, _)| last == index);
             if is_idle && sent.is_some_and(|(_, at)| started < at + MARKER_INTERVAL) {
                 unsent = Some(sample);
@@ -190,7 +194,11 @@ impl LogTails {
             }
             if is_idle {
                 // The first write after a pause gets an exact time. Later ones share a sample.
-                let _ = timeout_at(started + SAMPLE_INTERVAL, status.wait_applied(LogIndex(index.0 + 1))).await;
+                let _ = timeout_at(
+                    started + SAMPLE_INTERVAL,
+                    status.wait_applied(LogIndex(index.0 + 1)),
+                )
+                .await;
             } else {
                 sleep_until(started + SAMPLE_INTERVAL).await;
             }
@@ -215,7 +223,8 @@ impl LogTail {
             let read = move || tails.source.entries(next, LogIndex(sample.index.0 + 1));
             let entries = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
             for entry in entries.iter().take_while(|entry| !rebases_indexes(entry)) {
-                self.position.write_entry(entry.term, sample.ended_ms, data(entry), &mut records);
+                self.position
+                    .write_entry(entry.term, sample.ended_ms, data(entry), &mut records);
             }
         }
         if self.position.index < sample.index {

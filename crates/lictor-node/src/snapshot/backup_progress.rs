@@ -19,20 +19,25 @@ pub(crate) struct BackupProgress {
 
 impl BackupProgress {
     pub(crate) fn new(transport: &Arc<Transport>) -> Self {
-        Self { transport: Arc::clone(transport), restorable_ms: AtomicU64::new(0) }
+        Self {
+            transport: Arc::clone(transport),
+            restorable_ms: AtomicU64::new(0),
+        }
     }
 
     /// Records a report, and passes it to the other servers.
     pub(crate) fn report(&self, restorable_ms: u64) {
         let body = Bytes::copy_from_slice(&restorable_ms.to_be_bytes());
         self.handle_report(&body);
-        self.transport.send_to_all_servers(rpc_kind::BACKUP_PROGRESS, &body);
+        self.transport
+            .send_to_all_servers(rpc_kind::BACKUP_PROGRESS, &body);
     }
 
     /// Handles [`rpc_kind::BACKUP_PROGRESS`]. A time in the future would hide a later outage, so it counts as now.
     pub(crate) fn handle_report(&self, body: &[u8]) {
         let restorable_ms = body.try_into().map_or(0, u64::from_be_bytes);
-        self.restorable_ms.fetch_max(restorable_ms.min(now_ms()), Ordering::Relaxed);
+        self.restorable_ms
+            .fetch_max(restorable_ms.min(now_ms()), Ordering::Relaxed);
     }
 
     pub(crate) fn encode_metrics(&self, encoder: &mut MetricsEncoder) {

@@ -29,8 +29,8 @@ use prost::Message as _;
 
 use crate::published_state::Replica;
 use crate::published_state::value_loading::LOAD_RETRY_DELAY;
-use crate::transport::state_stream::{SnapshotThrottle, stream_state};
 use crate::transport::Transport;
+use crate::transport::state_stream::{SnapshotThrottle, stream_state};
 use crate::value_repair::ValueRepairer;
 
 /// A Raft snapshot that the leader retains for a follower: the follower's ID, the state and the encoded
@@ -48,7 +48,11 @@ pub(crate) struct RaftSnapshots {
 }
 
 impl RaftSnapshots {
-    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>, values: &Arc<ValueRepairer>) -> Arc<Self> {
+    pub(crate) fn new(
+        replica: &Arc<Replica>,
+        transport: &Arc<Transport>,
+        values: &Arc<ValueRepairer>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             replica: Arc::clone(replica),
             transport: Arc::clone(transport),
@@ -80,7 +84,11 @@ impl RaftSnapshots {
             .filter(|(to, ..)| *to == follower)?
             .clone();
         self.replica.notify(Event::SnapshotFetchStarted(snapshot_id));
-        Some((snapshot_id, state.with_value_repair(self.values.blocking()), members))
+        Some((
+            snapshot_id,
+            state.with_value_repair(self.values.blocking()),
+            members,
+        ))
     }
 
     /// Sends a lagging follower the Raft snapshot that the leader has retained in memory for it.

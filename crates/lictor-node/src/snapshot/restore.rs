@@ -193,7 +193,11 @@ impl Restorer {
     /// Creates a snapshot of the current state without blocking writes. May block the calling thread for a
     /// pass over all rows.
     pub(crate) fn save(&self) -> io::Result<SnapshotWriter> {
-        let state = Arc::new(self.replica.view().with_value_repair(self.proposer.values.blocking()));
+        let state = Arc::new(
+            self.replica
+                .view()
+                .with_value_repair(self.proposer.values.blocking()),
+        );
         let identity = &self.replica.identity;
         let server = SnapshotServer {
             suffrage: 0,

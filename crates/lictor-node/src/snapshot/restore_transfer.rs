@@ -353,7 +353,9 @@ impl Restorer {
                     "failed to fetch the snapshot file of a committed restore from any server; applying no entries \
                      until one provides it, or the others have a quorum without this server and can rebuild it"
                 );
-                self.replica.rebuild.request(RebuildReason::MissingRestoreFile(index));
+                self.replica
+                    .rebuild
+                    .request(RebuildReason::MissingRestoreFile(index));
             }
             tokio::time::sleep(FETCH_RETRY_DELAY).await;
         }

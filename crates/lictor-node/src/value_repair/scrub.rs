@@ -49,7 +49,11 @@ struct Scrubber {
 
 /// Runs the scrubber until the node stops. The first scrub starts at once.
 pub(crate) async fn run_scrubber(repairer: Weak<ValueRepairer>, settings: ScrubSettings) {
-    let running = || repairer.upgrade().filter(|it| !it.replica.raft_status.is_stopping());
+    let running = || {
+        repairer
+            .upgrade()
+            .filter(|it| !it.replica.raft_status.is_stopping())
+    };
     if let Some(repairer) = running() {
         repairer.scrub.lock().is_enabled = settings.bytes_per_second > 0;
         if (repairer.replica.value_store.get()).is_some_and(|store| store.stats().was_incomplete) {
@@ -95,7 +99,8 @@ impl Scrubber {
 
     fn start_if_due(&mut self, repairer: &ValueRepairer) {
         let is_urgent = repairer.has_new_finding.swap(false, Ordering::Relaxed) && !self.is_urgent;
-        let is_due = self.cursor.is_none() && self.started.is_none_or(|at| now() - at >= self.settings.interval);
+        let is_due =
+            self.cursor.is_none() && self.started.is_none_or(|at| now() - at >= self.settings.interval);
         if self.settings.bytes_per_second > 0 && (is_urgent || is_due) {
             (self.cursor, self.is_urgent) = (Some(ScrubCursor::default()), is_urgent);
             (self.started, self.next_batch_at) = (Some(now()), now());
@@ -104,9 +109,14 @@ impl Scrubber {
 
     async fn scrub_batch(&mut self, repairer: &ValueRepairer) {
         let Some(cursor) = &self.cursor else { return };
-        let floor = if self.is_urgent { URGENT_BYTES_PER_SECOND } else { 1 };
+        let floor = if self.is_urgent {
+            URGENT_BYTES_PER_SECOND
+        } else {
+            1
+        };
         let rate = self.settings.bytes_per_second.max(floor);
-        let batch = (repairer.replica.view()).scrub_batch(cursor, BATCH_MAX_BYTES.min(rate / BATCHES_PER_SECOND));
+        let batch =
+            (repairer.replica.view()).scrub_batch(cursor, BATCH_MAX_BYTES.min(rate / BATCHES_PER_SECOND));
         let len_bytes = batch.rows.iter().map(|row| row.value().len() as u64).sum();
         repairer.check_and_repair(batch.rows).await;
         repairer.scrubbed_bytes.add(len_bytes);
@@ -124,10 +134,17 @@ impl Scrubber {
     async fn retry(&mut self, repairer: &ValueRepairer) {
         let mut failures = 0;
         while failures < RETRY_FAILURES_MAX {
-            let after = self.retried_through.take().map_or(Bound::Unbounded, Bound::Excluded);
-            let next = (repairer.findings.lock().range((after, Bound::Unbounded)).next()).map(|(id, _)| id.clone());
+            let after = self
+                .retried_through
+                .take()
+                .map_or(Bound::Unbounded, Bound::Excluded);
+            let next =
+                (repairer.findings.lock().range((after, Bound::Unbounded)).next()).map(|(id, _)| id.clone());
             let Some(id) = next else { return };
-            let rows = (repairer.replica.view()).rows_with_value(&id.key, id.len_bytes, &id.sha256).cloned().collect();
+            let rows = (repairer.replica.view())
+                .rows_with_value(&id.key, id.len_bytes, &id.sha256)
+                .cloned()
+                .collect();
             if repairer.check_and_repair(rows).await {
                 repairer.findings.lock().remove(&id);
             } else {
@@ -156,7 +173,8 @@ impl ValueRepairer {
         for (error, row) in failures {
             is_intact &= match error {
                 ValueError::Corrupt(cause) => {
-                    self.repair(&row, cause).await.is_ok() && !self.findings.lock().contains_key(&ValueId::of(&row))
+                    self.repair(&row, cause).await.is_ok()
+                        && !self.findings.lock().contains_key(&ValueId::of(&row))
                 }
                 _ => false,
             };

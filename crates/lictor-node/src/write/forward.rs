@@ -114,7 +114,10 @@ impl Proposer {
             let permit = Arc::clone(&self.result_reads).acquire_owned().await;
             let repair = self.values.blocking();
             // The thread owns the permit, because it keeps running if the request is cancelled.
-            let read = self.replica.clock.unblock(move || (outcome.to_message(Some(&repair)), permit));
+            let read = self
+                .replica
+                .clock
+                .unblock(move || (outcome.to_message(Some(&repair)), permit));
             let stopping = || ProposeError::ResultsUnavailable(ProposeError::Stopping.to_string());
             read.await.ok_or_else(stopping)?.0
         } else {

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use lictor_node::{RebuildReason, 
+use lictor_node::{
     AutopilotConfig, CheckpointError, CheckpointStore, Consistency, ConsistencyReport, Identity,
-    InitialState, Node, NodeOptions, ProposeError, WriteSet,
+    InitialState, Node, NodeOptions, ProposeError, RebuildReason, WriteSet,
 };
 use lictor_peer::{ClusterId, Limits, Peers, Security};
 use lictor_proto::v1::txn_op::Op;
@@ -738,7 +738,9 @@ async fn only_the_server_with_a_corrupt_state_requests_its_rebuild() {
         let report = check_consistency(&servers).await;
 
         assert_eq!(report.differing, [RaftId(1)]);
-        let reasons = servers.iter().map(|server| server.node.needs_rebuild().now_or_never());
+        let reasons = servers
+            .iter()
+            .map(|server| server.node.needs_rebuild().now_or_never());
         let expected = [Some(RebuildReason::StateMismatch(report.index)), None, None];
         assert_eq!(reasons.collect::<Vec<_>>(), expected);
         for server in servers {

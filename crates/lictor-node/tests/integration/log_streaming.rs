@@ -106,7 +106,10 @@ async fn times_bound_each_write_however_late_the_client_reads() {
         let record = records(&mut tail, &mut decoder, 1, true).await.remove(0);
         count = usize::try_from(record.position.index.0 - start.0).unwrap();
         if record.entry.is_some() {
-            assert!(record.time_ms > writes[count - 1].0, "the time precedes the write");
+            assert!(
+                record.time_ms > writes[count - 1].0,
+                "the time precedes the write"
+            );
         } else {
             let acknowledged_ms = writes.get(count).map_or(u64::MAX, |next| next.1);
             assert!(record.time_ms <= acknowledged_ms, "the marker misses a write");

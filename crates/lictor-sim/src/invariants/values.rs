@@ -34,7 +34,9 @@ pub(crate) fn check_values_at_rest(store: &MemValueStore, state: &State) -> Chec
         format!("the value store holds the values {stored:?} at rest, but the state refers to {referenced:?}")
     })?;
     let corrupt: Vec<_> = stored.into_iter().filter(|id| store.is_corrupt(*id)).collect();
-    ensure(corrupt.is_empty(), || format!("the corrupt values {corrupt:?} were not repaired"))
+    ensure(corrupt.is_empty(), || {
+        format!("the corrupt values {corrupt:?} were not repaired")
+    })
 }
 
 /// Checks the bytes that a store has for a value. A row keeps its value in the store for as long as it is held.
@@ -102,7 +104,12 @@ mod tests {
         store.corrupt(0);
         let stub = state.large_values().next().unwrap().stub().unwrap();
         store.repair(&stub, b"one").unwrap();
-        assert!(check_values_at_rest(&store, &state).unwrap_err().0.contains("not repaired"));
+        assert!(
+            check_values_at_rest(&store, &state)
+                .unwrap_err()
+                .0
+                .contains("not repaired")
+        );
         store.flush().unwrap();
         assert_eq!(check_values_at_rest(&store, &state), Ok(()));
 

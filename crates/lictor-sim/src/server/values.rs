@@ -10,7 +10,8 @@ use futures_util::future::BoxFuture;
 use lictor_node::ScrubSettings;
 use lictor_raft::SplitMix;
 use lictor_state::{
-    CachePolicy, KvRow, LARGE_VALUE_MIN_BYTES, MemValueStore, ScrubCursor, ValueError, ValueLoader, ValueStore, ValueStub,
+    CachePolicy, KvRow, LARGE_VALUE_MIN_BYTES, MemValueStore, ScrubCursor, ValueError, ValueLoader,
+    ValueStore, ValueStub,
 };
 use parking_lot::Mutex;
 
@@ -168,9 +169,15 @@ impl SimValueStore {
     }
 
     /// Attributes the reads of `task` to `reader`.
-    pub(super) fn polled_as<T: 'static>(self: &Arc<Self>, reader: Reader, mut task: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    pub(super) fn polled_as<T: 'static>(
+        self: &Arc<Self>,
+        reader: Reader,
+        mut task: BoxFuture<'static, T>,
+    ) -> BoxFuture<'static, T> {
         let store = Arc::clone(self);
-        Box::pin(poll_fn(move |context| store.read_as(reader, || task.as_mut().poll(context))))
+        Box::pin(poll_fn(move |context| {
+            store.read_as(reader, || task.as_mut().poll(context))
+        }))
     }
 
     /// Returns the time for which the next request waits for its values, if it is slow.

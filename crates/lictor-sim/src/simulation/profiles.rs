@@ -105,7 +105,10 @@ pub const PROFILES: &[Profile] = &[
             BACKGROUND,
             OUTAGES,
             DISK_FILLS,
-            &[SMALL_DISKS.at_start().in_percent_of_runs(20), CORRUPT_VALUES.every_ms(700)],
+            &[
+                SMALL_DISKS.at_start().in_percent_of_runs(20),
+                CORRUPT_VALUES.every_ms(700),
+            ],
         ],
     },
     Profile {

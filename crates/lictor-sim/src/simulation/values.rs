@@ -48,14 +48,27 @@ pub(super) const CORRUPT_VALUES: FaultKind = FaultKind::new("corrupt values", |w
     for id in ids {
         let others = world.servers.values().filter(|other| other.id != id);
         let copies: Vec<_> = others.map(SimServer::rows_with_intact_values).collect();
-        let Some(server) = world.servers.get(&id) else { continue };
+        let Some(server) = world.servers.get(&id) else {
+            continue;
+        };
         // Several versions of a key can share one stored value. Each of them needs a copy.
         let rows = server.rows_with_intact_values();
-        let same_version = |a: &KvRow, b: &KvRow| (a.key(), a.modify_index(), a.value()) == (b.key(), b.modify_index(), b.value());
+        let same_version = |a: &KvRow, b: &KvRow| {
+            (a.key(), a.modify_index(), a.value()) == (b.key(), b.modify_index(), b.value())
+        };
         let has_copy = |row: &KvRow| copies.iter().flatten().any(|copy| same_version(copy, row));
         for row in rows.iter().filter(|_| random.below(3) == 0) {
-            if rows.iter().filter(|other| other.value() == row.value()).all(has_copy) {
-                world.trace(|| format!("corrupting the value of {} on server {id}", row.key().escape_ascii()));
+            if rows
+                .iter()
+                .filter(|other| other.value() == row.value())
+                .all(has_copy)
+            {
+                world.trace(|| {
+                    format!(
+                        "corrupting the value of {} on server {id}",
+                        row.key().escape_ascii()
+                    )
+                });
                 server.corrupt_value(row);
                 world.stats.corrupted_values += 1;
             }

@@ -13,9 +13,7 @@ use lictor_proto::v1::{
 use prost::Message as _;
 
 use super::{ApplyError, Outcome, TxnError, TxnOutcome, TxnResult};
-use crate::{
-    KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason, Value, ValueError, ValueRepair,
-};
+use crate::{KvFields, KvRow, KvWriteDetails, QueueOutcome, RefusalReason, Value, ValueError, ValueRepair};
 
 impl Outcome {
     /// Converts this outcome to its protobuf message. This blocks if the results of a transaction have values that
@@ -113,11 +111,18 @@ impl TxnResult {
 /// Upper bound on the bytes that integers, tags and length prefixes add to one row or error.
 const OVERHEAD_BYTES: usize = 96;
 
-fn result_to_message(result: &TxnResult, repair: Option<&Arc<dyn ValueRepair>>) -> Result<TxnResultMessage, ValueError> {
+fn result_to_message(
+    result: &TxnResult,
+    repair: Option<&Arc<dyn ValueRepair>>,
+) -> Result<TxnResultMessage, ValueError> {
     let row = match result {
         TxnResult::Kv { row, with_value } => txn_result_message::Row::Kv(TxnKvMessage {
             key: row.key().to_vec().into(),
-            value: if *with_value { row.read_or_repair(repair)?.into_bytes() } else { Bytes::new() },
+            value: if *with_value {
+                row.read_or_repair(repair)?.into_bytes()
+            } else {
+                Bytes::new()
+            },
             flags: row.flags(),
             session: row.session().map(str::to_owned),
             create_index: row.create_index(),

@@ -163,7 +163,13 @@ fn kv_record_len(key: &[u8], row: &KvRow) -> usize {
 }
 
 /// Appends a KV row of `state`, encoded as a `SnapshotRow`. May block on the disk.
-fn put_kv_record(state: &State, table: Table, key: &[u8], row: &KvRow, records: &mut Vec<u8>) -> Result<(), ValueError> {
+fn put_kv_record(
+    state: &State,
+    table: Table,
+    key: &[u8],
+    row: &KvRow,
+    records: &mut Vec<u8>,
+) -> Result<(), ValueError> {
     records.push(TABLE_TAG);
     encode_varint(table.number().into(), records);
     records.push(KEY_TAG);

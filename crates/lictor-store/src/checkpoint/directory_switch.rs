@@ -68,7 +68,8 @@ fn resolve_without_pointer(base_path: &Path) -> Result<PathBuf, StoreError> {
         _ if dirs.is_empty() || dirs.iter().any(|dir| dir == base_path) => Ok(base_path.to_owned()),
         _ => Err(StoreError::Corrupt {
             path: pointer_path(base_path),
-            detail: "the file state.at is missing, and several directories may hold the current checkpoint".to_owned(),
+            detail: "the file state.at is missing, and several directories may hold the current checkpoint"
+                .to_owned(),
         }),
     }
 }

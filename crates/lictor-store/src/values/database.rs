@@ -8,8 +8,8 @@
 //! Iterating over the values would read every blob, so the `i` rows list their keys. One batch writes both rows.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use lictor_state::{CachePolicy, ValueError, ValueStub};
@@ -92,10 +92,7 @@ pub(super) struct Database {
 
 impl Database {
     /// Opens or creates the database.
-    pub(super) fn open(
-        path: &Path,
-        cache_bytes: usize,
-    ) -> Result<Self, ValueError> {
+    pub(super) fn open(path: &Path, cache_bytes: usize) -> Result<Self, ValueError> {
         let usage = DataVolume::containing(path).usage_or_unlimited();
         let memtable_bytes = usage.buffer_bytes(MEMTABLE_BYTES);
         // An LRU cache is split into shards that are too small for the largest values. An entry size of 0 makes

@@ -101,7 +101,10 @@ struct Server {
 
 impl Server {
     fn open(dir: &Path, options: ValueOptions) -> Self {
-        let (checkpoint, opened) = StateStore::read(&dir.join("state"), options).unwrap().open().unwrap();
+        let (checkpoint, opened) = StateStore::read(&dir.join("state"), options)
+            .unwrap()
+            .open()
+            .unwrap();
         let mut state = opened.state;
         state.set_large_value_min_bytes(options.value_min_bytes);
         Self { state, checkpoint }
@@ -298,11 +301,23 @@ fn missing_or_truncated_blob_file_is_found_at_startup_and_fails_only_its_values(
         let store = open(dir.path(), &stubs);
 
         assert!(store.stats().was_incomplete);
-        assert!(store.fault(&store.inspect(&stubs).unwrap()).unwrap().contains(cause));
-        assert!(matches!(store.get(&stubs[0], CachePolicy::Fill), Err(ValueError::Corrupt(_))));
+        assert!(
+            store
+                .fault(&store.inspect(&stubs).unwrap())
+                .unwrap()
+                .contains(cause)
+        );
+        assert!(matches!(
+            store.get(&stubs[0], CachePolicy::Fill),
+            Err(ValueError::Corrupt(_))
+        ));
         assert!(is_readable(&store, &stubs[1]));
         store.repair(&stubs[0], &value(0)).unwrap();
-        wait_until(|| store.inspect(&stubs).is_ok_and(|found| store.fault(&found).is_none()));
+        wait_until(|| {
+            store
+                .inspect(&stubs)
+                .is_ok_and(|found| store.fault(&found).is_none())
+        });
         assert!(is_readable(&store, &stubs[0]));
         assert!(is_readable(&store, &put_all(&store, 2..3)[0]));
     }

@@ -187,8 +187,7 @@ mod disk {
                 let is_initial_member = formed.coordinator != 0;
                 let initial = initial_state(raft, formed);
                 if is_initial_member {
-                    store
-                        .bootstrap(&initial.state, initial.membership.encode())?;
+                    store.bootstrap(&initial.state, initial.membership.encode())?;
                 }
                 initial
             };

@@ -350,7 +350,10 @@ impl ClusterChecker {
                 "The cluster will lose quorum if one more server fails. Run three or five healthy servers.";
             self.findings.add(Warning, text);
         }
-        Ok(health.servers.values().any(|server| server.disk_status.ends_with("full")))
+        Ok(health
+            .servers
+            .values()
+            .any(|server| server.disk_status.ends_with("full")))
     }
 
     /// Checks the state against the quotas that this server would enforce as the leader. Names the history if a quota

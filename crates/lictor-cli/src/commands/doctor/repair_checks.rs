@@ -41,7 +41,11 @@ struct CorruptKey {
 
 /// Reports corrupt values. Also reports the scrubs if the cluster `has_large_values`.
 pub(super) fn run_checks(servers: &[Server], has_large_values: bool, findings: &mut Findings) {
-    let reached = || servers.iter().filter_map(|server| Some((&server.node, server.values.as_ref()?)));
+    let reached = || {
+        servers
+            .iter()
+            .filter_map(|server| Some((&server.node, server.values.as_ref()?)))
+    };
     if let Some(count @ 1..) = reached().map(|(_, values)| values.lost).max() {
         let keys = reached().flat_map(|(_, values)| &values.keys);
         let text = format!(
@@ -56,7 +60,10 @@ pub(super) fn run_checks(servers: &[Server], has_large_values: bool, findings: &
             let text = format!(
                 "Server {node} has not yet repaired {}. It needs a running server with an intact copy, and free \
                  disk space.",
-                describe(values.corrupt - values.lost, values.keys.iter().filter(|key| !key.lost))
+                describe(
+                    values.corrupt - values.lost,
+                    values.keys.iter().filter(|key| !key.lost)
+                )
             );
             findings.add(Critical, text);
         }
@@ -78,7 +85,13 @@ pub(super) fn run_checks(servers: &[Server], has_large_values: bool, findings: &
         })
         .collect();
     if has_large_values {
-        findings.add(Note, format!("Last complete scrub of the values on disk: {}.", scrubs.join(", ")));
+        findings.add(
+            Note,
+            format!(
+                "Last complete scrub of the values on disk: {}.",
+                scrubs.join(", ")
+            ),
+        );
     }
 }
 
@@ -95,7 +108,10 @@ fn describe<'a>(count: u64, keys: impl Iterator<Item = &'a CorruptKey>) -> Strin
     match count - shown.len() as u64 {
         _ if shown.is_empty() => values,
         0 => format!("{values} ({})", shown.join(", ")),
-        more => format!("{values} ({}, and {more} more; see /v1/operator/values)", shown.join(", ")),
+        more => format!(
+            "{values} ({}, and {more} more; see /v1/operator/values)",
+            shown.join(", ")
+        ),
     }
 }
 
@@ -106,13 +122,22 @@ mod tests {
     use super::*;
 
     fn check(servers: Value, has_large_values: bool) -> Vec<String> {
-        let (servers, mut findings): (Vec<Server>, _) = (serde_json::from_value(servers).unwrap(), Findings::default());
+        let (servers, mut findings): (Vec<Server>, _) =
+            (serde_json::from_value(servers).unwrap(), Findings::default());
         run_checks(&servers, has_large_values, &mut findings);
-        let lines = findings.0.iter().map(|it| format!("{:?} {}", it.severity, it.text));
+        let lines = findings
+            .0
+            .iter()
+            .map(|it| format!("{:?} {}", it.severity, it.text));
         lines.collect()
     }
 
-    fn server(node: &str, age: Option<u64>, (repaired, corrupt, lost): (u64, u64, u64), keys: &[Value]) -> Value {
+    fn server(
+        node: &str,
+        age: Option<u64>,
+        (repaired, corrupt, lost): (u64, u64, u64),
+        keys: &[Value],
+    ) -> Value {
         let values = json!({
             "ScrubEnabled": true, "ScrubAgeSeconds": age, "Repaired": repaired, "Corrupt": corrupt, "Lost": lost,
             "Keys": keys,
@@ -144,7 +169,12 @@ mod tests {
         let lost = [key("x", false, true), key("y", true, true)];
         let servers = json!([
             server("a", None, (0, 3, 3), &lost),
-            server("b", None, (1, 2, 1), &[key("x", false, true), key("z", false, false)]),
+            server(
+                "b",
+                None,
+                (1, 2, 1),
+                &[key("x", false, true), key("z", false, false)]
+            ),
         ]);
 
         let found = check(servers, false);

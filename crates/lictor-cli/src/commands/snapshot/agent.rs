@@ -90,7 +90,7 @@ impl SnapshotAgent {
     async fn run(&mut self, held: &mut Option<HeldLock>, ui: &mut Ui<'_>) -> CommandResult {
         let (client, key) = (self.client.with_new_connection(), self.settings.lock_key.clone());
         loop {
-            let log_ends = Instant::now() + LOG_WITHOUT_LOCK;
+            let mut log_ends = Instant::now() + LOG_WITHOUT_LOCK;
             let lock = loop {
                 let acquiring = HeldLock::acquire(&client, &key, "Lictor snapshot agent");
                 match self.continue_log_during(acquiring, Some(log_ends), ui).await? {
@@ -98,7 +98,9 @@ impl SnapshotAgent {
                     Err(failure) if failure.0.contains("response code: 403") => return Err(failure),
                     Err(failure) => ui.warn(failure.0)?,
                 }
-                self.continue_log_during(sleep(LOCK_RETRY_INTERVAL), Some(log_ends), ui).await?;
+                log_ends = Instant::now() + LOG_WITHOUT_LOCK;
+                self.continue_log_during(sleep(LOCK_RETRY_INTERVAL), Some(log_ends), ui)
+                    .await?;
             };
             ui.flush_line(format_args!("Acquired lock {key}; saving snapshots"))?;
             self.save_until_lost(lock, ui).await?;
@@ -143,7 +145,9 @@ impl SnapshotAgent {
             }
             match saved {
                 Ok(()) => (self.failures, last_warning) = (0, String::new()),
-                Err(failure) if self.fail_fast_until.is_some_and(|end| Instant::now() < end) => return Err(failure),
+                Err(failure) if self.fail_fast_until.is_some_and(|end| Instant::now() < end) => {
+                    return Err(failure);
+                }
                 Err(failure) if occasion == Occasion::NewLog && failure.0 == last_warning => {}
                 Err(failure) => {
                     ui.warn(&failure.0)?;
@@ -166,7 +170,12 @@ impl SnapshotAgent {
     }
 
     /// Writes the backup log until the next snapshot is needed. Returns `Break` if the lock is lost.
-    async fn wait(&mut self, due: Instant, lock: &HeldLock, ui: &mut Ui<'_>) -> Result<ControlFlow<(), Occasion>, CommandError> {
+    async fn wait(
+        &mut self,
+        due: Instant,
+        lock: &HeldLock,
+        ui: &mut Ui<'_>,
+    ) -> Result<ControlFlow<(), Occasion>, CommandError> {
         let since = Instant::now();
         loop {
             let needs_log = self.log.as_ref().is_some_and(|log| !log.is_active());
@@ -178,7 +187,10 @@ impl SnapshotAgent {
                 () = sleep(delay), if needs_log => return Ok(ControlFlow::Continue(Occasion::NewLog)),
                 failure = stream_log(&mut self.log) => failure,
             };
-            ui.warn(format_args!("{}; starting a new backup log with a new snapshot", failure.0))?;
+            ui.warn(format_args!(
+                "{}; starting a new backup log with a new snapshot",
+                failure.0
+            ))?;
             self.close_log(ui).await?;
             if since.elapsed() >= LOG_STABLE_AFTER {
                 self.log_restarts = 0;
@@ -241,9 +253,16 @@ impl SnapshotAgent {
 /// Returns the ID of the cluster, or an empty string if the server has no such endpoint.
 async fn cluster_id(client: &mut Client) -> Result<String, CommandError> {
     let failed = |reason: &dyn std::fmt::Display| CommandError(format!("Error saving snapshot: {reason}"));
-    let response = timeout(CLUSTER_ID_TIMEOUT, client.send(ApiRequest::get("operator/backup"))).await;
+    let response = timeout(
+        CLUSTER_ID_TIMEOUT,
+        client.send(ApiRequest::get("operator/backup")),
+    )
+    .await;
     let response = response.map_err(|_| failed(&"the server does not respond"))?;
-    let cluster: Value = response.map_err(|error| failed(&error))?.json().unwrap_or_default();
+    let cluster: Value = response
+        .map_err(|error| failed(&error))?
+        .json()
+        .unwrap_or_default();
     Ok(cluster["ClusterID"].as_str().unwrap_or_default().to_owned())
 }
 

@@ -152,7 +152,11 @@ impl BackupLogWriter {
     /// Returns an error if the snapshot's log starts after `index`, does not catch up in time, or cannot be
     /// written.
     pub(super) async fn snapshot_saved(&mut self, id: &BackupId, index: u64) -> Result<(), CommandError> {
-        if !self.logs.iter().any(|log| log.id == *id && log.start_index <= index) {
+        if !self
+            .logs
+            .iter()
+            .any(|log| log.id == *id && log.start_index <= index)
+        {
             let text = "Error writing the backup log: the snapshot is older than the first Raft log entry \
              streamed for the backup; run `lictor snapshot agent` without -stale";
             return Err(CommandError(text.to_owned()));
@@ -170,7 +174,9 @@ impl BackupLogWriter {
                     .to_owned(),
             ))
         };
-        timeout(CATCH_UP_TIMEOUT, catching_up).await.unwrap_or_else(timed_out)?;
+        timeout(CATCH_UP_TIMEOUT, catching_up)
+            .await
+            .unwrap_or_else(timed_out)?;
         self.close_logs(|log| log.id != *id).await?;
         for log in &mut self.logs {
             log.has_snapshot = true;
@@ -181,7 +187,9 @@ impl BackupLogWriter {
 
     /// Deletes the backup log of a snapshot that could not be saved. The previous snapshot's backup log continues.
     pub(super) async fn snapshot_failed(&mut self, id: &BackupId) {
-        let Some(at) = self.logs.iter().position(|log| log.id == *id) else { return };
+        let Some(at) = self.logs.iter().position(|log| log.id == *id) else {
+            return;
+        };
         for number in 1..=self.logs.remove(at).segment.number {
             // Retention deletes what remains.
             if self.storage.remove(&id.log_name(number)).await.is_err() {
@@ -205,7 +213,11 @@ impl BackupLogWriter {
         let stored = timeout(CLOSE_TIMEOUT, self.close_logs(|_| true)).await;
         (self.stream, self.last) = (None, None);
         self.logs.clear();
-        stored.unwrap_or_else(|_| Err(CommandError("Error storing the backup log: the upload timed out".to_owned())))
+        stored.unwrap_or_else(|_| {
+            Err(CommandError(
+                "Error storing the backup log: the upload timed out".to_owned(),
+            ))
+        })
     }
 
     async fn close_logs(&mut self, is_selected: impl Fn(&OpenLog) -> bool) -> Result<(), CommandError> {
@@ -221,7 +233,11 @@ impl BackupLogWriter {
     /// work.
     async fn step(&mut self) -> Result<(), CommandError> {
         if let Err(failure) = self.end_due_segments().await
-            && (!self.is_uploading() || self.logs.iter().any(|log| log.segment.started.elapsed() >= UPLOAD_RETRY_MAX_AGE))
+            && (!self.is_uploading()
+                || self
+                    .logs
+                    .iter()
+                    .any(|log| log.segment.started.elapsed() >= UPLOAD_RETRY_MAX_AGE))
         {
             return Err(failure);
         }
@@ -247,16 +263,26 @@ impl BackupLogWriter {
                 (self.stream, self.decoder, self.has_header) = (Some(stream), Decoder::default(), false);
                 return Ok(());
             }
-            Ok(Err(ClientError::Status { status: StatusCode::GONE, .. })) => {
+            Ok(Err(ClientError::Status {
+                status: StatusCode::GONE,
+                ..
+            })) => {
                 let text = "The server cannot resume the log stream from the last backed-up index";
                 return Err(CommandError(text.to_owned()));
             }
-            Ok(Err(error @ ClientError::Status { status: StatusCode::TOO_MANY_REQUESTS, .. })) => (error.to_string(), true),
+            Ok(Err(
+                error @ ClientError::Status {
+                    status: StatusCode::TOO_MANY_REQUESTS,
+                    ..
+                },
+            )) => (error.to_string(), true),
             Ok(Err(error)) => (error.to_string(), error.is_retryable()),
             Err(_) => ("the server does not respond".to_owned(), true),
         };
         if self.last.is_none() || !is_transient {
-            return Err(CommandError(format!("Error streaming the server's log: {reason}")));
+            return Err(CommandError(format!(
+                "Error streaming the server's log: {reason}"
+            )));
         }
         // This server or the next leader can resume the stream from the same index.
         sleep(RETRY_INTERVAL).await;
@@ -305,9 +331,19 @@ impl BackupLogWriter {
         let (Some(last), is_uploading) = (self.last, self.is_uploading()) else {
             return Ok(());
         };
-        for log in self.logs.iter_mut().filter(|log| log.segment.is_due(is_uploading)) {
+        for log in self
+            .logs
+            .iter_mut()
+            .filter(|log| log.segment.is_due(is_uploading))
+        {
             log.upload(&mut self.storage).await?;
-            log.segment = Segment::create(&self.storage, &self.scratch, &log.id, log.segment.number + 1, &last)?;
+            log.segment = Segment::create(
+                &self.storage,
+                &self.scratch,
+                &log.id,
+                log.segment.number + 1,
+                &last,
+            )?;
             if let Some(complete_ms) = last.complete_ms.filter(|_| log.has_snapshot) {
                 self.restorable_ms.send_replace(complete_ms);
             }
@@ -332,7 +368,9 @@ impl OpenLog {
     async fn upload(&self, storage: &mut SnapshotStorage) -> Result<(), CommandError> {
         if let SnapshotStorage::Bucket { bucket, prefix } = storage {
             let key = object_key(prefix, &self.id.log_name(self.segment.number));
-            bucket.put(&key, self.segment.file.try_clone()?, &ProgressBar::hidden()).await?;
+            bucket
+                .put(&key, self.segment.file.try_clone()?, &ProgressBar::hidden())
+                .await?;
         }
         Ok(())
     }
@@ -340,18 +378,34 @@ impl OpenLog {
 
 impl Segment {
     /// Creates a segment that continues from `last`.
-    fn create(storage: &SnapshotStorage, scratch: &Path, id: &BackupId, number: u32, last: &Progress) -> Result<Self, CommandError> {
+    fn create(
+        storage: &SnapshotStorage,
+        scratch: &Path,
+        id: &BackupId,
+        number: u32,
+        last: &Progress,
+    ) -> Result<Self, CommandError> {
         let file = if let SnapshotStorage::Directory(dir) = storage {
             let path = dir.join(id.log_name(number));
             // The log contains token secrets and values.
-            let created = File::options().write(true).create_new(true).mode(0o600).open(&path);
+            let created = File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&path);
             // As for a snapshot, the directory may be write-only or unable to fsync.
             let _ = lictor_fs::sync_parent(&path);
             created.map_err(|error| CommandError(format!("Error writing {}: {error}", path.display())))?
         } else {
             tempfile::tempfile_in(scratch).map_err(|error| scratch_error(scratch, &error))?
         };
-        let mut segment = Self { number, file, len_bytes: 0, started: Instant::now(), has_entries: false };
+        let mut segment = Self {
+            number,
+            file,
+            len_bytes: 0,
+            started: Instant::now(),
+            has_entries: false,
+        };
         // The latest marker follows the header, because it also holds for any later position.
         let mut start = MAGIC.to_vec();
         for time_ms in [last.committed_ms].into_iter().chain(last.complete_ms) {
@@ -368,7 +422,11 @@ impl Segment {
     }
 
     fn is_due(&self, is_uploading: bool) -> bool {
-        let max_age = if self.has_entries { SEGMENT_MAX_AGE } else { IDLE_SEGMENT_MAX_AGE };
+        let max_age = if self.has_entries {
+            SEGMENT_MAX_AGE
+        } else {
+            IDLE_SEGMENT_MAX_AGE
+        };
         self.len_bytes >= SEGMENT_MAX_BYTES || is_uploading && self.started.elapsed() >= max_age
     }
 }
@@ -378,7 +436,11 @@ async fn send_reports(mut client: Client, mut restorable_ms: watch::Receiver<u64
     while restorable_ms.changed().await.is_ok() {
         let report = json!({"RestorableUntilMs": *restorable_ms.borrow_and_update()}).to_string();
         // A lost report only lets the metric grow until the next one.
-        let _ = timeout(REPORT_INTERVAL, client.send(ApiRequest::put("operator/backup", report))).await;
+        let _ = timeout(
+            REPORT_INTERVAL,
+            client.send(ApiRequest::put("operator/backup", report)),
+        )
+        .await;
         sleep(REPORT_INTERVAL).await;
     }
 }

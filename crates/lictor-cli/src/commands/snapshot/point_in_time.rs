@@ -39,14 +39,23 @@ struct Backups {
 
 /// Builds a snapshot of the state at `at`, in a temporary file that is deleted when it is closed. `location` is a
 /// directory or an S3 prefix, or one snapshot in it.
-pub(super) async fn build_snapshot(at: &str, location: &str, store: StoreArgs, ui: &mut Ui<'_>) -> Result<File, CommandError> {
+pub(super) async fn build_snapshot(
+    at: &str,
+    location: &str,
+    store: StoreArgs,
+    ui: &mut Ui<'_>,
+) -> Result<File, CommandError> {
     let target = parse_restore_target(at)?;
     let (dir, name) = location.rsplit_once('/').unwrap_or((".", location));
     let (dir, only) = match BackupId::parse(name) {
         Some((id, "snap")) => (if dir.is_empty() { "/" } else { dir }, Some(id)),
         _ => (location, None),
     };
-    let Backups { mut storage, all, unsupported } = Backups::read(settings::parse_location(dir, store, ui.env)?, only).await?;
+    let Backups {
+        mut storage,
+        all,
+        unsupported,
+    } = Backups::read(settings::parse_location(dir, store, ui.env)?, only).await?;
     let candidates: Vec<_> = all.iter().filter(|backup| backup.covers(target)).collect();
     if let choices @ [_, _, ..] = &histories(&candidates, target, &mut storage).await?[..] {
         return Err(ambiguous_error(at, dir, choices));
@@ -57,9 +66,15 @@ pub(super) async fn build_snapshot(at: &str, location: &str, store: StoreArgs, u
         match backup.replay(target, &mut storage).await {
             Ok(Ok((writer, point))) => {
                 let is_mixed = all.iter().any(|other| other.cluster != backup.cluster);
-                let cluster = if is_mixed { format!(", from {}", backup.cluster_name()) } else { String::new() };
+                let cluster = if is_mixed {
+                    format!(", from {}", backup.cluster_name())
+                } else {
+                    String::new()
+                };
                 let (snapshot, point) = (&backup.snapshot, format_restore_point(point));
-                ui.flush_line(format_args!("Replayed the backup log of {snapshot} up to {point}{cluster}"))?;
+                ui.flush_line(format_args!(
+                    "Replayed the backup log of {snapshot} up to {point}{cluster}"
+                ))?;
                 return write_temporary_file(&writer).map_err(temporary_file_error);
             }
             Ok(Err(ReplayError::SnapshotTooNew(_))) => {}
@@ -87,20 +102,35 @@ impl Backups {
                 Ok(Some(header)) => point_of(&header),
                 Ok(None) => continue,
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    unsupported = Some(format!("Error reading {name}: {error}, or restore {snapshot} without -at"));
+                    unsupported = Some(format!(
+                        "Error reading {name}: {error}, or restore {snapshot} without -at"
+                    ));
                     continue;
                 }
                 Err(error) => return Err(read_error(name, &error)),
             };
             let last = end_of_log(&segments, &mut storage).await?.unwrap_or(first);
-            all.push(Backup { cluster: id.cluster, snapshot, segments, first, last });
+            all.push(Backup {
+                cluster: id.cluster,
+                snapshot,
+                segments,
+                first,
+                last,
+            });
         }
-        Ok(Self { storage, all, unsupported })
+        Ok(Self {
+            storage,
+            all,
+            unsupported,
+        })
     }
 }
 
 /// Returns the last index and the latest time of a log. The last segment is empty if the agent crashed as it began.
-async fn end_of_log(segments: &[String], storage: &mut SnapshotStorage) -> Result<Option<RestorePoint>, CommandError> {
+async fn end_of_log(
+    segments: &[String],
+    storage: &mut SnapshotStorage,
+) -> Result<Option<RestorePoint>, CommandError> {
     let mut last = None::<RestorePoint>;
     for name in segments.iter().rev() {
         for record in records(storage.fetch(name).await?) {
@@ -142,7 +172,9 @@ impl Backup {
     ) -> Result<Result<(SnapshotWriter, RestorePoint), ReplayError>, CommandError> {
         let source = storage.fetch(&self.snapshot).await?;
         // All log segments are read from one temporary file, so that there are few open files.
-        let (segments, lengths) = storage.fetch_all(self.segments.iter().map(String::as_str)).await?;
+        let (segments, lengths) = storage
+            .fetch_all(self.segments.iter().map(String::as_str))
+            .await?;
         let mut end = 0;
         let log = lengths.into_iter().map(|len| {
             (&segments).seek(io::SeekFrom::Start(end))?;
@@ -154,9 +186,14 @@ impl Backup {
     }
 
     /// Returns the position of the entry with the client-visible `index`.
-    async fn position(&self, index: u64, storage: &mut SnapshotStorage) -> Result<Option<BackupLogPosition>, CommandError> {
+    async fn position(
+        &self,
+        index: u64,
+        storage: &mut SnapshotStorage,
+    ) -> Result<Option<BackupLogPosition>, CommandError> {
         for name in &self.segments {
-            let mut positions = records(storage.fetch(name).await?).map_while(|record| Some(record.ok()?.position));
+            let mut positions =
+                records(storage.fetch(name).await?).map_while(|record| Some(record.ok()?.position));
             if let Some(position) = positions.find(|position| position.visible_index() == index) {
                 return Ok(Some(position));
             }
@@ -237,7 +274,11 @@ async fn explain_coverage(
             });
         }
         let coverage = describe_coverage(earlier.last().map(|backup| backup.last), after);
-        parts.push(if clusters.len() > 1 { format!("for {cluster}, {coverage}") } else { coverage });
+        parts.push(if clusters.len() > 1 {
+            format!("for {cluster}, {coverage}")
+        } else {
+            coverage
+        });
     }
     match unsupported {
         Some(text) if parts.is_empty() => CommandError(text),
@@ -262,7 +303,10 @@ fn temporary_file_error(error: io::Error) -> CommandError {
 }
 
 fn point_of(record: &Record) -> RestorePoint {
-    RestorePoint { index: record.position.visible_index(), time_ms: record.time_ms }
+    RestorePoint {
+        index: record.position.visible_index(),
+        time_ms: record.time_ms,
+    }
 }
 
 /// Parses the value of `-at`: an index or an RFC 3339 timestamp.
@@ -345,9 +389,6 @@ mod tests {
             describe_coverage(None, at(7))
                 .ends_with("the earliest restore point is index 7 at 2026-12-20T14:05:00Z")
         );
-        assert!(
-            describe_coverage(None, None)
-                .ends_with("snapshot agent -log)")
-        );
+        assert!(describe_coverage(None, None).ends_with("snapshot agent -log)"));
     }
 }

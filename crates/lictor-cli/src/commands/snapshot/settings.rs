@@ -138,7 +138,17 @@ fn s3_storage(
     store: StoreArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
 ) -> Result<SnapshotStorage, CommandError> {
-    let mut settings = s3_settings(store, env)?;
+    let has_key_flag = non_empty(store.access_key_id.clone()).is_some()
+        || store
+            .secret_access_key
+            .as_ref()
+            .is_some_and(|secret| !secret.0.is_empty());
+    let mut settings = s3_settings(store, env);
+    // Another source would silently act as another identity.
+    if has_key_flag && settings.credentials.is_none() {
+        let text = "Incomplete S3 credentials: set both -aws-access-key-id and -aws-secret-access-key, or their variables";
+        return Err(CommandError(text.to_owned()));
+    }
     settings.bucket = name;
     let header = |name, value: &str| (name, value.to_owned());
     if args.enable_kms == Some(true) {
@@ -179,14 +189,7 @@ pub(super) fn parse_location(
 }
 
 /// Resolves the S3 connection settings from flags and environment variables. The bucket name is left empty.
-///
-/// # Errors
-///
-/// Returns an error if no credentials are configured.
-pub(super) fn s3_settings(
-    args: StoreArgs,
-    env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<s3::S3Settings, CommandError> {
+fn s3_settings(args: StoreArgs, env: &dyn Fn(&str) -> Option<OsString>) -> s3::S3Settings {
     let var = |names: &[&str]| {
         let mut values = names.iter().filter_map(|name| env(name)?.into_string().ok());
         values.find(|value| !value.trim().is_empty())
@@ -194,26 +197,27 @@ pub(super) fn s3_settings(
     let aws = s3::AwsVariables::read(|name| var(&[name]));
     let secret = |flag: Option<Secret>, variable: Option<String>| {
         let flag = flag.filter(|secret| !secret.0.is_empty());
-        flag.or(variable.map(Secret))
+        flag.map(|secret| secret.0).or(variable)
     };
     let access_key_id = non_empty(args.access_key_id).or(aws.access_key_id);
     let secret_access_key = secret(args.secret_access_key, aws.secret_access_key);
-    let (Some(access_key_id), Some(secret_access_key)) = (access_key_id, secret_access_key) else {
-        let text = "Missing S3 credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or pass \
-         -aws-access-key-id and -aws-secret-access-key";
-        return Err(CommandError(text.to_owned()));
-    };
-    Ok(s3::S3Settings {
+    // A flag may supply a part of the credentials in the environment.
+    let credentials = access_key_id
+        .zip(secret_access_key)
+        .map(|(access_key_id, secret_access_key)| s3::Credentials {
+            access_key_id,
+            secret_access_key,
+            session_token: secret(args.session_token, aws.session_token),
+        });
+    s3::S3Settings {
         bucket: String::new(),
         region: non_empty(args.region).or(aws.region),
         endpoint: non_empty(args.endpoint)
             .or_else(|| var(&["AWS_S3_ENDPOINT", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"])),
-        access_key_id,
-        secret_access_key,
-        session_token: secret(args.session_token, aws.session_token),
+        credentials,
         path_style: args.path_style == Some(true),
         encryption: Vec::new(),
-    })
+    }
 }
 
 /// Treats an empty string as unset, as Consul's configuration files do.
@@ -405,11 +409,13 @@ mod tests {
     }
 
     #[test]
-    fn s3_requires_credentials_and_a_region_or_endpoint() {
+    fn s3_requires_a_region_or_endpoint_and_no_partial_credentials() {
         let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "s3cret")];
         let error_for = |line, env: &[_]| settings(line, &[], env).err().unwrap_or_default();
 
-        assert!(error_for("-aws-s3-bucket=b", &[]).starts_with("Missing S3 credentials"));
+        assert!(
+            error_for("-aws-s3-bucket=b -aws-access-key-id=id", &[]).starts_with("Incomplete S3 credentials")
+        );
         assert!(error_for("-aws-s3-bucket=b", &keys).contains("-aws-s3-region or AWS_REGION"));
         assert!(
             error_for("-aws-s3-bucket=b -log -interval=0", &keys)

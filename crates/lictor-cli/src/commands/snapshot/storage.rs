@@ -37,7 +37,11 @@ pub(super) struct BackupId {
 
 impl BackupId {
     pub(super) fn new(time_ns: u128, cluster_id: &str) -> Self {
-        let cluster = cluster_id.chars().filter(char::is_ascii_hexdigit).take(CLUSTER_CHARS).collect();
+        let cluster = cluster_id
+            .chars()
+            .filter(char::is_ascii_hexdigit)
+            .take(CLUSTER_CHARS)
+            .collect();
         Self { time_ns, cluster }
     }
 
@@ -275,7 +279,9 @@ pub(super) fn object_key(prefix: &str, name: &str) -> String {
 pub(super) fn group_by_id(names: Vec<String>) -> BTreeMap<BackupId, BackupFiles> {
     let mut backups = BTreeMap::<BackupId, BackupFiles>::new();
     for name in names {
-        let Some((id, rest)) = BackupId::parse(&name) else { continue };
+        let Some((id, rest)) = BackupId::parse(&name) else {
+            continue;
+        };
         if rest == "snap" {
             backups.entry(id).or_default().snapshot = Some(name);
         } else if let Some(Ok(segment)) = rest.strip_suffix(".log").map(str::parse) {

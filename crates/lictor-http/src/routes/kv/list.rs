@@ -93,8 +93,10 @@ impl KvList {
                     out.entry(|text| json::push_str(text, name)).await;
                 } else {
                     let with_value = !self.no_value && self.source != Source::Deleted;
-                    out.entry_with_value(with_value.then_some(row), |text, value| self.push(text, row, value, &state))
-                        .await;
+                    out.entry_with_value(with_value.then_some(row), |text, value| {
+                        self.push(text, row, value, &state)
+                    })
+                    .await;
                 }
             }
             out

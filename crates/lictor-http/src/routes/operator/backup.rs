@@ -26,12 +26,23 @@ pub(crate) async fn backup(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         ctx.authorize(Resource::Acl, Access::Write)?;
         // A server has no cluster ID until it has bootstrapped or joined.
         let has_cluster = !ctx.api.node.cluster_id().is_nil();
-        ctx.read_barrier(if has_cluster { consistency } else { Consistency::Default }).await?;
-        return Ok(Reply::json(&json!({"ClusterID": ctx.api.node.cluster_id().to_string()})));
+        ctx.read_barrier(if has_cluster {
+            consistency
+        } else {
+            Consistency::Default
+        })
+        .await?;
+        return Ok(Reply::json(
+            &json!({"ClusterID": ctx.api.node.cluster_id().to_string()}),
+        ));
     }
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let permit = ctx.permit(Resource::Acl)?;
-    let report: Report = json_decode::first(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
-    ctx.api.node.report_backup(&permit, report.restorable_until_ms).await?;
+    let report: Report =
+        json_decode::first(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    ctx.api
+        .node
+        .report_backup(&permit, report.restorable_until_ms)
+        .await?;
     Ok(Reply::bool(true))
 }

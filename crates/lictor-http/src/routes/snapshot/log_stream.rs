@@ -33,7 +33,10 @@ pub(super) async fn stream_log(ctx: &RequestContext) -> Result<Reply, ApiError> 
     ctx.read_options()?;
     ctx.read_barrier(Consistency::Default).await?;
     if (ctx.query().non_empty("cluster")).is_some_and(|id| *id != ctx.api.node.cluster_id().to_string()) {
-        return Err(ApiError::new(StatusCode::GONE, "this server belongs to another cluster; save a new snapshot"));
+        return Err(ApiError::new(
+            StatusCode::GONE,
+            "this server belongs to another cluster; save a new snapshot",
+        ));
     }
     let slot = ctx.api.admit_backup(ctx.authz())?;
     let shutdown = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;

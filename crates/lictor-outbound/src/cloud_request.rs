@@ -1,15 +1,16 @@
-//! The HTTP requests of providers. Redirects are not followed, so credentials reach only the configured host.
+//! Requests to the API of a cloud platform. Redirects are not followed, so credentials reach only the configured host.
 
 use std::time::Duration;
 
-use lictor_outbound::{OutboundError, TlsOptions, client_builder, read_body};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Url};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use super::{Result, fail};
-use crate::error::Context as _;
+use crate::error::{Context as _, LookupError, fail};
+use crate::{OutboundError, TlsOptions, client_builder, read_body};
+
+type Result<T> = std::result::Result<T, LookupError>;
 
 /// Maximum size of a response, such as one page of a listing.
 const RESPONSE_MAX_BYTES: usize = 32 << 20;
@@ -25,23 +26,31 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'~');
 
-pub(super) struct HttpRequest {
-    pub(super) method: Method,
-    pub(super) url: Url,
+/// A request with a small body. The type has no `Debug`, because it may hold credentials.
+pub struct CloudRequest {
+    /// The request method.
+    pub method: Method,
+    /// The URL.
+    pub url: Url,
     /// The headers, with names in lower case.
-    pub(super) headers: Vec<(&'static str, String)>,
-    pub(super) body: String,
+    pub headers: Vec<(&'static str, String)>,
+    /// The body, which a GET does not send.
+    pub body: String,
     /// Replaces the default, which verifies the server against the system roots.
-    pub(super) tls: Option<ClientConfig>,
+    pub tls: Option<ClientConfig>,
     /// Whether the request goes to a metadata service of this host, which a proxy could not reach.
-    pub(super) is_metadata: bool,
+    pub is_metadata: bool,
     /// The credentials in the request, which are removed from an error response that repeats them.
-    pub(super) secrets: Vec<String>,
+    pub secrets: Vec<String>,
 }
 
-impl HttpRequest {
+impl CloudRequest {
     /// Creates a request. A `url` without a scheme uses HTTPS.
-    pub(super) fn new(method: Method, url: &str) -> Result<Self> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if `url` is invalid.
+    pub fn new(method: Method, url: &str) -> Result<Self> {
         let scheme = if url.contains("://") { "" } else { "https://" };
         Ok(Self {
             method,
@@ -54,7 +63,7 @@ impl HttpRequest {
         })
     }
 
-    pub(super) fn metadata(method: Method, url: &str) -> Result<Self> {
+    pub(crate) fn metadata(method: Method, url: &str) -> Result<Self> {
         Ok(Self {
             is_metadata: true,
             ..Self::new(method, url)?
@@ -62,7 +71,11 @@ impl HttpRequest {
     }
 
     /// Creates a request to an AWS query API.
-    pub(super) fn form(url: &str, parameters: &[(&str, &str)]) -> Result<Self> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if `url` is invalid.
+    pub fn form(url: &str, parameters: &[(&str, &str)]) -> Result<Self> {
         Ok(Self {
             headers: vec![("content-type", "application/x-www-form-urlencoded".to_owned())],
             body: encode_query(parameters),
@@ -71,7 +84,11 @@ impl HttpRequest {
     }
 
     /// Sends the request, and returns the body of a successful response.
-    pub(super) async fn send(mut self) -> Result<String> {
+    ///
+    /// # Errors
+    ///
+    /// Fails with the cause from the response, without the request's secrets.
+    pub async fn send(mut self) -> Result<String> {
         let secrets = std::mem::take(&mut self.secrets);
         let (status, body) = match Box::pin(self.exchange()).await {
             Ok(response) => response,
@@ -90,7 +107,12 @@ impl HttpRequest {
         fail(format!("{status}: {cause}").trim_end_matches([':', ' ']))
     }
 
-    pub(super) async fn json(self) -> Result<Value> {
+    /// Like [`Self::send`], for a response in JSON.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the response is not JSON.
+    pub async fn json(self) -> Result<Value> {
         serde_json::from_str(&self.send().await?).failed_to("parse the response")
     }
 
@@ -134,18 +156,20 @@ fn error_cause(body: &str) -> String {
 }
 
 /// Returns the text of the first element called `name`.
-pub(super) fn xml_text<'a>(document: &'a roxmltree::Document<'_>, name: &str) -> Option<&'a str> {
+pub fn xml_text<'a>(document: &'a roxmltree::Document<'_>, name: &str) -> Option<&'a str> {
     document
         .descendants()
         .find(|node| node.has_tag_name(name))?
         .text()
 }
 
-pub(super) fn escape(text: &str) -> String {
+/// Percent-encodes a path segment or a query value, in the form that a signature requires.
+pub fn escape(text: &str) -> String {
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-pub(super) fn encode_query(parameters: &[(&str, &str)]) -> String {
+/// Returns a query string or a form body.
+pub fn encode_query(parameters: &[(&str, &str)]) -> String {
     let pairs = parameters
         .iter()
         .map(|(name, value)| format!("{name}={}", escape(value)));

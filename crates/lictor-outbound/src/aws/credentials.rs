@@ -3,28 +3,43 @@
 //! Consul's sources come first, in Consul's order, so that an existing deployment keeps its identity and region. The
 //! sources that only Lictor has come last: a web identity token, and the region in the environment.
 
+use std::fmt;
 use std::path::Path;
 
-use lictor_outbound::AwsVariables;
 use reqwest::Method;
 use serde_json::Value;
 
-use super::http::{HttpRequest, xml_text};
-use super::{Environment, Provider, Result, fail, read_file, text};
-use crate::error::Context as _;
+use super::AwsVariables;
+use crate::error::{Context as _, LookupError, fail};
+use crate::{CloudRequest, Environment, read_file, xml_text};
+
+type Result<T> = std::result::Result<T, LookupError>;
 
 const INSTANCE_METADATA_URL: &str = "http://169.254.169.254";
 const CONTAINER_CREDENTIALS_URL: &str = "http://169.254.170.2";
 
-pub(super) struct Credentials {
-    pub(super) access_key_id: String,
-    pub(super) secret_access_key: String,
-    pub(super) session_token: Option<String>,
+/// An access key. `Debug` shows only its ID.
+#[derive(Clone)]
+pub struct Credentials {
+    /// The ID of the access key.
+    pub access_key_id: String,
+    /// The secret of the access key.
+    pub secret_access_key: String,
+    /// The session token of temporary credentials.
+    pub session_token: Option<String>,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Credentials")
+            .field(&self.access_key_id)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Credentials {
     /// Reads the three values under `names`. Returns `None` unless the ID and the secret are present.
-    fn read<'a>(names: [&str; 3], value: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
+    pub fn read<'a>(names: [&str; 3], value: impl Fn(&str) -> Option<&'a str>) -> Option<Self> {
         let [id, secret, token] =
             names.map(|name| value(name).filter(|text| !text.is_empty()).map(str::to_owned));
         Some(Self {
@@ -44,7 +59,7 @@ impl Credentials {
 }
 
 /// Returns the URL of the public endpoint of a service.
-pub(super) fn service_url(service: &str, region: &str) -> String {
+pub fn service_url(service: &str, region: &str) -> String {
     let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
     format!("https://{service}.{region}.amazonaws.com{suffix}")
 }
@@ -53,21 +68,27 @@ fn variables(environment: &Environment) -> AwsVariables {
     AwsVariables::read(|name| environment.get(name).map(str::to_owned))
 }
 
-pub(super) async fn region(provider: &Provider, environment: &Environment) -> Result<String> {
-    if let Some(region) = provider.get("region") {
-        return Ok(region.to_owned());
-    }
+/// Returns the region in which this process runs, or else the one in the environment.
+///
+/// # Errors
+///
+/// Returns the error of the metadata service if neither is known.
+pub async fn find_region(environment: &Environment) -> Result<String> {
     let found = region_from_metadata(environment).await;
-    let found = found.or_else(|error| variables(environment).region.ok_or(error));
-    found.failed_to("read the AWS region from the metadata service (set region=)")
+    found.or_else(|error| variables(environment).region.ok_or(error))
 }
 
 async fn region_from_metadata(environment: &Environment) -> Result<String> {
     let region = if let Some(url) = environment.get("ECS_CONTAINER_METADATA_URI_V4") {
-        let task = HttpRequest::metadata(Method::GET, &format!("{url}/task"))?
+        let task = CloudRequest::metadata(Method::GET, &format!("{url}/task"))?
             .json()
             .await?;
-        text(&task["TaskARN"]).split(':').nth(3).map(str::to_owned)
+        task["TaskARN"]
+            .as_str()
+            .unwrap_or_default()
+            .split(':')
+            .nth(3)
+            .map(str::to_owned)
     } else {
         let metadata = InstanceMetadata::open(environment).await?;
         let identity = metadata.get("dynamic/instance-identity/document")?.json().await?;
@@ -76,15 +97,13 @@ async fn region_from_metadata(environment: &Environment) -> Result<String> {
     region.map_or_else(|| fail("the response has no region"), Ok)
 }
 
-pub(super) async fn find(
-    provider: &Provider,
-    environment: &Environment,
-    region: &str,
-) -> Result<Credentials> {
-    let names = ["access_key_id", "secret_access_key", "session_token"];
-    if let Some(configured) = Credentials::read(names, |name| provider.get(name)) {
-        return Ok(configured);
-    }
+/// Returns the credentials of the first source that has some: the environment variables, the shared file, the container,
+/// the instance profile or a web identity token. The last three are temporary. They are valid for at least five minutes.
+///
+/// # Errors
+///
+/// Fails if no source has credentials, or if the configured one fails.
+pub async fn find_credentials(environment: &Environment, region: &str) -> Result<Credentials> {
     let variables = variables(environment);
     if let (Some(access_key_id), Some(secret_access_key)) =
         (variables.access_key_id, variables.secret_access_key)
@@ -152,7 +171,7 @@ async fn from_container(environment: &Environment, url: &str) -> Result<Credenti
             .get("AWS_CONTAINER_AUTHORIZATION_TOKEN")
             .map(str::to_owned),
     };
-    let mut request = HttpRequest::metadata(Method::GET, url)?;
+    let mut request = CloudRequest::metadata(Method::GET, url)?;
     request.secrets.extend(token.clone());
     request
         .headers
@@ -175,7 +194,7 @@ async fn from_web_identity(
 ) -> Result<Credentials> {
     let token = read_file(token_file).await?.trim().to_owned();
     let url = environment.get("AWS_ENDPOINT_URL_STS");
-    let mut request = HttpRequest::form(
+    let mut request = CloudRequest::form(
         &url.map_or_else(|| service_url("sts", region), str::to_owned),
         &[
             ("Action", "AssumeRoleWithWebIdentity"),
@@ -211,7 +230,7 @@ impl<'a> InstanceMetadata<'a> {
         }
         let url = environment.get("AWS_EC2_METADATA_SERVICE_ENDPOINT");
         let url = url.unwrap_or(INSTANCE_METADATA_URL).trim_end_matches('/');
-        let mut request = HttpRequest::metadata(Method::PUT, &format!("{url}/latest/api/token"))?;
+        let mut request = CloudRequest::metadata(Method::PUT, &format!("{url}/latest/api/token"))?;
         request
             .headers
             .push(("x-aws-ec2-metadata-token-ttl-seconds", "60".to_owned()));
@@ -220,8 +239,8 @@ impl<'a> InstanceMetadata<'a> {
         Ok(Self { url, token })
     }
 
-    fn get(&self, path: &str) -> Result<HttpRequest> {
-        let mut request = HttpRequest::metadata(Method::GET, &format!("{}/latest/{path}", self.url))?;
+    fn get(&self, path: &str) -> Result<CloudRequest> {
+        let mut request = CloudRequest::metadata(Method::GET, &format!("{}/latest/{path}", self.url))?;
         let token = self.token.clone();
         request
             .headers
