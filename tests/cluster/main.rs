@@ -5,6 +5,7 @@
 
 mod audit;
 mod audit_records;
+mod backups;
 mod bootstrap;
 mod catch_up;
 mod certificate_mistakes;

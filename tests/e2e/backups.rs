@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use lictor_tests::{FakeS3, Server, SmallDisk, binary, free_port, skip, wait_until};
+use lictor_tests::{FakeS3, Server, SmallDisk, binary, format_time, free_port, skip, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::data_dir::read_files;
@@ -122,15 +122,6 @@ fn write(server: &Server, value: &str) -> Result<u64> {
 
 fn value(server: &Server) -> Result<String> {
     Ok(server.get("/v1/kv/app/color?raw")?.text())
-}
-
-fn now() -> Result<String> {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
-    let output = Command::new("date")
-        .args(["-u", "+%Y-%m-%dT%H:%M:%S.%3NZ", "-d"])
-        .arg(format!("@{}.{:03}", since.as_secs(), since.subsec_millis()))
-        .output()?;
-    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
 #[test]
@@ -342,7 +333,7 @@ fn point_in_time_restore_works_by_index_and_by_time() -> Result<()> {
     for n in 0..8 {
         let color = format!("color-{n}");
         let index = write_logged(&server, &dir, &color)?;
-        restore_points.push((index, now()?, color));
+        restore_points.push((index, format_time(SystemTime::now())?, color));
     }
     wait_until("a third snapshot to be saved", TIMEOUT, || {
         Ok(file_names(&dir, ".snap")?.get(2).cloned())

@@ -32,6 +32,8 @@ pub(crate) enum Violation {
     CutOffWatcherNotNotified,
     MutualExclusion,
     Fencing,
+    /// A backup lacks a write that its agent had the time to save.
+    BackupGap,
 }
 
 /// The evidence for each kind of violation.
@@ -42,6 +44,9 @@ pub(crate) fn check(history: &History) -> (Violations, usize) {
     let mut checker = Checker::new(history);
     for response in &history.malformed {
         checker.report(Violation::MalformedResponse, response.clone());
+    }
+    for gap in &history.backup_gaps {
+        checker.report(Violation::BackupGap, gap.clone());
     }
     let undecided = all_keys().filter(|&key| !checker.check_linearizable(key)).count();
     for read in &history.reads {
@@ -578,6 +583,20 @@ mod tests {
         assert_eq!(ended(26, false, 0), [CutOffWatcherNotNotified]);
         assert_eq!(ended(26, false, AGENTS.start), []);
         assert_eq!(ended(33, false, AGENTS.start), [CutOffWatcherNotNotified]);
+    }
+
+    #[test]
+    fn backup_must_cover_outages_but_not_the_time_around_a_restore() {
+        let mut history = history([]);
+        history.health[0].healthy = vec![seconds(0..10), seconds(20..52), seconds(55..100)];
+        restore(&mut history, 49..50);
+        let backed_up = |history: &History| history.backed_up(0, 100 * SECOND);
+
+        assert_eq!(backed_up(&history), [seconds(0..47), seconds(59..98)]);
+        history.backup_standby[0].push(50 * SECOND..70 * SECOND - 1);
+        assert_eq!(backed_up(&history)[1], seconds(74..98));
+        history.backup_gaps.push("index 7".to_owned());
+        assert_eq!(found(&history), [BackupGap]);
     }
 
     #[test]

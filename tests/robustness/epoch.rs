@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result, bail};
 use base64::Engine as _;
@@ -38,6 +38,7 @@ pub(crate) struct Epoch {
     pub(crate) stop_clients: AtomicBool,
     pub(crate) stop_probes: AtomicBool,
     started: Instant,
+    started_at: SystemTime,
     next_value: AtomicU64,
     /// For each server, the reads of its value store that belong to earlier epochs.
     earlier_store_reads: [AtomicU64; SERVERS.end],
@@ -55,6 +56,7 @@ impl Epoch {
             stop_clients: AtomicBool::new(false),
             stop_probes: AtomicBool::new(false),
             started: Instant::now(),
+            started_at: SystemTime::now(),
             next_value: AtomicU64::new(1),
             earlier_store_reads: Default::default(),
             history: Mutex::default(),
@@ -67,6 +69,10 @@ impl Epoch {
 
     pub(crate) fn now(&self) -> Time {
         Time::try_from(self.started.elapsed().as_micros()).unwrap_or(Time::MAX)
+    }
+
+    pub(crate) fn system_time(&self, time: Time) -> SystemTime {
+        self.started_at + Duration::from_micros(time)
     }
 
     /// Sleeps for `duration` or until the clients must stop. Returns whether they may continue.

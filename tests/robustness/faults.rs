@@ -13,8 +13,8 @@ use serde_json::json;
 
 use crate::epoch::{BALLAST, Epoch, empty_view, had_no_effect};
 use crate::history::{
-    AGENTS, Cursor, CutOff, DELIVERY_TIME, ENDPOINTS, Group, MS, Read, Restore, SECOND, SERVERS, Time, View,
-    all_keys,
+    AGENTS, BACKUP_RESTART_TIME, Cursor, CutOff, DELIVERY_TIME, ENDPOINTS, Group, MS, Read, Restore, SECOND,
+    SERVERS, Time, View, all_keys,
 };
 
 /// Timeout for the cluster to work again after a fault has ended.
@@ -39,9 +39,11 @@ pub(crate) enum Fault {
     RestoreForeign,
     /// Restores such a snapshot while all watchers are between two requests.
     RestoreUnwatched,
+    /// Restores a new snapshot of this cluster, and kills a server while its snapshot agent starts a new backup.
+    InterruptBackup,
 }
 
-pub(crate) const FAULTS: [Fault; 10] = [
+pub(crate) const FAULTS: [Fault; 11] = [
     Fault::KillServer,
     Fault::KillAgent,
     Fault::PauseServer,
@@ -52,6 +54,7 @@ pub(crate) const FAULTS: [Fault; 10] = [
     Fault::RestoreOwn,
     Fault::RestoreForeign,
     Fault::RestoreUnwatched,
+    Fault::InterruptBackup,
 ];
 
 struct Snapshot {
@@ -151,7 +154,20 @@ impl Injector<'_> {
                 self.restore(server, &foreign, true)
             }
             Fault::RestoreUnwatched => self.restore_unwatched(server),
+            Fault::InterruptBackup => self.interrupt_backup(server, short),
         }
+    }
+
+    fn interrupt_backup(&mut self, server: usize, short: Time) -> Result<()> {
+        let (epoch, snapshot) = (self.epoch, self.save()?);
+        self.restore(server, &snapshot, false)?;
+        epoch.pace(300 * MS + self.rng.below(800 * MS));
+        self.while_killed(&[server], |_| {
+            epoch.pace(SECOND + short / 3);
+            Ok(())
+        })?;
+        epoch.pace(BACKUP_RESTART_TIME);
+        Ok(())
     }
 
     /// Restores a foreign snapshot between two identical blocking queries. A server caches only its last few
@@ -280,7 +296,7 @@ impl Injector<'_> {
             "failed to restore a saved snapshot: {}",
             response.text()
         );
-        let view = self.contents(&scratch)?;
+        let view = contents(self.epoch, &scratch)?;
         let mut history = self.epoch.history();
         history.reads.push(Read {
             target: "/v1/snapshot".to_owned(),
@@ -296,14 +312,9 @@ impl Injector<'_> {
         Ok(Snapshot { file, view })
     }
 
-    fn contents(&self, server: &Server) -> Result<View> {
-        let response = server.get(&format!("/v1/kv/{}?recurse&stale", self.epoch.prefix))?;
-        self.epoch.apply(empty_view(all_keys()), &response.body, false)
-    }
-
     /// Builds a cluster that writes other values at the indexes that this cluster's keys have now.
     fn foreign_snapshot(&self) -> Result<Snapshot> {
-        let own = self.contents(self.cluster.server(0))?;
+        let own = contents(self.epoch, self.cluster.server(0))?;
         let mut writes = BTreeMap::<u64, Vec<_>>::new();
         for (&key, row) in &own {
             if let Some(row) = row {
@@ -330,7 +341,7 @@ impl Injector<'_> {
             last_index += 1;
         }
         write_ballast(self.epoch, &mut client)?;
-        let view = self.contents(&scratch)?;
+        let view = contents(self.epoch, &scratch)?;
         for (own, foreign) in own
             .values()
             .zip(view.values())
@@ -383,7 +394,13 @@ fn retry(description: &str, mut attempt: impl FnMut() -> Result<bool>) -> Result
     wait_until(description, RECOVERY_TIMEOUT, || Ok(attempt()?.then_some(())))
 }
 
-fn scratch_server() -> Result<Server> {
+/// Returns the epoch's keys as `server` has them.
+pub(crate) fn contents(epoch: &Epoch, server: &Server) -> Result<View> {
+    let response = server.get(&format!("/v1/kv/{}?recurse&stale", epoch.prefix))?;
+    epoch.apply(empty_view(all_keys()), &response.body, false)
+}
+
+pub(crate) fn scratch_server() -> Result<Server> {
     Server::start_with(ServerOptions {
         dev: true,
         ..ServerOptions::default()

@@ -24,6 +24,9 @@ const HEALTHY_GAP_MAX: Time = 700 * MS;
 /// An endpoint that was healthy for this long must have delivered every earlier change to its watchers.
 pub(crate) const DELIVERY_TIME: Time = 2 * SECOND;
 
+/// The time for which a snapshot agent needs a healthy server to start a new backup log.
+pub(crate) const BACKUP_RESTART_TIME: Time = 4 * SECOND;
+
 /// The keys under one prefix. Frequent writes expose races, and rare writes expose missed wake-ups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Group {
@@ -181,6 +184,10 @@ pub(crate) struct History {
     pub(crate) health: [Health; ENDPOINTS.end],
     /// The indexes at which a foreign snapshot has other values than this cluster had.
     pub(crate) colliding_indexes: BTreeSet<u64>,
+    /// For each endpoint, the periods in which its snapshot agent waited for its lock.
+    pub(crate) backup_standby: [Vec<Range<Time>>; ENDPOINTS.end],
+    /// The failed restores of writes that a backup must have.
+    pub(crate) backup_gaps: Vec<String>,
     /// Responses that no fault can explain, such as status 400 or invalid JSON.
     pub(crate) malformed: Vec<String>,
     /// The number of times that each kind of operation succeeded, and that each kind of fault occurred.
@@ -248,6 +255,40 @@ impl History {
         let delivered = self.last_delivery(read.endpoint, evaluated);
         let promised = if read.is_stale { 0 } else { read.sent };
         delivered.map_or(promised, |window| window.start.max(promised))
+    }
+
+    /// Returns the periods before `end` whose writes the snapshot agent at a server must have backed up. Only a restore
+    /// may interrupt its log. Crashes, pauses and partitions may not.
+    pub(crate) fn backed_up(&self, endpoint: usize, end: Time) -> Vec<Range<Time>> {
+        let is_ready = |window: Range<Time>| {
+            self.was_healthy(endpoint, &window)
+                && !self.backup_standby[endpoint]
+                    .iter()
+                    .any(|it| overlap(it, &window))
+        };
+        let starts = [0]
+            .into_iter()
+            .chain(self.restores.iter().map(|it| it.during.end));
+        let ends = self.restores.iter().map(|it| it.during.start).chain([end]);
+        let promised = |(start, end): (Time, Time)| {
+            let times = || (start / (100 * MS) + 1..end / (100 * MS)).map(|step| step * 100 * MS);
+            let is_restarted = |at: &Time| {
+                at.checked_sub(BACKUP_RESTART_TIME)
+                    .is_some_and(|from| from >= start && is_ready(from..*at))
+            };
+            let from = if start == 0 {
+                0
+            } else {
+                times().find(is_restarted)?
+            };
+            let until = times().rfind(|at| at + DELIVERY_TIME <= end && is_ready(*at..at + DELIVERY_TIME))?;
+            (from < until).then_some(from..until)
+        };
+        // After a restore with an unknown outcome, the log may end at any time.
+        let certain = starts
+            .zip(ends)
+            .take_while(|(start, _)| *start < Time::MAX && SERVERS.contains(&endpoint));
+        certain.filter_map(promised).collect()
     }
 
     /// Returns the number of restores that precede the result of `read`, or `None` if that is uncertain.

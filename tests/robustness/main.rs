@@ -1,9 +1,10 @@
 //! Runs three servers and two client agents under random faults, records the clients' requests, and checks the
-//! history for linearizability, mutual exclusion, fencing and the guarantees of watches.
+//! history for linearizability, mutual exclusion, fencing and the guarantees of watches and backups.
 //!
 //! ```text
 //! epoch ─┬─ clients, watchers ── requests ──┐
 //!        ├─ faults ── every kind once ──────┼──> history ──> checks
+//!        ├─ snapshot agents ── restores ────┤
 //!        └─ probes ── health and stalls ────┘
 //! ```
 //!
@@ -11,6 +12,7 @@
 //! cluster. `ROBUSTNESS_SECONDS` sets the duration (default 60; `make soak` runs for an hour). `ROBUSTNESS_SEED`
 //! repeats the random choices of a run, but not the timing. Times in reports are microseconds into the epoch.
 
+mod backups;
 mod checks;
 mod clients;
 mod epoch;
@@ -27,6 +29,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result, bail, ensure};
 use lictor_tests::{Cluster, Network, Rng, skip};
 
+use crate::backups::SnapshotAgent;
 use crate::checks::Violations;
 use crate::epoch::{Epoch, STORE_READS, VALUES_RECEIVED};
 use crate::faults::{FAULTS, Injector};
@@ -45,7 +48,7 @@ const HCL: &str = r#"
 const VALUE_CACHE_BYTES: [usize; 3] = [0, 64 << 10, 64 << 10];
 
 /// The counted events that every run must have, apart from the faults and the forms of watch.
-const REQUIRED: [&str; 18] = [
+const REQUIRED: [&str; 20] = [
     "get",
     "put",
     "cas",
@@ -64,6 +67,8 @@ const REQUIRED: [&str; 18] = [
     "agent with list deltas",
     "watcher notified of a cut-off",
     "wait at a healthy endpoint",
+    "restore to a time",
+    "restore to an index",
 ];
 
 #[test]
@@ -135,7 +140,8 @@ fn setting(name: &str, default: u64) -> Result<u64> {
 fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rng) -> Result<History> {
     let epoch = &Epoch::new(number, cluster.http_addrs(&cluster.all()));
     let mut new_rng = || Rng::new(rng.below(1 << 31));
-    thread::scope(|scope| {
+    let (backups, end) = thread::scope(|scope| {
+        let mut backups = SnapshotAgent::start_all(epoch, scope)?;
         for endpoint in ENDPOINTS {
             scope.spawn(move || clients::probe_health(epoch, endpoint));
             scope.spawn(move || clients::probe_stalls(epoch, endpoint));
@@ -185,7 +191,10 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
             thread::sleep(Duration::from_millis(250));
         }
         epoch.stop_probes.store(true, Ordering::Relaxed);
-        result
+        result?;
+        let end = epoch.now();
+        backups.iter_mut().try_for_each(SnapshotAgent::stop)?;
+        anyhow::Ok((backups, end))
     })?;
     SERVERS.for_each(|server| epoch.count_store_reads(server));
     AGENTS
@@ -196,6 +205,9 @@ fn run_epoch(number: u64, cluster: &mut Cluster, network: &Network, rng: &mut Rn
         .client(0)
         .delete(&format!("/v1/kv/{}?recurse", epoch.prefix));
     count_checked_waits(epoch);
+    backups
+        .iter()
+        .try_for_each(|agent| agent.restore_samples(epoch, end, rng))?;
     Ok(std::mem::take(&mut *epoch.history()))
 }
 

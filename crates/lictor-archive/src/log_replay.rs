@@ -183,7 +183,7 @@ impl Replayer {
             match command {
                 // These change no row, so their time does not matter. Often a marker follows that does.
                 None | Some(Command::ComputeStateHash(_)) => {
-                    self.state.apply_empty(position.index, position.term)
+                    self.state.apply_empty(position.index, position.term);
                 }
                 // A backup log cannot continue across a snapshot restore or an index rebase.
                 Some(Command::Restore(_) | Command::Adopt(_)) => break,

@@ -6,7 +6,7 @@
 //!                                      └── the scrubber retries ──┘ not sent: the read fails
 //! ```
 //! The digest is part of the replicated row, so any server's copy will do, whatever its role or applied index. A repair
-//! therefore needs no leader, and writes nothing to the Raft log. The design follows TigerBeetle's grid repair.
+//! therefore needs no leader, and writes nothing to the Raft log.
 
 pub(crate) mod scrub;
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use crate::btree::Row;
 use crate::composite_key::Key;
+use crate::history::HistoryRow;
 use crate::{CachePolicy, KvRow, State, ValueBytes, ValueError};
 
 /// The most rows that one [`ScrubBatch`] covers.
@@ -107,7 +108,7 @@ impl State {
                 Some(rest.map_or(ScrubCursor::History(Vec::new()), ScrubCursor::Keys))
             }
             ScrubCursor::History(from) => {
-                let rest = batch.fill(self.history.rows.range(from), |row| row.before(), max_bytes);
+                let rest = batch.fill(self.history.rows.range(from), HistoryRow::before, max_bytes);
                 rest.map(ScrubCursor::History)
             }
         };

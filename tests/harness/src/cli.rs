@@ -182,3 +182,12 @@ impl Drop for RunningCommand {
         }
     }
 }
+
+/// Formats a time for `snapshot restore -at`.
+///
+/// # Errors
+///
+/// Returns an error if RFC 3339 cannot express the time.
+pub fn format_time(time: std::time::SystemTime) -> Result<String> {
+    Ok(time::OffsetDateTime::from(time).format(&time::format_description::well_known::Rfc3339)?)
+}

@@ -45,7 +45,7 @@ mod wait;
 mod write_workload;
 
 pub use bank_workload::Bank;
-pub use cli::{Cli, RunningCommand};
+pub use cli::{Cli, RunningCommand, format_time};
 pub use client::{Client, Response, exchange};
 pub use cluster::{Cluster, join_address, node_config, wipe_data_dir};
 pub use crash_history::{Effect, History, LockClaim, Row, Rows, check_counter};

@@ -105,8 +105,10 @@ enum Payload {
 /// A row whose value is on disk, and the function that renders a reply from both.
 struct UnreadValue {
     row: KvRow,
-    render: Box<dyn Fn(&KvRow, ValueBytes<'_>) -> Reply + Send + Sync>,
+    render: Box<Render>,
 }
+
+type Render = dyn Fn(&KvRow, ValueBytes<'_>) -> Reply + Send + Sync;
 
 impl fmt::Debug for UnreadValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

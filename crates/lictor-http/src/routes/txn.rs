@@ -315,7 +315,7 @@ fn reply(outcome: TxnOutcome, end: &[u8]) -> Reply {
         return json_list_encoder::embedded_json_array(head, tail, async move |mut out: ListWriter| {
             for result in &outcome.results {
                 out.entry_with_value(result.row_with_value(), |text, value| {
-                    push_result(text, result, value)
+                    push_result(text, result, value);
                 })
                 .await;
             }

@@ -97,9 +97,12 @@ pub(super) fn run_checks(servers: &[Server], has_large_values: bool, findings: &
 
 /// Returns a phrase such as `2 corrupt values ("a", "b" at index 7)`.
 fn describe<'a>(count: u64, keys: impl Iterator<Item = &'a CorruptKey>) -> String {
-    let names = keys.map(|key| match key.history {
-        true => format!("the old version of {:?} at index {}", key.key, key.modify_index),
-        false => format!("{:?}", key.key),
+    let names = keys.map(|key| {
+        if key.history {
+            format!("the old version of {:?} at index {}", key.key, key.modify_index)
+        } else {
+            format!("{:?}", key.key)
+        }
     });
     let names: BTreeSet<_> = names.collect();
     let count = count.max(names.len() as u64);

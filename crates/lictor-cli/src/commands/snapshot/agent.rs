@@ -19,9 +19,10 @@ use crate::commands::signals::ShutdownSignals;
 
 /// Delay before retrying to acquire the lock after an error.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before an attempt to start a new backup log. It doubles with each snapshot whose log ends within
-/// [`LOG_STABLE_AFTER`], so that a lasting fault cannot displace the retained snapshots.
+/// Delay before an attempt to start a new backup log. After [`QUICK_LOG_RESTARTS`] snapshots in a row whose logs end
+/// within [`LOG_STABLE_AFTER`], it doubles each time, so that a lasting fault cannot displace the retained snapshots.
 const LOG_RETRY_DELAY: Duration = Duration::from_secs(1);
+const QUICK_LOG_RESTARTS: u32 = 3;
 const LOG_STABLE_AFTER: Duration = Duration::from_secs(30);
 /// How long the backup log continues without the lock while the cluster is available. The agent may have to wait 45 s
 /// for its own lock. If another agent took it, that one starts its log meanwhile.
@@ -179,7 +180,7 @@ impl SnapshotAgent {
         let since = Instant::now();
         loop {
             let needs_log = self.log.as_ref().is_some_and(|log| !log.is_active());
-            let delay = LOG_RETRY_DELAY * (1 << self.log_restarts.min(16));
+            let delay = LOG_RETRY_DELAY * (1 << self.log_restarts.saturating_sub(QUICK_LOG_RESTARTS).min(16));
             let failure = tokio::select! {
                 biased;
                 () = lock.lost() => return Ok(ControlFlow::Break(())),

@@ -311,7 +311,11 @@ impl BackupLogWriter {
                 ));
             }
             record.encode(&mut records);
-            last.position = record.position;
+            // A stream that resumes before a restore has the offset from after it.
+            last.position = BackupLogPosition {
+                offset: last.position.offset,
+                ..record.position
+            };
             if record.entry.is_some() {
                 (has_entries, last.committed_ms) = (true, last.committed_ms.max(record.time_ms));
             } else {

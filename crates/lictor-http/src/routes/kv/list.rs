@@ -94,7 +94,7 @@ impl KvList {
                 } else {
                     let with_value = !self.no_value && self.source != Source::Deleted;
                     out.entry_with_value(with_value.then_some(row), |text, value| {
-                        self.push(text, row, value, &state)
+                        self.push(text, row, value, &state);
                     })
                     .await;
                 }
