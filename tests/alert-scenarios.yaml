@@ -156,3 +156,26 @@ tests:
           - {labels: '{alertname="LictorValuesNearQuota", job="kv", instance="a"}', value: 1}
           - {labels: '{alertname="LictorFileDescriptorsLow", job="kv", instance="a"}', value: 1}
           - {labels: '{alertname="LictorCorruptValues", job="kv", instance="a"}', value: 1}
+
+  - name: one backup log is stale, one is forgotten after a restart, and one is current; one disk had corrupt values
+    interval: 1m
+    input_series:
+      - {series: 'lictor_raft_has_leader{job="kv", instance="a"}', values: 1x90}
+      - {series: 'lictor_backup_log_age_seconds{job="stale", instance="a"}', values: 0+60x90}
+      - {series: 'lictor_backup_log_age_seconds{job="restarted", instance="a"}', values: 5x3 stale}
+      - {series: 'lictor_backup_log_age_seconds{job="kv", instance="a"}', values: 0+60x90}
+      - {series: 'lictor_backup_log_age_seconds{job="kv", instance="b"}', values: 5x90}
+      - {series: 'lictor_values_repaired_total{job="kv", instance="a"}', values: 3x90}
+      - {series: 'lictor_values_repaired_total{job="kv", instance="b"}', values: 0x90}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="LictorBackupLogStale", job="stale"}', value: 1}
+          - {labels: '{alertname="LictorBackupLogStale", job="restarted"}', value: 1}
+          - {labels: '{alertname="LictorValuesRepaired", job="kv", instance="a"}', value: 1}
+      - expr: *firing
+        eval_time: 70m
+        exp_samples:
+          - {labels: '{alertname="LictorBackupLogStale", job="stale"}', value: 1}
+          - {labels: '{alertname="LictorBackupLogStale", job="restarted"}', value: 1}

@@ -103,8 +103,24 @@ groups:
 
       - alert: LictorCorruptValues
         expr: lictor_values_corrupt > 0
+        for: 1m
         labels: {severity: critical}
-        annotations: {summary: "A value on the disk of {{ $labels.instance }} is corrupt or missing."}
+        annotations: {summary: "{{ $labels.instance }} cannot repair a corrupt or missing value on its disk."}
+
+      # `increase` would miss the repairs before the first scrape of a server.
+      - alert: LictorValuesRepaired
+        expr: lictor_values_repaired_total > (lictor_values_repaired_total offset 1h or lictor_values_repaired_total * 0)
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} has repaired corrupt values in the last hour. Its disk may be failing."}
+
+      # Servers forget the age when they restart. The alert then continues for a day.
+      - alert: LictorBackupLogStale
+        expr: |
+          min by (job) (lictor_backup_log_age_seconds) > 300
+          or (group by (job) (last_over_time(lictor_backup_log_age_seconds[1d])) unless group by (job) (lictor_backup_log_age_seconds))
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "The backup log has not been stored for minutes, so recent writes cannot be restored."}
 
       # Other programs export these metrics too.
       - alert: LictorFileDescriptorsLow
