@@ -24,6 +24,7 @@ use lictor_proto::{Command, LogIndex};
 use self::history::PendingHistory;
 use crate::composite_key::fold_name;
 use crate::row::Author;
+use crate::value::LargeValue;
 use crate::{
     ApplyError, Dirty, Effect, Effects, Outcome, QueueOutcome, RowWrite, State, Table, TableRow, WatchScope,
 };
@@ -52,6 +53,9 @@ pub(crate) struct Apply<'a> {
     /// change.
     cleanup_budget: usize,
     history: PendingHistory,
+    /// The large values that were written again, with their contents. They are kept only if the command succeeds,
+    /// because only the write of their rows frees them.
+    rewritten_values: Vec<(LargeValue, Bytes)>,
 }
 
 /// The lengths of the lists in [`Effects`] before a command ran. A rollback truncates the lists to these
@@ -76,6 +80,7 @@ impl<'a> Apply<'a> {
             dirty_instances: BTreeSet::new(),
             cleanup_budget: CLEANUP_ROWS_MAX,
             history: PendingHistory::default(),
+            rewritten_values: Vec::new(),
         }
     }
 
@@ -214,6 +219,7 @@ impl<'a> Apply<'a> {
         self.nodes_with_dirty_services.clear();
         self.dirty_instances.clear();
         self.history = PendingHistory::default();
+        self.rewritten_values.clear();
     }
 
     /// Records a row to be written to the on-disk checkpoint of the state.
@@ -252,6 +258,9 @@ impl<'a> Apply<'a> {
             self.grant_next(&key);
         }
         self.finish_history();
+        for (value, contents) in self.rewritten_values.drain(..) {
+            value.rewrite(contents);
+        }
         for node in std::mem::take(&mut self.nodes_with_dirty_services) {
             for service in self.state.catalog.services_of_node(&node) {
                 self.dirty_rows

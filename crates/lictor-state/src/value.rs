@@ -270,9 +270,9 @@ impl LargeValue {
     }
 
     /// Keeps the contents of a write that equals this value, because the stored copy may be corrupt. Does no I/O.
-    pub(crate) fn rewrite(&self, contents: &[u8]) {
+    pub(crate) fn rewrite(&self, contents: Bytes) {
         if let Location::Store(store, id) = self.location() {
-            *self.0.location() = Location::Rewritten(store, id, Bytes::copy_from_slice(contents));
+            *self.0.location() = Location::Rewritten(store, id, contents);
         }
     }
 

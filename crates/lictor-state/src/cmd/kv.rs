@@ -48,7 +48,8 @@ impl Apply<'_> {
         let old_value = old.map(KvRow::value).filter(|old| *old == value);
         let is_rewritten = match (old_value, new.value) {
             (Some(Value::Large(stored)), Value::Inline(contents)) => {
-                stored.rewrite(contents);
+                self.rewritten_values
+                    .push((stored.clone(), Bytes::copy_from_slice(contents)));
                 true
             }
             _ => false,

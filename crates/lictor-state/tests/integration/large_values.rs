@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use lictor_proto::v1::{KvDelete, KvSet};
+use lictor_proto::v1::{KvDelete, KvSet, KvTxnOp, KvVerb, Txn, TxnOp, txn_op};
 use lictor_proto::{Command, LogIndex, Term};
 use lictor_state::snapshot::{self, SnapshotLoader};
 use lictor_state::{
@@ -80,6 +80,41 @@ fn apply_and_the_state_hash_do_not_read_or_depend_on_the_store() {
         assert_eq!(hash(&on_disk.state), hash(&in_memory), "{value} {flags}");
     }
     assert_eq!(on_disk.disk.ids().len(), 2, "an unchanged value is stored once");
+}
+
+#[test]
+fn failed_transaction_that_writes_a_value_again_does_not_keep_it_in_memory() {
+    let mut fixture = Fixture::new();
+    fixture.apply(&set("a", "large", 0));
+    let op = |verb: KvVerb| {
+        let op = KvTxnOp {
+            verb: verb.into(),
+            key: "a".into(),
+            value: "large".into(),
+            ..KvTxnOp::default()
+        };
+        TxnOp {
+            op: Some(txn_op::Op::Kv(op)),
+        }
+    };
+
+    for (last, is_in_memory) in [(KvVerb::CheckNotExists, false), (KvVerb::Get, true)] {
+        let ops = vec![op(KvVerb::Set), op(last)];
+        apply(
+            &mut fixture.state,
+            &Command::Txn(Txn {
+                ops,
+                ..Txn::default()
+            }),
+        );
+
+        assert!(
+            fixture
+                .state
+                .large_values()
+                .all(|value| value.is_in_memory() == is_in_memory)
+        );
+    }
 }
 
 #[test]
