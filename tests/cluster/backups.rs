@@ -292,6 +292,11 @@ fn indexes_that_a_copy_of_the_data_directory_uses_again_are_ambiguous() -> Resul
             server.await_ready()?;
             let agent = start_agent(server.http_addr(), dir.path(), &[])?;
             indexes.push(write_values(server, dir.path(), name, 20)?);
+            // The histories then have equal entries at equal indexes.
+            for _ in 0..20 {
+                ensure!(server.put("/v1/kv/other", "equal")?.is_true());
+            }
+            write_values(server, dir.path(), &format!("last {name}"), 1)?;
             stop(agent)?;
             server.kill()?;
             if copy.exists() {
@@ -300,15 +305,57 @@ fn indexes_that_a_copy_of_the_data_directory_uses_again_are_ambiguous() -> Resul
             }
         }
 
-        let number = indexes[0]
-            .iter()
-            .position(|index| *index == indexes[1][10])
-            .context("the indexes do not overlap")?;
         ensure_ambiguous(
-            indexes[1][10],
+            indexes[1][19] + 10,
             dir.path(),
-            [format!("old {number}"), "new 10".to_owned()],
+            ["old 19", "new 19"].map(str::to_owned),
         )
+    })
+}
+
+#[test]
+fn retention_keeps_the_backups_from_before_a_recovery() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let (dir, server) = (tempfile::tempdir()?, cluster.server_mut(0));
+        let (cli, path) = (Cli::lictor(server)?, dir.path().display().to_string());
+        let save = || {
+            cli.output(&[
+                "snapshot",
+                "agent",
+                "-interval=0",
+                "-retain=1",
+                "-local-path",
+                &path,
+            ])
+        };
+        save()?;
+        let before = snapshots(dir.path())?;
+        server.kill()?;
+        cli.output(&["recover", &server.data_dir().display().to_string()])?;
+        server.relaunch()?;
+        server.await_ready()?;
+
+        save()?;
+        save()?;
+
+        let after = snapshots(dir.path())?;
+        ensure!(after.len() == 2 && after[0] == before[0], "{after:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn agent_starts_a_new_backup_if_its_directory_is_deleted() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let (dir, server) = (tempfile::tempdir()?, cluster.server(0));
+        let _agent = start_agent(server.http_addr(), dir.path(), &[])?;
+
+        fs::remove_dir_all(&dir)?;
+
+        await_snapshot_after(dir.path(), &[])?;
+        let index = write(server, "after the deletion")?;
+        await_logged(dir.path(), "after the deletion")?;
+        ensure_restores(index, &dir, "after the deletion")
     })
 }
 
@@ -327,6 +374,14 @@ fn local_log_is_restored_across_its_segments() -> Result<()> {
 
         ensure!(fs::read_dir(&dir)?.count() > 2, "the log has one segment");
         ensure_restores(first, &dir, "first segment")?;
-        ensure_restores(last, &dir, "last segment")
+        ensure_restores(last, &dir, "last segment")?;
+        let segment = snapshots(dir.path())?[0].replace(".snap", ".1.log");
+        fs::File::options().write(true).open(segment)?.set_len(1 << 20)?;
+        let error = restore(&last, &dir)?.err().unwrap_or_default();
+        ensure!(
+            error.contains("is corrupt or lacks a segment after index "),
+            "{error}"
+        );
+        ensure_restores(first, &dir, "first segment")
     })
 }

@@ -190,7 +190,7 @@ fn single_server_serves_its_other_keys_when_values_are_corrupt_or_missing() -> R
 
         ensure_read_fails(server, 0)?;
         ensure_values(server, 1..4, 0)?;
-        ensure!(server.metric("lictor_values_read_errors_total")? > 0);
+        ensure!(server.metric("lictor_values_lost")? == 1);
         ensure!(doctor(server)?.contains("No server can read 1 corrupt value (\"large/0\")"));
 
         stop(server)?;
@@ -232,6 +232,54 @@ fn corrupt_value_is_readable_once_it_is_written_again() -> Result<()> {
         );
         await_metric(server, "lictor_values_corrupt", 0)?;
         ensure_healed(cluster, &raft_ids)
+    })
+}
+
+#[test]
+fn old_version_is_repaired_with_an_equal_value_of_the_same_server() -> Result<()> {
+    with_cluster(1, |cluster| {
+        let server = cluster.server(0);
+        ensure!(
+            server
+                .put("/v1/kv-retention/large/", r#"{"MaxAge": "1h"}"#)?
+                .status
+                == 200
+        );
+        write(server, [0], 0)?;
+        corrupt(server, 0)?;
+        write(server, [0], 1)?;
+        write(server, [0], 0)?;
+
+        let snapshot = server.get("/v1/snapshot")?;
+
+        ensure!(snapshot.status == 200 && server.metric("lictor_values_repaired_total")? == 1);
+        Ok(())
+    })
+}
+
+#[test]
+fn repairs_that_wait_for_a_paused_server_do_not_delay_other_reads() -> Result<()> {
+    const CORRUPT: u64 = 40;
+    let hcl = "storage { scrub_bytes_per_second = 0 }";
+    Cluster::new(2, 2)?.with_hcl(hcl).run_test(|cluster| {
+        cluster.start()?;
+        let server = cluster.server(0);
+        write(server, 0..=CORRUPT, 0)?;
+        (0..CORRUPT).try_for_each(|key| corrupt(server, key))?;
+        cluster.server(1).pause()?;
+        let waiting: Vec<_> = (0..CORRUPT)
+            .map(|key| server.spawn_get(format!("/v1/kv/large/{key}?stale")))
+            .collect();
+        await_metric(server, "lictor_values_corrupt", waiting.len())?;
+
+        let response = server.get(&format!("/v1/kv/large/{CORRUPT}?stale&raw"))?;
+
+        ensure!(response.body == value(CORRUPT, 0));
+        ensure!(
+            !waiting.iter().any(std::thread::JoinHandle::is_finished),
+            "the read waited for a repair"
+        );
+        cluster.server(1).signal(Signal::CONT)
     })
 }
 

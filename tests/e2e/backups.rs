@@ -529,7 +529,9 @@ fn full_backup_directory_is_reported_and_keeps_existing_snapshots() -> Result<()
 #[test]
 fn future_dated_snapshot_does_not_evict_the_new_one() -> Result<()> {
     let (server, dir) = (Server::start()?, tempfile::tempdir()?);
-    std::fs::write(dir.path().join(format!("lictor-{}.snap", u64::MAX)), "")?;
+    let cluster = server.get("/v1/operator/backup")?.json()?["ClusterID"].to_string();
+    let name = format!("lictor-{}-{}.snap", u64::MAX, &cluster.trim_matches('"')[28..]);
+    std::fs::write(dir.path().join(name), "")?;
     let path = format!("-local-path={}", dir.path().display());
 
     snapshot_command(&server, &["agent", "-interval=0", "-retain=1", &path])?.output()?;

@@ -186,7 +186,8 @@ impl SnapshotAgent {
         if !output.status.success() {
             let error = String::from_utf8(output.stderr)?;
             ensure!(
-                error.contains("no backup covers") || error.contains("is uncertain"),
+                error.contains("no backup covers") && !error.contains("corrupt")
+                    || error.contains("is uncertain"),
                 "-at={at}: {error}"
             );
             return Ok(Err(error));

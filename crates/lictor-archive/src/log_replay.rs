@@ -45,16 +45,13 @@ pub enum ReplayError {
     /// The backup log has an entry that this build cannot decode.
     #[error(transparent)]
     Entry(#[from] DecodeError),
-    /// The backup log does not continue from the snapshot, or has a gap between two segments.
-    #[error(
-        "the backup log does not continue from the snapshot, or Raft log entries are missing between two \
-     of its segments"
-    )]
+    /// The backup log does not continue from the snapshot.
+    #[error("its backup log lacks the first segments, is corrupt, or belongs to another snapshot")]
     LogMismatch,
     /// The snapshot is newer than the restore target.
     #[error("the snapshot at index {} is newer than the restore target", .0.index)]
     SnapshotTooNew(RestorePoint),
-    /// The backup log ends before the restore target.
+    /// The backup log ends before the restore target, or has a gap before it.
     #[error("the backup log ends at index {}, before the restore target", .0.index)]
     LogTooShort(RestorePoint),
     /// The restore time lies between these two points, and the log does not show when the entries between them were
@@ -167,8 +164,9 @@ impl Replayer {
         let mut excluded = None;
         let mut latest_ms = self.committed_ms;
         while target != RestoreTarget::Index(self.point_at(0).index) {
-            let Some(record) = log.next().transpose()? else {
-                break;
+            let record = match log.next() {
+                None | Some(Err(ReplayError::LogMismatch)) => break,
+                Some(record) => record?,
             };
             let Some(data) = record.entry else {
                 self.complete_ms = self.complete_ms.max(Some(record.time_ms));

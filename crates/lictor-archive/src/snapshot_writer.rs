@@ -59,6 +59,11 @@ impl SnapshotWriter {
         Ok(writer)
     }
 
+    /// Returns the hash of the state, which is equal for equal states. Reads no value.
+    pub fn state_hash(&self) -> Option<[u8; 32]> {
+        self.state.state_hash(|| std::ops::ControlFlow::Continue(()))
+    }
+
     /// Returns the snapshot's metadata. The size of a large snapshot is not known yet, and is 0.
     pub fn meta(&self) -> &SnapshotMetadata {
         &self.meta

@@ -38,9 +38,9 @@ impl ValueStore for SpillFile {
         Ok(offset)
     }
 
-    fn repair(&self, _stub: &ValueStub, _value: &[u8]) -> Result<(), ValueError> {
+    fn repair(&self, _stub: &ValueStub, _value: &[u8]) -> Result<bool, ValueError> {
         // The file is short-lived, and a corrupt value fails the command that reads it.
-        Ok(())
+        Ok(false)
     }
 
     fn get_cached(&self, _stub: &ValueStub) -> Option<Bytes> {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hyper::body::Body as _;
 use hyper::{StatusCode, header};
 use indicatif::ProgressBar;
 pub use lictor_outbound::aws::{AwsVariables, Credentials};
@@ -44,6 +45,12 @@ const ATTEMPTS_MAX: u32 = 4;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which a service counts as stalled if it sends nothing. An upload also gets the time that it takes at
+/// [`UPLOAD_BYTES_PER_SECOND_MIN`].
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// Timeout for the body of a response that is not an object. Completing a large upload can take minutes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum size of a response that is not an object, such as one page of a listing.
 const RESPONSE_MAX_BYTES: usize = 8 << 20;
 /// Region used for signing if an endpoint is set without a region.
@@ -342,8 +349,11 @@ impl Bucket {
         let mut response = self
             .send(Operation::new(Method::GET, "GetObject", key, &[]))
             .await?;
-        let unreachable = |error: reqwest::Error| self.unreachable(&error.into());
-        while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+        let unreachable = |error| self.unreachable(&error);
+        while let Some(chunk) = within(IDLE_TIMEOUT, response.chunk())
+            .await
+            .map_err(unreachable)?
+        {
             out.write_all(&chunk)?;
             bar.inc(chunk.len() as u64);
         }
@@ -391,7 +401,7 @@ impl Bucket {
     }
 
     async fn read(&self, response: Response) -> Result<String, S3Error> {
-        let body = read_body(response, RESPONSE_MAX_BYTES).await;
+        let body = within(RESPONSE_TIMEOUT, read_body(response, RESPONSE_MAX_BYTES)).await;
         let body = body.map_err(|error| self.unreachable(&error))?;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
@@ -404,7 +414,9 @@ impl Bucket {
             // The futures are large. Box them so that they do not enlarge every caller's future.
             let credentials = Box::pin(self.credentials.current(&self.region)).await?;
             let request = self.signed_request(&operation, &credentials)?;
-            let result = Box::pin(self.send_once(request)).await;
+            let upload_time =
+                Duration::from_secs(operation.body.size_hint().lower() / UPLOAD_BYTES_PER_SECOND_MIN);
+            let result = within(IDLE_TIMEOUT + upload_time, Box::pin(self.send_once(request))).await;
             let should_retry = match &result {
                 Ok(response) => is_retryable(response.status()),
                 Err(_) => true,
@@ -564,6 +576,17 @@ impl CredentialSource {
     }
 }
 
+async fn within<T, E: Into<OutboundError>>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, E>>,
+) -> Result<T, OutboundError> {
+    let stalled = |_| OutboundError::Transport(format!("no response within {} s", limit.as_secs()));
+    tokio::time::timeout(limit, work)
+        .await
+        .map_err(stalled)?
+        .map_err(Into::into)
+}
+
 /// Returns whether a request that failed with `status` may succeed if retried.
 fn is_retryable(status: StatusCode) -> bool {
     status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
@@ -601,4 +624,28 @@ fn part(
         RequestBody::part(file, span, bar.clone()),
         STANDARD.encode(digest.finalize()),
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_service_is_an_error() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut bucket = Bucket::new(S3Settings {
+            bucket: "b".to_owned(),
+            endpoint: Some(format!("http://{}", listener.local_addr().unwrap())),
+            credentials: Credentials::read(["id", "secret", "token"], |_| Some("x")),
+            ..S3Settings::default()
+        })
+        .unwrap();
+
+        let result = tokio::time::timeout(Duration::from_secs(3600), bucket.list("")).await;
+
+        assert!(
+            matches!(result, Ok(Err(S3Error::Unreachable { .. }))),
+            "{result:?}"
+        );
+    }
 }

@@ -240,7 +240,7 @@ fn encode_values(stats: &ValueStoreStats, encoder: &mut MetricsEncoder) {
     );
     encoder.counter(
         "lictor.values.read_errors_total",
-        "Total number of reads of a value on disk that failed.",
+        "Total number of reads of a value on disk that failed for another reason than corruption.",
         stats.read_errors,
     );
 }

@@ -34,6 +34,8 @@ use crate::transport::{Transport, rpc_kind};
 const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of values that are read for other servers at a time. Further requests wait.
 const PEER_READS_MAX: usize = 8;
+/// Maximum number of values that are fetched at a time. Further repairs wait.
+const FETCHES_MAX: usize = 32;
 /// Maximum number of corrupt values that a [`ValueHealth`] lists.
 const LISTED_VALUES_MAX: usize = 1000;
 /// A failing disk can have many corrupt values, so each message is logged at most once in this time.
@@ -53,6 +55,7 @@ pub(crate) struct ValueRepairer {
     needs_flush: AtomicBool,
     scrub: Mutex<ScrubStatus>,
     peer_reads: Semaphore,
+    fetches: Semaphore,
     repaired: Counter,
     fetched_bytes: Counter,
     scrubbed_bytes: Counter,
@@ -104,6 +107,7 @@ impl ValueRepairer {
             needs_flush: AtomicBool::new(false),
             scrub: Mutex::default(),
             peer_reads: Semaphore::new(PEER_READS_MAX),
+            fetches: Semaphore::new(FETCHES_MAX),
             repaired: Counter::new(),
             fetched_bytes: Counter::new(),
             scrubbed_bytes: Counter::new(),
@@ -131,17 +135,17 @@ impl ValueRepairer {
             Err(error) => Err(error.to_string()),
         };
         match stored {
-            // Of concurrent repairs, only one counts.
-            Ok(()) if self.findings.lock().remove(&id).is_some() => {
-                self.repaired.inc();
-                if let Some(suppressed) = self.repair_log.try_acquire(now()) {
+            Ok(is_replaced) => {
+                self.findings.lock().remove(&id);
+                // Of concurrent repairs, only one replaces the copy.
+                self.repaired.add(is_replaced.into());
+                if is_replaced && let Some(suppressed) = self.repair_log.try_acquire(now()) {
                     tracing::warn!(
                         suppressed,
-                        "repaired a corrupt value with the copy of another server; check the disk"
+                        "repaired a corrupt value with an intact copy; check the disk"
                     );
                 }
             }
-            Ok(()) => {}
             Err(error) => {
                 if let Some(suppressed) = self.failure_log.try_acquire(now()) {
                     tracing::error!(
@@ -158,6 +162,16 @@ impl ValueRepairer {
     /// Handles [`rpc_kind::FETCH_VALUE`]. It never asks a third server, so requests cannot form a cycle.
     pub(crate) async fn handle_fetch(&self, request: ValueRequest) -> Bytes {
         let _permit = self.peer_reads.acquire().await;
+        self.find_local_copy(request).await.encode_to_vec().into()
+    }
+
+    /// Returns whether a snapshot would probably fail, because a corrupt value has not been repaired.
+    pub(crate) fn has_findings(&self) -> bool {
+        !self.findings.lock().is_empty()
+    }
+
+    /// Reads the rows of the key that have the value. Versions of a key can have separate copies of it.
+    async fn find_local_copy(&self, request: ValueRequest) -> ValueReply {
         let state = self.replica.view.load_full();
         let read = move || {
             let (mut reply, mut corrupt) = (ValueReply::default(), None);
@@ -178,7 +192,7 @@ impl ValueRepairer {
         if let Some((row, cause)) = corrupt {
             self.record_finding(&row, &cause);
         }
-        reply.encode_to_vec().into()
+        reply
     }
 
     /// Returns the condition of this server's values. Does no I/O.
@@ -239,7 +253,7 @@ impl ValueRepairer {
         );
         encoder.counter(
             "lictor.values.repaired_total",
-            "Total number of corrupt or missing values that were replaced with the copy of another server.",
+            "Total number of corrupt or missing values that were replaced with an intact copy.",
             health.repaired,
         );
         encoder.counter(
@@ -294,13 +308,19 @@ impl ValueRepairer {
         id
     }
 
-    /// Asks the other servers for a value, those that were heard from most recently first.
+    /// Looks for another copy of a value on this server. Then asks the others, those that were heard from most recently
+    /// first.
     async fn fetch(&self, id: &ValueId) -> Result<Bytes, FetchError> {
         let request = ValueRequest {
             key: id.key.clone(),
             len_bytes: u32::try_from(id.len_bytes).unwrap_or(u32::MAX),
             sha256: id.sha256.to_vec().into(),
         };
+        let _permit = self.fetches.acquire().await;
+        let local = self.find_local_copy(request.clone()).await;
+        if !local.value.is_empty() {
+            return Ok(local.value);
+        }
         let request = Bytes::from(request.encode_to_vec());
         let mut peers: Vec<_> = (self.replica.membership().servers())
             .map(|server| RaftId(server.raft_id))
@@ -333,14 +353,14 @@ impl ValueRepairer {
         link.call(peer, kind, body, now() + RPC_TIMEOUT).await.ok()
     }
 
-    /// Replaces the stored copy of a value, or returns why that is not possible now.
-    async fn store(&self, row: &KvRow, contents: Bytes) -> Result<(), String> {
+    /// Replaces the stored copy of a value. Returns whether it was still corrupt, or why it cannot be replaced now.
+    async fn store(&self, row: &KvRow, contents: Bytes) -> Result<bool, String> {
         // The reserve is for the writes that free space.
         if self.replica.disk.status() != DiskStatus::Ok {
             return Err("the disk is nearly full".to_owned());
         }
         let value = row.large_value().cloned();
-        let write = move || value.map_or(Ok(()), |value| value.repair(&contents));
+        let write = move || value.map_or(Ok(false), |value| value.repair(&contents));
         let written = self.replica.clock.unblock(write).await;
         self.needs_flush.store(true, Ordering::Relaxed);
         let written = written.ok_or("the server is shutting down")?;

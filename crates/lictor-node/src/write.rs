@@ -214,8 +214,8 @@ impl Proposer {
         let (status, view) = (&self.replica.raft_status, || self.replica.view());
         status.check_disk_for(|| view().is_essential(command)).map_err(|error| match (error, view().history_bytes()) {
             (ProposeError::Storage(text), bytes @ 1..) if status.check_disk().is_ok() => ProposeError::Storage(format!(
-                "{text}. Deleted keys stay in the history, which holds {bytes} bytes; free it with `lictor kv \
-                 retention purge PREFIX`"
+                "{text}. Deleted keys under a retention rule stay in the history, which holds {bytes} bytes. \
+                         After deleting keys, free their space with `lictor kv retention purge PREFIX`"
             )),
             (error, _) => error,
         })

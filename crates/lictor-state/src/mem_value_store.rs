@@ -140,9 +140,9 @@ impl ValueStore for MemValueStore {
         Ok(id)
     }
 
-    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
-        self.contents().values.insert(stub.id, Stored::new(value));
-        Ok(())
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<bool, ValueError> {
+        let old = self.contents().values.insert(stub.id, Stored::new(value));
+        Ok(old.is_none_or(|old| old.is_corrupt))
     }
 
     fn get_cached(&self, _stub: &ValueStub) -> Option<Bytes> {

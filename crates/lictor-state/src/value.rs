@@ -107,7 +107,7 @@ pub struct ValueStoreStats {
     pub live_bytes: u64,
     /// The disk space of deleted values that has not been freed yet.
     pub garbage_bytes: u64,
-    /// The number of calls of [`ValueStore::get`] that failed.
+    /// The number of calls of [`ValueStore::get`] that failed with [`ValueError::Read`].
     pub read_errors: u64,
     /// Whether values or parts of their files were missing when the store was opened.
     pub was_incomplete: bool,
@@ -126,13 +126,14 @@ pub trait ValueStore: fmt::Debug + Send + Sync {
     /// Returns [`ValueError::DiskFull`] or [`ValueError::Write`].
     fn put(&self, value: &[u8], sha256: &[u8; 32]) -> Result<u64, ValueError>;
 
-    /// Stores `value` under the ID that it has already, unless that copy is intact. Like [`Self::put`], the change is
-    /// durable after the next flush. The caller must hold the value, so that it is not deleted meanwhile.
+    /// Stores `value` under the ID that it has already, unless that copy is intact. Returns whether it did. Like
+    /// [`Self::put`], the change is durable after the next flush. The caller must hold the value, so that it is not
+    /// deleted meanwhile.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`Self::put`].
-    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError>;
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<bool, ValueError>;
 
     /// Returns a value if that needs no I/O.
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes>;
@@ -254,15 +255,15 @@ impl LargeValue {
         Ok(())
     }
 
-    /// Replaces a corrupt stored copy with `contents`, which the caller has compared with the digest. Blocks on the
-    /// disk.
+    /// Replaces a corrupt stored copy with `contents`, which the caller has compared with the digest. Returns whether
+    /// the copy was still corrupt. Blocks on the disk.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`ValueStore::repair`].
-    pub fn repair(&self, contents: &[u8]) -> Result<(), ValueError> {
+    pub fn repair(&self, contents: &[u8]) -> Result<bool, ValueError> {
         match self.location() {
-            Location::Memory(_) => Ok(()),
+            Location::Memory(_) => Ok(false),
             Location::Store(store, id) | Location::Rewritten(store, id, _) => {
                 store.repair(&self.0.stub(id), contents)
             }

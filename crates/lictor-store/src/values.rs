@@ -60,6 +60,8 @@ pub struct RocksValueStore {
     cache_misses: AtomicU64,
     read_errors: AtomicU64,
     was_incomplete: AtomicBool,
+    /// Held during a repair, so that concurrent repairs of a value write it once.
+    repairing: Mutex<()>,
 }
 
 enum Lifecycle {
@@ -94,6 +96,7 @@ impl RocksValueStore {
             cache_misses: AtomicU64::new(0),
             read_errors: AtomicU64::new(0),
             was_incomplete: AtomicBool::new(false),
+            repairing: Mutex::default(),
         }
     }
 
@@ -198,14 +201,15 @@ impl ValueStore for RocksValueStore {
         Ok(id)
     }
 
-    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<bool, ValueError> {
         let (database, key) = (self.open_database()?, ValueKey::of(stub));
+        let _repairing = lock(&self.repairing);
         if matches!(database.get(key, CachePolicy::Bypass), Ok(Some(stored)) if stored == value) {
-            return Ok(());
+            return Ok(false);
         }
         database.put(key, value)?;
         (database.deleted_bytes).fetch_add(stub.len_bytes.into(), Ordering::Relaxed);
-        Ok(())
+        Ok(true)
     }
 
     fn get_cached(&self, stub: &ValueStub) -> Option<Bytes> {
@@ -234,7 +238,7 @@ impl ValueStore for RocksValueStore {
             ))
         };
         let value = found.and_then(|value| value.ok_or_else(missing));
-        if value.is_err() {
+        if let Err(ValueError::Read(_)) = value {
             self.read_errors.fetch_add(1, Ordering::Relaxed);
         }
         value

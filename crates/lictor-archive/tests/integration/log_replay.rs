@@ -162,12 +162,17 @@ fn truncated_log_is_usable_up_to_the_last_complete_record() {
 #[test]
 fn log_with_a_gap_is_rejected() {
     let archive = archive(20);
-    for segments in [vec![log(25, 40)], vec![log(15, 30), log(31, 40)]] {
-        let error = restore(&archive, &segments, RestoreTarget::Index(39))
+    let error = |segments: &[Vec<u8>]| {
+        restore(&archive, segments, RestoreTarget::Index(39))
             .map(|_| ())
-            .unwrap_err();
-        assert!(matches!(error, ReplayError::LogMismatch), "{error}");
-    }
+            .unwrap_err()
+    };
+
+    assert!(matches!(error(&[log(25, 40)]), ReplayError::LogMismatch));
+    assert!(matches!(
+        error(&[log(15, 30), log(31, 40)]),
+        ReplayError::LogTooShort(RestorePoint { index: 30, .. })
+    ));
 }
 
 #[test]

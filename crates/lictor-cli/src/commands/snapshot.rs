@@ -31,7 +31,7 @@ const S3_SCHEME: &str = "s3://";
 /// Maximum number of downloaded chunks that wait for the verification thread.
 const VERIFY_QUEUE_CAPACITY: usize = 64;
 /// Silence after which a download fails. A server that works on a snapshot sends data every few seconds.
-const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(command: SnapshotCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {

@@ -101,17 +101,21 @@ impl ValueReader {
         let stopping = || ValueError::Read("the server is shutting down".to_owned());
         let len_bytes = u32::try_from(row.value().len()).unwrap_or(u32::MAX);
         let weight = len_bytes.clamp(IN_FLIGHT_MAX_BYTES / READS_MAX, IN_FLIGHT_MAX_BYTES);
-        let permit = Arc::clone(&self.capacity).acquire_many_owned(weight).await;
-        let (permit, owned) = (permit.map_err(|_| stopping())?, row.clone());
+        let acquire = || Arc::clone(&self.capacity).acquire_many_owned(weight);
+        let (permit, owned) = (acquire().await.map_err(|_| stopping())?, row.clone());
         // The thread owns the permit, because it keeps running if the request is cancelled.
         let read = move || (owned.value().read(cache).map(ValueBytes::into_bytes), permit);
         let (read, permit) = self.runtime.spawn_blocking(read).await.map_err(|_| stopping())?;
-        let contents = match (read, &self.node) {
-            // Box this rarely needed future to keep the future of every read small.
-            (Err(ValueError::Corrupt(cause)), Some(node)) => Box::pin(node.repair_value(row, cause)).await?,
-            (read, _) => read?,
-        };
-        Ok((contents, permit))
+        match (read, &self.node) {
+            (Err(ValueError::Corrupt(cause)), Some(node)) => {
+                // A repair may wait for another server, and must not keep other reads from the disk meanwhile.
+                drop(permit);
+                // Box this rarely needed future to keep the future of every read small.
+                let contents = Box::pin(node.repair_value(row, cause)).await?;
+                Ok((contents, acquire().await.map_err(|_| stopping())?))
+            }
+            (read, _) => Ok((read?, permit)),
+        }
     }
 }
 

@@ -57,7 +57,7 @@ impl ValueStore for Disk {
         self.values.put(value, sha256)
     }
 
-    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<bool, ValueError> {
         self.values.repair(stub, value)
     }
 

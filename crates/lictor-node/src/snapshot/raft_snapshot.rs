@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lictor_core::{ClusterMembership, Event};
@@ -32,6 +32,9 @@ use crate::published_state::value_loading::LOAD_RETRY_DELAY;
 use crate::transport::Transport;
 use crate::transport::state_stream::{SnapshotThrottle, stream_state};
 use crate::value_repair::ValueRepairer;
+
+/// Delay before a transfer from a server that has not repaired all of its values.
+const CORRUPT_VALUE_DELAY: Duration = Duration::from_secs(5);
 
 /// A Raft snapshot that the leader retains for a follower: the follower's ID, the state and the encoded
 /// membership.
@@ -97,6 +100,10 @@ impl RaftSnapshots {
         let Some((snapshot_id, state, members)) = self.start_transfer(to, &head) else {
             return;
         };
+        // The transfer would probably fail at the corrupt value, and the follower would ask again at once.
+        if self.values.has_findings() {
+            tokio::time::sleep(CORRUPT_VALUE_DELAY).await;
+        }
         let started = Instant::now();
         let sent = stream_state(
             SnapshotThrottle::for_replica(&self.replica),

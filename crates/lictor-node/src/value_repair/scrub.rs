@@ -34,11 +34,21 @@ pub struct ScrubSettings {
     pub interval: Duration,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Condition {
+    Intact,
+    Corrupt,
+    /// The read failed for another reason.
+    Unknown,
+}
+
 struct Scrubber {
     settings: ScrubSettings,
     /// `None` between two scrubs.
     cursor: Option<ScrubCursor>,
     is_urgent: bool,
+    /// Whether the current scrub has skipped a value that is not known to be corrupt.
+    has_skipped: bool,
     /// The start of the latest scrub.
     started: Option<Instant>,
     next_batch_at: Instant,
@@ -64,6 +74,7 @@ pub(crate) async fn run_scrubber(repairer: Weak<ValueRepairer>, settings: ScrubS
         settings,
         cursor: None,
         is_urgent: false,
+        has_skipped: false,
         started: None,
         next_batch_at: now(),
         next_retry_at: now(),
@@ -103,7 +114,7 @@ impl Scrubber {
             self.cursor.is_none() && self.started.is_none_or(|at| now() - at >= self.settings.interval);
         if self.settings.bytes_per_second > 0 && (is_urgent || is_due) {
             (self.cursor, self.is_urgent) = (Some(ScrubCursor::default()), is_urgent);
-            (self.started, self.next_batch_at) = (Some(now()), now());
+            (self.started, self.next_batch_at, self.has_skipped) = (Some(now()), now(), false);
         }
     }
 
@@ -118,12 +129,14 @@ impl Scrubber {
         let batch =
             (repairer.replica.view()).scrub_batch(cursor, BATCH_MAX_BYTES.min(rate / BATCHES_PER_SECOND));
         let len_bytes = batch.rows.iter().map(|row| row.value().len() as u64).sum();
-        repairer.check_and_repair(batch.rows).await;
+        self.has_skipped |= repairer.check_and_repair(batch.rows).await == Condition::Unknown;
         repairer.scrubbed_bytes.add(len_bytes);
         self.next_batch_at = now() + Duration::from_micros(batch.cost_bytes * 1_000_000 / rate);
         self.cursor = batch.next;
         if self.cursor.is_none() {
-            repairer.scrub.lock().last_completed = Some(now());
+            if !self.has_skipped {
+                repairer.scrub.lock().last_completed = Some(now());
+            }
             if std::mem::take(&mut self.is_urgent) {
                 repairer.has_new_finding.store(false, Ordering::Relaxed);
             }
@@ -145,7 +158,7 @@ impl Scrubber {
                 .rows_with_value(&id.key, id.len_bytes, &id.sha256)
                 .cloned()
                 .collect();
-            if repairer.check_and_repair(rows).await {
+            if repairer.check_and_repair(rows).await == Condition::Intact {
                 repairer.findings.lock().remove(&id);
             } else {
                 failures += 1;
@@ -157,29 +170,34 @@ impl Scrubber {
 }
 
 impl ValueRepairer {
-    /// Reads the values of `rows`, and repairs the corrupt ones. Returns whether all are intact now.
-    async fn check_and_repair(&self, rows: Vec<KvRow>) -> bool {
+    /// Reads the values of `rows`, and repairs the corrupt ones. Returns the worst condition that remains.
+    async fn check_and_repair(&self, rows: Vec<KvRow>) -> Condition {
         if rows.is_empty() {
-            return true;
+            return Condition::Intact;
         }
         let check = move || {
             let failure = |row: KvRow| Some((read_and_verify(&row).err()?, row));
             rows.into_iter().filter_map(failure).collect::<Vec<_>>()
         };
         let Some(failures) = self.replica.clock.unblock(check).await else {
-            return false;
+            return Condition::Unknown;
         };
-        let mut is_intact = true;
+        let mut worst = Condition::Intact;
         for (error, row) in failures {
-            is_intact &= match error {
-                ValueError::Corrupt(cause) => {
-                    self.repair(&row, cause).await.is_ok()
-                        && !self.findings.lock().contains_key(&ValueId::of(&row))
+            if let ValueError::Corrupt(cause) = error {
+                if self.repair(&row, cause).await.is_err()
+                    || self.findings.lock().contains_key(&ValueId::of(&row))
+                {
+                    worst = worst.max(Condition::Corrupt);
                 }
-                _ => false,
-            };
+            } else {
+                worst = Condition::Unknown;
+                if let Some(suppressed) = self.failure_log.try_acquire(now()) {
+                    tracing::warn!(%error, suppressed, "failed to scrub a value; the next scrub will try again");
+                }
+            }
         }
-        is_intact
+        worst
     }
 
     /// Makes the repaired values durable. Without this, a crash would bring their corrupt copies back.

@@ -78,7 +78,9 @@ async fn read_or_repair(rows: &[KvRow], node: &Node, values: &SimValueStore) -> 
         let read = || row.value().read(CachePolicy::Fill).map(ValueBytes::into_bytes);
         let value = match values.read_as(Reader::Client, read) {
             Err(ValueError::Corrupt(cause)) => {
-                let value = node.repair_value(row, cause).await?;
+                let value = values
+                    .read_during(Reader::Repair, node.repair_value(row, cause))
+                    .await?;
                 values.count(|stats| stats.repairing_reads += 1);
                 value
             }

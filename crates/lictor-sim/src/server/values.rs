@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -168,16 +169,20 @@ impl SimValueStore {
         result
     }
 
-    /// Attributes the reads of `task` to `reader`.
+    /// Runs `task`, and attributes its reads to `reader`.
+    pub(super) async fn read_during<T>(&self, reader: Reader, task: impl Future<Output = T>) -> T {
+        let mut task = pin!(task);
+        poll_fn(|context| self.read_as(reader, || task.as_mut().poll(context))).await
+    }
+
+    /// Like [`Self::read_during`], as a task of its own.
     pub(super) fn polled_as<T: 'static>(
         self: &Arc<Self>,
         reader: Reader,
-        mut task: BoxFuture<'static, T>,
+        task: BoxFuture<'static, T>,
     ) -> BoxFuture<'static, T> {
         let store = Arc::clone(self);
-        Box::pin(poll_fn(move |context| {
-            store.read_as(reader, || task.as_mut().poll(context))
-        }))
+        Box::pin(async move { store.read_during(reader, task).await })
     }
 
     /// Returns the time for which the next request waits for its values, if it is slow.
@@ -253,7 +258,7 @@ impl ValueStore for SimValueStore {
         self.values.put(value, sha256)
     }
 
-    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<(), ValueError> {
+    fn repair(&self, stub: &ValueStub, value: &[u8]) -> Result<bool, ValueError> {
         self.record(check_value_read(stub, self.values.written(stub.id).as_deref()));
         self.record(check_value_read(stub, Some(value)));
         let was_corrupt = self.values.is_corrupt(stub.id);

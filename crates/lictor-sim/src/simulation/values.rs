@@ -121,8 +121,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether each value store holds exactly the large values of its server's state, all intact, or the violation if that
-    /// is overdue. The cluster must have recovered.
+    /// Returns whether each value store holds exactly the large values of its server's state, all intact, or the
+    /// violation if that is overdue. The cluster must have recovered.
     pub(super) fn are_values_at_rest(&self) -> Result<bool, InvariantViolation> {
         if let Some(snapshot) = &self.model.saved_snapshot {
             for process in self.servers.values().filter_map(|server| server.process.as_ref()) {

@@ -40,10 +40,10 @@ pub(super) fn resolve(base_path: &Path) -> Result<PathBuf, StoreError> {
             if generation(base_path, &dir).is_none() || !dir.join("CURRENT").exists() {
                 return Err(StoreError::Corrupt {
                     path: pointer_path(base_path),
-                    detail:
-                        "the file that points to the current checkpoint does not name a valid checkpoint \
-                     directory"
-                            .to_owned(),
+                    detail: format!(
+                        "it names {:?} as the current checkpoint, which is missing or has no CURRENT file",
+                        name.trim_end()
+                    ),
                 });
             }
             Ok(dir)

@@ -387,6 +387,7 @@ fn read_error_that_is_not_corruption_requests_no_repair() {
     let result = store.get(&stubs[0], CachePolicy::Fill);
 
     assert!(matches!(result, Err(ValueError::Read(_))), "{result:?}");
+    assert_eq!(store.stats().read_errors, 1);
     fs::rename(dir.path().join("aside"), path).unwrap();
     assert!(is_readable(&store, &stubs[0]));
 }

@@ -46,7 +46,10 @@ pub(super) fn open_backend(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Res
     }
     match Backend::open(config, dir).map_err(anyhow::Error::downcast::<StoreError>) {
         Ok(backend) => Ok(Ok(backend)),
-        Err(Ok(StoreError::Corrupt { detail, .. })) => Ok(Err(detail)),
+        Err(Ok(StoreError::Corrupt { path, detail })) => Ok(Err(match path.strip_prefix(dir.path()) {
+            Ok(name) if !name.as_os_str().is_empty() => format!("{}: {detail}", name.display()),
+            _ => detail,
+        })),
         Err(Ok(error)) => Err(error.into()),
         Err(Err(error)) => Err(error),
     }
@@ -63,13 +66,18 @@ pub(super) fn restart_for_repair(detail: &str) -> ! {
         |error| error,
         |program| {
             let mut arguments = std::env::args_os();
-            let mut command = Command::new(program);
+            // An upgrade may have replaced the file. Its usual path is preferred, because it also names the process.
+            let mut command = Command::new(if program.exists() {
+                program
+            } else {
+                "/proc/self/exe".into()
+            });
             command.arg0(arguments.next().unwrap_or_default()).args(arguments);
             command.env(CORRUPTION_VARIABLE, detail);
             lictor_agent::umask::with_mode(None, || command.exec())
         },
     );
-    tracing::error!(%error, "failed to restart the process; start the server again to repair it");
+    tracing::error!(%error, "failed to restart the process; to repair the server, move its data directory aside and start it with -retry-join");
     std::process::abort();
 }
 

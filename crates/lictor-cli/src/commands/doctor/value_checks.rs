@@ -27,8 +27,7 @@ pub(super) fn run_checks(server: &str, metrics: &str, findings: &mut Findings) {
         metric("garbage_bytes"),
         metric("read_errors_total"),
     );
-    // `repair_checks` reports the values that are corrupt.
-    if errors > 0 && metric("corrupt") == 0 && metric("repaired_total") == 0 {
+    if errors > 0 {
         let text = format!(
             "Server {server} has failed to read {errors} values from disk since it started. Check its log, its disk \
              and its open file limit."
@@ -110,7 +109,6 @@ mod tests {
 
     #[test]
     fn errors_garbage_and_a_full_cache_that_misses_are_reported() {
-        assert_eq!(check(&[("corrupt", 1), ("read_errors_total", 2)]), [""; 0]);
         assert!(check(&[("read_errors_total", 2)])[0].starts_with("Warning"));
         assert!(check(&[("garbage_bytes", 1 << 30)])[0].starts_with("Warning"));
         assert_eq!(

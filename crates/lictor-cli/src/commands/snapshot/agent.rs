@@ -79,7 +79,10 @@ pub(super) async fn run(args: SnapshotAgentArgs, ui: &mut Ui<'_>) -> CommandResu
         result = agent.run(&mut lock, ui) => result,
         () = signals.next() => Ok(()),
     };
-    let closed = agent.close_log(ui).await;
+    let closed = match &mut agent.log {
+        Some(log) => log.close().await,
+        None => Ok(()),
+    };
     if let Some(lock) = lock {
         lock.release().await;
     }
@@ -129,7 +132,7 @@ impl SnapshotAgent {
         let mut work = pin!(work);
         tokio::select! {
             done = &mut work => return Ok(done),
-            failure = stream_log(&mut self.log) => ui.warn(failure.0)?,
+            failure = stream_log(&mut self.log, Some(ui)) => ui.warn(failure.0)?,
             () = sleep_until(log_ends.unwrap_or_else(Instant::now)), if log_ends.is_some() => {}
         }
         let (closed, done) = tokio::join!(self.close_log(ui), work);
@@ -186,7 +189,7 @@ impl SnapshotAgent {
                 () = lock.lost() => return Ok(ControlFlow::Break(())),
                 () = sleep_until(due) => return Ok(ControlFlow::Continue(Occasion::Scheduled)),
                 () = sleep(delay), if needs_log => return Ok(ControlFlow::Continue(Occasion::NewLog)),
-                failure = stream_log(&mut self.log) => failure,
+                failure = stream_log(&mut self.log, Some(ui)) => failure,
             };
             ui.warn(format_args!(
                 "{}; starting a new backup log with a new snapshot",
@@ -201,6 +204,7 @@ impl SnapshotAgent {
 
     /// Saves one snapshot and deletes those beyond the retention limit.
     async fn save(&mut self, occasion: Occasion, ui: &mut Ui<'_>) -> CommandResult {
+        self.settings.target.create_directory()?;
         let cluster_id = cluster_id(&mut self.client).await?;
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = BackupId::new(since_epoch.as_nanos(), &cluster_id);
@@ -217,7 +221,7 @@ impl SnapshotAgent {
             let mut saving = pin!(self.settings.target.save(&id, &mut self.client, ui));
             tokio::select! {
                 saved = &mut saving => saved,
-                log_error = stream_log(&mut self.log) => {
+                log_error = stream_log(&mut self.log, None) => {
                     log = Err(log_error);
                     saving.await
                 }
@@ -269,9 +273,9 @@ async fn cluster_id(client: &mut Client) -> Result<String, CommandError> {
 
 /// Copies the server's committed Raft entries into the backup log until an error occurs. Never returns if no
 /// backup log is open.
-async fn stream_log(log: &mut Option<BackupLogWriter>) -> CommandError {
+async fn stream_log(log: &mut Option<BackupLogWriter>, ui: Option<&mut Ui<'_>>) -> CommandError {
     match log {
-        Some(log) if log.is_active() => log.run().await,
+        Some(log) if log.is_active() => log.run(ui).await,
         _ => std::future::pending().await,
     }
 }

@@ -13,7 +13,7 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -25,8 +25,8 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::CommandError;
 use super::storage::{BackupId, SnapshotDestination, SnapshotStorage, object_key, scratch_error};
+use super::{CommandError, Ui};
 
 /// Age at which a backup log segment that contains Raft entries is uploaded to S3. `IDLE_SEGMENT_MAX_AGE`
 /// applies to a segment without entries.
@@ -37,6 +37,7 @@ const SEGMENT_MAX_BYTES: usize = 16 << 20;
 /// Maximum age of a backup log segment whose upload to S3 keeps failing. Until then, the upload is retried
 /// and the local segment keeps growing.
 const UPLOAD_RETRY_MAX_AGE: Duration = Duration::from_secs(30 * 60);
+const UPLOAD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Read timeout of the server's stream of committed Raft entries. The server sends a record every few
 /// seconds, so silence triggers a reconnect.
 const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -64,6 +65,10 @@ pub(super) struct BackupLogWriter {
     last: Option<Progress>,
     /// Open backup logs: one for the latest snapshot, and one for the snapshot being saved.
     logs: Vec<OpenLog>,
+    /// While uploads fail, the time of the next attempt.
+    upload_retry_at: Option<Instant>,
+    /// The cause of the first of those failures, until it is printed.
+    warning: Option<String>,
     /// The latest time that the stored files can restore. A task reports it to the server.
     restorable_ms: watch::Sender<u64>,
 }
@@ -110,6 +115,8 @@ impl BackupLogWriter {
             has_header: false,
             last: None,
             logs: Vec::new(),
+            upload_retry_at: None,
+            warning: None,
             restorable_ms,
         }
     }
@@ -198,10 +205,16 @@ impl BackupLogWriter {
         }
     }
 
-    /// Copies the server's committed Raft entries into the open backup logs until an error occurs. This
-    /// method is cancel safe.
-    pub(super) async fn run(&mut self) -> CommandError {
+    /// Copies the server's committed Raft entries into the open backup logs until an error occurs. Warnings wait for a
+    /// call with a `ui`. This method is cancel safe.
+    pub(super) async fn run(&mut self, mut ui: Option<&mut Ui<'_>>) -> CommandError {
         loop {
+            if let Some(ui) = &mut ui
+                && let Some(warning) = self.warning.take()
+                && let Err(error) = ui.warn(warning)
+            {
+                return error.into();
+            }
             if let Err(failure) = self.step().await {
                 return failure;
             }
@@ -232,14 +245,26 @@ impl BackupLogWriter {
     /// reconnects if the stream is closed. This method is cancel safe: the next call repeats any unfinished
     /// work.
     async fn step(&mut self) -> Result<(), CommandError> {
-        if let Err(failure) = self.end_due_segments().await
-            && (!self.is_uploading()
-                || self
-                    .logs
-                    .iter()
-                    .any(|log| log.segment.started.elapsed() >= UPLOAD_RETRY_MAX_AGE))
-        {
-            return Err(failure);
+        if self.upload_retry_at.is_none_or(|at| at <= Instant::now()) {
+            let has_expired = |log: &OpenLog| log.segment.started.elapsed() >= UPLOAD_RETRY_MAX_AGE;
+            match self.end_due_segments().await {
+                Ok(()) => self.upload_retry_at = None,
+                Err(failure) if !self.is_uploading() || self.logs.iter().any(has_expired) => {
+                    return Err(failure);
+                }
+                Err(failure) => {
+                    if self
+                        .upload_retry_at
+                        .replace(Instant::now() + UPLOAD_RETRY_INTERVAL)
+                        .is_none()
+                    {
+                        self.warning = Some(format!(
+                            "{}; the backup log is not stored until a retry succeeds",
+                            failure.0
+                        ));
+                    }
+                }
+            }
         }
         let Some(stream) = &mut self.stream else {
             return self.connect().await;
@@ -322,8 +347,14 @@ impl BackupLogWriter {
                 last.complete_ms = last.complete_ms.max(Some(record.time_ms));
             }
         }
+        let is_local = !self.is_uploading();
         for log in self.logs.iter_mut().filter(|_| !records.is_empty()) {
             log.segment.write(&records)?;
+            if is_local && log.segment.file.metadata()?.nlink() == 0 {
+                return Err(CommandError(
+                    "Error writing the backup log: its file was deleted".to_owned(),
+                ));
+            }
             log.segment.has_entries |= has_entries;
         }
         self.report_local_progress();

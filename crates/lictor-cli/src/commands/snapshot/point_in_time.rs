@@ -7,8 +7,9 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufWriter, ErrorKind, Read as _, Seek as _, Write as _};
+use std::path::Path;
 
-use lictor_archive::backup_log::{BackupLogPosition, Record, records};
+use lictor_archive::backup_log::{Record, records};
 use lictor_archive::{ReplayError, RestorePoint, RestoreTarget, SnapshotWriter};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -33,8 +34,8 @@ struct Backups {
     storage: SnapshotStorage,
     /// Oldest first.
     all: Vec<Backup>,
-    /// The reason why the newest log of another format cannot be read.
-    unsupported: Option<String>,
+    /// The reason why the newest unreadable log cannot be read.
+    unreadable: Option<String>,
 }
 
 /// Builds a snapshot of the state at `at`, in a temporary file that is deleted when it is closed. `location` is a
@@ -51,47 +52,85 @@ pub(super) async fn build_snapshot(
         Some((id, "snap")) => (if dir.is_empty() { "/" } else { dir }, Some(id)),
         _ => (location, None),
     };
+    if only.is_none() && Path::new(dir).is_file() {
+        return Err(CommandError(format!(
+            "Error restoring snapshot: {dir} has no backup log; -at needs the files of `snapshot agent -log`"
+        )));
+    }
     let Backups {
         mut storage,
         all,
-        unsupported,
+        unreadable,
     } = Backups::read(settings::parse_location(dir, store, ui.env)?, only).await?;
     let candidates: Vec<_> = all.iter().filter(|backup| backup.covers(target)).collect();
-    if let choices @ [_, _, ..] = &histories(&candidates, target, &mut storage).await?[..] {
-        return Err(ambiguous_error(at, dir, choices));
+    let Some((backup, writer, point)) =
+        replay_unambiguous((at, dir), target, &candidates, &mut storage).await?
+    else {
+        if all.is_empty() && unreadable.is_none() {
+            let text = format!(
+                "there is no snapshot with a backup log at {location} (enable the log with snapshot agent -log)"
+            );
+            return Err(not_covered_error(at, &text));
+        }
+        return Err(explain_coverage(at, target, (&all, unreadable), &mut storage).await);
+    };
+    let is_mixed = all.iter().any(|other| other.cluster != backup.cluster);
+    let cluster = if is_mixed {
+        format!(", from {}", backup.cluster_name())
+    } else {
+        String::new()
+    };
+    let (snapshot, point) = (&backup.snapshot, format_restore_point(point));
+    ui.flush_line(format_args!(
+        "Replayed the backup log of {snapshot} up to {point}{cluster}"
+    ))?;
+    write_temporary_file(&writer).map_err(temporary_file_error)
+}
+
+/// Replays the oldest of the `candidates` that reaches the target, unless another one belongs to another history.
+///
+/// Consecutive logs of a cluster overlap, and yield the same state at an index. A cluster that is started from copies of
+/// its data directories also keeps its ID, but uses its indexes again. Only the states tell these cases apart.
+async fn replay_unambiguous<'a>(
+    (at, dir): (&str, &str),
+    target: RestoreTarget,
+    candidates: &[&'a Backup],
+    storage: &mut SnapshotStorage,
+) -> Result<Option<(&'a Backup, SnapshotWriter, RestorePoint)>, CommandError> {
+    let mut clusters = BTreeSet::new();
+    let oldest: Vec<_> = candidates
+        .iter()
+        .copied()
+        .filter(|backup| clusters.insert(&backup.cluster))
+        .collect();
+    if oldest.len() > 1 {
+        return Err(ambiguous_error(at, dir, &oldest));
     }
-    let mut failure = None;
-    // Consecutive logs overlap. The older one reaches the target for certain, because its snapshot is older.
-    for backup in candidates {
-        match backup.replay(target, &mut storage).await {
+    let compares = candidates.len() > 1 && matches!(target, RestoreTarget::Index(_));
+    let (mut first, mut failure, mut hashes, mut choices) = (None, None, BTreeSet::new(), Vec::new());
+    for &backup in candidates {
+        match backup.replay(target, storage).await {
+            Ok(Ok((writer, point))) if !compares => return Ok(Some((backup, writer, point))),
             Ok(Ok((writer, point))) => {
-                let is_mixed = all.iter().any(|other| other.cluster != backup.cluster);
-                let cluster = if is_mixed {
-                    format!(", from {}", backup.cluster_name())
-                } else {
-                    String::new()
-                };
-                let (snapshot, point) = (&backup.snapshot, format_restore_point(point));
-                ui.flush_line(format_args!(
-                    "Replayed the backup log of {snapshot} up to {point}{cluster}"
-                ))?;
-                return write_temporary_file(&writer).map_err(temporary_file_error);
+                choices.extend(hashes.insert(writer.state_hash()).then_some(backup));
+                first.get_or_insert((backup, writer, point));
             }
             Ok(Err(ReplayError::SnapshotTooNew(_))) => {}
             Ok(Err(error)) => failure = failure.or(Some(replay_error(at, backup, error))),
             Err(error) => failure = failure.or(Some(error)),
         }
     }
-    match failure {
-        Some(failure) => Err(failure),
-        None => Err(explain_coverage(at, target, (&all, unsupported), &mut storage).await),
+    match (first, failure) {
+        _ if choices.len() > 1 => Err(ambiguous_error(at, dir, &choices)),
+        (None, Some(failure)) => Err(failure),
+        (first, _) => Ok(first),
     }
 }
 
 impl Backups {
     /// Reads the first and the last segment of each backup's log, or `only` of this one.
     async fn read(mut storage: SnapshotStorage, only: Option<BackupId>) -> Result<Self, CommandError> {
-        let (mut all, mut unsupported) = (Vec::new(), None);
+        let (mut all, mut unreadable) = (Vec::new(), None);
         for (id, BackupFiles { snapshot, log }) in group_by_id(storage.list().await?) {
             let Some(snapshot) = snapshot.filter(|_| only.as_ref().is_none_or(|only| *only == id)) else {
                 continue;
@@ -100,9 +139,14 @@ impl Backups {
             let Some(name) = segments.first() else { continue };
             let first = match records(storage.fetch(name).await?).next().transpose() {
                 Ok(Some(header)) => point_of(&header),
-                Ok(None) => continue,
+                Ok(None) => {
+                    unreadable = Some(format!(
+                        "Error reading {name}: its start is corrupt, so restore {snapshot} without -at"
+                    ));
+                    continue;
+                }
                 Err(error) if error.kind() == ErrorKind::Unsupported => {
-                    unsupported = Some(format!(
+                    unreadable = Some(format!(
                         "Error reading {name}: {error}, or restore {snapshot} without -at"
                     ));
                     continue;
@@ -121,7 +165,7 @@ impl Backups {
         Ok(Self {
             storage,
             all,
-            unsupported,
+            unreadable,
         })
     }
 }
@@ -184,45 +228,6 @@ impl Backup {
         let values = lictor_archive::spill_to(tempfile::tempfile().map_err(temporary_file_error)?);
         Ok(lictor_archive::replay(source, log, target, &values))
     }
-
-    /// Returns the position of the entry with the client-visible `index`.
-    async fn position(
-        &self,
-        index: u64,
-        storage: &mut SnapshotStorage,
-    ) -> Result<Option<BackupLogPosition>, CommandError> {
-        for name in &self.segments {
-            let mut positions =
-                records(storage.fetch(name).await?).map_while(|record| Some(record.ok()?.position));
-            if let Some(position) = positions.find(|position| position.visible_index() == index) {
-                return Ok(Some(position));
-            }
-        }
-        Ok(None)
-    }
-}
-
-/// Returns the oldest candidate of each history. A cluster that is started from copies of its data directories keeps its
-/// ID and uses its indexes again, so the entries at a target index are compared too.
-async fn histories<'a>(
-    candidates: &[&'a Backup],
-    target: RestoreTarget,
-    storage: &mut SnapshotStorage,
-) -> Result<Vec<&'a Backup>, CommandError> {
-    let mut found = Vec::<(&Backup, Option<BackupLogPosition>)>::new();
-    for &backup in candidates {
-        let position = match target {
-            RestoreTarget::Index(index) if candidates.len() > 1 => backup.position(index, storage).await?,
-            _ => None,
-        };
-        let is_same = |(other, at): &(&Backup, Option<BackupLogPosition>)| {
-            other.cluster == backup.cluster && at.zip(position).is_none_or(|(a, b)| a.matches(&b))
-        };
-        if !found.iter().any(is_same) {
-            found.push((backup, position));
-        }
-    }
-    Ok(found.into_iter().map(|(backup, _)| backup).collect())
 }
 
 fn ambiguous_error(at: &str, dir: &str, choices: &[&Backup]) -> CommandError {
@@ -248,7 +253,14 @@ fn replay_error(at: &str, backup: &Backup, error: ReplayError) -> CommandError {
             format_restore_point(from),
             format_restore_point(to)
         )),
-        ReplayError::LogTooShort(last) => not_covered_error(at, &describe_coverage(Some(last), None)),
+        ReplayError::LogTooShort(last) => not_covered_error(
+            at,
+            &format!(
+                "the backup log of {} is corrupt or lacks a segment after {}",
+                backup.snapshot,
+                format_restore_point(last)
+            ),
+        ),
         error => read_error(&backup.snapshot, &error),
     }
 }
@@ -257,7 +269,7 @@ fn replay_error(at: &str, backup: &Backup, error: ReplayError) -> CommandError {
 async fn explain_coverage(
     at: &str,
     target: RestoreTarget,
-    (all, unsupported): (&[Backup], Option<String>),
+    (all, unreadable): (&[Backup], Option<String>),
     storage: &mut SnapshotStorage,
 ) -> CommandError {
     let clusters: BTreeSet<_> = all.iter().map(Backup::cluster_name).collect();
@@ -280,10 +292,9 @@ async fn explain_coverage(
             coverage
         });
     }
-    match unsupported {
+    match unreadable {
         Some(text) if parts.is_empty() => CommandError(text),
         Some(text) => CommandError(format!("{text}; of the other backups, {}", parts.join("; "))),
-        None if parts.is_empty() => not_covered_error(at, &describe_coverage(None, None)),
         None => not_covered_error(at, &parts.join("; ")),
     }
 }
@@ -326,7 +337,7 @@ fn parse_restore_target(text: &str) -> Result<RestoreTarget, CommandError> {
 
 fn describe_coverage(before: Option<RestorePoint>, after: Option<RestorePoint>) -> String {
     match (before, after) {
-        (None, None) => "no snapshot has a backup log (enable it with snapshot agent -log)".to_owned(),
+        (None, None) => "there is no restore point".to_owned(),
         (None, Some(after)) => format!("the earliest restore point is {}", format_restore_point(after)),
         (Some(before), None) => format!("the latest restore point is {}", format_restore_point(before)),
         (Some(before), Some(after)) => {
@@ -389,6 +400,5 @@ mod tests {
             describe_coverage(None, at(7))
                 .ends_with("the earliest restore point is index 7 at 2026-12-20T14:05:00Z")
         );
-        assert!(describe_coverage(None, None).ends_with("snapshot agent -log)"));
     }
 }

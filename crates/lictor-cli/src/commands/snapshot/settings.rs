@@ -161,6 +161,11 @@ fn s3_storage(
         settings.encryption = vec![header("x-amz-server-side-encryption", "AES256")];
     }
     let prefix = args.key_prefix.unwrap_or_else(|| "lictor-snapshot".to_owned());
+    if prefix.split('/').any(|segment| [".", ".."].contains(&segment)) {
+        return Err(CommandError(format!(
+            "Invalid S3 key prefix {prefix:?}: a URL cannot have . or .. as a segment"
+        )));
+    }
     Ok(SnapshotStorage::Bucket {
         bucket: Box::new(Bucket::new(settings)?),
         prefix: prefix.trim_matches('/').to_owned(),

@@ -6,7 +6,7 @@
 //! | `lictor-TIME-CLUSTER.snap` | a snapshot |
 //! | `lictor-TIME-CLUSTER.SEGMENT.log` | a segment of that snapshot's backup log, numbered from 1 |
 //!
-//! `TIME` is the Unix time in nanoseconds at which the save started. `CLUSTER` is the start of the cluster's ID. It is
+//! `TIME` is the Unix time in nanoseconds at which the save started. `CLUSTER` is the end of the cluster's ID. It is
 //! absent if the server has no such ID, like Consul.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::{CommandError, Ui, progress_bar, save_to};
 
 /// Prefix of all snapshot and backup log file names.
 const FILE_PREFIX: &str = "lictor-";
-/// The number of characters of a cluster's ID in a file name.
+/// The number of characters of a cluster's ID in a file name. They are the last ones, which `lictor recover` changes.
 const CLUSTER_CHARS: usize = 8;
 
 /// Identifies a snapshot and its backup log. It is displayed as the start of their file names.
@@ -37,10 +37,9 @@ pub(super) struct BackupId {
 
 impl BackupId {
     pub(super) fn new(time_ns: u128, cluster_id: &str) -> Self {
-        let cluster = cluster_id
-            .chars()
-            .filter(char::is_ascii_hexdigit)
-            .take(CLUSTER_CHARS)
+        let digits: Vec<_> = cluster_id.chars().filter(char::is_ascii_hexdigit).collect();
+        let cluster = digits[digits.len().saturating_sub(CLUSTER_CHARS)..]
+            .iter()
             .collect();
         Self { time_ns, cluster }
     }
@@ -169,7 +168,7 @@ impl SnapshotDestination {
             return Ok(());
         }
         let mut backups = group_by_id(self.storage.list().await?);
-        backups.retain(|id, _| id <= newest && (id.cluster == newest.cluster || id.cluster.is_empty()));
+        backups.retain(|id, _| id <= newest && id.cluster == newest.cluster);
         for name in expired_files(backups, retain) {
             self.storage.remove(&name).await?;
         }
@@ -208,7 +207,9 @@ impl SnapshotStorage {
                 }
             }
             Self::Bucket { bucket, prefix } => {
-                let keys = bucket.list(&object_key(prefix, FILE_PREFIX)).await?;
+                let keys = bucket.list(&object_key(prefix, FILE_PREFIX)).await;
+                let keys =
+                    keys.map_err(|error| CommandError(format!("Error listing the backups: {error}")))?;
                 names.extend(
                     keys.iter()
                         .filter_map(|key| Some(key.rsplit('/').next()?.to_owned())),
