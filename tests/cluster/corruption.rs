@@ -321,6 +321,8 @@ fn server_that_has_lost_a_file_serves_all_keys_or_changes_no_file() -> Result<()
             cluster.start()?;
             let server = cluster.server_mut(0);
             ensure!(server.put("/v1/kv/large", vec![7; 1 << 16])?.is_true());
+            write_keys(server, 10)?;
+            // The server stops before it has compacted its log up to the restore.
             if is_restored {
                 ensure!(
                     server
@@ -329,7 +331,6 @@ fn server_that_has_lost_a_file_serves_all_keys_or_changes_no_file() -> Result<()
                         == 200
                 );
             }
-            write_keys(server, 10)?;
             server.signal(signal)?;
             server.await_exit()?;
             // It holds no data, and copying it would take most of the time.
@@ -338,14 +339,26 @@ fn server_that_has_lost_a_file_serves_all_keys_or_changes_no_file() -> Result<()
             let refused = lose_each_file(server)?;
 
             let is_refused = |name: &str| refused.contains(&PathBuf::from(name));
-            ensure!(
-                is_refused("FORMAT") && is_refused("CLUSTER") && !is_refused("state.at"),
-                "{refused:?}"
-            );
+            ensure!(is_refused("FORMAT") && !is_refused("state.at"), "{refused:?}");
             Ok(())
         })?;
     }
     Ok(())
+}
+
+#[test]
+fn member_that_has_lost_its_bootstrap_record_learns_it_from_the_others() -> Result<()> {
+    with_cluster(3, |cluster| {
+        write_keys(cluster.server(0), 10)?;
+        let server = cluster.server_mut(0);
+        server.kill()?;
+        fs::remove_file(server.data_dir().join("CLUSTER"))?;
+
+        server.relaunch()?;
+
+        ensure_all_keys(cluster)?;
+        await_voters(cluster, &[0, 1, 2])
+    })
 }
 
 #[test]
@@ -430,6 +443,24 @@ fn corrupt_server_is_repaired_only_if_the_others_have_a_quorum() -> Result<()> {
         cluster.server_mut(0).crash_and_restart()?;
         ensure!(cluster.server(0).log().matches(REPAIRED).count() == 1);
         Ok(())
+    })
+}
+
+#[test]
+fn server_that_cannot_store_the_file_of_a_restore_is_rebuilt() -> Result<()> {
+    with_cluster(3, |cluster| {
+        let leader = cluster.await_leader(&cluster.all())?;
+        let (server, follower) = (cluster.server(leader), cluster.others(leader)[0]);
+        write_keys(server, 10)?;
+        let snapshot = server.get("/v1/snapshot")?.body;
+        ensure!(server.delete("/v1/kv/data/?recurse")?.is_true());
+        fs::write(cluster.server(follower).data_dir().join("restore"), "in the way")?;
+
+        ensure!(server.put("/v1/snapshot", snapshot)?.status == 200);
+
+        await_log_text(cluster, follower, REPAIRED)?;
+        ensure_all_keys(cluster)?;
+        await_voters(cluster, &[0, 1, 2])
     })
 }
 

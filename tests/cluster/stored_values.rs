@@ -66,11 +66,24 @@ fn blob_files(server: &Server) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Waits until the first value of `key` is in a blob file, and flips one of its bits.
+/// Waits until a running server reads the first value of `key` from a blob file, and flips one of its bits.
 fn corrupt(server: &Server, key: u64) -> Result<()> {
     wait_until("the value to reach a blob file", TIMEOUT, || {
         flip_bit(server, key).map(Some)
+    })?;
+    // Until RocksDB has added the file to its manifest, it serves the value from memory.
+    wait_until("the blob file to be in use", TIMEOUT, || {
+        let in_use =
+            server.metric("lictor_values_live_bytes")? + server.metric("lictor_values_garbage_bytes")?;
+        Ok((blob_bytes(server)? < in_use as u64 + VALUE_BYTES / 2).then_some(()))
     })
+}
+
+fn blob_bytes(server: &Server) -> Result<u64> {
+    blob_files(server)?
+        .into_iter()
+        .map(|path| Ok(fs::metadata(path)?.len()))
+        .sum()
 }
 
 fn flip_bit(server: &Server, key: u64) -> Result<()> {
@@ -169,10 +182,7 @@ fn large_values_survive_restarts_and_their_garbage_is_freed() -> Result<()> {
         start(server)?;
 
         wait_until("the garbage to be freed", TIMEOUT, || {
-            let sizes = blob_files(server)?
-                .into_iter()
-                .map(|path| Ok(fs::metadata(path)?.len()));
-            Ok((sizes.sum::<Result<u64>>()? < KEYS * VALUE_BYTES * 3 / 2).then_some(()))
+            Ok((blob_bytes(server)? < KEYS * VALUE_BYTES * 3 / 2).then_some(()))
         })?;
         ensure_values(server, 0..4, 0)?;
         ensure_values(server, 4..KEYS, 1)
@@ -185,7 +195,7 @@ fn single_server_serves_its_other_keys_when_values_are_corrupt_or_missing() -> R
         let server = cluster.server_mut(0);
         write(server, 0..4, 0)?;
         stop(server)?;
-        corrupt(server, 0)?;
+        flip_bit(server, 0)?;
         start(server)?;
 
         ensure_read_fails(server, 0)?;

@@ -405,7 +405,7 @@ fn s3_requests_use_the_proxy() -> Result<()> {
         .env("HTTP_PROXY", proxy.url(""))
         .output()?;
 
-    let requests = proxy.received(&format!("get {endpoint}/bucket/key?"));
+    let requests = proxy.received(&format!("get {endpoint}/bucket/key "));
     ensure!(requests.len() == 1, "{:?}", proxy.received(""));
     Ok(())
 }

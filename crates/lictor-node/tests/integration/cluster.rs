@@ -19,9 +19,7 @@ use lictor_node::{
 };
 use lictor_peer::{ClusterId, Limits, Peers, Security};
 use lictor_proto::v1::txn_op::Op;
-use lictor_proto::v1::{
-    KvSet, KvSetTtl, KvTxnOp, KvVerb, Restore, ServerRow, SessionCreate, SessionRow, Txn, TxnOp,
-};
+use lictor_proto::v1::{KvSet, KvTxnOp, KvVerb, ServerRow, SessionCreate, SessionRow, Txn, TxnOp};
 use lictor_proto::{Command, ConsulIndex, LogIndex, RaftId, Term};
 use lictor_raft::{Config, MemLog, SimDisk};
 use lictor_state::{ApplyError, Effects, MemValueStore, Outcome, RefusalReason, State, ValueStore};
@@ -412,49 +410,7 @@ async fn server_offline_during_restore_fetches_snapshot_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_rearms_timers_after_fetching_state_for_restore() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_, _, servers) = cluster(dir.path()).await;
-    let (first, later) = roles(&servers);
-    let (leader, without) = (&servers[first].node, &servers[later]);
-    // Replace the staging directory with a file, so that this server cannot stage snapshots.
-    let _ = std::fs::remove_dir_all(&without.staging_dir);
-    std::fs::write(&without.staging_dir, b"in the way").unwrap();
-    let set_ttl = KvSetTtl {
-        set: Some(KvSet {
-            key: "k".into(),
-            value: "for a while".into(),
-            flags: 0,
-            cas: None,
-            author: None,
-        }),
-        ttl_ms: 5000,
-    };
-    leader.propose(Command::KvSetTtl(set_ttl)).await.unwrap();
-    let snapshot = save_snapshot(leader);
-    restore(leader, &snapshot).await;
-    let staged = staged_files(&servers[first]).pop().unwrap();
-    let digest = hex::decode(staged.file_name().unwrap().as_encoded_bytes()).unwrap();
-    make_leader(&servers, later).await;
-    set(&without.node, "k", "for ever").await;
-
-    let again = Restore {
-        sha256: digest.into(),
-    };
-    without.node.propose(Command::Restore(again)).await.ok();
-
-    assert_eq!(get(&without.node, "k").await.as_deref(), Some("for a while"));
-    wait_until("the restored key to expire", || {
-        without.node.view().kv_get(b"k").is_none()
-    })
-    .await;
-    for server in servers {
-        server.stop().await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn server_fetches_state_if_no_peer_has_snapshot_file() {
+async fn server_requests_its_rebuild_if_no_peer_has_the_snapshot_file() {
     let dir = tempfile::tempdir().unwrap();
     let (specs, initial_members, mut servers) = cluster(dir.path()).await;
     set(&servers[0].node, "k", "then").await;
@@ -476,16 +432,13 @@ async fn server_fetches_state_if_no_peer_has_snapshot_file() {
 
     servers.push(spec.start(&initial_members, 2).await);
     let restarted = &servers[2].node;
-    assert_eq!(get(restarted, "after").await.as_deref(), Some("1"));
-    assert_eq!(get(restarted, "k").await.as_deref(), Some("then"));
-    for n in 0..10 {
-        set(restarted, "later", &n.to_string()).await;
-    }
-    assert_eq!(check_consistency(&servers).await.differing, []);
+    let reason = tokio::time::timeout(TIMEOUT, restarted.needs_rebuild())
+        .await
+        .unwrap();
+    assert!(matches!(reason, RebuildReason::MissingRestoreFile(_)), "{reason}");
     servers.pop().unwrap().stop().await;
 
-    // With all other servers stopped, the restarted server can fetch neither the snapshot file nor a copy of
-    // a peer's state machine, so it must block at the restore entry.
+    // With all other servers stopped, the restarted server must block at the restore entry.
     for server in servers {
         server.stop().await;
     }

@@ -60,9 +60,14 @@ impl PendingServer {
                 dir.path().join("CLUSTER").display()
             )
         };
-        // Without the file, the server would wait forever for the ID of its cluster.
-        if backend.members().is_some() && !dir.path().join("CLUSTER").exists() {
-            return Err(anyhow::anyhow!("the file is missing").context(read_failed()));
+        // The server would wait forever for the ID of its cluster.
+        let has_no_source = !config.bootstrap && config.retry_join.addresses.is_empty();
+        if has_no_source && backend.members().is_some() && !dir.path().join("CLUSTER").exists() {
+            bail!(
+                "the bootstrap record {} is missing; start the server with -retry-join, or with -bootstrap-expect=1 if \
+                 it is the only one",
+                dir.path().join("CLUSTER").display()
+            );
         }
         let store = dir.bootstrap_file();
         let has_cluster = store

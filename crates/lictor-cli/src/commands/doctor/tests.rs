@@ -157,6 +157,8 @@ const QUOTA_GAUGES: &str = r#"{"Gauges":[
     {"Name":"lictor.state.size_bytes","Value":790},{"Name":"lictor.state.quota_bytes","Value":1000},
     {"Name":"lictor.state.value_bytes","Value":5000},{"Name":"lictor.state.value_quota_bytes","Value":0}]}"#;
 const VERSIONS: &str = r#"{"Level":2,"Servers":[{"Node":"n1","Version":"1","Level":2}]}"#;
+const VALUES: &str = r#"[{"Node":"n1","Values":
+    {"ScrubEnabled":true,"ScrubAgeSeconds":5,"Repaired":0,"Corrupt":0,"Lost":0,"Keys":[]}}]"#;
 const AGENT_SELF: &str =
     r#"{"DebugConfig":{"BindAddr":"10.0.0.1"},"Stats":{"serf_lan":{"encrypted":"true"}}}"#;
 
@@ -175,12 +177,13 @@ fn healthy_cluster_has_no_findings() {
         (200, &authorize_response([false; 5])),
         (200, tokens),
         (200, HEALTHY_STATE),
-        (200, QUOTA_GAUGES),
+        (200, &QUOTA_GAUGES.replace("5000", "0")),
         (200, VERSIONS),
         (200, AGENT_SELF),
         (200, "[]"),
         (200, "[]"),
         (200, ""),
+        (200, VALUES),
     ];
 
     let result = run("lictor doctor", "", &responses);
@@ -211,6 +214,7 @@ fn cluster_findings_are_sorted_by_severity() {
         (200, sessions),
         (200, "[]"),
         (200, ""),
+        (200, VALUES),
     ];
 
     let result = run("lictor doctor", "", &responses);
@@ -223,6 +227,7 @@ fn cluster_findings_are_sorted_by_severity() {
         "WARNING   The state uses 800 of the 1000 bytes of its quota",
         "WARNING   Server n2 runs version 0, which keeps the cluster from enabling newer features.",
         "NOTE      Session s-1: no TTL or health check",
+        "NOTE      Last complete scrub of the values on disk: 5 s ago on n1.",
     ];
     assert_eq!(
         result.out.lines().count(),
@@ -249,6 +254,7 @@ fn anonymous_access_and_skipped_checks_are_reported() {
         (200, "[]"),
         (200, "[]"),
         (200, ""),
+        (200, VALUES),
     ];
 
     let result = run("lictor doctor", "", &responses);
