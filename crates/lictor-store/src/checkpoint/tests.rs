@@ -689,6 +689,89 @@ fn dangling_pointer_file_is_corruption() {
 }
 
 #[test]
+fn lost_pointer_file_is_corruption_only_if_several_replacements_exist() {
+    let root = tempfile::tempdir().unwrap();
+    let base = base_path(&root);
+    drop(Harness::open(&base));
+    std::fs::rename(&base, root.path().join("state-2")).unwrap();
+    std::fs::create_dir(root.path().join("state-3")).unwrap();
+
+    assert!(matches!(
+        StateStore::open(&base).map(drop),
+        Err(StoreError::Corrupt { .. })
+    ));
+    std::fs::remove_dir(root.path().join("state-3")).unwrap();
+    drop(StateStore::open(&base).unwrap());
+
+    assert_eq!(
+        std::fs::read_to_string(root.path().join("state.at")).unwrap(),
+        "state-2\n"
+    );
+}
+
+#[test]
+fn sole_server_does_not_start_without_the_file_of_an_unapplied_restore() {
+    use lictor_proto::v1::{Restore, ServerRow};
+    use lictor_proto::{RaftId, ReadyNo};
+    use lictor_raft::{EntryKind, LogEntry, LogPosition, LogStore as _, LogTask, LogWriter as _};
+
+    use crate::log::{LogOptions, RocksLog};
+
+    let root = tempfile::tempdir().unwrap();
+    let identity = || crate::DirIdentity {
+        node_id: "n".to_owned(),
+        raft_id: RaftId(1),
+        cluster_id: "c".to_owned(),
+    };
+    let dir = crate::DataDir::open(root.path(), identity).unwrap();
+    let mut state = State::default();
+    state.apply_empty(LogIndex(1), Term(1));
+    let members = lictor_core::ClusterMembership::initial([ServerRow {
+        raft_id: 1,
+        ..ServerRow::default()
+    }]);
+    dir.open_state()
+        .unwrap()
+        .0
+        .bootstrap(&state, members.encode())
+        .unwrap();
+    {
+        let log = RocksLog::open(&dir.raft_log_path(), LogOptions::default(), LogIndex(0)).unwrap();
+        let (_, _, mut writer) = log.split();
+        writer.reset(LogPosition::BOOTSTRAP).unwrap();
+        let data = Command::Restore(Restore {
+            sha256: vec![0xab].into(),
+        })
+        .to_entry_bytes()
+        .into();
+        let entries = vec![LogEntry {
+            index: LogIndex(2),
+            term: Term(1),
+            kind: EntryKind::Normal,
+            data,
+        }];
+        let task = LogTask {
+            ready_no: ReadyNo(0),
+            entries,
+            hard_state: None,
+            must_sync: true,
+            messages: Vec::new(),
+        };
+        writer.append(&[task]).unwrap();
+    }
+
+    let error = dir.verify_state(ValueOptions::OFFLINE).unwrap_err().to_string();
+
+    assert!(
+        error.contains("the restore at index 2 needs the file restore/ab"),
+        "{error}"
+    );
+    std::fs::create_dir(root.path().join("restore")).unwrap();
+    std::fs::write(root.path().join("restore/ab"), "").unwrap();
+    dir.verify_state(ValueOptions::OFFLINE).unwrap();
+}
+
+#[test]
 fn ten_thousand_fair_lock_entries_survive_a_restart_and_an_install() {
     let dir = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(dir.path());

@@ -60,14 +60,8 @@ impl PendingServer {
                 dir.path().join("CLUSTER").display()
             )
         };
-        // The server would wait forever for the ID of its cluster.
-        let has_no_source = !config.bootstrap && config.retry_join.addresses.is_empty();
-        if has_no_source && backend.members().is_some() && !dir.path().join("CLUSTER").exists() {
-            bail!(
-                "the bootstrap record {} is missing; start the server with -retry-join, or with -bootstrap-expect=1 if \
-                 it is the only one",
-                dir.path().join("CLUSTER").display()
-            );
+        if backend.members().is_some() {
+            check_cluster_can_be_found(config, dir)?;
         }
         let store = dir.bootstrap_file();
         let has_cluster = store
@@ -152,6 +146,18 @@ impl PendingServer {
         tokio::spawn(scrubbing);
         Ok(())
     }
+}
+
+/// Fails if a server with stored state has lost its bootstrap record, and would wait forever for the ID of its cluster.
+fn check_cluster_can_be_found(config: &RuntimeConfig, dir: &DataDir) -> anyhow::Result<()> {
+    let path = dir.path().join("CLUSTER");
+    anyhow::ensure!(
+        path.exists() || config.bootstrap || !config.retry_join.addresses.is_empty(),
+        "the bootstrap record {} is missing; start the server with -retry-join, or with -bootstrap-expect=1 if it is \
+         the only one",
+        path.display()
+    );
+    Ok(())
 }
 
 /// Creates the [`Node`] of a client agent. It has no Raft state, and registers the catalog node `me` through
