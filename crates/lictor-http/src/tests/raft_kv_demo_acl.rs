@@ -6,6 +6,8 @@ use lictor_proto::builtin_acl::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID, REA
 use super::{TestServer, wait_until};
 use crate::{Limits, Options};
 
+const ROUNDS_MAX: usize = 10;
+
 #[tokio::test]
 async fn anonymous_requests_are_denied_without_a_log_entry() {
     let options = Options {
@@ -21,19 +23,25 @@ async fn anonymous_requests_are_denied_without_a_log_entry() {
             && state.acl_token(&ANONYMOUS_ACCESSOR_ID).is_some()
     })
     .await;
-    let before = server.node.view().applied();
 
-    for (method, target, body) in [
-        ("GET", "/key?key=a", ""),
-        ("POST", "/key", r#"{"key":"a","value":"1"}"#),
-        ("DELETE", "/key/?key=a", ""),
-        ("GET", "/join?id=n2&addr=127.0.0.1:1", ""),
-        ("GET", "/remove?id=n1", ""),
-        ("GET", "/remove?id=missing", ""),
-    ] {
-        let response = server.connect().await.request(method, target, body).await;
-        assert_eq!(response.status, 403, "{method} {target}");
+    // The leader also writes entries of its own after its election. Those end, but those of a request would recur.
+    for _ in 0..ROUNDS_MAX {
+        let before = server.node.view().applied();
+        for (method, target, body) in [
+            ("GET", "/key?key=a", ""),
+            ("POST", "/key", r#"{"key":"a","value":"1"}"#),
+            ("DELETE", "/key/?key=a", ""),
+            ("GET", "/join?id=n2&addr=127.0.0.1:1", ""),
+            ("GET", "/remove?id=n1", ""),
+            ("GET", "/remove?id=missing", ""),
+        ] {
+            let response = server.connect().await.request(method, target, body).await;
+            assert_eq!(response.status, 403, "{method} {target}");
+        }
+        assert_eq!(server.node.view().kv_len(), 0);
+        if server.node.view().applied() == before {
+            return;
+        }
     }
-
-    assert_eq!(server.node.view().applied(), before);
+    panic!("every round of denied requests added a log entry");
 }
