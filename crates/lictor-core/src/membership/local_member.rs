@@ -291,6 +291,7 @@ impl LocalMember {
             is_duplicate: self.original.is_some(),
             has_had_leader: self.has_had_leader || context.leader.is_some(),
             has_quorum: self.has_quorum(context),
+            was_stalled: self.peers.was_stalled(context.now),
             has_had_peers: context.membership.has_had_several_members(),
             duplicate_incarnation: self.running_copy(context.now).map(|copy| copy.incarnation),
             incarnation: self.incarnation,

@@ -1797,6 +1797,9 @@ pub struct Hello {
     /// True if the sender's cluster has, or has had, another member.
     #[prost(bool, tag = "14")]
     pub has_had_peers: bool,
+    /// True if the sending process was stalled so recently that `has_quorum` may rest on data that waited for it.
+    #[prost(bool, tag = "15")]
+    pub was_stalled: bool,
 }
 /// A member's response to the leader's periodic probe.
 #[derive(Clone, PartialEq, ::prost::Message)]

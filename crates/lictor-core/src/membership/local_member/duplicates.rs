@@ -74,6 +74,9 @@ impl LocalMember {
         {
             // A process without a quorum may have been stalled, and so may be reading an old greeting.
             return self.add_contacts([other]);
+        } else if ours.was_stalled || theirs.was_stalled {
+            // The stalled process cannot tell yet whether the other has taken its place.
+            return self.add_contacts([other]);
         } else {
             // The other process may already have acted on an earlier decision.
             ours.duplicate_incarnation != Some(theirs.incarnation) && claim(theirs) > claim(&ours)

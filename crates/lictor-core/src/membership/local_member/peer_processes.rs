@@ -10,6 +10,10 @@ use super::{CONTACTS_MAX, MemberContext};
 use crate::address;
 use crate::membership::{ALIVE_WITHIN, STALL_THRESHOLD, millis};
 
+/// A gap between two observations after which the other servers may have accepted another process in place of this one.
+/// It is below [`ALIVE_WITHIN`], because an idle connection was already silent before the gap.
+const REPLACEABLE_AFTER: Duration = Duration::from_millis(500);
+
 /// The state of the transport's connection to one server.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Link {
@@ -46,6 +50,8 @@ pub struct PeerProcesses {
     /// The part of each member's current silence during which this server was running and had a leader.
     silences: BTreeMap<RaftId, Duration>,
     observed_at: Duration,
+    /// The end of the last gap of more than [`REPLACEABLE_AFTER`] between two observations.
+    resumed_at: Option<Duration>,
 }
 
 impl PeerProcesses {
@@ -108,8 +114,21 @@ impl PeerProcesses {
         self.accepted.get(&id).map(|(_, server)| address(server))
     }
 
+    /// Returns whether this process has just resumed from a stall. Until the data in its socket buffers has aged, a
+    /// connection that its peer closed long ago looks alive.
+    pub(super) fn was_stalled(&self, now: Duration) -> bool {
+        self.is_overdue(now) || self.resumed_at.is_some_and(|at| now < at + 2 * ALIVE_WITHIN)
+    }
+
+    fn is_overdue(&self, now: Duration) -> bool {
+        !self.observed_at.is_zero() && now > self.observed_at + REPLACEABLE_AFTER
+    }
+
     /// Adds the time since the previous call to the silences, unless this server was stalled or has no leader.
     pub(super) fn observe(&mut self, context: MemberContext<'_>) {
+        if self.is_overdue(context.now) {
+            self.resumed_at = Some(context.now);
+        }
         let elapsed = context
             .now
             .saturating_sub(std::mem::replace(&mut self.observed_at, context.now));

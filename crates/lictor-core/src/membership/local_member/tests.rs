@@ -354,6 +354,28 @@ fn stalled_process_does_not_decide_on_a_greeting_that_waited_for_it() {
 }
 
 #[test]
+fn resumed_process_does_not_prevail_with_connections_that_only_look_alive() {
+    for (host, has_ticked) in [("a", false), ("a", true), ("z", false), ("z", true)] {
+        let (mut hung, mut copy) = (member(2, "h2", 3, 60), member(2, host, 3, 2));
+        hung.call(LocalMember::tick);
+        hung.now += Duration::from_secs(3);
+        if has_ticked {
+            hung.call(LocalMember::tick);
+        }
+
+        copy.greet(&mut hung, false);
+        hung.greet(&mut copy, false);
+        hung.link = Link::default();
+        hung.run_for(Duration::from_secs(3), "");
+        hung.greet(&mut copy, false);
+        copy.greet(&mut hung, false);
+
+        assert_eq!(copy.member.original(), None);
+        assert_eq!(hung.member.original(), Some(&*format!("{host}:1")));
+    }
+}
+
+#[test]
 fn exactly_one_process_halts_if_their_greetings_cross() {
     let mut servers = [member(2, "a", 3, 9), member(2, "b", 3, 9)];
     let mut messages = servers.each_mut().map(Server::hello);
