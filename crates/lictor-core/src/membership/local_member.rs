@@ -108,6 +108,8 @@ pub struct LocalMember {
     /// The address of the original, if this process is a copy.
     original: Option<String>,
     copy: Option<KnownCopy>,
+    /// The address of another process with this Raft ID, and until when to greet it because a stall put off the decision.
+    undecided: Option<(String, Duration)>,
     /// The latest obstacle, and when this server last met it.
     obstacle: Option<(JoinObstacle, Duration)>,
     /// The processes of the other members, and their silences.
@@ -453,6 +455,8 @@ impl LocalMember {
         }
         // The copy may not know the decision yet.
         addresses.extend(self.copy_address(context.now).map(str::to_owned));
+        self.undecided.take_if(|(_, until)| context.now >= *until);
+        addresses.extend(self.undecided.iter().map(|(address, _)| address.clone()));
         // A copy greets only the original, which reports it for as long as it runs.
         self.add_contacts(self.original.clone().map_or(addresses, |original| vec![original]));
         let interval = match self.cluster() {

@@ -15,6 +15,9 @@ use crate::address;
 pub const DUPLICATE_REMEDY: &str = "one of the two data directories is a copy. Stop the copy, and replace it with a new \
     server with an empty data directory. If this server is the original, keep its data directory and restart it afterwards";
 
+/// How long a process keeps greeting a silent one against which it has put off the decision.
+const UNDECIDED_FOR: Duration = Duration::from_secs(60);
+
 /// Another process that this one has prevailed against.
 #[derive(Debug)]
 pub(super) struct KnownCopy {
@@ -74,13 +77,18 @@ impl LocalMember {
         {
             // A process without a quorum may have been stalled, and so may be reading an old greeting.
             return self.add_contacts([other]);
-        } else if ours.was_stalled || theirs.was_stalled {
+        } else if [&ours, theirs]
+            .iter()
+            .any(|hello| hello.was_stalled && hello.has_had_peers)
+        {
             // The stalled process cannot tell yet whether the other has taken its place.
-            return self.add_contacts([other]);
+            self.undecided = Some((other, context.now + UNDECIDED_FOR));
+            return;
         } else {
             // The other process may already have acted on an earlier decision.
             ours.duplicate_incarnation != Some(theirs.incarnation) && claim(theirs) > claim(&ours)
         };
+        self.undecided = None;
         if must_yield {
             (self.original, self.copy) = (Some(other.clone()), None);
             self.contacts.clear();

@@ -376,6 +376,24 @@ fn resumed_process_does_not_prevail_with_connections_that_only_look_alive() {
 }
 
 #[test]
+fn decision_that_a_stall_put_off_is_taken_up_again() {
+    let (mut original, mut copy) = (member(2, "a", 3, 60), member(2, "z", 3, 2));
+    original.call(LocalMember::tick);
+    original.now += Duration::from_secs(1);
+
+    copy.greet(&mut original, false);
+    original.greet(&mut copy, false);
+    original.run_for(Duration::from_secs(3), "");
+    assert_eq!(original.hello().duplicate_incarnation, None);
+    let greetings = original.run_for(Duration::from_secs(3), "");
+    assert!(greetings.iter().any(|(to, _)| to == "z:1"));
+    original.greet(&mut copy, false);
+    original.greet(&mut copy, false);
+
+    assert_eq!(copy.member.original(), Some("a:1"));
+}
+
+#[test]
 fn exactly_one_process_halts_if_their_greetings_cross() {
     let mut servers = [member(2, "a", 3, 9), member(2, "b", 3, 9)];
     let mut messages = servers.each_mut().map(Server::hello);
