@@ -454,6 +454,54 @@ paths:
         "500": {$ref: "#/components/responses/ServerError"}
         "503": {$ref: "#/components/responses/Unavailable"}
 
+  /v1/kv-usage/{prefix}:
+    get:
+      operationId: getKeyUsage
+      tags: [KV]
+      summary: Count the keys and bytes under each prefix (extension)
+      description: Keys without `key:read` are not counted. No value is read.
+      parameters:
+        - name: prefix
+          in: path
+          required: true
+          description: The prefix of the keys. The empty prefix (`/v1/kv-usage/`) selects all keys.
+          schema: {type: string}
+          example: app/
+        - name: depth
+          in: query
+          description: The number of levels below the prefix to list. Each slash in a key ends a level.
+          schema: {type: integer, minimum: 0, maximum: 16, default: 1}
+        - $ref: "#/components/parameters/index"
+        - $ref: "#/components/parameters/wait"
+        - $ref: "#/components/parameters/stale"
+        - $ref: "#/components/parameters/consistent"
+        - $ref: "#/components/parameters/max_stale"
+        - $ref: "#/components/parameters/cached"
+        - $ref: "#/components/parameters/Last-Event-ID"
+        - $ref: "#/components/parameters/dc"
+        - $ref: "#/components/parameters/pretty"
+      responses:
+        "200":
+          description: Each prefix follows those under it. The last one is the requested prefix, unless it has no keys.
+          headers:
+            X-Consul-Index: {$ref: "#/components/headers/X-Consul-Index"}
+            X-Consul-KnownLeader: {$ref: "#/components/headers/X-Consul-KnownLeader"}
+            X-Consul-LastContact: {$ref: "#/components/headers/X-Consul-LastContact"}
+            X-Consul-Query-Backend: {$ref: "#/components/headers/X-Consul-Query-Backend"}
+            X-Consul-Results-Filtered-By-ACLs: {$ref: "#/components/headers/X-Consul-Results-Filtered-By-ACLs"}
+          content:
+            application/json:
+              schema:
+                type: array
+                items: {$ref: "#/components/schemas/KeyUsage"}
+            text/event-stream:
+              schema: {$ref: "#/components/schemas/EventStream"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
   /v1/kv-retention/{prefix}:
     parameters:
       - name: prefix
@@ -776,6 +824,48 @@ paths:
         "500": {$ref: "#/components/responses/ServerError"}
         "503": {$ref: "#/components/responses/Unavailable"}
 
+  /v1/session/ended:
+    get:
+      operationId: listSessionEndings
+      tags: [Sessions]
+      summary: List the sessions that ended recently, and why (extension)
+      description: Endings without `session:read` on their node are omitted.
+      parameters:
+        - name: session
+          in: query
+          description: Selects the session with this ID. A malformed ID matches none.
+          schema: {type: string}
+        - $ref: "#/components/parameters/index"
+        - $ref: "#/components/parameters/wait"
+        - $ref: "#/components/parameters/stale"
+        - $ref: "#/components/parameters/consistent"
+        - $ref: "#/components/parameters/max_stale"
+        - $ref: "#/components/parameters/cached"
+        - $ref: "#/components/parameters/Last-Event-ID"
+        - $ref: "#/components/parameters/dc"
+        - $ref: "#/components/parameters/pretty"
+      responses:
+        "200":
+          description: The endings, newest first.
+          headers:
+            X-Consul-Index: {$ref: "#/components/headers/X-Consul-Index"}
+            X-Consul-KnownLeader: {$ref: "#/components/headers/X-Consul-KnownLeader"}
+            X-Consul-LastContact: {$ref: "#/components/headers/X-Consul-LastContact"}
+            X-Consul-Query-Backend: {$ref: "#/components/headers/X-Consul-Query-Backend"}
+            X-Consul-Results-Filtered-By-ACLs: {$ref: "#/components/headers/X-Consul-Results-Filtered-By-ACLs"}
+          content:
+            application/json:
+              schema:
+                type: array
+                items: {$ref: "#/components/schemas/SessionEnding"}
+            text/event-stream:
+              schema: {$ref: "#/components/schemas/EventStream"}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "429": {$ref: "#/components/responses/TooManyRequests"}
+        "500": {$ref: "#/components/responses/ServerError"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
   /v1/session/list:
     get:
       operationId: listSessions
@@ -881,6 +971,10 @@ paths:
         Lists the held keys, ordered by session, and then the keys in a lock-delay. Keys without `key:read` are omitted. A
         change to any readable key, or to any lock queue or lock-delay, wakes a blocking query.
       parameters:
+        - name: prefix
+          in: query
+          description: Selects the locks whose names start with this text.
+          schema: {type: string}
         - $ref: "#/components/parameters/index"
         - $ref: "#/components/parameters/wait"
         - $ref: "#/components/parameters/stale"
@@ -974,6 +1068,10 @@ paths:
       summary: List the holders and waiters of all fair locks
       description: Entries are ordered by lock name and queue position. Locks without `key:read` on their name are omitted.
       parameters:
+        - name: prefix
+          in: query
+          description: Selects the locks whose names start with this text.
+          schema: {type: string}
         - $ref: "#/components/parameters/index"
         - $ref: "#/components/parameters/wait"
         - $ref: "#/components/parameters/stale"
@@ -2237,6 +2335,12 @@ components:
         FencingToken:
           description: With `explain`, the fencing token of the session that holds the lock.
           $ref: "#/components/schemas/Uint64"
+        TTL:
+          description: With `explain`, the key's full TTL as a Go duration.
+          type: string
+        HadTTL:
+          description: With `explain`, present if this earlier version of the key had a TTL.
+          const: true
         ModifiedBy:
           description: With `explain`, the accessor ID of the token that last wrote the key.
           $ref: "#/components/schemas/Uuid"
@@ -2365,6 +2469,60 @@ components:
 
     # Transactions
 
+    SessionEnding:
+      type: object
+      required: [ID, Name, Node, TTL, Behavior, LockDelay, EndIndex, EndTime, Reason, Detail, Locks, LocksOmitted]
+      additionalProperties: false
+      properties:
+        ID: {$ref: "#/components/schemas/Uuid"}
+        Name: {type: string}
+        Node: {type: string}
+        TTL: {type: string}
+        Behavior: {enum: [release, delete]}
+        LockDelay:
+          description: The session's lock-delay in nanoseconds.
+          $ref: "#/components/schemas/Uint64"
+        EndIndex: {$ref: "#/components/schemas/Uint64"}
+        EndTime:
+          description: The time on a server's clock, or null if no running server saw the ending.
+          type: [string, "null"]
+          format: date-time
+        Reason:
+          enum: [destroyed, expired, check-critical, check-deregistered, node-failed, node-left, node-removed, node-renamed, restored]
+        Detail:
+          description: The reason as a phrase for people. Its wording may change.
+          type: string
+        Locks:
+          description: Up to 16 keys that the session held, as far as the token has `key:read`.
+          $ref: "#/components/schemas/Strings"
+        LocksOmitted:
+          description: Whether the session held other keys too.
+          type: boolean
+        CheckID:
+          description: The check that ended the session.
+          type: string
+        CheckOutput:
+          description: The start of that check's output, if the token may read the check.
+          type: string
+        DestroyedBy:
+          description: With `acl:read`, the client that destroyed the session, and its token.
+          type: object
+          required: [Address]
+          additionalProperties: false
+          properties:
+            Address: {type: string}
+            AccessorID: {$ref: "#/components/schemas/Uuid"}
+            Description: {type: string}
+    KeyUsage:
+      type: object
+      required: [Prefix, Keys, Bytes]
+      additionalProperties: false
+      properties:
+        Prefix: {type: string}
+        Keys: {$ref: "#/components/schemas/Uint64"}
+        Bytes:
+          description: The total length of the keys' names and values.
+          $ref: "#/components/schemas/Uint64"
     TxnOperation:
       description: |
         One operation. If several members are present, the first in the order `KV`, `Node`, `Service`, `Check` is used. An
@@ -2608,6 +2766,9 @@ components:
         ModifyIndex:
           description: The key's `ModifyIndex`, or the index at which the lock-delay started.
           $ref: "#/components/schemas/Uint64"
+        FencingToken:
+          description: The holder's fencing token.
+          $ref: "#/components/schemas/Uint64"
         Waiting:
           description: The session IDs of the waiters, in queue order.
           $ref: "#/components/schemas/Strings"
@@ -2632,6 +2793,9 @@ components:
         Holds:
           description: Whether the entry holds the lock.
           type: boolean
+        FencingToken:
+          description: The holder's fencing token.
+          $ref: "#/components/schemas/Uint64"
     FairLockTtl:
       description: |
         Seconds from the grant or the last renewal until the lock expires. 0 never expires. Required in the query or in the

@@ -345,3 +345,27 @@ fn refused_agent_gives_the_reason_when_it_cannot_resolve_a_token() -> Result<()>
         })
     })
 }
+
+#[test]
+fn default_token_is_used_by_an_agent_without_acl_enabled() -> Result<()> {
+    with_acl_cluster("", |cluster| {
+        let rules = r#"key_prefix "app/" { policy = "write" } node_prefix "" { policy = "write" }"#;
+        let (token, _) = create_token(cluster.server(0), "default", rules)?;
+        let hcl = format!(r#"acl {{ enabled = false tokens {{ default = "{token}" }} }}"#);
+        let mut agent = cluster.launch_client_agent("web-1", &hcl)?;
+        agent.await_ready()?;
+        let put = |key: &str| request_with_token(&agent, "", "PUT", &format!("/v1/kv/{key}"), &json!(1));
+
+        ensure!(put("app/a")?.is_true());
+        ensure!(put("other")?.status == 403);
+        for path in [
+            "/v1/acl/token/self",
+            "/v1/%61cl/token/self",
+            "/v1/acl%2Ftoken/self",
+        ] {
+            let response = request_with_token(&agent, "", "GET", path, &Value::Null)?;
+            ensure!(!response.text().contains(&token), "{path}");
+        }
+        Ok(())
+    })
+}

@@ -347,3 +347,29 @@ fn user_events_reach_client_agents() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn agent_information_has_the_fields_that_clients_read() -> Result<()> {
+    let hcl = r#"encrypt = "MDEyMzQ1Njc4OWFiY2RlZg==""#;
+    lictor_tests::Cluster::new(1, 1)?
+        .with_hcl(hcl)
+        .run_test(|cluster| {
+            cluster.start()?;
+            let agent = cluster.start_client_agent("web-1")?;
+
+            for (node, is_server) in [(cluster.server(0), true), (&agent, false)] {
+                let info = node.get("/v1/agent/self")?.json()?;
+
+                let (stats, config) = (&info["Stats"], &info["DebugConfig"]);
+                assert_eq!(stats.get("raft").is_some(), is_server, "{stats}");
+                assert_eq!(stats["serf_lan"]["encrypted"], "true");
+                let fields =
+                    ["ConnectEnabled", "GRPCPort", "GRPCTLSPort", "HTTPPort"].map(|name| &config[name]);
+                assert_eq!(
+                    serde_json::json!(fields),
+                    serde_json::json!([false, -1, -1, node.http_addr().port()])
+                );
+            }
+            Ok(())
+        })
+}

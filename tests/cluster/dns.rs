@@ -248,9 +248,10 @@ fn check_token_precedence(agent: &Agent, secret: &str) -> Result<()> {
         );
         Ok(())
     };
-    for question in [WEB, "n1.node.consul", "-x 10.0.0.1", "plain.query.consul"] {
+    for question in [WEB, "n1.node.consul", "plain.query.consul"] {
         check(question, "NXDOMAIN")?;
     }
+    check("-x 10.0.0.1", "SERVFAIL")?;
     check("own.query.consul", "0 10.0.0.1, 0 10.0.0.2")?;
     set("default", MANAGEMENT)?;
     check(WEB, "0 10.0.0.1, 0 10.0.0.2")?;
@@ -263,11 +264,11 @@ fn check_token_precedence(agent: &Agent, secret: &str) -> Result<()> {
     for question in [
         "db.service.consul",
         "n2.node.consul",
-        "-x 10.0.0.2",
         "replica.web.service.consul",
     ] {
         check(question, "NXDOMAIN")?;
     }
+    check("-x 10.0.0.2", "SERVFAIL")?;
     Ok(())
 }
 

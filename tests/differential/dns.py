@@ -5,7 +5,8 @@ Usage: BIN=path/to/lictor CONSUL=path/to/consul dns.py
 
 Each product runs a server with the default DNS settings, and a client agent with many others. Both get the same catalog and
 the same queries. The comparison covers the code, the flags, OPT and every record, but not the order of the records or the
-SOA's serial. A query in DIFFERENT must differ, and give the listed result on Lictor.
+SOA's serial. A query in DIFFERENT must differ, and give the listed result on Lictor. A query in EQUIVALENT must differ too, and
+match Consul's response to another query.
 """
 
 import json
@@ -60,29 +61,36 @@ INSTANCES = [
     ("named", {"Service": "outside", "Port": 9}, "passing"),
     ("named", {"Service": "mixed", "Port": 9}, "passing"),
     ("N3", {"Service": "mixed", "Port": 9}, "passing"),
+    ("named", {"Service": "mixed6", "Port": 9}, "passing"),
+    ("six", {"Service": "mixed6", "Port": 9}, "passing"),
 ] + [("N3", {"ID": f"big{n}", "Service": "big", "Port": 80, "Address": f"10.2.0.{n}"}, "passing") for n in range(100)]
+
+# Services with one instance on each of this many nodes with long names. Their SRV responses fill a TCP message.
+LARGE_SERVICES = {"all-fit": 650, "some-fit": 1000}
+LONG_NODE_NAME = "production-worker-in-eu-central-1a-with-number-{:04}"
 
 PREPARED_QUERIES = [
     {"Name": "q.one", "Service": {"Service": "web", "Tags": ["primary"]}, "DNS": {"TTL": "21s"}},
+    {"Name": "either", "Service": {"Service": "mixed"}},
     {"Name": "all-", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "${name.suffix}"}},
 ]
 
 SAME = """
 consul.service.consul A; consul.service.consul AAAA; client.node.dc1.consul A +noadditional
 web.service.consul A; web.service.consul SRV; web.service.consul ANY; web.service.consul MX; web.service.consul AAAA
-WEB.Service.DC1.Consul A; WEB.Service.DC1.Consul SRV; web.service.dc1.dc.consul A; web.service.dc2.consul A
+WEB.Service.DC1.Consul A; WEB.Service.DC1.consul SRV; web.service.dc1.dc.consul A; web.service.dc2.consul A
 web.service.consul A +tcp; web.service.consul SRV +tcp; web.service.consul A +noedns; web.service.consul A +norecurse +cdflag
 web.service.consul A +bufsize=4000 +subnet=10.9.8.0/24
 web.service.example.test SRV +noedns; x.service.example.test A +noedns
 primary.web.service.consul A; v1.2.web.service.consul SRV; a=b.web.service.consul A; x.web.service.consul A
 _web._tcp.service.consul SRV; _web._udp.service.consul SRV; _web._primary.consul SRV; _web._tcp.dc1.consul SRV
-_web._tcp.service.consul A; _web._tcp.consul A; _web.service.consul SRV
+_web._tcp.service.consul A; _x._tcp.service.consul SRV; _x._tcp.consul SRV; 2.db.service.consul A; ack.node.consul A
 db.service.consul A; db.service.consul SRV; my_db.service.consul SRV; down.service.consul A; x.service.consul SRV
 v6.service.consul AAAA; v6.service.consul A; v6.service.consul SRV; own6.service.consul SRV
 dual.service.consul A; dual.service.consul AAAA; own4.service.consul A; own4.service.consul AAAA
 alias.service.consul A; alias.service.consul SRV; itself.service.consul A; itself.service.consul SRV
 outside.service.consul A; outside.service.consul SRV
-mixed.service.consul A; mixed.service.consul AAAA; mixed.service.consul SRV
+mixed.service.consul A; mixed.service.consul ANY; mixed.service.consul SRV; mixed6.service.consul AAAA; either.query.consul A
 n1.node.consul A; n1.node.consul TXT; n1.node.consul ANY; N2.rack.node.dc1.consul A; n3.node.consul A; x.node.consul A
 33333333-3333-4333-8333-333333333333.node.consul A; six.node.consul AAAA; dual.node.consul AAAA; named.node.consul A
 0a000063.addr.consul A; 0a000063.addr.dc9.consul ANY; fd000000000000000000000000000001.addr.dc1.consul AAAA
@@ -110,12 +118,44 @@ DIFFERENT = {
     "0a000063.addr.consul AAAA": "NOERROR 0 1 1",
     "x.consul SOA": "NXDOMAIN 0 1 0",
     "db.service.consul NS": "NOERROR 0 1 0",
-    "-x 10.9.9.9": "NXDOMAIN 0 0 0",
+    # Only the RA flag differs: Consul sets it although it has no recursors.
+    "-x 10.9.9.9": "SERVFAIL 0 0 0",
+    "-x fd00::99": "SERVFAIL 0 0 0",
+    "0.0.10.in-addr.arpa PTR": "NOERROR 0 0 0",
     "db.service.consul TXT": "NOERROR 0 1 0",
     "alias.service.consul AAAA": "NOERROR 1 0 0",
     "dual.service.consul SRV": "NOERROR 1 0 2",
     "db.service.consul A +edns=1 +noednsnegotiation": "BADVERS 0 0 0",
     "_q.one._tcp.query.consul SRV +noadditional": "NOERROR 1 0 0",
+}
+
+NODATA = "web.service.consul MX"
+
+# More of Consul's bugs, each with a query to which Consul gives the right response, apart from the owner of the answers.
+EQUIVALENT = {
+    # Only the owner of an answer follows the case of the question.
+    "WEB.Service.DC1.Consul SRV": "web.service.dc1.consul SRV",
+    "DB.SERVICE.CONSUL SRV": "db.service.consul SRV",
+    "Q.One.Query.CONSUL SRV": "q.one.query.consul SRV",
+    # A name that has addresses has no CNAME.
+    "mixed.service.consul AAAA": NODATA,
+    "mixed6.service.consul A": NODATA,
+    "either.query.consul AAAA": NODATA,
+    # A resolver that minimizes its questions asks for these names on its way to the names below them.
+    "_primary.service.consul A": NODATA,
+    "_primary.consul A": NODATA,
+    "_web.service.consul SRV": NODATA,
+    "_web._tcp.consul A": NODATA,
+    "2.web.service.consul A": NODATA,
+    "rack.node.consul A": NODATA,
+    "one.query.consul A": NODATA,
+}
+
+# Queries whose records exceed a TCP message, with Lictor's numbers of records. Consul must not have more answers, and Lictor
+# must not set TC.
+OVERSIZED = {
+    "all-fit.service.consul SRV +tcp": "NOERROR 650 0 275",
+    "some-fit.service.consul SRV +tcp": "NOERROR 752 0 0",
 }
 
 
@@ -130,6 +170,10 @@ class Product:
             service_id = service.get("ID", service["Service"])
             check = {"Name": service_id, "ServiceID": service_id, "Status": status}
             self.send("PUT", "catalog/register", {"Node": node, **NODES[node], "Service": service, "Check": check})
+        for service, size in LARGE_SERVICES.items():
+            for n in range(size):
+                node = {"Node": LONG_NODE_NAME.format(n), "Address": f"10.3.{n // 256}.{n % 256}"}
+                self.send("PUT", "catalog/register", {**node, "Service": {"Service": service, "Port": 80}})
         for query in PREPARED_QUERIES:
             self.send("POST", "query", query)
 
@@ -171,6 +215,16 @@ def compare(lictor, consul):
     for query, expected in DIFFERENT.items():
         ours, theirs = lictor.dig("server", query), consul.dig("server", query)
         yield f"{query}, which should differ", ours != theirs and counts(ours) == expected, ours, theirs
+    for agent, query in queries(";".join(EQUIVALENT)):
+        ours, expected = lictor.dig(agent, query), consul.dig(agent, EQUIVALENT[query])
+        expected["ANSWER"] = [f"{query.split()[0]}. {record.split(' ', 1)[1]}" for record in expected["ANSWER"]]
+        has_passed = ours == expected and ours["status"] and ours != consul.dig(agent, query)
+        yield f"{query} at the {agent}, which should differ and match {EQUIVALENT[query]}", has_passed, ours, expected
+    for agent, query in queries(";".join(OVERSIZED)):
+        responses = lictor.dig(agent, query), consul.dig(agent, query)
+        ours, theirs = ((counts(response), response["flags"]) for response in responses)
+        has_enough = len(responses[0]["ANSWER"]) >= len(responses[1]["ANSWER"]) > 0
+        yield f"{query} at the {agent}", has_enough and ours == (OVERSIZED[query], [" qr aa rd"]), ours, theirs
 
 
 def main():

@@ -48,6 +48,9 @@ const EXEMPT: [(&str, &str); 8] = [
 const PROBES: &[&str] = &[
     "/mod/v2/{lock,leader}/{pub-lock,sec-lock}",
     "/v1/{snapshot,status/leader,status/peers,fair-locks,locks,session/list,catalog/datacenters,query}",
+    "/v1/{locks,fair-locks}?prefix={pub,sec}",
+    "/v1/session/ended",
+    "/v1/kv-usage/{,pub/,pub/sec/,sec/}{,?depth=3}",
     "/v1/locks/times?key=sec/a&fair-lock=sec-lock",
     "/v1/session/node/{pub-host,sec-host}",
     "/v1/kv/{pub/a/1,pub/sec/x,sec/a}{,?raw,?explain}",
@@ -382,6 +385,8 @@ fn responses_do_not_depend_on_unreadable_rows() -> Result<()> {
     }
     let mut world = World::start()?;
     let mut rng = Rng::new(30);
+    world.rewrite_hidden_rows(&mut rng, 0)?;
+    // This ends the first hidden session, so that a hidden ending exists too.
     world.rewrite_hidden_rows(&mut rng, 0)?;
     let expected = world.observe()?;
     let listed = &expected[&("allow-list", "/v1/kv/pub/?keys".to_owned())];

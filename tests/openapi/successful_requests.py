@@ -81,6 +81,7 @@ def keys():
     call("PUT /v1/kv-retention/kept/", json={"MaxAge": "1h"})
     floor = call("GET /v1/kv-retention/kept/").json()[0]["Floor"]
     call("PUT /v1/kv/kept/a", data="1")
+    call("GET /v1/kv-usage/kept/?depth=2")
     call("DELETE /v1/kv/kept/?recurse&nohistory")
     for query in ["a?history", "?deleted", f"?recurse&at={floor + 1}&limit=1", f"?recurse&changed&each&index={floor}"]:
         call(f"GET /v1/kv/kept/{query}")
@@ -114,6 +115,7 @@ def sessions_and_locks():
     call("GET /v1/kv/app/lock")
     call("GET /v1/locks")
     call(f"PUT /v1/session/destroy/{holder}")
+    call(f"GET /v1/session/ended?session={holder}")
     call(f"PUT /v1/kv/app/lock?acquire={waiter}&explain")
     call("GET /v1/locks")
     call("POST /mod/v2/lock/report?ttl=60", data={"value": "worker-1"})

@@ -574,6 +574,11 @@ impl Agent {
 }
 
 impl AgentReader {
+    /// Returns the secret of the agent's default token, which is empty if there is none.
+    pub fn default_token(&self) -> String {
+        self.shared.tokens.get(TokenKind::Default)
+    }
+
     /// Waits until the catalog has the current state of `check`, or of all local services and checks if
     /// `check` is `None`. As in Consul, a failure is not reported: without a leader, this returns after about
     /// seven seconds, and anti-entropy syncs the state later.

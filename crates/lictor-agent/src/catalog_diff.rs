@@ -281,6 +281,7 @@ fn deregister(node: &str, service_id: &str, check_id: &str) -> Command {
         node: node.to_owned(),
         service_id,
         check_id,
+        has_left: false,
     })
 }
 

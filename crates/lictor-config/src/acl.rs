@@ -4,7 +4,34 @@ use std::time::Duration;
 
 use crate::merged_config::MergedConfig;
 use crate::resolve_settings::{Result, invalid};
-use crate::runtime_config::{AclConfig, DownPolicy};
+use crate::runtime_config::{AclConfig, AgentTokens, DownPolicy};
+
+/// Returns the agent's own tokens. As in Consul, they apply even if ACLs are disabled here, because the servers may have
+/// them enabled.
+pub(crate) fn resolve_tokens(merged: &MergedConfig) -> AgentTokens {
+    let keys: [(_, &[_]); 5] = [
+        ("agent", &["acl.tokens.agent", "acl_agent_token"]),
+        (
+            "agent_recovery",
+            &[
+                "acl.tokens.agent_recovery",
+                "acl.tokens.agent_master",
+                "acl_agent_master_token",
+            ],
+        ),
+        (
+            "config_file_service_registration",
+            &["acl.tokens.config_file_service_registration"],
+        ),
+        ("default", &["acl.tokens.default", "acl_token"]),
+        ("dns", &["acl.tokens.dns"]),
+    ];
+    let secrets = keys.into_iter().filter_map(|(kind, keys)| {
+        let secret = keys.iter().find_map(|key| merged.text(key));
+        Some((kind, secret.filter(|secret| !secret.is_empty())?.to_owned()))
+    });
+    AgentTokens(secrets.collect())
+}
 
 /// Returns the ACL settings, or `None` if ACLs are disabled.
 pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
@@ -41,28 +68,6 @@ pub(crate) fn resolve_acl(merged: &MergedConfig) -> Result<Option<AclConfig>> {
             .or(merged.flag("acl_enable_key_list_policy"))
             .unwrap_or(false),
         initial_management: management,
-        tokens: [
-            ("agent", text("acl.tokens.agent", "acl_agent_token")),
-            (
-                "agent_recovery",
-                match text("acl.tokens.agent_recovery", "acl.tokens.agent_master") {
-                    none if none.is_empty() => text("acl_agent_master_token", "acl_agent_master_token"),
-                    some => some,
-                },
-            ),
-            (
-                "config_file_service_registration",
-                text(
-                    "acl.tokens.config_file_service_registration",
-                    "acl.tokens.config_file_service_registration",
-                ),
-            ),
-            ("default", text("acl.tokens.default", "acl_token")),
-            ("dns", text("acl.tokens.dns", "acl.tokens.dns")),
-        ]
-        .into_iter()
-        .filter(|(_, token)| !token.is_empty())
-        .collect(),
         persist_tokens: merged.is_enabled("acl.enable_token_persistence"),
         cache_ttl: cache_ttl(merged)?,
         down_policy: match &*text("acl.down_policy", "acl_down_policy") {

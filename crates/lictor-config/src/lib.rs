@@ -40,9 +40,9 @@ pub use duration::{ParseDurationError, parse_duration};
 pub use error::{ConfigError, SourceLocation};
 pub use load::{ConfigFormat, ConfigSources, DefinitionValidators, InvalidDefinition};
 pub use runtime_config::{
-    AclConfig, AuditConfig, AutopilotSettings, DataDir, DownPolicy, KeyPairFiles, Limits, LogFileSettings,
-    LogSettings, PeerAuthKeys, PeerTls, Ports, RaftKvDemoConfig, RateLimitMode, RequestLimits, RetryJoin,
-    RuntimeConfig, StorageSettings, TlsFiles,
+    AclConfig, AgentTokens, AuditConfig, AutopilotSettings, DataDir, DownPolicy, KeyPairFiles, Limits,
+    LogFileSettings, LogSettings, PeerAuthKeys, PeerTls, Ports, RaftKvDemoConfig, RateLimitMode,
+    RequestLimits, RetryJoin, RuntimeConfig, StorageSettings, TlsFiles,
 };
 pub use telemetry::TelemetrySettings;
 pub use tls::{CertificateLoadError, read_pem};

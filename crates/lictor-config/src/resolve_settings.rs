@@ -65,8 +65,7 @@ pub(crate) fn resolve(
         node_name,
         node_id: merged.text("node_id").map(node_id).transpose()?,
         node_meta: checked_meta(merged.map("node_meta"))?,
-        primary_datacenter: self::datacenter(&merged, "primary_datacenter")?
-            .unwrap_or_else(|| datacenter.clone()),
+        primary_datacenter: primary_datacenter(&merged, &datacenter)?,
         peer_tls,
         datacenter,
         data_dir: data_dir(&merged, dev)?,
@@ -90,6 +89,7 @@ pub(crate) fn resolve(
         ui_path: ui_path(&merged)?,
         allow_unprintable_paths: merged.is_enabled("disable_http_unprintable_char_filter"),
         acl: acl::resolve_acl(&merged)?,
+        tokens: acl::resolve_tokens(&merged),
         audit: audit::resolve_audit(&merged)?,
         record_modified_by: merged.is_enabled("audit.modified_by"),
         raft_kv_demo: None,
@@ -117,6 +117,10 @@ pub(crate) fn resolve(
         warnings,
         merged,
     })
+}
+
+fn primary_datacenter(merged: &MergedConfig, own: &str) -> Result<String> {
+    Ok(datacenter(merged, "primary_datacenter")?.unwrap_or_else(|| own.to_owned()))
 }
 
 fn log(merged: &MergedConfig) -> Result<LogSettings> {

@@ -91,6 +91,8 @@ pub struct RuntimeConfig {
     pub allow_unprintable_paths: bool,
     /// ACL settings, or `None` if ACLs are disabled.
     pub acl: Option<AclConfig>,
+    /// The agent's own ACL tokens (`acl.tokens`).
+    pub tokens: AgentTokens,
     /// Audit log settings, or `None` if audit logging is disabled.
     pub audit: Option<AuditConfig>,
     /// Whether each key records the author and time of its last write (`audit.modified_by`).
@@ -233,8 +235,6 @@ pub struct AclConfig {
     pub enable_key_list_policy: bool,
     /// Secret ID of the management token that is created at startup, or empty for none.
     pub initial_management: String,
-    /// Secret IDs of the agent's own tokens, by token kind.
-    pub tokens: BTreeMap<&'static str, String>,
     /// Whether tokens set through the API are persisted across restarts.
     pub persist_tokens: bool,
     /// How long a client agent caches a resolved token.
@@ -264,6 +264,16 @@ impl fmt::Debug for AclConfig {
         f.debug_struct("AclConfig")
             .field("default_allow", &self.default_allow)
             .finish_non_exhaustive()
+    }
+}
+
+/// The secret IDs of the agent's own tokens, by token kind. The `Debug` output omits the secrets.
+#[derive(Clone, Default)]
+pub struct AgentTokens(pub BTreeMap<&'static str, String>);
+
+impl fmt::Debug for AgentTokens {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
     }
 }
 

@@ -187,8 +187,9 @@ fn take_due(
     {
         let destroy = Command::SessionDestroy(SessionDestroy {
             id: id.0.to_vec().into(),
-            author: None,
             restored_index: Some(manager.restored_index()),
+            silence: manager.silence(id, now),
+            ..SessionDestroy::default()
         });
         rows += (context.estimate_cleanup_rows)(&destroy);
         due.push(destroy);

@@ -40,7 +40,8 @@ pub use event_and_action::{Action, Event, HealthCallback, LeadershipEpoch, Propo
 pub use expiry_timers::Timers;
 pub use membership::agent_heartbeats::{AGENT_ALIVE_WITHIN, AgentHeartbeats, UNREGISTERED_AGENTS_MAX};
 pub use membership::autopilot::{
-    AutopilotConfig, MemberRequest, deregister_command, describe_promotion_blocker, updated_member,
+    AutopilotConfig, MemberRequest, deregister_command, describe_promotion_blocker, leave_command,
+    updated_member,
 };
 pub use membership::cluster_membership::{ClusterMembership, UnsupportedClusterVersion, address};
 pub use membership::health::{

@@ -31,19 +31,22 @@ const EXPENSIVE_MAX: usize = 1;
 /// How long such a lookup waits for its turn before it fails.
 const EXPENSIVE_WAIT: Duration = Duration::from_secs(2);
 
-/// The ACL configuration of an agent that has ACLs enabled.
+/// The ACL configuration of an agent.
 #[derive(Debug)]
 pub struct Acl {
     /// The agent's own tokens. Queries use the DNS token, or else the default token.
     pub tokens: Arc<Tokens>,
-    /// The settings with which a server resolves those tokens.
-    pub settings: AclSettings,
+    /// The settings with which a server resolves those tokens, or `None` if ACLs are disabled. A client agent sends its
+    /// token in either case.
+    pub settings: Option<AclSettings>,
 }
 
 /// The result of a lookup. It has no instances if the name is unknown, hidden or unhealthy.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) instances: Vec<Instance>,
+    /// Whether the name has no instances, but a name below it has. NXDOMAIN would deny that name too (RFC 8020).
+    pub(crate) has_descendants: bool,
     /// The TTL that a prepared query defines.
     pub(crate) ttl_secs: Option<u32>,
     /// Whether the first instance must stay first, because a prepared query's `Near` selected it.
@@ -97,7 +100,8 @@ pub(crate) type StateVersion = (LogIndex, u64);
 /// Executes lookups.
 pub(crate) struct Catalog {
     pub(crate) node: Node,
-    acl: Option<(Arc<Tokens>, TokenResolver)>,
+    tokens: Option<Arc<Tokens>>,
+    resolver: Option<TokenResolver>,
     forwarded: Semaphore,
     reverse_lookups: Arc<Semaphore>,
     template_queries: Arc<Semaphore>,
@@ -106,12 +110,12 @@ pub(crate) struct Catalog {
 impl Catalog {
     /// Creates the catalog. On a server, it also serves the lookups of client agents until it is dropped.
     pub(crate) fn new(node: Node, acl: Option<Acl>) -> Arc<Self> {
-        let acl = acl.map(|Acl { tokens, settings }| {
-            (Arc::clone(&tokens), TokenResolver::new(&node, tokens, settings))
-        });
+        let tokens = acl.as_ref().map(|acl| Arc::clone(&acl.tokens));
+        let resolver = acl.and_then(|acl| Some(TokenResolver::new(&node, acl.tokens, acl.settings?)));
         let catalog = Arc::new(Self {
             node,
-            acl,
+            tokens,
+            resolver,
             forwarded: Semaphore::new(FORWARDED_MAX),
             reverse_lookups: Arc::new(Semaphore::new(EXPENSIVE_MAX)),
             template_queries: Arc::new(Semaphore::new(EXPENSIVE_MAX)),
@@ -135,7 +139,7 @@ impl Catalog {
 
     /// Returns the secret of the token that queries use, or an empty string for the anonymous token.
     pub(crate) fn token(&self) -> String {
-        let Some((tokens, _)) = &self.acl else {
+        let Some(tokens) = &self.tokens else {
             return String::new();
         };
         match tokens.get(TokenKind::Dns) {
@@ -220,14 +224,15 @@ impl Catalog {
     fn select(&self, lookup: &DnsLookup, agent: &str) -> Result<Found, LookupError> {
         let state = self.node.view();
         let can_read = self.permissions(&lookup.token)?;
-        let instances = match &lookup.subject {
-            Some(Subject::Service(name)) => {
-                lictor_query::readable_instances(&state, state.services_named(name), &can_read)
-                    .filter(|instance| lookup.tag.is_empty() || instance.has_tag(&lookup.tag))
-                    .filter(|instance| instance.is_healthy(lookup.only_passing, &[]))
-                    .map(Instance::of_service)
-                    .collect()
-            }
+        let healthy = |name| {
+            lictor_query::readable_instances(&state, state.services_named(name), &can_read)
+                .filter(|instance| instance.is_healthy(lookup.only_passing, &[]))
+        };
+        let instances: Vec<_> = match &lookup.subject {
+            Some(Subject::Service(name)) => healthy(name)
+                .filter(|instance| lookup.tag.is_empty() || instance.has_tag(&lookup.tag))
+                .map(Instance::of_service)
+                .collect(),
             Some(Subject::Node(name)) => {
                 Vec::from_iter(lictor_query::find_node(&state, name, &can_read).map(Instance::of_node))
             }
@@ -235,8 +240,17 @@ impl Catalog {
             Some(Subject::PreparedQuery(name)) => return self.execute(&state, name, lookup, agent),
             None => return Err(LookupError::Unsupported),
         };
+        let has_descendants = match lookup.subject.as_ref().filter(|_| instances.is_empty()) {
+            Some(Subject::Service(name)) => healthy(name)
+                .any(|instance| instance.service.tags.iter().any(|tag| is_below(tag, &lookup.tag))),
+            Some(Subject::Node(name)) => state
+                .nodes_in_domain(name)
+                .any(|node| can_read(Resource::Node, &node.node)),
+            _ => false,
+        };
         Ok(Found {
             instances,
+            has_descendants,
             ..Found::default()
         })
     }
@@ -251,7 +265,12 @@ impl Catalog {
     ) -> Result<Found, LookupError> {
         let definition = match lictor_query::resolve(state, name) {
             Ok((_, definition)) => definition,
-            Err(ResolveError::NotFound) => return Ok(Found::default()),
+            Err(ResolveError::NotFound) => {
+                return Ok(Found {
+                    has_descendants: has_query_below(state, name),
+                    ..Found::default()
+                });
+            }
             Err(error) => return Err(LookupError::PreparedQuery(error)),
         };
         let can_read = self.permissions(match &*definition.token {
@@ -268,6 +287,7 @@ impl Catalog {
         };
         let ttl_nanos = go_compat::parse_duration(&definition.dns.ttl).ok();
         Ok(Found {
+            has_descendants: instances.is_empty() && has_query_below(state, name),
             first_is_nearest: lictor_query::put_near_first(&mut instances, near),
             instances: instances.into_iter().map(Instance::of_service).collect(),
             ttl_secs: ttl_nanos.map(|nanos| ttl_secs(Duration::from_nanos(nanos.unsigned_abs()))),
@@ -277,14 +297,31 @@ impl Catalog {
 
     /// Returns the read permissions of the token with this secret.
     fn permissions(&self, secret: &str) -> Result<impl Fn(Resource, &str) -> bool + use<>, TokenError> {
-        let resolved = (self.acl.as_ref())
-            .map(|(_, resolver)| resolver.resolve(&secret.to_owned().into()))
+        let resolved = (self.resolver.as_ref())
+            .map(|resolver| resolver.resolve(&secret.to_owned().into()))
             .transpose()?;
         Ok(move |kind, name: &str| {
             (resolved.as_ref())
                 .is_none_or(|token| token.authorizer().allows(kind, Access::Read, name.as_bytes()))
         })
     }
+}
+
+/// Returns whether `name` ends with a dot and `parent`, in any case.
+fn is_below(name: &str, parent: &str) -> bool {
+    let split = name
+        .len()
+        .checked_sub(parent.len())
+        .and_then(|at| name.split_at_checked(at));
+    split.is_some_and(|(labels, rest)| labels.ends_with('.') && rest.eq_ignore_ascii_case(parent))
+}
+
+/// Returns whether the name of a prepared query is below `parent`, which may end with the `_tcp` of RFC 2782.
+fn has_query_below(state: &State, parent: &str) -> bool {
+    let parent = parent.strip_suffix("._tcp").unwrap_or(parent);
+    state
+        .prepared_queries()
+        .any(|query| is_below(&query.name, parent))
 }
 
 /// Returns the first readable node that has this address, or else the first such service instance, healthy or not.
@@ -379,6 +416,7 @@ fn to_reply(result: Result<Found, LookupError>) -> DnsLookupReply {
         error: String::new(),
         unavailable: false,
         instances: instances.collect(),
+        has_descendants: found.has_descendants,
         ttl_secs: found.ttl_secs,
         first_is_nearest: found.first_is_nearest,
         last_contact_ms: found.last_contact_ms,
@@ -404,6 +442,7 @@ fn from_reply(reply: DnsLookupReply) -> Result<Found, LookupError> {
     });
     Ok(Found {
         instances: instances.collect(),
+        has_descendants: reply.has_descendants,
         ttl_secs: reply.ttl_secs,
         first_is_nearest: reply.first_is_nearest,
         last_contact_ms: reply.last_contact_ms,

@@ -55,7 +55,7 @@ struct Exchange<'a> {
 }
 
 impl Handler {
-    /// Creates the handler for `domain` and `alt_domain`. `acl` is `None` if ACLs are disabled. A server needs a
+    /// Creates the handler for `domain` and `alt_domain`. Without `acl`, queries use no token. A server needs a
     /// handler even without a DNS port, because the handler also serves the lookups of client agents.
     ///
     /// # Errors
@@ -147,7 +147,7 @@ impl Handler {
         let request = Request::parse(packet, client).ok()?;
         self.metrics
             .refused
-            .record("queries that wait for a server or a recursor");
+            .record(client.address, "queries that wait for a server or a recursor");
         Response::with_code(ResponseCode::ServFail).encode(&request, &self.settings.load())
     }
 
@@ -181,6 +181,11 @@ impl Exchange<'_> {
                 return Response::with_code(ResponseCode::ServFail);
             }
         };
+        if response.code == ResponseCode::NXDomain
+            && Subject::is_srv_parent(&question.name, domain, question.query_type, builder.datacenter)
+        {
+            response.code = ResponseCode::NoError;
+        }
         response.is_authoritative = true;
         match (
             response.answers.first().map(Record::record_type),
@@ -293,7 +298,11 @@ impl Exchange<'_> {
                 } else {
                     record_type
                 };
-                let answers = self.handler.recursors.resolve(target, asked, self.settings).await;
+                let answers = self
+                    .handler
+                    .recursors
+                    .resolve(target, asked, self.request.client.address, self.settings)
+                    .await;
                 chain.extend(answers.into_iter().filter(is_wanted));
                 break;
             };
@@ -335,7 +344,8 @@ impl Exchange<'_> {
             _ if !self.settings.recursors.is_empty() => return self.forward(packet).await,
             // The name of a network has the names of its addresses below it.
             Ok(None) if network.is_some() && address.is_none() => {}
-            Ok(None) => response.code = ResponseCode::NXDomain,
+            // The address is not this agent's to deny. After SERVFAIL, a stub resolver asks its next server.
+            Ok(None) => return self.error(ResponseCode::ServFail),
             Err(error) => {
                 self.handler.log_failure(self.request, &error);
                 return self.error(ResponseCode::ServFail);
@@ -349,6 +359,7 @@ impl Exchange<'_> {
         let query = Forwarded {
             packet,
             question: &self.request.question,
+            client: self.request.client.address,
             transport: self.request.client.transport,
             response_max_bytes: self.request.response_max_bytes(),
         };
@@ -368,7 +379,9 @@ impl Exchange<'_> {
         lookup.max_stale_ms = self.settings.max_stale_ms();
         let count_refusal = |error: &LookupError| {
             if matches!(error, LookupError::Busy) {
-                metrics.refused.record("lookups in flight");
+                metrics
+                    .refused
+                    .record(self.request.client.address, "lookups in flight");
             }
         };
         let execute = || Box::pin(catalog.lookup(&lookup).inspect_err(count_refusal));

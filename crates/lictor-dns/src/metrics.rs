@@ -1,11 +1,10 @@
 //! The DNS metrics.
 
-use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lictor_telemetry::{Counter, DurationHistogram, LogLimiter, MetricKind, MetricsEncoder};
-use parking_lot::Mutex;
+use lictor_telemetry::{Counter, DurationHistogram, MetricKind, MetricsEncoder, SubjectLogLimiter};
 
 /// Time without contact with the leader above which a result counts as stale, as in Consul.
 pub(crate) const STALE_AFTER_MS: u64 = 5000;
@@ -19,22 +18,29 @@ pub(crate) struct Metrics {
 }
 
 /// Counts and logs the queries that a limit has refused, and the TCP connections that it has closed.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Refusals {
     total: Counter,
-    /// By the name of the limit.
-    logs: Mutex<BTreeMap<&'static str, LogLimiter>>,
+    /// Allows one line per client and limit.
+    log: SubjectLogLimiter,
+}
+
+impl Default for Refusals {
+    fn default() -> Self {
+        Self {
+            total: Counter::new(),
+            log: SubjectLogLimiter::new(32, Duration::from_secs(10)),
+        }
+    }
 }
 
 impl Refusals {
-    pub(crate) fn record(&self, limit: &'static str) {
+    /// Records that a query or connection of `client` has exceeded `limit`.
+    pub(crate) fn record(&self, client: IpAddr, limit: &'static str) {
         self.total.inc();
-        let mut logs = self.logs.lock();
-        let log = logs
-            .entry(limit)
-            .or_insert_with(|| LogLimiter::new(1, Duration::from_secs(10)));
-        if let Some(suppressed) = log.try_acquire(Instant::now()) {
+        if let Some(suppressed) = self.log.try_acquire((client, limit), Instant::now()) {
             tracing::warn!(
+                client = %client.to_canonical(),
                 limit,
                 suppressed,
                 "DNS limit reached; refusing queries or closing connections"

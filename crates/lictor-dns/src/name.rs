@@ -27,6 +27,33 @@ pub(crate) enum Subject {
 }
 
 impl Subject {
+    /// Returns whether `name`, which must be in `domain`, has the form `_SERVICE._TAG` of an SRV query or is the parent of
+    /// such a name. Any tag may exist, so such a name gets no NXDOMAIN.
+    pub(crate) fn is_srv_parent(
+        name: &Name,
+        domain: &Name,
+        record_type: RecordType,
+        datacenter: &str,
+    ) -> bool {
+        let is_service = |name: &Name| {
+            matches!(
+                Self::parse(name, domain, RecordType::SRV, datacenter),
+                Self::Service { .. }
+            )
+        };
+        let underscores = name.iter().take_while(|label| label.starts_with(b"_")).count();
+        match underscores {
+            // Only a label for the tag may follow, or this is a tag of its own, as in `_a.web.service`.
+            1 => matches!(
+                Self::parse(name, domain, RecordType::SRV, datacenter),
+                Self::Service { name, tag } if tag.is_empty() && name.starts_with('_')
+            ),
+            // Other types of queries do not imply `.service`.
+            2 => is_service(name) && Self::parse(name, domain, record_type, datacenter) == Self::Unknown,
+            _ => false,
+        }
+    }
+
     /// Interprets `name`, which must be in `domain`.
     pub(crate) fn parse(name: &Name, domain: &Name, record_type: RecordType, datacenter: &str) -> Self {
         let relative = name.iter().take(name.iter().len() - domain.iter().len());

@@ -85,7 +85,7 @@ impl RecordBuilder<'_> {
     /// Returns the response for a node.
     pub(crate) fn node(&self, found: &Found) -> Response {
         let Some(instance) = found.instances.first() else {
-            return Response::with_code(ResponseCode::NXDomain);
+            return without_instances(found);
         };
         let ttl = ttl_secs(self.settings.node_ttl);
         let mut response = Response::default();
@@ -107,7 +107,7 @@ impl RecordBuilder<'_> {
     pub(crate) fn service(&self, found: &Found) -> Response {
         let instances = found.shuffled();
         let Some(service) = instances.first().and_then(|first| first.service.as_ref()) else {
-            return Response::with_code(ResponseCode::NXDomain);
+            return without_instances(found);
         };
         let ttl = (found.ttl_secs).unwrap_or_else(|| self.settings.ttl_of_service(&service.service));
         if self.record_type == RecordType::SRV {
@@ -149,7 +149,8 @@ impl RecordBuilder<'_> {
         ))
     }
 
-    /// Returns the distinct IP addresses of the type asked for or, if there are none, a CNAME to one host name.
+    /// Returns the distinct IP addresses of the type asked for, or a CNAME to one host name if there are no IP addresses
+    /// of any type. A resolver applies a cached CNAME to all types.
     fn addresses(&self, instances: &[&Instance], ttl: u32) -> Vec<Record> {
         let limit = match self.settings.a_record_limit {
             0 => self.answers_max + 1,
@@ -162,7 +163,8 @@ impl RecordBuilder<'_> {
             .flat_map(|instance| self.ips(instance, self.families()));
         let distinct = ips.filter(|ip| seen.insert(*ip)).take(limit);
         records.extend(distinct.map(|ip| address_record(self.owner, ttl, ip)));
-        if records.is_empty() {
+        let has_ip = |instance: &&Instance| self.ips(instance, &[Family::V4, Family::V6]).next().is_some();
+        if records.is_empty() && !instances.iter().any(has_ip) {
             let family = self.families().first().copied().unwrap_or(Family::V4);
             let host = instances
                 .iter()
@@ -273,18 +275,24 @@ impl RecordBuilder<'_> {
         self.name_in_domain(&node.node, "node")
     }
 
-    /// Returns `LABEL.KIND.DATACENTER.DOMAIN`, with the domain as the question spells it.
+    /// Returns `LABEL.KIND.DATACENTER.DOMAIN`. It does not follow the case of the question, which resolvers randomize.
     fn name_in_domain(&self, label: &str, kind: &str) -> Option<Name> {
-        let domain = self
-            .owner
-            .iter()
-            .skip(self.owner.iter().len() - self.domain.iter().len());
-        or_skip(name::join(&[label, kind, self.datacenter], domain), label)
+        or_skip(
+            name::join(&[label, kind, self.datacenter], self.domain.iter()),
+            label,
+        )
     }
 
     fn record(&self, ttl: u32, data: RData) -> Record {
         Record::from_rdata(self.owner.clone(), ttl, data)
     }
+}
+
+fn without_instances(found: &Found) -> Response {
+    if found.has_descendants {
+        return Response::default();
+    }
+    Response::with_code(ResponseCode::NXDomain)
 }
 
 fn address_record(owner: &Name, ttl: u32, ip: IpAddr) -> Record {

@@ -39,6 +39,7 @@ pub(crate) struct Forwarded<'a> {
     /// The encoded query.
     pub(crate) packet: &'a [u8],
     pub(crate) question: &'a Query,
+    pub(crate) client: std::net::IpAddr,
     pub(crate) transport: Transport,
     pub(crate) response_max_bytes: u16,
 }
@@ -55,7 +56,8 @@ impl Recursors {
     /// Returns the first response that is NOERROR or NXDOMAIN, or `None` if no recursor gives one.
     pub(crate) async fn forward(&self, query: Forwarded<'_>, settings: &Settings) -> Option<Vec<u8>> {
         let Ok(_permit) = self.in_flight.try_acquire() else {
-            self.refused.record("queries that wait for a recursor");
+            self.refused
+                .record(query.client, "queries that wait for a recursor");
             return None;
         };
         let mut recursors = settings.recursors.clone();
@@ -82,6 +84,7 @@ impl Recursors {
         &self,
         name: Name,
         record_type: RecordType,
+        client: std::net::IpAddr,
         settings: &Settings,
     ) -> Vec<Record> {
         let question = Query::query(name, record_type);
@@ -98,6 +101,7 @@ impl Recursors {
         let query = Forwarded {
             packet: &packet,
             question: &question,
+            client,
             transport: Transport::Udp,
             response_max_bytes: OWN_PAYLOAD_BYTES,
         };

@@ -45,7 +45,7 @@ pub(crate) async fn serve(listener: TcpListener, handler: Arc<Handler>) {
             && let Some(oldest) = oldest_first.pop_front()
         {
             oldest.abort();
-            handler.metrics.refused.record("TCP connections");
+            handler.metrics.refused.record(peer.ip(), "TCP connections");
         }
         let handler = Arc::clone(&handler);
         let client = Client {

@@ -21,9 +21,10 @@ use crate::cross_thread_wakeups::{self, BatchedWaker};
 use crate::header_validation;
 use crate::http1_framing::BodyLength;
 use crate::http2_backpressure::Backpressure;
+use crate::refusals;
 use crate::server::{Shared, ShutdownStage};
 use crate::service::{Caller, Service};
-use crate::timeouts::{HeadTracker, RequestProgress, TimeoutStream};
+use crate::timeouts::{HeadTracker, RequestProgress, TimeoutStream, WRITE_TIMEOUT};
 use crate::worker_threads::{self, WorkerEvent};
 
 /// Maximum concurrent requests on one HTTP/2 connection, including blocking queries.
@@ -58,7 +59,7 @@ pub(crate) async fn serve_h1<S: Service, Io>(
     let service = H1Service {
         server,
         progress,
-        caller,
+        caller: caller.clone(),
     };
     let mut connection = pin!(
         http1::Builder::new()
@@ -67,7 +68,14 @@ pub(crate) async fn serve_h1<S: Service, Io>(
             .max_buf_size(header_max_bytes.max(8192))
             .serve_connection(io, service)
     );
-    drive(connection.as_mut(), http1::Connection::graceful_shutdown, stage).await;
+    let error = drive(connection.as_mut(), http1::Connection::graceful_shutdown, stage).await;
+    if let Some(error) = error {
+        if error.is_parse_too_large() {
+            refusals::log(&caller, "size of the request headers");
+        } else if std::error::Error::source(&error).is_some_and(|cause| cause.to_string() == WRITE_TIMEOUT) {
+            refusals::log(&caller, WRITE_TIMEOUT);
+        }
+    }
     drop(permit);
 }
 
@@ -139,6 +147,7 @@ async fn h2<S: Service, Io>(
     let stall_timeout = limits.write_timeout;
     let (tracker, metrics) = (Arc::clone(&backpressure), Arc::clone(&server.metrics));
     let caller = Arc::new(caller);
+    let slow_reader = Arc::clone(&caller);
     let service = service_fn(move |request: Request<Incoming>| {
         let (server, caller, tracker) = (Arc::clone(&server), Arc::clone(&caller), Arc::clone(&tracker));
         let is_write = request.method() != Method::GET;
@@ -152,7 +161,8 @@ async fn h2<S: Service, Io>(
                 tracker.wait_for_capacity().await;
             }
             let (mut future, mut waker) = (server.service.call(request, &caller), None);
-            let response = poll_fn(|cx| poll_batched::<S>(&mut future, &mut waker, cx)).await;
+            let mut response = poll_fn(|cx| poll_batched::<S>(&mut future, &mut waker, cx)).await;
+            refusals::finish(&mut response, &caller);
             let bytes = S::buffered_bytes(&response);
             Ok::<_, Infallible>(response.map(|body| tracker.track(body, bytes)))
         }
@@ -167,9 +177,10 @@ async fn h2<S: Service, Io>(
     );
     let driven = drive(connection.as_mut(), http2::Connection::graceful_shutdown, stage);
     tokio::select! {
-        () = driven => {}
+        _ = driven => {}
         () = backpressure.stalled(stall_timeout), if !is_agent => {
             metrics.stalled.inc();
+            refusals::log(&slow_reader, WRITE_TIMEOUT);
         }
     }
 }
@@ -186,7 +197,7 @@ fn with_timeouts<S, Io>(stream: Io, head: HeadTracker, server: &Shared<S>) -> To
 }
 
 /// Polls a connection to completion. Starts its graceful shutdown when the server drains, and abandons it
-/// when the server forces connections closed.
+/// when the server forces connections closed. Returns the error that ended it, if any.
 ///
 /// The connection is borrowed because a future that owned it would be twice as large, which matters with many
 /// idle blocking queries.
@@ -194,7 +205,8 @@ async fn drive<C>(
     mut connection: Pin<&mut C>,
     drain: fn(Pin<&mut C>),
     mut stage: watch::Receiver<ShutdownStage>,
-) where
+) -> Option<hyper::Error>
+where
     C: Future<Output = hyper::Result<()>>,
 {
     loop {
@@ -207,15 +219,12 @@ async fn drive<C>(
         tokio::select! {
             biased;
             result = connection.as_mut() => {
-                if let Err(error) = result {
-                    tracing::debug!(%error, "HTTP connection closed with an error");
-                }
-                return;
+                return result.inspect_err(|error| tracing::debug!(%error, "HTTP connection closed with an error")).err();
             }
             now = stop => match now {
                 ShutdownStage::Serve => {}
                 ShutdownStage::Drain => drain(connection.as_mut()),
-                ShutdownStage::Kill => return,
+                ShutdownStage::Kill => return None,
             }
         }
     }
@@ -263,6 +272,7 @@ impl<S: Service> hyper::service::Service<Request<Incoming>> for H1Service<S> {
         };
         H1ResponseFuture {
             future,
+            caller: self.caller.clone(),
             progress: Arc::clone(&self.progress),
             waker: None,
         }
@@ -271,6 +281,7 @@ impl<S: Service> hyper::service::Service<Request<Incoming>> for H1Service<S> {
 
 struct H1ResponseFuture<S: Service> {
     future: S::Future,
+    caller: Caller,
     progress: Arc<RequestProgress>,
     /// The waker with which the handler was last polled, kept for reuse. It batches wake-ups from other
     /// threads.
@@ -282,13 +293,14 @@ impl<S: Service> Future for H1ResponseFuture<S> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        let response = poll_batched::<S>(&mut this.future, &mut this.waker, cx);
+        let mut response = poll_batched::<S>(&mut this.future, &mut this.waker, cx);
         worker_threads::record_event(if response.is_ready() {
             WorkerEvent::Responded
         } else {
             WorkerEvent::RequestPending
         });
-        if let Poll::Ready(response) = &response {
+        if let Poll::Ready(response) = &mut response {
+            refusals::finish(response, &this.caller);
             this.progress.finish(S::is_open_ended(response));
         }
         response.map(Ok)

@@ -19,7 +19,7 @@ use crate::connection_limit::{ConnLimiter, ConnPermit};
 use crate::https_config::{self, HttpsConfig};
 use crate::metrics::ConnectionMetrics;
 use crate::worker_threads::Workers;
-use crate::{Service, conn};
+use crate::{Caller, Service, conn, refusals};
 
 /// A bound socket to serve the API on.
 pub enum Listener {
@@ -263,8 +263,10 @@ impl<S: Service> AcceptLoop<S> {
             let configured = u64::from(self.server.limits.connections_max);
             let slot = (configured == 0 || metrics.connections() < configured)
                 .then(|| self.server.budget.try_admit(ConnectionClass::Api));
+            let caller = Caller::Tcp(canonical(address.ip()));
             let Some(slot) = slot.flatten() else {
                 metrics.refused.inc();
+                refusals::log(&caller, "open files");
                 conn::reject(
                     &stream,
                     "This server has too many connections, please try again later\n",
@@ -274,6 +276,7 @@ impl<S: Service> AcceptLoop<S> {
             let Some(permit) = ConnLimiter::try_acquire(&self.conn_limiter, canonical(address.ip()), slot)
             else {
                 self.server.metrics.refused.inc();
+                refusals::log(&caller, "limits.http_max_conns_per_client");
                 conn::reject(&stream, conn::PER_CLIENT_LIMIT_MESSAGE);
                 continue;
             };

@@ -38,7 +38,7 @@ pub trait Service: Send + Sync + 'static {
 }
 
 /// The origin of a request.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Hash)]
 pub enum Caller {
     /// A TCP client with this IP address.
     Tcp(IpAddr),
@@ -60,10 +60,21 @@ impl Caller {
     }
 
     /// Returns the node name of the client agent that forwarded the request, if any.
-    pub fn agent(&self) -> Option<Arc<str>> {
+    pub fn agent(&self) -> Option<&str> {
         match self {
-            Self::Agent { node, .. } => Some(Arc::clone(node)),
+            Self::Agent { node, .. } => Some(node),
             Self::Tcp(_) | Self::Unix => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Caller {
+    /// Formats the IP address, `unix`, or `agent:NODE`.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Tcp(address) => address.fmt(f),
+            Self::Unix => f.write_str("unix"),
+            Self::Agent { node, .. } => write!(f, "agent:{node}"),
         }
     }
 }

@@ -20,6 +20,9 @@ use crate::http1_framing::{BodyLength, Framing};
 use crate::metrics::ConnectionMetrics;
 use crate::write_parts;
 
+/// The message of the error for a client that does not read its response, and the name of that limit in the log.
+pub(crate) const WRITE_TIMEOUT: &str = "time to read a response";
+
 /// Vectored writes up to this size are copied into one buffer, because `send` costs the kernel less than `writev`.
 const COALESCE_MAX_BYTES: usize = 1024;
 
@@ -201,7 +204,7 @@ impl<S> TimeoutStream<S> {
         if result.is_ready() {
             self.write_timer.reset();
         } else if self.write_timer.poll_expired(cx) {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, WRITE_TIMEOUT)));
         }
         result
     }

@@ -12,6 +12,7 @@ pub(crate) mod event_stream;
 pub(crate) mod health;
 pub(crate) mod kv;
 pub(crate) mod kv_retention;
+pub(crate) mod kv_usage;
 pub(crate) mod kv_watch;
 mod lock_queue;
 pub(crate) mod locks;

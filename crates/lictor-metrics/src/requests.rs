@@ -18,8 +18,8 @@ use lictor_telemetry::{
 pub const UNMATCHED_ROUTE: u16 = 0;
 /// Number of shards per counter.
 const SHARDS: usize = 8;
-/// Label values for the status classes.
-const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
+/// Label values for the status classes. The first is for an error status that is the endpoint's normal response.
+const CLASSES: [&str; 6] = ["expected", "1xx", "2xx", "3xx", "4xx", "5xx"];
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "DELETE", "other"];
 /// One in this many requests without a query string is timed. Such requests take a few microseconds, so two
 /// clock reads would be a large overhead. The others are recorded with the last duration measured on their
@@ -167,14 +167,21 @@ impl RequestMetrics {
         }
     }
 
-    /// Records a completed request. `duration` is `None` if it would not reflect this server's latency, as
-    /// for a forwarded blocking query.
-    pub fn record_request(&self, request: RequestLabels, status: StatusCode, duration: Option<Duration>) {
+    /// Records a completed request. `status` is `None` for an error status that is the endpoint's normal response.
+    /// `duration` is `None` if it would not reflect this server's latency, as for a forwarded blocking query.
+    pub fn record_request(
+        &self,
+        request: RequestLabels,
+        status: Option<StatusCode>,
+        duration: Option<Duration>,
+    ) {
         let at = usize::from(request.route) * METHODS.len() + usize::from(request.method);
         let endpoint = self.endpoints[at].get_or_init(Box::default);
         let slot = &endpoint.0[shard(SHARDS)];
-        let class = usize::from(status.as_u16() / 100).clamp(1, CLASSES.len());
-        slot.by_class[class - 1].inc();
+        let class = status.map_or(0, |status| {
+            usize::from(status.as_u16() / 100).min(CLASSES.len() - 1)
+        });
+        slot.by_class[class].inc();
         if let Some(duration) = duration {
             slot.durations.observe(duration);
         }
@@ -192,12 +199,13 @@ impl RequestMetrics {
         if let Some(duration) = timed.filter(|_| is_sampled) {
             SAMPLER.set((left, duration));
         }
-        self.record_request(request, status, Some(timed.unwrap_or(last)));
+        self.record_request(request, Some(status), Some(timed.unwrap_or(last)));
     }
 
     /// Exports all HTTP metrics.
     pub fn export(&self, encoder: &mut MetricsEncoder) {
-        let help = "Total number of completed HTTP requests, by method, route and status class.";
+        let help = "Total number of completed HTTP requests, by method, route and status class. The class \
+             `expected` is an error status that is the endpoint's normal response.";
         let requests = encoder.family(MetricKind::Counter, "lictor.http.requests_total", help);
         for (labels, _, endpoint) in self.endpoints() {
             for (class, name) in CLASSES.iter().enumerate() {

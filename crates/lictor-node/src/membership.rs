@@ -18,7 +18,7 @@ use futures_util::future::join_all;
 use lictor_core::{
     AutopilotConfig, AutopilotInput, ClusterHealth, ClusterMembership, Event, FAILURE_TIMEOUT_MIN,
     HealthCallback, LeadershipEpoch, MemberRequest, MonitoredNodes, ProposeError, Survey, deregister_command,
-    former_servers, updated_member,
+    former_servers, leave_command, updated_member,
 };
 use lictor_proto::RaftId;
 use lictor_proto::v1::{Join, JoinReply, ProbeReply, Removal, RemovalKind, ServerRow};
@@ -103,10 +103,14 @@ impl Members {
     /// Handles [`rpc_kind::LEAVE`]. A server that is removed also loses its node in the catalog.
     pub(crate) async fn handle_removal(&self, removal: Removal) -> Result<(), ProposeError> {
         let (id, before) = (RaftId(removal.raft_id), self.replica.membership());
+        let command = match removal.kind() {
+            RemovalKind::Leave => leave_command,
+            _ => deregister_command,
+        };
         self.request(MemberRequest::Remove(removal)).await?;
         let after = self.replica.membership();
         match before.name(id).filter(|name| !after.has_name(name)) {
-            Some(name) => self.proposer.propose(deregister_command(name)).await.map(drop),
+            Some(name) => self.proposer.propose(command(name)).await.map(drop),
             None => Ok(()),
         }
     }

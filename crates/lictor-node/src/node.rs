@@ -40,6 +40,7 @@ use crate::pipeline::mem_checkpoint::MemCheckpoint;
 use crate::pipeline::{InitialState, Pipeline, StageBacklogs, StartError};
 use crate::published_state::Replica;
 use crate::session::RenewalAuthorizer;
+use crate::session::endings::run_ending_merges;
 use crate::state_hash_check::run_consistency_checks;
 use crate::subsystem_wiring::Subsystems;
 use crate::value_repair::scrub::{ScrubSettings, run_scrubber};
@@ -194,6 +195,7 @@ impl Node {
         tokio::spawn(run_heartbeat_batches(Arc::downgrade(
             &subsystems.agents.heartbeats,
         )));
+        tokio::spawn(run_ending_merges(Arc::downgrade(&subsystems.endings)));
         tokio::spawn(run_quorum_checks(Arc::downgrade(&subsystems.members)));
         peers
     }

@@ -265,6 +265,7 @@ impl Handler for PeerHandler {
                 subsystems.values.handle_fetch(request).await
             }),
             rpc_kind::VALUE_HEALTH => Box::pin(ready(subsystems.values.health().encode_to_vec().into())),
+            rpc_kind::SESSION_ENDINGS => Box::pin(ready(subsystems.endings.handle_request())),
             rpc_kind::BACKUP_PROGRESS => {
                 subsystems.backup.handle_report(&body);
                 empty_response()

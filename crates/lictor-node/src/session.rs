@@ -5,6 +5,7 @@
 //! any server. The leader finds the session and authorizes the request in the state that it has already
 //! applied, and returns the session to the follower.
 
+pub(crate) mod endings;
 pub(crate) mod remaining_ttl;
 
 use std::fmt;

@@ -14,6 +14,7 @@ use crate::membership::Members;
 use crate::published_state::Replica;
 use crate::read::Reads;
 use crate::session::Sessions;
+use crate::session::endings::SessionEndings;
 use crate::snapshot::backup_log_stream::LogTails;
 use crate::snapshot::backup_progress::BackupProgress;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
@@ -33,6 +34,7 @@ pub(crate) struct Subsystems {
     pub(crate) reads: Arc<Reads>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) sessions: Arc<Sessions>,
+    pub(crate) endings: Arc<SessionEndings>,
     pub(crate) lock_queues: Arc<LockQueues>,
     pub(crate) consistency: Arc<ConsistencyChecker>,
     pub(crate) raft_snapshots: Arc<RaftSnapshots>,
@@ -55,6 +57,7 @@ impl Subsystems {
         let reads = Reads::new(&replica);
         let proposer = Proposer::new(&replica, &transport, &values, &reads);
         let sessions = Sessions::new(&replica, &transport, &reads);
+        let endings = SessionEndings::new(&replica, &transport);
         let lock_queues = LockQueues::new(&replica, &transport, &reads, &proposer);
         let consistency = ConsistencyChecker::new(&replica, &transport, &proposer);
         let raft_snapshots = RaftSnapshots::new(&replica, &transport, &values);
@@ -74,6 +77,7 @@ impl Subsystems {
             reads,
             proposer,
             sessions,
+            endings,
             lock_queues,
             consistency,
             raft_snapshots,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lictor_proto::limits::{FAIR_LOCK_NAME_BUCKET, FAIR_LOCK_NAME_TTL, TOMBSTONE_BUCKET, TOMBSTONE_TTL};
-use lictor_proto::v1::QueueEntryRef;
+use lictor_proto::v1::{QueueEntryRef, SessionSilence};
 use lictor_proto::{ConsulIndex, MonoTime, RaftId, SessionId};
 use lictor_state::QueueLease;
 
@@ -171,6 +171,11 @@ impl SessionManager {
     /// [`Self::on_session_removed`] is called.
     pub fn expired_sessions(&mut self, now: MonoTime, max: usize) -> Vec<SessionId> {
         self.sessions.expired(now, max)
+    }
+
+    /// Returns the time since a session's timer last started, or `None` if the session has no timer.
+    pub fn silence(&self, id: SessionId, now: MonoTime) -> Option<SessionSilence> {
+        self.sessions.silence(id, now)
     }
 
     /// Returns up to `max` lock queue entries that have expired or that all their requests have left. The

@@ -1,6 +1,7 @@
 //! Session TTL timers and renewals.
 
 use lictor_proto::limits::SESSION_TTL_MULTIPLIER;
+use lictor_proto::v1::{SessionSilence, SilenceStart};
 use lictor_proto::{MonoTime, SessionId};
 
 use crate::deadline_queue::DeadlineQueue;
@@ -40,8 +41,12 @@ impl From<u64> for SessionTtl {
 impl SessionTtl {
     /// Returns the deadline of a session that is renewed at `now`. Consul expires a session after two TTLs.
     fn deadline_from(self, now: MonoTime) -> MonoTime {
+        now.plus_ms(self.lifetime_ms())
+    }
+
+    fn lifetime_ms(self) -> u64 {
         let ttls = if self.is_exact { 1 } else { SESSION_TTL_MULTIPLIER };
-        now.plus_ms(self.ms.saturating_mul(u64::from(ttls)))
+        self.ms.saturating_mul(u64::from(ttls))
     }
 }
 
@@ -59,6 +64,7 @@ struct SessionTimer {
     ttl: SessionTtl,
     /// When the session expires unless it is renewed.
     deadline: MonoTime,
+    since: SilenceStart,
     expiring: bool,
 }
 
@@ -77,7 +83,7 @@ impl SessionTimers {
                     id,
                     (
                         round_up_deadline(ttl.deadline_from(now)),
-                        SessionTimer::new(ttl, now),
+                        SessionTimer::new(ttl, now, SilenceStart::Takeover),
                     ),
                 )
             })),
@@ -90,7 +96,7 @@ impl SessionTimers {
             self.by_id.insert(
                 id,
                 round_up_deadline(ttl.deadline_from(now)),
-                SessionTimer::new(ttl, now),
+                SessionTimer::new(ttl, now, SilenceStart::Creation),
             );
         }
     }
@@ -105,6 +111,7 @@ impl SessionTimers {
             Some(session) if session.expiring => RenewOutcome::Expiring,
             Some(session) => {
                 session.deadline = session.deadline.max(session.ttl.deadline_from(now));
+                session.since = SilenceStart::Renewal;
                 RenewOutcome::Renewed
             }
         }
@@ -142,16 +149,24 @@ impl SessionTimers {
         self.by_id.get(&id).map(|session| session.deadline.ms_since(now))
     }
 
+    pub(crate) fn silence(&self, id: SessionId, now: MonoTime) -> Option<SessionSilence> {
+        self.by_id.get(&id).map(|session| SessionSilence {
+            ms: now.plus_ms(session.ttl.lifetime_ms()).ms_since(session.deadline),
+            since: session.since.into(),
+        })
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
 }
 
 impl SessionTimer {
-    fn new(ttl: SessionTtl, now: MonoTime) -> Self {
+    fn new(ttl: SessionTtl, now: MonoTime, since: SilenceStart) -> Self {
         Self {
             ttl,
             deadline: ttl.deadline_from(now),
+            since,
             expiring: false,
         }
     }

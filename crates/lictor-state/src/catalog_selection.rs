@@ -57,6 +57,15 @@ impl State {
         Box::new(checks.filter_map(|entry| self.node(&entry.row.node)))
     }
 
+    /// Returns the nodes whose names end with a dot and `domain`, in any case.
+    pub fn nodes_in_domain<'a>(&'a self, domain: &'a str) -> Rows<'a, NodeRow> {
+        let nodes = self
+            .catalog
+            .nodes
+            .scan_index(crate::schema::NODES_BY_DOMAIN, crate::schema::domain_key(domain));
+        Box::new(nodes.filter(move |node| node.node.len() > domain.len()))
+    }
+
     /// Returns the nodes that have this metadata, ordered by name.
     pub fn nodes_with_meta<'a>(&'a self, key: &'a str, value: &'a str) -> Rows<'a, NodeRow> {
         let nodes = &self.catalog.nodes;

@@ -29,6 +29,7 @@ use crate::{
     ApplyError, Dirty, Effect, Effects, Outcome, QueueOutcome, RowWrite, State, Table, TableRow, WatchScope,
 };
 
+pub(crate) use lock::effective_delay_ms;
 pub(crate) use txn::{txn_first_oversized_read, txn_read};
 
 /// The context for applying one command: the state, the client-visible index assigned to all of the command's
@@ -64,6 +65,7 @@ struct Savepoint {
     events: usize,
     dirty: usize,
     writes: usize,
+    endings: usize,
 }
 
 impl<'a> Apply<'a> {
@@ -206,6 +208,7 @@ impl<'a> Apply<'a> {
             events: self.effects.events.len(),
             dirty: self.effects.dirty.len(),
             writes: self.effects.writes.len(),
+            endings: self.effects.endings.len(),
         }
     }
 
@@ -214,6 +217,7 @@ impl<'a> Apply<'a> {
         self.effects.events.truncate(savepoint.events);
         self.effects.dirty.truncate(savepoint.dirty);
         self.effects.writes.truncate(savepoint.writes);
+        self.effects.endings.truncate(savepoint.endings);
         self.dirty_rows.clear();
         self.released_keys.clear();
         self.nodes_with_dirty_services.clear();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
-use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow};
+use lictor_proto::v1::{CheckRow, NodeRow, ServiceRow, SessionEnding};
 
 use crate::{KvRow, KvWriteDetails, QueueLease, QueueOutcome, Table, TableRow};
 
@@ -102,6 +102,8 @@ pub struct Effects {
     pub dirty: Vec<Dirty>,
     /// Row writes for the on-disk checkpoint of the state, in order.
     pub writes: Vec<RowWrite>,
+    /// The sessions that ended, in log order. Their times are not set.
+    pub endings: Vec<SessionEnding>,
 }
 
 impl Effects {
@@ -110,6 +112,7 @@ impl Effects {
         self.events.clear();
         self.dirty.clear();
         self.writes.clear();
+        self.endings.clear();
     }
 }
 

@@ -18,7 +18,7 @@ impl State {
     }
 
     /// Returns the fencing token of a current holder that was granted its lock at `granted_index`.
-    pub(crate) fn fencing_token(&self, granted_index: u64) -> u64 {
+    pub fn fencing_token(&self, granted_index: u64) -> u64 {
         granted_index.max(self.fencing_floor)
     }
 }

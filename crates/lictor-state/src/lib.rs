@@ -57,6 +57,7 @@ mod restore;
 mod row;
 mod row_codec;
 mod schema;
+mod session_ending;
 mod size;
 pub mod snapshot;
 mod state_hash;
@@ -400,6 +401,11 @@ impl State {
     /// Returns the key TTLs, ordered by key.
     pub fn kv_ttls(&self) -> impl Iterator<Item = &KvTtlRow> {
         self.kv.ttls.iter().map(|row| &**row)
+    }
+
+    /// Returns the TTL with which a key was last written, if it has one.
+    pub fn kv_ttl(&self, key: &[u8]) -> Option<Duration> {
+        self.kv.ttls.get(key).map(|row| Duration::from_millis(row.ttl_ms))
     }
 
     /// Evaluates a read-only transaction.

@@ -30,7 +30,7 @@ pub(crate) fn row_size_bytes(len: usize) -> u64 {
 ///
 /// | length | field | present if |
 /// |---|---|---|
-/// | 4 | header: the key length, shifted left past four presence bits | |
+/// | 4 | header: the key length, shifted left past four presence bits and [`Self::had_ttl`] | |
 /// | any | the key | |
 /// | 8 | CreateIndex | it differs from the ModifyIndex |
 /// | 16 | LockIndex and flags | either is non-zero |
@@ -48,7 +48,8 @@ const HAS_CREATE_INDEX: u32 = 1;
 const HAS_LOCK_INDEX_OR_FLAGS: u32 = 2;
 const HAS_AUTHOR: u32 = 4;
 const HAS_SESSION: u32 = 8;
-const KEY_SHIFT: u32 = 4;
+const HAD_TTL: u32 = 16;
+const KEY_SHIFT: u32 = 5;
 
 /// The ACL token and time of the last write to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -117,7 +118,7 @@ pub struct KvFields<'a> {
 }
 
 impl KvRow {
-    /// Creates a row. A session ID longer than 255 bytes, or a key of 256 MiB or more, is treated as empty;
+    /// Creates a row. A session ID longer than 255 bytes, or a key of 128 MiB or more, is treated as empty;
     /// no command stores either.
     pub fn new(fields: &KvFields<'_>) -> Self {
         let session = fields.session.unwrap_or_default().as_bytes();
@@ -215,6 +216,25 @@ impl KvRow {
         self.read_u64(HAS_SESSION, 0).unwrap_or(0)
     }
 
+    /// Returns whether this is a replaced version of a key that had a TTL. It is never set on a current row, whose TTL
+    /// [`State::kv_ttl`](crate::State::kv_ttl) returns.
+    pub fn had_ttl(&self) -> bool {
+        self.header() & HAD_TTL != 0
+    }
+
+    /// Returns the row with [`Self::had_ttl`] set if `had_ttl` is.
+    pub(crate) fn marked_if(self, had_ttl: bool) -> Self {
+        if !had_ttl {
+            return self;
+        }
+        let mut bytes = self.0.slice.to_vec();
+        bytes[..HEADER_BYTES].copy_from_slice(&(self.header() | HAD_TTL).to_ne_bytes());
+        Self(ThinArc::from_header_and_slice(
+            self.0.header.header.clone(),
+            &bytes,
+        ))
+    }
+
     /// Returns all fields, from which a modified row can be built.
     pub fn fields(&self) -> KvFields<'_> {
         KvFields {
@@ -239,10 +259,11 @@ impl KvRow {
         if self.large_value().is_none() {
             return Ok(self.clone());
         }
-        Ok(Self::new(&KvFields {
+        let row = Self::new(&KvFields {
             value: Value::Inline(&self.value().read(cache)?),
             ..self.fields()
-        }))
+        });
+        Ok(row.marked_if(self.had_ttl()))
     }
 
     fn header(&self) -> u32 {

@@ -15,7 +15,7 @@
 //!
 //! | offset | length | field |
 //! |---|---|---|
-//! | 0 | 8 | CreateIndex |
+//! | 0 | 8 | CreateIndex; bit 63 is set in the history if the version had a TTL |
 //! | 8 | 8 | ModifyIndex; bit 63 is set if an author follows, bit 62 for an acquire index, and bit 61 for a stub |
 //! | 16 | 8 | LockIndex |
 //! | 24 | 8 | flags |
@@ -42,6 +42,8 @@ const HAS_AUTHOR: u64 = 1 << 63;
 const HAS_ACQUIRE_INDEX: u64 = 1 << 62;
 /// The flag bit that is set in the stored `ModifyIndex` if the row has a stub in place of its value.
 const HAS_STUB: u64 = 1 << 61;
+/// The flag bit that is set in the stored `CreateIndex` for [`KvRow::had_ttl`].
+const HAD_TTL: u64 = 1 << 63;
 
 /// The error returned when stored bytes cannot be turned into a row.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -191,17 +193,18 @@ impl Stored for KvRow {
             let large = ValueStub::from_bytes(value).and_then(|stub| values.resolve(stub));
             Some(large.ok_or_else(|| corrupt("invalid reference to a stored value"))?)
         };
-        Ok(Self::new(&KvFields {
+        let row = Self::new(&KvFields {
             key,
             value: large.as_ref().map_or(Value::Inline(value), Value::Large),
             flags: number(3),
             session: Some(session),
             acquire_index,
-            create_index: number(0),
+            create_index: number(0) & !HAD_TTL,
             modify_index,
             lock_index: number(2),
             author,
-        }))
+        });
+        Ok(row.marked_if(number(0) & HAD_TTL != 0))
     }
 }
 
@@ -228,7 +231,7 @@ fn encode_kv(row: &KvRow, stub_bit: u64, value: &[u8], bytes: &mut Vec<u8>) {
     let author = row.author();
     let acquire_index = Some(row.acquire_index()).filter(|index| *index != 0);
     for number in [
-        row.create_index(),
+        row.create_index() | if row.had_ttl() { HAD_TTL } else { 0 },
         row.modify_index()
             | stub_bit
             | author.map_or(0, |_| HAS_AUTHOR)

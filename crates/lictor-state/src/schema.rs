@@ -206,6 +206,8 @@ pub(crate) const NODES_BY_ID: usize = 0;
 pub(crate) const NODES_OF_AGENTS: usize = 1;
 pub(crate) const NODES_BY_META: usize = 2;
 pub(crate) const NODES_WITH_UNINDEXED_META: usize = 3;
+/// Has only the nodes with a dot in their name.
+pub(crate) const NODES_BY_DOMAIN: usize = 4;
 pub(crate) const SERVICES_BY_NAME: usize = 0;
 pub(crate) const SERVICES_BY_TAGS: usize = 1;
 pub(crate) const CHECKS_BY_SERVICE: usize = 0;
@@ -302,8 +304,13 @@ impl Keyed for KvRetentionRow {
     fn index_keys(&self, _: &mut dyn FnMut(usize, Key)) {}
 }
 
+/// Returns the labels of `name` in lower case, from the last to the first. Those of `a.b` start with those of `b`.
+pub(crate) fn domain_key(name: &str) -> Key {
+    name.rsplit('.').fold(Key::default(), Key::and_name)
+}
+
 impl Keyed for NodeRow {
-    type Indexes = [SecondaryIndex<Self>; 4];
+    type Indexes = [SecondaryIndex<Self>; 5];
 
     fn key(&self) -> Key {
         Key::name(&self.node)
@@ -315,6 +322,9 @@ impl Keyed for NodeRow {
         }
         if self.client.is_some() {
             each(NODES_OF_AGENTS, self.key());
+        }
+        if self.node.contains('.') {
+            each(NODES_BY_DOMAIN, domain_key(&self.node));
         }
         if self.meta.len() > INDEXED_META_MAX.0 || self.node.len() > INDEXED_META_MAX.1 {
             return each(NODES_WITH_UNINDEXED_META, self.key());

@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 pub use encoder::{HostnameUse, MetricFamily, MetricKind, MetricNames, MetricsEncoder, StatsdDialect};
 pub use histogram::{DurationHistogram, HistogramSnapshot, SizeHistogram};
-pub use log_limiter::LogLimiter;
+pub use log_limiter::{LogLimiter, SubjectLogLimiter};
 pub use request_trace::RequestTrace;
 
 /// A monotonically increasing counter.

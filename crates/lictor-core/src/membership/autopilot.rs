@@ -423,5 +423,14 @@ pub fn deregister_command(node: &str) -> Command {
     })
 }
 
+/// Like [`deregister_command`], for a node whose agent leaves the cluster gracefully.
+pub fn leave_command(node: &str) -> Command {
+    Command::Deregister(Deregister {
+        node: node.to_owned(),
+        has_left: true,
+        ..Deregister::default()
+    })
+}
+
 #[cfg(test)]
 mod tests;

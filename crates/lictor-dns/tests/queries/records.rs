@@ -124,8 +124,48 @@ async fn only_names_without_anything_below_them_are_nxdomain() {
     fixture.expect(&cases).await;
 }
 
+/// A resolver that minimizes its questions asks for each parent of a name, and stops at NXDOMAIN.
 #[tokio::test]
-async fn owners_and_targets_follow_the_question() {
+async fn every_parent_of_an_existing_name_exists() {
+    let fixture = web().await;
+    fixture
+        .prepare(1, "my.db", r#"{"Service":{"Service":"web"}}"#)
+        .await;
+    fixture
+        .prepare(2, "my.empty", r#"{"Service":{"Service":"web"}}"#)
+        .await;
+    fixture
+        .prepare(3, "empty", r#"{"Service":{"Service":"none"}}"#)
+        .await;
+
+    for name in [
+        "my.empty.query.consul",
+        "_web._primary.service.consul",
+        "_web._primary.service.dc1.consul",
+        "_web._primary.consul",
+        "v1.2.web.service.consul",
+        "b.rack.node.dc1.consul",
+        "my.db.query.consul",
+    ] {
+        assert!(!fixture.ask(&format!("{name} SRV")).await.answers.is_empty() || name.contains(".node."));
+        let parents = name.match_indices('.').map(|(at, _)| &name[at + 1..]);
+        for question in parents.flat_map(|parent| ["A", "NS", "SRV"].map(|kind| format!("{parent} {kind}"))) {
+            assert_eq!(
+                fixture.ask(&question).await.response_code,
+                ResponseCode::NoError,
+                "{question}"
+            );
+        }
+    }
+    let cases =
+        ["3.web.service", "1.2.web.service", "ack.node", "b.query"].map(|name| format!("{name}.consul A"));
+    for question in cases {
+        fixture.expect(&[(&question, NXDOMAIN)]).await;
+    }
+}
+
+#[tokio::test]
+async fn only_owners_follow_the_case_of_the_question() {
     let fixture = web().await;
 
     let response = fixture.ask("Primary.WEB.service.EXAMPLE.test SRV").await;
@@ -136,7 +176,7 @@ async fn owners_and_targets_follow_the_question() {
     );
     assert_eq!(
         response.answers[0].data.to_string(),
-        "1 1 80 a.node.dc1.EXAMPLE.test."
+        "1 1 80 a.node.dc1.example.test."
     );
     for question in ["example.test A", "x.EXAMPLE.TEST A"] {
         assert_eq!(
@@ -276,7 +316,7 @@ async fn host_names_are_followed_inside_the_domain() {
         ),
         ("outside.service.consul A", "CNAME db.example.com."),
         ("mixed.service.consul A", "A 10.0.0.7"),
-        ("mixed.service.consul AAAA", "CNAME db.example.com."),
+        ("mixed.service.consul AAAA", NODATA),
         ("itself.service.consul A", ONE),
         (
             "ping.service.consul A",
@@ -338,8 +378,8 @@ async fn reverse_lookups_name_a_node_or_else_a_service() {
         (&six, "PTR six.node.dc1.consul."),
         ("1.0.0.10.in-addr.arpa A", "NODATA"),
         ("0.10.in-addr.arpa PTR", "NODATA"),
-        ("8.0.0.10.in-addr.arpa PTR", "NXDOMAIN"),
-        ("x.in-addr.arpa PTR", "NXDOMAIN"),
+        ("8.0.0.10.in-addr.arpa PTR", "SERVFAIL"),
+        ("x.in-addr.arpa PTR", "SERVFAIL"),
     ];
     fixture.expect(&cases).await;
 }

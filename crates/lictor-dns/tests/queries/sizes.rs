@@ -84,7 +84,40 @@ async fn tcp_response_holds_thousands_of_answers() {
         "{} in {len_bytes} bytes",
         srv.answers.len()
     );
-    assert_targets_are_resolved(&srv);
+    // The targets carry their addresses in their names, so answers take precedence over additional records.
+    assert!(srv.answers.len() > srv.additionals.len());
+}
+
+#[tokio::test]
+async fn tcp_response_never_sets_tc_and_drops_addresses_before_answers() {
+    let fixture = Fixture::new();
+    fixture.configure(|settings| settings.enable_truncate = true);
+    let mut registered = 0;
+
+    for (instances, answers_min) in [(100_u16, 100), (650, 650), (1200, 650)] {
+        let registrations = (registered..instances).map(|n| {
+            let [high, low] = n.to_be_bytes();
+            let name = format!("worker-{n:04}-production-eu-central-1a-0123456789abcdef");
+            fixture.register(
+                node(&name, &format!("10.1.{high}.{low}")),
+                Some(service("big", "")),
+            )
+        });
+        join_all(registrations).await;
+        registered = instances;
+
+        let response = fixture.ask(SRV).await;
+
+        assert!(!response.truncation, "{instances}");
+        assert!(
+            response.answers.len() >= answers_min,
+            "{} of {instances}",
+            response.answers.len()
+        );
+        if instances == 100 {
+            assert_targets_are_resolved(&response);
+        }
+    }
 }
 
 #[tokio::test]

@@ -177,12 +177,6 @@ impl Acl {
             .is_some_and(|resolver| resolver.is_management_policy_pending())
     }
 
-    /// On a client agent, returns the default token to attach to forwarded requests that have none.
-    pub(crate) fn default_token_to_forward(&self) -> Option<String> {
-        let resolver = self.0.as_ref().filter(|resolver| resolver.node().is_client())?;
-        Some(resolver.default_token()).filter(|secret| !secret.is_empty())
-    }
-
     /// Returns the value of the `X-Consul-Default-ACL-Policy` response header.
     pub(crate) fn policy_header(&self) -> AclPolicyHeader {
         match &self.0 {

@@ -57,6 +57,8 @@ pub struct Options {
     pub telemetry: Telemetry,
     /// Source of log lines for `/v1/agent/monitor`. If `None`, that endpoint returns an error.
     pub monitor: Option<Monitor>,
+    /// The fields of `DebugConfig` in `/v1/agent/self` that describe the listeners, in Consul's form.
+    pub debug_config: serde_json::Map<String, serde_json::Value>,
 }
 
 impl Options {

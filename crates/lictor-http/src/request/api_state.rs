@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use futures_util::future::Either;
-use hyper::StatusCode;
 use lictor_agent::Agent;
 use lictor_http_transport::ConnectionMetrics;
 use lictor_metrics::{Collector, RequestMetrics, RouteLabel};
@@ -149,6 +148,19 @@ impl ApiState {
         }
     }
 
+    /// On a client agent, returns the default token to attach to requests that have none. The servers may require it
+    /// even if the agent has ACLs disabled. As in Consul, such an agent does not lend it to the ACL endpoints, which
+    /// would reveal its secret.
+    pub(crate) fn default_token_to_forward(&self, path: &str) -> Option<String> {
+        let secret = self.node.is_client().then(|| self.agent.default_token());
+        let is_acl_endpoint = || {
+            percent_encoding::percent_decode_str(path)
+                .take(8)
+                .eq(*b"/v1/acl/")
+        };
+        secret.filter(|secret| !secret.is_empty() && (self.acl.is_enabled() || !is_acl_endpoint()))
+    }
+
     /// Marks the server as shutting down, so that blocking queries return immediately.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::SeqCst);
@@ -185,7 +197,7 @@ impl ApiState {
         }
         self.metrics.responses_refused.inc();
         let text = "too many large responses are being streamed by this server, try again later\n";
-        Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
+        Err(ApiError::too_many("streamed responses", text))
     }
 
     /// Starts a list, and reads values from disk until the body of `reply` is complete, or long enough to be
@@ -214,7 +226,7 @@ impl ApiState {
             let Some(_charge) = charge else {
                 let text =
                     "too many requests are waiting for values on this server's disk, try again later\n";
-                return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text));
+                return Err(ApiError::too_many("requests that wait for the disk", text));
             };
             reply = reply.read_next_value(self.writer_pool.values()).await?;
         }
@@ -241,21 +253,16 @@ impl ApiState {
 
     pub(crate) fn admit_event_stream(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {
         let text = "too many event streams on this server\n";
-        admit(&self.streams, reader, STREAMS_MAX, text)
+        admit(&self.streams, reader, STREAMS_MAX).ok_or_else(|| ApiError::too_many("event streams", text))
     }
 
     pub(crate) fn admit_backup(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {
         let text = "too many snapshots and log backups are being streamed by this server, try again later\n";
-        admit(&self.backups, reader, BACKUPS_MAX, text)
+        admit(&self.backups, reader, BACKUPS_MAX).ok_or_else(|| ApiError::too_many("backup streams", text))
     }
 
     pub(crate) fn admit_monitor(&self, reader: &RequestAuthorizer) -> Result<Charge, ApiError> {
-        admit(
-            &self.monitors,
-            reader,
-            MONITORS_MAX,
-            "too many clients are streaming this agent's log",
-        )
+        admit(&self.monitors, reader, MONITORS_MAX).ok_or_else(too_many_monitors)
     }
 
     /// Admits a request that holds `count` entries of the watch registry. Without ACLs, the registry's own limit
@@ -275,12 +282,11 @@ impl ApiState {
     }
 }
 
-fn admit(
-    quota: &Quota,
-    reader: &RequestAuthorizer,
-    limit: usize,
-    text: &'static str,
-) -> Result<Charge, ApiError> {
-    let charge = quota.try_charge(reader.caller_id(), 1, limit);
-    charge.ok_or_else(|| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
+/// Returns the error for a client that cannot stream this agent's log, because too many others do.
+pub(crate) fn too_many_monitors() -> ApiError {
+    ApiError::too_many("log streams", "too many clients are streaming this agent's log")
+}
+
+fn admit(quota: &Quota, reader: &RequestAuthorizer, limit: usize) -> Option<Charge> {
+    quota.try_charge(reader.caller_id(), 1, limit)
 }

@@ -129,11 +129,13 @@ fn too_large(len_bytes: usize, limit_bytes: usize) -> ApiError {
 
 /// Returns the 413 error for a configurable limit. As in Consul, the message links to the setting's
 /// documentation.
-pub(crate) fn exceeds_setting(len_bytes: u64, limit_bytes: usize, setting: &str) -> ApiError {
+pub(crate) fn exceeds_setting(len_bytes: u64, limit_bytes: usize, setting: &'static str) -> ApiError {
+    let anchor = setting.trim_start_matches("limits.");
     ApiError::too_large(format!(
         "Request body({len_bytes} bytes) too large, max size: {limit_bytes} bytes. \
-         See https://www.consul.io/docs/agent/config/config-files#{setting}."
+         See https://www.consul.io/docs/agent/config/config-files#{anchor}."
     ))
+    .at_limit(setting)
 }
 
 #[cfg(test)]

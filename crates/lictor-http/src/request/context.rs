@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_auth::now_ns;
-use lictor_http_transport::UnreadBody;
+use lictor_http_transport::{Caller, UnreadBody};
 use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta};
 use lictor_proxy::X_WAITED_MS;
 use lictor_state::State;
@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::request::acl::{Access, Acl, Permit, ReadScope, RequestAuthorizer, Resource};
+use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body;
 use crate::request::enterprise_params::{EnterpriseCheck, EnterpriseHeaders};
@@ -162,9 +162,8 @@ pub(crate) struct RequestContext {
     target: Arc<[u8]>,
     authz: RequestAuthorizer,
     body: Option<UnreadBody>,
-    /// Node name of the client agent that forwarded the request, if any.
-    agent: Option<Arc<str>>,
-    /// Whether that agent has set [`X_ABOVE_RPC_RATE`].
+    pub(crate) caller: Caller,
+    /// Whether a client agent has set [`X_ABOVE_RPC_RATE`].
     is_above_rpc_rate: bool,
     /// The value of that agent's [`X_BASE`]. Boxed to keep other requests small.
     base: Option<Box<Uuid>>,
@@ -207,7 +206,7 @@ impl RequestContext {
             target: Arc::from(target.as_slice()),
             authz,
             body: Some(body),
-            agent: None,
+            caller: Caller::Unix,
             is_above_rpc_rate: false,
             base: None,
             unchecked_secret: (verb != Verb::Get && !api.acl.is_enabled() && api.node.is_client())
@@ -222,19 +221,19 @@ impl RequestContext {
         }
     }
 
-    /// Records the client agent that forwarded the request, if any.
-    pub(crate) fn forwarded_by(mut self, agent: Option<Arc<str>>, headers: &HeaderMap) -> Self {
-        self.is_above_rpc_rate = agent.is_some() && headers.contains_key(X_ABOVE_RPC_RATE);
-        let base = agent.as_ref().and_then(|_| headers.get(X_BASE));
+    /// Records the origin of the request.
+    pub(crate) fn sent_by(mut self, caller: &Caller, headers: &HeaderMap) -> Self {
+        self.is_above_rpc_rate = caller.is_agent() && headers.contains_key(X_ABOVE_RPC_RATE);
+        let base = caller.agent().and_then(|_| headers.get(X_BASE));
         self.base = base.and_then(|base| Uuid::try_parse_ascii(base.as_bytes()).ok().map(Box::new));
-        self.agent = agent;
+        self.caller = caller.clone();
         self
     }
 
     /// Returns the name of the node that the client contacted: the forwarding client agent if there is one,
     /// otherwise this node.
     pub(crate) fn agent_node(&self) -> &str {
-        self.agent.as_deref().unwrap_or(&self.api.node.identity().node)
+        self.caller.agent().unwrap_or(&self.api.node.identity().node)
     }
 
     /// Returns a copy of the request, without its body, for one handler call by a server-sent event stream.
@@ -251,7 +250,7 @@ impl RequestContext {
             query_at: self.query_at,
             target: Arc::clone(&self.target),
             authz: self.authz.fork_for_read(),
-            agent: self.agent.clone(),
+            caller: self.caller.clone(),
             is_above_rpc_rate: self.is_above_rpc_rate,
             base: None,
             unchecked_secret: None,
@@ -420,7 +419,7 @@ impl RequestContext {
         if self.is_above_rpc_rate {
             return Err(rate_limit::rpc_rate_exceeded());
         }
-        self.api.admit_rate(self.agent.is_some(), Some(class))
+        self.api.admit_rate(self.caller.is_agent(), Some(class))
     }
 
     /// Applies the rate limits for writes, but admits a request above them if it renews or releases something that
@@ -709,10 +708,10 @@ pub(crate) fn token(query: Query<'_>, headers: &HeaderMap) -> Option<String> {
 /// Ensures that a forwarded request without a token uses the client agent's default token, not the server's.
 /// The client agent attaches its default token, and the server marks the request so that its own default does
 /// not apply.
-pub(crate) fn apply_agent_default_token(acl: &Acl, is_from_agent: bool, parts: &mut Parts) {
+pub(crate) fn apply_agent_default_token(api: &ApiState, is_from_agent: bool, parts: &mut Parts) {
     if is_from_agent {
         parts.headers.insert(X_FROM_AGENT, HeaderValue::from_static(""));
-    } else if let Some(secret) = acl.default_token_to_forward()
+    } else if let Some(secret) = api.default_token_to_forward(parts.uri.path())
         && token(
             Query::new(parts.uri.query().unwrap_or_default().as_bytes()),
             &parts.headers,

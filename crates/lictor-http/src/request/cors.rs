@@ -15,9 +15,9 @@ const HEADERS: HeaderValue = HeaderValue::from_static(
 /// Response headers that scripts on other origins may read. They need these for blocking queries and for
 /// Lictor's extensions.
 const EXPOSED: HeaderValue = HeaderValue::from_static(
-    "X-Consul-Index, X-Consul-KnownLeader, X-Consul-LastContact, X-Etcd-Index, X-Lictor-Fencing-Token, \
-     X-Lictor-Floor, X-Lictor-Full, X-Lictor-Lock-Index, X-Lictor-Modify-Index, X-Lictor-Next, X-Lictor-Position, \
-     X-Lictor-Reason, X-Lictor-Refused",
+    "X-Consul-Index, X-Consul-KnownLeader, X-Consul-LastContact, X-Consul-Results-Filtered-By-ACLs, X-Etcd-Index, \
+     X-Lictor-Fencing-Token, X-Lictor-Floor, X-Lictor-Full, X-Lictor-Lock-Index, X-Lictor-Modify-Index, X-Lictor-Next, \
+     X-Lictor-Position, X-Lictor-Reason, X-Lictor-Refused",
 );
 /// How long a browser may cache a preflight response.
 const MAX_AGE_SECONDS: HeaderValue = HeaderValue::from_static("600");

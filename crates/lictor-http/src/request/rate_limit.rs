@@ -67,7 +67,7 @@ struct TokenBucket {
 
 /// Returns the error for a request above `rpc_rate`: 429 without a body, as in Consul.
 pub(crate) fn rpc_rate_exceeded() -> ApiError {
-    ApiError::new(StatusCode::TOO_MANY_REQUESTS, "")
+    ApiError::too_many("limits.rpc_rate", "")
 }
 
 impl RequestLimits {
@@ -91,7 +91,6 @@ impl RateLimiter {
         {
             return Ok(());
         }
-        tracing::debug!("request rate exceeds limits.rpc_rate");
         Err(rpc_rate_exceeded())
     }
 
@@ -107,9 +106,13 @@ impl RateLimiter {
         class: RateClass,
         is_leader: impl FnOnce() -> bool,
     ) -> Result<(), ApiError> {
-        let (bucket, rate) = match class {
-            RateClass::Read => (&self.reads, limits.read_rate),
-            RateClass::Write => (&self.writes, limits.write_rate),
+        let (bucket, rate, limit) = match class {
+            RateClass::Read => (&self.reads, limits.read_rate, "limits.request_limits.read_rate"),
+            RateClass::Write => (
+                &self.writes,
+                limits.write_rate,
+                "limits.request_limits.write_rate",
+            ),
         };
         let rate = rate.filter(|_| limits.mode != RequestMode::Disabled);
         if rate.is_none_or(|rate| bucket.try_acquire(rate, rate * BURST_SECONDS)) {
@@ -122,10 +125,10 @@ impl RateLimiter {
         } else if class == RateClass::Write && is_leader() {
             let text =
                 "rate limit exceeded for operation that can only be performed by the leader, try again later";
-            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text))
+            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text).at_limit(limit))
         } else {
             let text = "rate limit exceeded, try again later or against a different server";
-            Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, text))
+            Err(ApiError::too_many(limit, text))
         }
     }
 

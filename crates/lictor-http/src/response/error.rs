@@ -17,6 +17,8 @@ pub(crate) struct ApiError {
     text: Cow<'static, str>,
     /// Query metadata headers, which Consul sends even on some failed reads.
     meta: Option<QueryHeaders>,
+    /// The limit or setting that refused the request, for the log.
+    limit: Option<&'static str>,
 }
 
 impl ApiError {
@@ -25,7 +27,20 @@ impl ApiError {
             status,
             text: text.into(),
             meta: None,
+            limit: None,
         }
+    }
+
+    /// Creates a 429 error for a request that exceeds `limit`; see [`Self::at_limit`].
+    pub(crate) fn too_many(limit: &'static str, text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, text).at_limit(limit)
+    }
+
+    /// Names the limit that refused the request: its configuration key, or else what it counts. The name is logged with
+    /// the client's address.
+    pub(crate) fn at_limit(mut self, limit: &'static str) -> Self {
+        self.limit = Some(limit);
+        self
     }
 
     /// Creates a 400 Bad Request error.
@@ -93,6 +108,11 @@ impl ApiError {
         &self.text
     }
 
+    /// Returns the name that [`Self::at_limit`] has set.
+    pub(crate) fn limit(&self) -> Option<&'static str> {
+        self.limit
+    }
+
     pub(crate) fn into_reply(self) -> Reply {
         let mut reply = Reply::text(self.status, self.text.into_owned());
         if self.status == StatusCode::TOO_MANY_REQUESTS {
@@ -101,6 +121,9 @@ impl ApiError {
                 hyper::header::HeaderValue::from_static("1"),
             );
         }
+        if let Some(limit) = self.limit {
+            reply = reply.at_limit(limit);
+        }
         match self.meta {
             Some(meta) => reply.with_meta(meta),
             None => reply,
@@ -108,10 +131,14 @@ impl ApiError {
     }
 }
 
+/// The name in the log of the limits behind [`ProposeError::Storage`].
+pub(crate) const STORAGE_LIMITS: &str = "state quota, value quota or disk space";
+
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::Overloaded => Self::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),
+            ProposeError::Overloaded => Self::too_many("writes in flight", error.to_string()),
+            ProposeError::Storage(text) => Self::internal(text).at_limit(STORAGE_LIMITS),
             ProposeError::Stopping => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
             ProposeError::TooLarge(_) => Self::too_large(error.to_string()),
             _ => Self::internal(error.to_string()),
@@ -130,7 +157,7 @@ impl From<ReadError> for ApiError {
 
 impl From<TooManyWaiters> for ApiError {
     fn from(error: TooManyWaiters) -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, error.to_string())
+        Self::too_many("blocking queries", error.to_string())
     }
 }
 

@@ -393,7 +393,25 @@ impl Reply {
 
     /// Creates a 200 reply with an open-ended stream that lasts until the client disconnects.
     pub(crate) fn stream(chunks: ChunkReceiver) -> Self {
+        // Otherwise nginx holds the chunks back until its buffer is full.
+        let unbuffered = HeaderName::from_static("x-accel-buffering");
         Self::new(StatusCode::OK, Payload::Stream(chunks))
+            .with_header(unbuffered, HeaderValue::from_static("no"))
+    }
+
+    /// Sets a status that reports the result of a request which worked, such as 503 for a critical service. It is neither
+    /// logged nor counted as an error.
+    pub(crate) fn with_expected_status(self, status: StatusCode) -> Self {
+        let reply = self.with_status(status);
+        if status.is_success() {
+            return reply;
+        }
+        reply.with_header(lictor_http_transport::X_EXPECTED, HeaderValue::from_static("1"))
+    }
+
+    /// Names the limit that refused the request, which is logged with the client's address.
+    pub(crate) fn at_limit(self, limit: &'static str) -> Self {
+        self.with_header(lictor_http_transport::X_LIMIT, HeaderValue::from_static(limit))
     }
 
     pub(crate) fn with_status(mut self, status: StatusCode) -> Self {

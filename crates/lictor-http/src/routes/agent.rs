@@ -42,7 +42,7 @@ impl From<LocalError> for ApiError {
             }
             LocalError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
             LocalError::ReservedCheckId(_) => StatusCode::BAD_REQUEST,
-            LocalError::Full => StatusCode::TOO_MANY_REQUESTS,
+            LocalError::Full => return Self::too_many("local services and checks", error.to_string()),
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, error.to_string())

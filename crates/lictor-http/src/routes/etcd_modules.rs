@@ -19,7 +19,7 @@ use lictor_node::ProposeError;
 use crate::request::context::RequestContext;
 use crate::request::form_body::Form;
 use crate::request::query_string::Query;
-use crate::response::error::ApiError;
+use crate::response::error::{ApiError, STORAGE_LIMITS};
 use crate::response::reply::Reply;
 
 /// Maximum size of a form body. This also bounds a lock's value, which every server holds in memory.
@@ -176,6 +176,8 @@ struct ErrorBody<'a> {
 enum ModuleError {
     Etcd(EtcdError),
     Api(ApiError),
+    /// The cluster has no space for the write.
+    Full(EtcdError),
 }
 
 impl From<EtcdError> for ModuleError {
@@ -197,6 +199,9 @@ impl From<ProposeError> for ModuleError {
                 Self::Etcd(EtcdError::new(EtcdErrorCode::DuringElection, ""))
             }
             ProposeError::Overloaded | ProposeError::TooLarge(_) => Self::Api(error.into()),
+            ProposeError::Storage(_) => {
+                Self::Full(EtcdError::new(EtcdErrorCode::RaftInternal, error.to_string()))
+            }
             error => Self::Etcd(EtcdError::new(EtcdErrorCode::RaftInternal, error.to_string())),
         }
     }
@@ -207,6 +212,7 @@ fn into_api_result(result: Result<Reply, ModuleError>) -> Result<Reply, ApiError
     match result {
         Ok(reply) => Ok(reply),
         Err(ModuleError::Etcd(etcd_error)) => Ok(etcd_error.into_reply()),
+        Err(ModuleError::Full(etcd_error)) => Ok(etcd_error.into_reply().at_limit(STORAGE_LIMITS)),
         Err(ModuleError::Api(error)) => Err(error),
     }
 }

@@ -73,7 +73,7 @@ pub(crate) async fn fire(mut ctx: RequestContext) -> Result<Reply, ApiError> {
         let text = format!(
             "error broadcasting event: user event exceeds configured limit of {EVENT_MAX_BYTES} bytes before encoding"
         );
-        return Err(ApiError::internal(text));
+        return Err(ApiError::internal(text).at_limit("size of a user event"));
     }
     let matches = filters.match_this_agent(&ctx.api);
     let event = Event {

@@ -42,8 +42,6 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval at which a stream with a large event checks whether the limits on streamed responses allow it.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Response header that makes nginx pass each event on at once, instead of buffering the response.
-const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const EVENT_STREAM: &str = "text/event-stream";
 
@@ -105,8 +103,7 @@ pub(crate) async fn serve(ctx: RequestContext, last_id: Option<HeaderValue>) -> 
     let reply = Reply::stream(ChunkReceiver::new(body)).with_meta(meta);
     Ok(reply
         .with_header(header::CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM))
-        .with_header(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))
-        .with_header(X_ACCEL_BUFFERING, HeaderValue::from_static("no")))
+        .with_header(header::CACHE_CONTROL, HeaderValue::from_static("no-store")))
 }
 
 /// Parses an event ID, or a bare index in its place.

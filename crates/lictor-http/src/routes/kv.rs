@@ -435,7 +435,11 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     }
     let limit_bytes = ctx.api.limits.kv_value_max_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
-        return Err(body::exceeds_setting(len, limit_bytes, "kv_max_value_size"));
+        return Err(body::exceeds_setting(
+            len,
+            limit_bytes,
+            "limits.kv_max_value_size",
+        ));
     }
     let options = PutOptions::read(query)?;
     ctx.check_datacenter()?;

@@ -75,7 +75,7 @@ fn parse_targets(ctx: &RequestContext) -> Result<Vec<WatchTarget<'_>>, ApiError>
     }
     if targets.len() > SPANS_MAX {
         let text = format!("Too many keys and prefixes: the limit is {SPANS_MAX} in one watch request\n");
-        return Err(ApiError::bad_request(text));
+        return Err(ApiError::bad_request(text).at_limit("keys and prefixes in one watch"));
     }
     if targets.iter().any(|(is_key, name)| *is_key && name.is_empty()) {
         return Err(ApiError::bad_request("Missing key name\n"));

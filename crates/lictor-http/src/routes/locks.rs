@@ -18,7 +18,7 @@ use crate::wire::json;
 
 /// Handles `GET /v1/locks`. Lists the held keys, ordered by session, and then the keys in a lock-delay. A
 /// change to any readable key wakes a blocking query. So does a change to any lock queue or lock-delay, whose
-/// removal leaves no record of its key.
+/// removal leaves no record of its key. `?prefix` selects the keys that start with it.
 pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
@@ -31,12 +31,13 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
             keys.max(waits).0
         },
         render: |state: &Arc<State>| {
-            let (state, reader) = (Arc::clone(state), ctx.authz().clone());
+            let (state, is_listed) = (Arc::clone(state), selector(&ctx));
             json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for row in state.kv_held() {
-                    let is_readable = reader.can_read(Resource::Key(row.key()));
-                    out.row(is_readable, |text| LockInfo::from_row(row).push(text, &state))
-                        .await;
+                    out.row(is_listed(row.key()), |text| {
+                        LockInfo::from_row(row).push(text, &state);
+                    })
+                    .await;
                 }
                 for delay in state.lock_delays() {
                     let row = state.kv_get(&delay.key);
@@ -45,8 +46,8 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
                         modify_index: delay.set_index,
                         ..row.map_or_else(|| LockInfo::for_key(&delay.key), LockInfo::from_row)
                     };
-                    let is_readable = reader.can_read(Resource::Key(&delay.key));
-                    out.row(is_readable, |text| info.push(text, &state)).await;
+                    out.row(is_listed(&delay.key), |text| info.push(text, &state))
+                        .await;
                 }
                 out
             })
@@ -55,6 +56,15 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let view = view.shared(|state| Sharing::within_state(ReadScope::Keys(b""), state));
     let topics = [Topic::Prefix(b""), Topic::Row(WatchScope::LockQueues, b"")];
     blocking_query::read(&ctx, options, &topics, &view).await
+}
+
+/// Returns a function that tells whether a lock is under the request's `?prefix`, and readable for its token.
+pub(super) fn selector(ctx: &RequestContext) -> impl Fn(&[u8]) -> bool + use<> {
+    let prefix = ctx.query().get("prefix").unwrap_or_default().into_owned();
+    let reader = ctx.authz().clone();
+    let is_partly_hidden = reader.key_filter().mask().hides_any(&prefix);
+    // The ACLs come first, or the header that reports filtering would tell which hidden locks have the prefix.
+    move |name| (!is_partly_hidden || reader.can_read(Resource::Key(name))) && name.starts_with(&prefix)
 }
 
 /// One entry in the list of locks.
@@ -97,6 +107,10 @@ impl<'a> LockInfo<'a> {
         json::push_u64(out, self.lock_index);
         out.extend_from_slice(b",\"ModifyIndex\":");
         json::push_u64(out, self.modify_index);
+        if let Some(token) = state.kv_get(self.key).and_then(|row| state.kv_fencing_token(row)) {
+            out.extend_from_slice(b",\"FencingToken\":");
+            json::push_u64(out, token);
+        }
         out.extend_from_slice(b",\"Waiting\":[");
         for (at, session) in state.waiting_sessions(self.key).enumerate() {
             if at > 0 {

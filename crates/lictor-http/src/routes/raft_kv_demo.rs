@@ -175,7 +175,13 @@ async fn write(ctx: &RequestContext, permit: &Permit, command: Command) -> Resul
         Some(Ok(Outcome::Failed(error))) => error_response(StatusCode::INTERNAL_SERVER_ERROR, error),
         Some(Ok(_)) => Reply::empty(StatusCode::OK),
         Some(Err(error @ ProposeError::TooLarge(_))) => error_response(StatusCode::PAYLOAD_TOO_LARGE, error),
-        Some(Err(error)) => error_response(StatusCode::SERVICE_UNAVAILABLE, error),
+        Some(Err(error)) => {
+            let reply = error_response(StatusCode::SERVICE_UNAVAILABLE, &error);
+            match ApiError::from(error).limit() {
+                Some(limit) => reply.at_limit(limit),
+                None => reply,
+            }
+        }
         None => error_response(
             StatusCode::SERVICE_UNAVAILABLE,
             "timed out waiting for the write to commit; it may still be applied",

@@ -18,8 +18,8 @@ use crate::request::route::{
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::{
-    acl, agent, catalog, coordinate, etcd_modules, event, health, kv, kv_retention, kv_watch, locks,
-    operator, operator_usage, prepared_query, raft_kv_demo, session, snapshot, status, txn,
+    acl, agent, catalog, coordinate, etcd_modules, event, health, kv, kv_retention, kv_usage, kv_watch,
+    locks, operator, operator_usage, prepared_query, raft_kv_demo, session, snapshot, status, txn,
 };
 
 /// Defines named policies. Each row has a value for every field.
@@ -52,7 +52,7 @@ policies! {
     ONE_SERVER:   Server         Optional     Zero       Writes  Plain      ByMethod;
     CLUSTER:      Server         Required     Zero       Writes  Plain      ByMethod;
     KV:           Server         Required     InPath     Writes  Plain      ExceptLocks(kv::is_release);
-    RETENTION:    Server         Required     UnderPath  Writes  Plain      ByMethod;
+    KEY_PREFIX:   Server         Required     UnderPath  Writes  Plain      ByMethod;
     ANY_KEY:      Server         Required     Any        Writes  Plain      ByMethod;
     TRANSACTION:  Server         Required     Any        Writes  Plain      ExceptLocks(|_, _| true);
     SNAPSHOT:     Server         Required     Any        All     Plain      ByMethod;
@@ -81,6 +81,7 @@ const LISTED: &[Route] = &[
     route("/v1/session/info/", &[Get], CLUSTER, to!(session::info)).filtered().one_row(),
     route("/v1/session/node/", &[Get], CLUSTER, to!(session::list_by_node)).filtered(),
     route("/v1/session/list", &[Get], CLUSTER, to!(session::list)).filtered(),
+    route("/v1/session/ended", &[Get], ANY_KEY, to!(session::list_ended)).filtered(),
     route("/v1/locks", &[Get], ANY_KEY, to!(locks::list)).filtered(),
     route("/v1/locks/times", &[Get], ANY_KEY, to!(locks::remaining_time::get)).filtered(),
     route("/v1/status/leader", &[Get], STATUS, to!(status::leader)).one_row().enterprise(Skip),
@@ -93,7 +94,9 @@ const LISTED: &[Route] = &[
     // Lictor extension: one blocking query on several keys and prefixes.
     route("/v1/kv-watch", &[Get], ANY_KEY, to!(kv_watch::get)),
     // Lictor extension: the rules that keep the history of keys.
-    route("/v1/kv-retention/", &[Get, Put, Delete], RETENTION, to!(kv_retention::serve)).filtered(),
+    route("/v1/kv-retention/", &[Get, Put, Delete], KEY_PREFIX, to!(kv_retention::serve)).filtered(),
+    // Lictor extension: the number and size of the keys under each prefix.
+    route("/v1/kv-usage/", &[Get], KEY_PREFIX, to!(kv_usage::get)).filtered(),
     // Agent.
     route("/v1/agent/token/", &[Put], LOCAL, to!(agent::set_token)),
     route("/v1/agent/self", &[Get], LOCAL, to!(agent::agent_self)),

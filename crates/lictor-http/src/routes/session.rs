@@ -17,9 +17,11 @@ use crate::routes::blocking_query::Sharing;
 use crate::routes::blocking_query::{self, FnView, View};
 use crate::wire::json;
 
+mod endings;
 mod import_from_cluster;
 mod request;
 
+pub(crate) use endings::list_ended;
 pub(crate) use import_from_cluster::adopt;
 
 /// Maximum body size of a create request. A session with 100 checks needs a few KiB.
@@ -81,6 +83,14 @@ pub(crate) async fn destroy(ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = ctx.permit(Resource::Session(session.as_ref().map_or("", |row| &row.node)))?;
     let command = Command::SessionDestroy(v1::SessionDestroy {
         id: bytes::Bytes::copy_from_slice(&id.0),
+        requester: Some(v1::Requester {
+            accessor: ctx
+                .authz()
+                .token()
+                .map(|token| token.accessor.clone())
+                .unwrap_or_default(),
+            address: ctx.caller.to_string(),
+        }),
         ..v1::SessionDestroy::default()
     });
     let are_locks_released = apply(&ctx, &permit, ctx.with_author(command)).await?;

@@ -97,7 +97,7 @@ fn staging_error(error: &io::Error) -> ApiError {
 fn snapshot_error(action: &'static str, error: &io::Error) -> ApiError {
     let text = format!("failed to {action} snapshot: {error}");
     if error.kind() == io::ErrorKind::ResourceBusy {
-        return ApiError::new(StatusCode::TOO_MANY_REQUESTS, text);
+        return ApiError::too_many("concurrent snapshots", text);
     }
     tracing::error!("{text}");
     ApiError::internal(text)

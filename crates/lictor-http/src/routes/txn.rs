@@ -30,7 +30,7 @@ mod request;
 pub(crate) async fn apply(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let limit_bytes = ctx.api.limits.txn_body_max_bytes;
     if let Some(len) = ctx.content_length().filter(|len| *len > limit_bytes as u64) {
-        return Err(body::exceeds_setting(len, limit_bytes, "txn_max_req_len"));
+        return Err(body::exceeds_setting(len, limit_bytes, "limits.txn_max_req_len"));
     }
     let body = ctx.body(limit_bytes).await?;
     let datacenter = &ctx.api.node.identity().datacenter;
@@ -79,7 +79,7 @@ fn too_many_ops(count: usize, ops_max: usize) -> ApiError {
     } else {
         ". See limits.txn_max_ops"
     };
-    ApiError::too_large(text + setting)
+    ApiError::too_large(text + setting).at_limit("limits.txn_max_ops")
 }
 
 /// Serves a read-only transaction from a snapshot of the state, at the requested consistency mode.

@@ -28,7 +28,8 @@ pub(super) fn admit(
     check_runs_here(api, route, caller)?;
     let is_blocked = |prefix: &String| blocks(prefix.as_bytes(), route, path, query);
     if !caller.is_agent() && options.blocked_prefixes.iter().any(is_blocked) {
-        return Err(ApiError::forbidden("Endpoint is blocked by agent configuration"));
+        return Err(ApiError::forbidden("Endpoint is blocked by agent configuration")
+            .at_limit("http_config.block_endpoints"));
     }
     let Some(verb) = verb else { return Ok(None) };
     let may_write = || match caller {
@@ -37,7 +38,7 @@ pub(super) fn admit(
         Caller::Agent { .. } => true,
     };
     if (route.writes(verb) || route.policy.runs_on == RunsOn::KeyHolder) && !may_write() {
-        return Err(ApiError::forbidden("Access is restricted"));
+        return Err(ApiError::forbidden("Access is restricted").at_limit("http_config.allow_write_http_from"));
     }
     if options.request_limits.is_enabled() {
         check_rate(api, route, verb, query, caller)?;

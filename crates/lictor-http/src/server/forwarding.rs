@@ -218,7 +218,7 @@ fn client_response(
 ) -> Response<Body> {
     let mut response = response.unwrap_or_else(|error| {
         let error = match error {
-            ForwardError::Busy => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()),
+            ForwardError::Busy => ApiError::too_many("forwarded requests", error.to_string()),
             ForwardError::Stopping => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
             ForwardError::BodyAborted => body::unexpected_eof(route.body),
             ForwardError::Failed(reason) => ApiError::internal(reason),

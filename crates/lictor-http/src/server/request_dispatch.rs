@@ -205,7 +205,7 @@ fn dispatch(
 ) -> ResponseFuture {
     let api = &server.api;
     let (mut parts, body) = request.into_parts();
-    context::apply_agent_default_token(&api.acl, caller.is_agent(), &mut parts);
+    context::apply_agent_default_token(api, caller.is_agent(), &mut parts);
     let mut body = UnreadBody::new(body, &parts.headers);
     let path = parts.uri.path();
     if let Some(reply) = unclean_path_reply(&parts) {
@@ -268,7 +268,7 @@ fn dispatch(
         log_if_slow(api, timing, param, &reply);
         return api_response(api, reply, parts.headers);
     }
-    let ctx = context(api, route, verb, param, &parts, body).forwarded_by(caller.agent(), &parts.headers);
+    let ctx = context(api, route, verb, param, &parts, body).sent_by(caller, &parts.headers);
     // The handler must not retain `parts`, because they keep hyper's read buffer allocated.
     start_handler(ctx, is_stream.then_some(&parts.headers), timing)
 }

@@ -27,11 +27,7 @@ pub(super) fn call(
         request.method().to_string(),
         redact(request.uri()),
     );
-    let from = match caller {
-        Caller::Tcp(address) => address.to_string(),
-        Caller::Unix => "unix".to_owned(),
-        Caller::Agent { node, .. } => format!("agent:{node}"),
-    };
+    let from = caller.to_string();
     let response = handle(request);
     ResponseFuture::Logged(Box::pin(async move {
         let response = response.await;

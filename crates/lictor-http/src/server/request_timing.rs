@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use hyper::{Response, StatusCode};
+use lictor_http_transport::X_EXPECTED;
 use lictor_metrics::{RequestLabels, RouteLabel};
 use lictor_node::EntryTimings;
 use lictor_proto::LogIndex;
@@ -106,19 +107,22 @@ impl Trace {
     pub(crate) fn end(&self, response: &Response<Body>) {
         let status = response.status();
         let metrics = &self.api.metrics;
+        let is_expected = !status.is_success() && response.headers().contains_key(X_EXPECTED);
+        let counted = Some(status).filter(|_| !is_expected);
         if !self.records_latency {
-            metrics.record_request(self.labels, status, None);
+            metrics.record_request(self.labels, counted, None);
             return;
         }
         let now = Instant::now();
         let took = (now - self.started).saturating_sub(self.timings.waited(Stage::BlockingQuery));
-        metrics.record_request(self.labels, status, Some(took));
+        metrics.record_request(self.labels, counted, Some(took));
         if let Some(span) = &self.span {
             let _entered = span.enter();
             let (index, spent) = (self.timings.index, self.breakdown(took, now));
             tracing::trace!(status = status.as_u16(), ?took, index, %spent, "request completed");
         }
         if status.is_server_error()
+            && !is_expected
             && let Some(suppressed) = metrics.error_log_limiter.try_acquire(now)
         {
             let (method, route) = (self.labels.method(), route_label(self.labels));

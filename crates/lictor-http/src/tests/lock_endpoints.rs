@@ -48,7 +48,8 @@ async fn lock_is_listed_from_acquire_until_its_lock_delay_ends() {
     let at = held.index();
     assert_eq!(
         parsed(&held),
-        json!([{"Key": "a\"b", "Session": id, "LockDelay": 0, "LockIndex": 1, "ModifyIndex": at, "Waiting": []}])
+        json!([{"Key": "a\"b", "Session": id, "LockDelay": 0, "LockIndex": 1, "ModifyIndex": at,
+            "FencingToken": at, "Waiting": []}])
     );
     let delay: u64 = 15_000_000_000;
     let at = delayed.index();

@@ -128,10 +128,11 @@ async fn tunnel_serves_only_the_routes_for_cluster_state() {
 
 #[tokio::test]
 async fn blocked_key_prefix_blocks_every_route_that_can_reach_its_keys() {
-    const ANY_KEY: [&str; 7] = [
+    const ANY_KEY: [&str; 8] = [
         "/v1/txn",
         "/v1/snapshot",
         "/v1/locks",
+        "/v1/session/ended",
         "/v1/kv-watch",
         "/v1/operator/adopt",
         "/v1/operator/values",
@@ -145,9 +146,15 @@ async fn blocked_key_prefix_blocks_every_route_that_can_reach_its_keys() {
     .await;
     for (route, verb) in endpoints() {
         for (param, blocked_by_path) in [
-            ("app/secret/a", &["/v1/kv/", "/v1/kv-retention/"][..]),
-            ("app/", &["/v1/kv-retention/"]),
-            ("app/?recurse&", &["/v1/kv/", "/v1/kv-retention/"]),
+            (
+                "app/secret/a",
+                &["/v1/kv/", "/v1/kv-retention/", "/v1/kv-usage/"][..],
+            ),
+            ("app/", &["/v1/kv-retention/", "/v1/kv-usage/"]),
+            (
+                "app/?recurse&",
+                &["/v1/kv/", "/v1/kv-retention/", "/v1/kv-usage/"],
+            ),
             ("app/public/?recurse&", &[]),
             ("app/public/?recurse&nohistory&", &["/v1/kv/"]),
         ] {

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lictor_core::{HEALTH_CHECK, ProposeError, client_agents, deregister_command};
+use lictor_core::{HEALTH_CHECK, ProposeError, client_agents, leave_command};
 use lictor_peer::{BulkStream, ConnectionClass, Identity, Peers, RawStream, RemotePeer};
 use lictor_proto::v1::{
     AclPolicyRow, AclTokenRow, AgentAlive, AgentAliveReply, AgentHeartbeat, AgentHeartbeatReply,
@@ -313,7 +313,7 @@ impl AgentService {
         })?;
         // An agent that does not own a node has nothing to remove.
         if self.current_ownership(agent).await? == Ownership::Owner {
-            self.proposer.propose(deregister_command(&node.node)).await?;
+            self.proposer.propose(leave_command(&node.node)).await?;
         }
         self.announce_left(node);
         Ok(())

@@ -156,6 +156,11 @@ impl NodeReader {
         self.subsystems().sessions.remaining_ttls(request).await
     }
 
+    /// Returns the recent session endings that this server knows, newest first. They are not filtered by ACLs.
+    pub fn session_endings(&self) -> Vec<Arc<lictor_proto::v1::SessionEnding>> {
+        self.subsystems().endings.list()
+    }
+
     /// Subscribes to future broadcasts from other servers. A client agent receives the broadcasts of all
     /// servers.
     pub fn subscribe_broadcasts(&self) -> broadcast::Receiver<Bytes> {
@@ -343,12 +348,9 @@ impl NodeReader {
         self.subsystems().replica.connections.clone()
     }
 
-    /// Returns whether this server has a cluster key, or uses certificates between agents.
+    /// Returns whether this server or client agent has a cluster key, or uses certificates between agents.
     pub fn is_authenticated(&self) -> bool {
-        self.subsystems()
-            .transport
-            .peers()
-            .is_some_and(Peers::is_authenticated)
+        self.transport().is_some_and(Peers::is_authenticated)
     }
 
     /// Returns [`Certificates::expiries`](lictor_peer::Certificates::expiries) for this server or client agent.

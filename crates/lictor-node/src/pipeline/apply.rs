@@ -22,6 +22,7 @@ use crate::pipeline::checkpoint::{CheckpointWork, InstallRequest, InstallSource,
 use crate::pipeline::stage::Worker;
 use crate::published_state::Replica;
 use crate::published_state::value_loading::LOAD_RETRY_DELAY;
+use crate::session::endings::SessionEndings;
 use crate::snapshot::raft_snapshot::RaftSnapshots;
 use crate::snapshot::restore::Restorer;
 use crate::snapshot::restore_error::RestoreError;
@@ -80,6 +81,7 @@ pub(crate) struct ApplyWorker {
     replica: Arc<Replica>,
     transport: Arc<Transport>,
     proposer: Arc<Proposer>,
+    endings: Arc<SessionEndings>,
     lock_queues: Arc<LockQueues>,
     consistency: Arc<ConsistencyChecker>,
     raft_snapshots: Arc<RaftSnapshots>,
@@ -123,6 +125,7 @@ impl ApplyWorker {
             replica: Arc::clone(&subsystems.replica),
             transport: Arc::clone(&subsystems.transport),
             proposer: Arc::clone(&subsystems.proposer),
+            endings: Arc::clone(&subsystems.endings),
             lock_queues: Arc::clone(&subsystems.lock_queues),
             consistency: Arc::clone(&subsystems.consistency),
             raft_snapshots: Arc::clone(&subsystems.raft_snapshots),
@@ -278,6 +281,7 @@ impl ApplyWorker {
             .apply_effects(&self.effects.events, through, self.replica.clock.now());
         self.lock_queues.waiters.record_grants(&self.effects.events);
         self.effects.events.clear();
+        self.endings.record(self.effects.endings.drain(..));
         self.replica.advance_read_watermark(applied);
         let old = self.replica.view.swap(Arc::new(self.state.clone()));
         if old.kv_len() > self.state.kv_len() + GARBAGE_ROWS {
@@ -343,6 +347,7 @@ impl ApplyWorker {
         };
         let state = self.state.restored(snapshot, index, term);
         tracing::info!(index = index.0, keys = state.kv_len(), "restored snapshot");
+        self.endings.record(self.state.sessions_ended_by_restore(&state));
         self.install(state, InstallSource::Restore(digest));
         Outcome::Bool(true)
     }

@@ -86,6 +86,8 @@ pub(crate) const AGENT_CERTIFICATE: u16 = 86;
 pub(crate) const WAITER_REPORT: u16 = 40;
 /// Queries remaining TTLs from the leader. Request: `RemainingTtlRequest`. Result: `RemainingTtlsMessage`.
 pub(crate) const REMAINING_TTL: u16 = 90;
+/// Requests the session endings that a server has recorded. The request is empty. Response: `SessionEndingList`.
+pub(crate) const SESSION_ENDINGS: u16 = 91;
 
 /// The way in which a request arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,6 +143,7 @@ const ALLOWED_CALLERS: &[(u16, Channel, Callers)] = &[
     (AGENT_CERTIFICATE, Channel::Rpc, Callers::Enrollee),
     (WAITER_REPORT, Channel::Rpc, Callers::Server),
     (REMAINING_TTL, Channel::Rpc, Callers::Server),
+    (SESSION_ENDINGS, Channel::Rpc, Callers::Server),
 ];
 
 /// Returns whether a peer with this role may send a request of this kind.

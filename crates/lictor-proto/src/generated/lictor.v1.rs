@@ -417,6 +417,74 @@ pub struct SessionDestroy {
     /// command has no effect after a later restore, because a restore restarts the session's TTL.
     #[prost(uint64, optional, tag = "3")]
     pub restored_index: ::core::option::Option<u64>,
+    /// Set if the session expired. It does not affect the state.
+    #[prost(message, optional, tag = "4")]
+    pub silence: ::core::option::Option<SessionSilence>,
+    /// Set if an API client destroys the session. It does not affect the state.
+    #[prost(message, optional, tag = "5")]
+    pub requester: ::core::option::Option<Requester>,
+}
+/// The time for which the leader had heard nothing of a session when it expired.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionSilence {
+    #[prost(uint64, tag = "1")]
+    pub ms: u64,
+    #[prost(enumeration = "SilenceStart", tag = "2")]
+    pub since: i32,
+}
+/// The sender of an API request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Requester {
+    /// The accessor ID of its ACL token (16 bytes); empty if ACLs are disabled.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub accessor: ::prost::bytes::Bytes,
+    /// Its IP address, "unix", or "agent:NODE" for a request through a client agent.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+}
+/// Records why a session ended. It is not part of the replicated state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SessionEnding {
+    /// The session ID (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub id: ::prost::bytes::Bytes,
+    /// The start of the session's name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub node: ::prost::alloc::string::String,
+    /// The TTL as sent by the client, or empty.
+    #[prost(string, tag = "4")]
+    pub ttl: ::prost::alloc::string::String,
+    /// The index of the entry that ended the session.
+    #[prost(uint64, tag = "5")]
+    pub index: u64,
+    /// The Unix time in milliseconds at which a server first applied that entry; 0 if it is unknown.
+    #[prost(uint64, tag = "6")]
+    pub at_ms: u64,
+    #[prost(enumeration = "SessionEndReason", tag = "7")]
+    pub reason: i32,
+    #[prost(message, optional, tag = "8")]
+    pub silence: ::core::option::Option<SessionSilence>,
+    #[prost(message, optional, tag = "9")]
+    pub destroyer: ::core::option::Option<Requester>,
+    /// The check that failed or was deregistered, the name of its service, and the start of its output.
+    #[prost(string, tag = "10")]
+    pub check_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "11")]
+    pub check_service: ::prost::alloc::string::String,
+    #[prost(string, tag = "12")]
+    pub check_output: ::prost::alloc::string::String,
+    /// The first keys that the session held, and whether it held more.
+    #[prost(bytes = "bytes", repeated, tag = "13")]
+    pub locks: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(bool, tag = "14")]
+    pub has_more_locks: bool,
+    /// The effective lock-delay of those keys.
+    #[prost(uint64, tag = "15")]
+    pub lock_delay_ms: u64,
+    #[prost(enumeration = "SessionBehavior", tag = "16")]
+    pub behavior: i32,
 }
 /// Continues the work that was too large for an earlier entry: releasing the locks of invalidated sessions, and
 /// removing reaped tombstones and discarded history. Has no effect if no such work remains.
@@ -466,6 +534,9 @@ pub struct Deregister {
     pub service_id: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub check_id: ::prost::alloc::string::String,
+    /// True if the node's agent leaves the cluster gracefully. It does not affect the state.
+    #[prost(bool, tag = "4")]
+    pub has_left: bool,
 }
 /// Replaces the entire state with the contents of a snapshot file. Each member stores a copy of the file
 /// beforehand, so applying the command needs no network I/O.
@@ -1235,6 +1306,86 @@ impl CatalogVerb {
             "CATALOG_VERB_CAS" => Some(Self::Cas),
             "CATALOG_VERB_DELETE" => Some(Self::Delete),
             "CATALOG_VERB_DELETE_CAS" => Some(Self::DeleteCas),
+            _ => None,
+        }
+    }
+}
+/// The event that last started the timer of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SilenceStart {
+    Renewal = 0,
+    Creation = 1,
+    /// A leader was elected, or a snapshot was restored.
+    Takeover = 2,
+}
+impl SilenceStart {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Renewal => "SILENCE_START_RENEWAL",
+            Self::Creation => "SILENCE_START_CREATION",
+            Self::Takeover => "SILENCE_START_TAKEOVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SILENCE_START_RENEWAL" => Some(Self::Renewal),
+            "SILENCE_START_CREATION" => Some(Self::Creation),
+            "SILENCE_START_TAKEOVER" => Some(Self::Takeover),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SessionEndReason {
+    Destroyed = 0,
+    Expired = 1,
+    CheckCritical = 2,
+    CheckDeregistered = 3,
+    /// The node's serfHealth check became critical.
+    NodeFailed = 4,
+    NodeLeft = 5,
+    NodeRemoved = 6,
+    NodeRenamed = 7,
+    /// A snapshot without the session was restored.
+    Restored = 8,
+}
+impl SessionEndReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Destroyed => "SESSION_END_REASON_DESTROYED",
+            Self::Expired => "SESSION_END_REASON_EXPIRED",
+            Self::CheckCritical => "SESSION_END_REASON_CHECK_CRITICAL",
+            Self::CheckDeregistered => "SESSION_END_REASON_CHECK_DEREGISTERED",
+            Self::NodeFailed => "SESSION_END_REASON_NODE_FAILED",
+            Self::NodeLeft => "SESSION_END_REASON_NODE_LEFT",
+            Self::NodeRemoved => "SESSION_END_REASON_NODE_REMOVED",
+            Self::NodeRenamed => "SESSION_END_REASON_NODE_RENAMED",
+            Self::Restored => "SESSION_END_REASON_RESTORED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SESSION_END_REASON_DESTROYED" => Some(Self::Destroyed),
+            "SESSION_END_REASON_EXPIRED" => Some(Self::Expired),
+            "SESSION_END_REASON_CHECK_CRITICAL" => Some(Self::CheckCritical),
+            "SESSION_END_REASON_CHECK_DEREGISTERED" => Some(Self::CheckDeregistered),
+            "SESSION_END_REASON_NODE_FAILED" => Some(Self::NodeFailed),
+            "SESSION_END_REASON_NODE_LEFT" => Some(Self::NodeLeft),
+            "SESSION_END_REASON_NODE_REMOVED" => Some(Self::NodeRemoved),
+            "SESSION_END_REASON_NODE_RENAMED" => Some(Self::NodeRenamed),
+            "SESSION_END_REASON_RESTORED" => Some(Self::Restored),
             _ => None,
         }
     }
@@ -2188,6 +2339,9 @@ pub struct DnsLookupReply {
     /// Whether the lookup failed only because the server cannot serve it now, for example for lack of a leader.
     #[prost(bool, tag = "7")]
     pub unavailable: bool,
+    /// Whether the name has no instances, but a name below it has.
+    #[prost(bool, tag = "8")]
+    pub has_descendants: bool,
 }
 /// A node, or a service instance with its node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2314,6 +2468,9 @@ pub struct MemberSettings {
     pub address: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
     pub duplicate_address: ::prost::alloc::string::String,
+    /// Lictor's own version.
+    #[prost(string, tag = "10")]
+    pub version: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MemberSettingsRequest {
@@ -2346,6 +2503,12 @@ pub struct NodeRows {
     pub services: ::prost::alloc::vec::Vec<ServiceRow>,
     #[prost(message, repeated, tag = "3")]
     pub checks: ::prost::alloc::vec::Vec<CheckRow>,
+}
+/// The recent session endings that a server knows.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SessionEndingList {
+    #[prost(message, repeated, tag = "1")]
+    pub endings: ::prost::alloc::vec::Vec<SessionEnding>,
 }
 /// The reason why autopilot has not promoted a learner yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

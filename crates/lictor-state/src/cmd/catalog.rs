@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lictor_proto::v1::{self, CheckRow, NodeRow, ServiceRow};
+use lictor_proto::v1::{self, CheckRow, NodeRow, ServiceRow, SessionEndReason};
 
 use super::Apply;
 use crate::composite_key::Key;
@@ -35,11 +35,13 @@ impl Apply<'_> {
     pub(super) fn deregister(&mut self, deregister: &v1::Deregister) {
         let node = &deregister.node;
         if !deregister.check_id.is_empty() {
-            self.delete_check(node, &deregister.check_id);
+            self.delete_check(node, &deregister.check_id, SessionEndReason::CheckDeregistered);
         } else if !deregister.service_id.is_empty() {
-            self.delete_service(node, &deregister.service_id);
+            self.delete_service(node, &deregister.service_id, SessionEndReason::CheckDeregistered);
+        } else if deregister.has_left {
+            self.delete_node(node, SessionEndReason::NodeLeft);
         } else {
-            self.delete_node(node);
+            self.delete_node(node, SessionEndReason::NodeRemoved);
         }
     }
 
@@ -68,7 +70,7 @@ impl Apply<'_> {
             .cloned();
         let renamed = same_id.filter(|old| !same_name(&old.node, &row.node));
         if let Some(old) = &renamed {
-            self.delete_node(&old.node);
+            self.delete_node(&old.node, SessionEndReason::NodeRenamed);
         }
         let old = renamed.or(same_name_node);
         row.create_index = old.as_ref().map_or(self.index, |old| old.create_index);
@@ -187,26 +189,31 @@ impl Apply<'_> {
         self.state.catalog.checks.add(&row);
         self.check_changed(&row);
         if row.status == CRITICAL {
-            self.invalidate_check_sessions(&row.node, &row.check_id);
+            let reason = if row.check_id == SERF_HEALTH {
+                SessionEndReason::NodeFailed
+            } else {
+                SessionEndReason::CheckCritical
+            };
+            self.invalidate_check_sessions(&row, reason);
         }
         self.record_put(TableRow::Check(row));
         Ok(())
     }
 
     /// Removes a node with its services and checks, and invalidates its sessions.
-    pub(super) fn delete_node(&mut self, node: &str) {
+    pub(super) fn delete_node(&mut self, node: &str, reason: SessionEndReason) {
         let Some(row) = self.state.catalog.node(node).cloned() else {
             return;
         };
         let services: Vec<_> = self.state.catalog.services_of_node(node).cloned().collect();
         for service in services {
-            self.delete_service(node, &service.id);
+            self.delete_service(node, &service.id, reason);
         }
         let checks: Vec<_> = self.state.catalog.checks_of_node(node).cloned().collect();
         for check in checks {
-            self.delete_check(node, &check.check_id);
+            self.delete_check(node, &check.check_id, reason);
         }
-        self.invalidate_node_sessions(node);
+        self.invalidate_node_sessions(node, reason);
         let key = Key::name(node);
         self.state.catalog.nodes.remove(&key);
         self.node_changed(&row.node);
@@ -214,10 +221,10 @@ impl Apply<'_> {
     }
 
     /// Removes a service and its checks.
-    pub(super) fn delete_service(&mut self, node: &str, id: &str) {
+    pub(super) fn delete_service(&mut self, node: &str, id: &str, reason: SessionEndReason) {
         let checks: Vec<_> = self.state.catalog.checks_of_service(node, id).cloned().collect();
         for check in checks {
-            self.delete_check(node, &check.check_id);
+            self.delete_check(node, &check.check_id, reason);
         }
         let key = Key::name(node).and_name(id);
         if let Some(row) = self.state.catalog.services.remove(&key) {
@@ -227,12 +234,12 @@ impl Apply<'_> {
     }
 
     /// Removes a check and invalidates the sessions that depend on it.
-    pub(super) fn delete_check(&mut self, node: &str, id: &str) {
+    pub(super) fn delete_check(&mut self, node: &str, id: &str, reason: SessionEndReason) {
         let key = Key::name(node).and_name(id);
         if let Some(row) = self.state.catalog.checks.remove(&key) {
             self.check_changed(&row);
             self.record_delete(Table::Check, key.into_bytes());
-            self.invalidate_check_sessions(node, id);
+            self.invalidate_check_sessions(&row, reason);
         }
     }
 

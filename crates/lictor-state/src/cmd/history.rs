@@ -3,6 +3,7 @@
 //! A command collects the rows that it replaces, and records them when it finishes. A transaction that is rolled
 //! back therefore records nothing, and a key that changes several times has one version.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,6 +27,8 @@ pub(super) struct PendingHistory {
     trees: Vec<(Vec<u8>, Tree<KvRow>)>,
     /// The prefixes of the rules to purge, because a recursive delete does not fit in their history.
     purged: Vec<Bytes>,
+    /// The keys whose TTL the command has removed or replaced.
+    pub(super) cleared_ttls: BTreeSet<Bytes>,
 }
 
 impl Apply<'_> {
@@ -190,7 +193,12 @@ impl Apply<'_> {
         if self.history.rows.is_empty() && self.history.purged.is_empty() {
             return;
         }
-        let PendingHistory { mut rows, purged, .. } = std::mem::take(&mut self.history);
+        let PendingHistory {
+            mut rows,
+            purged,
+            cleared_ttls,
+            ..
+        } = std::mem::take(&mut self.history);
         for prefix in purged {
             self.purge_history(&prefix);
         }
@@ -199,6 +207,20 @@ impl Apply<'_> {
         rows.dedup_by(|next, kept| next.key() == kept.key());
         // A key that was created and deleted again has not changed.
         rows.retain(|row| row.before().is_some() || self.state.kv_get(row.kv_key()).is_some());
+        for row in &mut rows {
+            let key = row.kv_key();
+            // The release of an invalidated session's lock replaces a row, but keeps its TTL.
+            let kept = self.state.kv.ttls.get(key);
+            let had_ttl = cleared_ttls.contains(key) || kept.is_some_and(|ttl| ttl.set_index < self.index);
+            if let Some(before) = row.before().filter(|_| had_ttl) {
+                *row = HistoryRow::new(
+                    row.rule_id(),
+                    row.index(),
+                    key,
+                    Some(&before.clone().marked_if(true)),
+                );
+            }
+        }
         // A command may always remove as many rows as it adds, so trimming keeps up with any rate of writes.
         self.cleanup_budget += rows.len();
         for rows in rows.chunk_by(|a, b| a.rule_id() == b.rule_id()) {

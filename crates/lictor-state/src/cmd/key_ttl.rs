@@ -51,10 +51,7 @@ impl Apply<'_> {
             return;
         }
         if let Some(removed) = self.state.kv.ttls.remove(key) {
-            self.emit(Effect::KvTtlRemoved {
-                key: key.clone(),
-                set_index: removed.set_index,
-            });
+            self.ttl_removed(&removed);
             self.record_delete(Table::KvTtl, key.clone());
         }
     }
@@ -66,10 +63,17 @@ impl Apply<'_> {
             self.record_delete_prefix(Table::KvTtl, prefix);
         }
         for row in removed {
-            self.emit(Effect::KvTtlRemoved {
-                key: row.key.clone(),
-                set_index: row.set_index,
-            });
+            self.ttl_removed(&row);
+        }
+    }
+
+    fn ttl_removed(&mut self, row: &KvTtlRow) {
+        self.emit(Effect::KvTtlRemoved {
+            key: row.key.clone(),
+            set_index: row.set_index,
+        });
+        if self.state.history.rule_for(&row.key).is_some() {
+            self.history.cleared_ttls.insert(row.key.clone());
         }
     }
 }

@@ -163,7 +163,7 @@ impl Apply<'_> {
 
 /// Returns the effective lock-delay in milliseconds: rounded up, capped at [`LOCK_DELAY_MAX`], and 0 if the
 /// requested value is not positive.
-pub(super) fn effective_delay_ms(lock_delay_ns: i64) -> u64 {
+pub(crate) fn effective_delay_ms(lock_delay_ns: i64) -> u64 {
     let max_ms = u64::try_from(LOCK_DELAY_MAX.as_millis()).unwrap_or(u64::MAX);
     u64::try_from(lock_delay_ns)
         .unwrap_or(0)

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lictor_proto::SessionId;
-use lictor_proto::v1::{InvalidatedSessionRow, SessionDestroy, SessionRow};
+use lictor_proto::v1::{
+    CheckRow, InvalidatedSessionRow, Requester, SessionDestroy, SessionEndReason, SessionEnding, SessionRow,
+};
 
 use super::Apply;
 use super::lock::effective_delay_ms;
 use crate::kv_and_catalog_tables::{CRITICAL, bound_checks};
 use crate::row::Author;
+use crate::session_ending::{cause, cause_of_check};
 use crate::{ApplyError, Effect, Table, TableRow, WatchScope};
 
 impl Apply<'_> {
@@ -72,30 +75,52 @@ impl Apply<'_> {
         {
             return true;
         }
+        let reason = match command.restored_index {
+            Some(_) => SessionEndReason::Expired,
+            None => SessionEndReason::Destroyed,
+        };
+        // Copy the accessor ID, so that the ending does not keep the whole log entry in memory.
+        let destroyer = command.requester.as_ref().map(|requester| Requester {
+            accessor: Bytes::copy_from_slice(&requester.accessor),
+            address: requester.address.clone(),
+        });
+        let cause = SessionEnding {
+            silence: command.silence,
+            destroyer,
+            ..cause(reason)
+        };
         SessionId::from_slice(&command.id).is_none_or(|id| {
-            self.invalidate_session(id);
+            self.invalidate_session(id, cause);
             !self.state.is_releasing_locks(id)
         })
     }
 
     /// Invalidates the sessions that depend on a check.
-    pub(super) fn invalidate_check_sessions(&mut self, node: &str, check: &str) {
-        for id in self.state.sessions.ids_by_check(node, check) {
-            self.invalidate_session(id);
+    pub(super) fn invalidate_check_sessions(&mut self, check: &CheckRow, reason: SessionEndReason) {
+        for id in self.state.sessions.ids_by_check(&check.node, &check.check_id) {
+            let cause = match reason {
+                SessionEndReason::CheckCritical | SessionEndReason::CheckDeregistered => {
+                    cause_of_check(reason, check)
+                }
+                _ => cause(reason),
+            };
+            self.invalidate_session(id, cause);
         }
     }
 
     /// Invalidates all sessions of a node.
-    pub(super) fn invalidate_node_sessions(&mut self, node: &str) {
+    pub(super) fn invalidate_node_sessions(&mut self, node: &str, reason: SessionEndReason) {
         for id in self.state.sessions.ids_by_node(node) {
-            self.invalidate_session(id);
+            self.invalidate_session(id, cause(reason));
         }
     }
 
-    fn invalidate_session(&mut self, id: SessionId) {
+    fn invalidate_session(&mut self, id: SessionId, cause: SessionEnding) {
         let Some(row) = self.state.sessions.remove(&id.0) else {
             return;
         };
+        let ending = self.state.session_ending(&row, self.index, cause);
+        self.effects.endings.push(ending);
         self.session_changed(&row);
         self.emit(Effect::SessionRemoved { id });
         self.record_delete(Table::Session, Bytes::copy_from_slice(&id.0));

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use lictor_proto::go_compat::quote;
 use lictor_proto::limits::{TXN_RESULT_BYTES_MAX, TXN_RESULT_ROWS_MAX};
 use lictor_proto::v1::txn_op::Op;
-use lictor_proto::v1::{CatalogVerb, CheckTxnOp, KvTxnOp, KvVerb, NodeTxnOp, ServiceTxnOp, Txn, TxnOp};
+use lictor_proto::v1::{
+    CatalogVerb, CheckTxnOp, KvTxnOp, KvVerb, NodeTxnOp, ServiceTxnOp, SessionEndReason, Txn, TxnOp,
+};
 
 use super::Apply;
 use crate::row::{KvFields, KvRow};
@@ -371,7 +373,7 @@ impl Apply<'_> {
                 self.ensure_node(&row).map_err(|error| error.to_string())?;
             }
             CatalogVerb::Delete | CatalogVerb::DeleteCas => {
-                self.delete_node(&row.node);
+                self.delete_node(&row.node, SessionEndReason::NodeRemoved);
                 return Ok(Vec::new());
             }
             _ => return Err("unknown node operation: ".to_owned()),
@@ -406,7 +408,7 @@ impl Apply<'_> {
                 self.ensure_service(&row).map_err(|error| error.to_string())?;
             }
             CatalogVerb::Delete | CatalogVerb::DeleteCas => {
-                self.delete_service(&row.node, &row.id);
+                self.delete_service(&row.node, &row.id, SessionEndReason::CheckDeregistered);
                 return Ok(Vec::new());
             }
             _ => return Err("unknown service operation: ".to_owned()),
@@ -438,7 +440,7 @@ impl Apply<'_> {
                 self.ensure_check(&row).map_err(|error| error.to_string())?;
             }
             CatalogVerb::Delete | CatalogVerb::DeleteCas => {
-                self.delete_check(&row.node, &row.check_id);
+                self.delete_check(&row.node, &row.check_id, SessionEndReason::CheckDeregistered);
                 return Ok(Vec::new());
             }
             _ => return Err("unknown check operation: ".to_owned()),

@@ -317,6 +317,7 @@ pub(crate) fn deregister(node: &str, service: &str, check: &str) -> Command {
         node,
         service_id,
         check_id,
+        has_left: false,
     })
 }
 

@@ -45,14 +45,13 @@ pub(super) fn start(
     agent: &Agent,
 ) -> anyhow::Result<Server> {
     let config = &context.config.dns;
-    let acl = super::run::http_options(&context.config, &context.monitors).acl;
-    let acl = acl.map(|settings| Acl {
+    let acl = Acl {
         tokens: Arc::clone(agent.tokens()),
-        settings,
-    });
+        settings: super::run::http_options(&context.config, &context.monitors).acl,
+    };
     let handler = Handler::new(
         node.clone(),
-        acl,
+        Some(acl),
         &config.domain,
         config.alt_domain.as_deref(),
         settings(config),

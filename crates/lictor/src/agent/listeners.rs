@@ -54,6 +54,39 @@ pub(super) fn bind(config: &RuntimeConfig) -> anyhow::Result<(Vec<Listener>, Opt
     Ok((listeners, Some(tls_sender)))
 }
 
+/// Describes the listeners with the fields of Consul's `DebugConfig`. A disabled port is -1.
+pub(super) fn debug_config(config: &RuntimeConfig) -> serde_json::Map<String, serde_json::Value> {
+    use serde_json::json;
+
+    let port = |port: Option<u16>| json!(port.map_or(-1, i32::from));
+    let url = |address: &ListenAddr| match address {
+        ListenAddr::Tcp(address) => format!("tcp://{address}"),
+        ListenAddr::Unix(_) => address.to_string(),
+    };
+    let dns = &config.dns.addresses;
+    let dns_urls = ["tcp", "udp"]
+        .iter()
+        .flat_map(|scheme| dns.iter().map(move |address| format!("{scheme}://{address}")));
+    let fields = [
+        ("BindAddr", json!(config.bind_addr)),
+        ("DNSAddrs", dns_urls.collect()),
+        (
+            "DNSDomain",
+            json!(format!("{}.", config.dns.domain.trim_end_matches('.'))),
+        ),
+        ("DNSPort", port(dns.first().map(std::net::SocketAddr::port))),
+        ("DevMode", json!(config.dev)),
+        ("HTTPAddrs", config.http.iter().map(url).collect()),
+        ("HTTPPort", port(config.ports.http)),
+        ("HTTPSAddrs", config.https.iter().map(url).collect()),
+        ("HTTPSPort", port(config.ports.https)),
+    ];
+    fields
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value))
+        .collect()
+}
+
 /// Returns the `Host` names that loopback clients may use: the node name, `allowed_hosts`, and the names that
 /// `/etc/hosts` maps to loopback addresses, which on Debian include the host's fully qualified name.
 pub(super) fn hosts(config: &RuntimeConfig) -> AllowedHosts {

@@ -20,6 +20,7 @@ pub(super) fn publish(node: &Node, agent: &Agent, running: &RuntimeConfig, loade
     });
     let weakness = node.peers().and_then(Peers::weakness);
     let settings = MemberSettings {
+        version: lictor_cli::VERSION.to_owned(),
         acl_enabled: running.acl.is_some(),
         acl_default_allow: running.acl.as_ref().is_none_or(|acl| acl.default_allow),
         default_token: String::new(),

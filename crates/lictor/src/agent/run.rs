@@ -343,7 +343,7 @@ fn agent_config(context: &StartContext, dir: &DataDir) -> anyhow::Result<lictor_
 
 /// Returns the agent's own ACL tokens from the configuration.
 pub(super) fn tokens(config: &RuntimeConfig) -> TokenMap {
-    let tokens = config.acl.iter().flat_map(|acl| &acl.tokens);
+    let tokens = config.tokens.0.iter();
     let tokens =
         tokens.filter_map(|(name, secret)| Some((TokenKind::from_name(name)?, Secret(secret.clone()))));
     tokens.collect()
@@ -441,6 +441,7 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
             },
         }),
         raft_kv_demo: config.raft_kv_demo.is_some(),
+        debug_config: listeners::debug_config(config),
         telemetry: super::telemetry::settings(config),
         monitor: Some(Monitor::new(move |level, is_json| monitors.watch(level, is_json))),
     }

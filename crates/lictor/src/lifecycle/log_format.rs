@@ -112,8 +112,16 @@ impl LogRecord {
                 None => write!(text, "{colon} {name}={value}"),
             };
         }
-        // Escape newlines so that each record stays on one line.
-        text.replace('\n', "\\n")
+        // Clients choose some of the text. It must neither break the line nor control the reader's terminal.
+        let mut escaped = String::with_capacity(text.len());
+        for letter in text.chars() {
+            if letter.is_control() && letter != '\t' {
+                escaped.extend(letter.escape_default());
+            } else {
+                escaped.push(letter);
+            }
+        }
+        escaped
     }
 
     fn json(&self, time: &str) -> String {

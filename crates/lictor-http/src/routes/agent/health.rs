@@ -166,7 +166,7 @@ fn wants_text(ctx: &RequestContext) -> bool {
 }
 
 fn with_reason(reply: Reply, status: StatusCode, reason: &str) -> Reply {
-    let reply = reply.with_status(status);
+    let reply = reply.with_expected_status(status);
     match HeaderValue::from_str(reason) {
         Ok(reason) => reply.with_header(X_REASON, reason),
         // Omit the header if the service name contains control characters.

@@ -7,7 +7,7 @@ use lictor_node::Status;
 use lictor_proto::{RaftId, go_compat};
 use serde_json::{Value, json};
 
-use super::members::{lan_stats, this_member};
+use super::members::{LICTOR_VERSION, VERSION_TAG, lan_stats, this_member};
 use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
@@ -17,13 +17,13 @@ pub(super) fn authorize_agent_read(ctx: &RequestContext) -> Result<(), ApiError>
     ctx.authorize(Resource::Agent(&ctx.api.node.identity().node), Access::Read)
 }
 
-/// Handles `GET /v1/agent/self`.
+/// Handles `GET /v1/agent/self`. `?explain` adds Lictor's own version to `Stats.build`.
 pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
     authorize_agent_read(&ctx)?;
     let identity = ctx.api.node.identity();
     let agent = &ctx.api.agent;
     let is_server = !ctx.api.node.is_client();
-    Ok(Reply::json(&json!({
+    let mut info = json!({
         "Config": {
             "Datacenter": identity.datacenter,
             "PrimaryDatacenter": identity.datacenter,
@@ -38,7 +38,13 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
             "ACLsEnabled": ctx.api.acl.is_enabled(),
             "AdvertiseAddrLAN": identity.address,
             "BindAddr": identity.address,
+            "ConnectEnabled": false,
             "Datacenter": identity.datacenter,
+            "EnableDebug": false,
+            "GRPCAddrs": [],
+            "GRPCPort": -1,
+            "GRPCTLSAddrs": [],
+            "GRPCTLSPort": -1,
             "NodeID": identity.node_id,
             "NodeName": identity.node,
             "NodeMeta": agent.own_node().meta,
@@ -46,6 +52,7 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
             "ServerPort": identity.server_port,
             "SerfAdvertiseAddrLAN": format!("tcp://{}:{}", identity.address, agent.serf_lan_port()),
             "SerfPortLAN": agent.serf_lan_port(),
+            "SerfPortWAN": -1,
             "Telemetry": ctx.api.options().telemetry.debug_config(),
             "Version": agent.version(),
         },
@@ -56,7 +63,14 @@ pub(crate) async fn agent_self(ctx: RequestContext) -> Result<Reply, ApiError> {
         // API clients expect the `xDS` field, although Lictor has no xDS server. The values are those of
         // Consul with gRPC disabled.
         "xDS": {"SupportedProxies": {}, "Port": -1, "Ports": {"Plaintext": -1, "TLS": -1}},
-    })))
+    });
+    for (name, value) in &ctx.api.options().debug_config {
+        info["DebugConfig"][name] = value.clone();
+    }
+    if ctx.query().has("explain") {
+        info["Stats"]["build"][VERSION_TAG] = json!(LICTOR_VERSION);
+    }
+    Ok(Reply::json(&info))
 }
 
 /// Builds the `Stats` object of `/v1/agent/self`. Clients expect every section to be an object, so a section

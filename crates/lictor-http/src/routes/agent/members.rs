@@ -19,6 +19,11 @@ const X_NO_LEADER: HeaderName = HeaderName::from_static("x-lictor-no-leader");
 /// Response header of a reload that lists the changed keys that it did not apply.
 const X_NEEDS_RESTART: HeaderName = HeaderName::from_static("x-lictor-needs-restart");
 
+/// The version of this build. Consul's fields hold the version of Consul that it is compatible with.
+pub(super) const LICTOR_VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The tag in which `?explain` reports a member's own version.
+pub(super) const VERSION_TAG: &str = "lictor_version";
+
 const FIELDS: &[Field] = &[
     Field::new("Name", FieldType::Text),
     Field::new("Addr", FieldType::Text),
@@ -78,6 +83,9 @@ pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
         all_members(&ctx)
     };
     members.retain(is_readable);
+    if query.has("explain") {
+        add_versions(&ctx, &mut members).await;
+    }
     members.retain(|member| filter.matches(member).unwrap_or(false));
     let reply = Reply::json(&members);
     let diagnosis = ctx.api.node.diagnose_leaderless();
@@ -87,6 +95,33 @@ pub(crate) async fn members(ctx: RequestContext) -> Result<Reply, ApiError> {
             _ => reply,
         },
     )
+}
+
+/// Adds [`VERSION_TAG`] to each member whose version is known. A client agent reports its version to its server.
+async fn add_versions(ctx: &RequestContext, members: &mut [Member]) {
+    let (node, mut versions) = (&ctx.api.node, std::collections::HashMap::new());
+    if !node.is_client() && members.iter().any(Member::is_client) {
+        let reports = node.member_settings().await.into_iter();
+        versions.extend(reports.filter_map(|report| Some((report.node, report.settings?.version))));
+    }
+    let membership = node.membership();
+    versions.extend(
+        membership
+            .servers()
+            .map(|server| (server.name.clone(), server.version.clone())),
+    );
+    versions.insert(node.identity().node.clone(), LICTOR_VERSION.to_owned());
+    let wan_suffix = format!(".{}", node.identity().datacenter);
+    for member in members {
+        let on_wan = || versions.get(member.name.strip_suffix(&wan_suffix)?);
+        if let Some(version) = versions
+            .get(&member.name)
+            .or_else(on_wan)
+            .filter(|version| !version.is_empty())
+        {
+            member.set_tag(VERSION_TAG, version);
+        }
+    }
 }
 
 /// Returns this agent, the other servers and the client agents, including those that left gracefully.
@@ -106,7 +141,9 @@ fn members_with(ctx: &RequestContext, agents: &[Arc<NodeRow>]) -> Vec<Member> {
         .chain(lost)
         .filter(|server| server.raft_id != node.raft_id().0);
     let others = others.map(|server| other_member(ctx, server, unreachable.as_deref()));
-    let agents = agents.iter().map(|agent| {
+    // A client agent's state has its own node.
+    let agents = agents.iter().filter(|agent| agent.node != node.identity().node);
+    let agents = agents.map(|agent| {
         let status = if is_failed(ctx, &agent.node) {
             FAILED
         } else {

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::StatusCode;
 use lictor_node::Waiter;
 use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 
 use crate::request::acl::{Access, RequestAuthorizer, Resource};
-use crate::request::api_state::ApiState;
+use crate::request::api_state::{ApiState, too_many_monitors};
 use crate::request::context::RequestContext;
 use crate::response::body::ChunkReceiver;
 use crate::response::error::ApiError;
@@ -33,10 +32,7 @@ pub(crate) async fn monitor(ctx: RequestContext) -> Result<Reply, ApiError> {
     };
     let slot = ctx.api.admit_monitor(ctx.authz())?;
     let stop = ctx.api.node.watches().register(&[ApiState::SHUTDOWN_TOPIC])?;
-    let lines = monitor.subscribe(level, is_json).ok_or_else(|| {
-        let text = "too many clients are streaming this agent's log";
-        ApiError::new(StatusCode::TOO_MANY_REQUESTS, text)
-    })?;
+    let lines = monitor.subscribe(level, is_json).ok_or_else(too_many_monitors)?;
     let (sender, body) = mpsc::channel(1);
     let reader = ctx.authz().clone();
     let forwarding = forward_lines(Arc::clone(&ctx.api), reader, lines, sender, stop);

@@ -8,17 +8,17 @@ use lictor_proto::v1::FairLockEntryRow;
 use lictor_state::{State, WatchScope};
 
 use crate::request::acl::ReadScope;
-use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;
 use crate::routes::blocking_query::Sharing;
 use crate::routes::blocking_query::{self, FnView};
+use crate::routes::locks::selector;
 use crate::wire::json;
 
 /// Handles `GET /v1/fair-locks`. Entries are ordered by lock name and queue position; the first entry of each
-/// lock is its holder.
+/// lock is its holder. `?prefix` selects the locks whose names start with it.
 pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let options = ctx.read_options()?;
     ctx.check_datacenter()
@@ -26,11 +26,11 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     let view = FnView {
         index: |state: &State| state.scope_index(WatchScope::FairLocks).0,
         render: |state: &Arc<State>| {
-            let (state, reader) = (Arc::clone(state), ctx.authz().clone());
+            let (state, is_listed) = (Arc::clone(state), selector(&ctx));
             json_list_encoder::json_array(async move |mut out: ListWriter| {
                 for row in state.fair_lock_entries() {
-                    let is_readable = reader.can_read(Resource::Key(&row.name));
-                    out.row(is_readable, |text| push(text, row)).await;
+                    out.row(is_listed(&row.name), |text| push(text, row, &state))
+                        .await;
                 }
                 out
             })
@@ -40,7 +40,7 @@ pub(crate) async fn list(ctx: RequestContext) -> Result<Reply, ApiError> {
     blocking_query::read(&ctx, options, &[Topic::Row(WatchScope::FairLocks, b"")], &view).await
 }
 
-fn push(out: &mut Vec<u8>, row: &FairLockEntryRow) {
+fn push(out: &mut Vec<u8>, row: &FairLockEntryRow, state: &State) {
     out.extend_from_slice(b"{\"Name\":");
     json::push_str(out, &row.name);
     out.extend_from_slice(b",\"Index\":");
@@ -55,6 +55,10 @@ fn push(out: &mut Vec<u8>, row: &FairLockEntryRow) {
     let holds: &[u8] = if row.granted_index > 0 { b"true" } else { b"false" };
     out.extend_from_slice(b",\"Holds\":");
     out.extend_from_slice(holds);
+    if row.granted_index > 0 {
+        out.extend_from_slice(b",\"FencingToken\":");
+        json::push_u64(out, state.fencing_token(row.granted_index));
+    }
     out.push(b'}');
 }
 
@@ -79,13 +83,13 @@ mod tests {
         };
 
         let mut encoded = Vec::new();
-        push(&mut encoded, &row);
-        push(&mut encoded, &next);
+        push(&mut encoded, &row, &State::default());
+        push(&mut encoded, &next, &State::default());
 
         assert_eq!(
             String::from_utf8(encoded).unwrap(),
             concat!(
-                r#"{"Name":"a\"b","Index":7,"Value":null,"TTL":60,"Holds":true}"#,
+                r#"{"Name":"a\"b","Index":7,"Value":null,"TTL":60,"Holds":true,"FencingToken":7}"#,
                 r#"{"Name":"a\"b","Index":9,"Value":"v","TTL":60,"Holds":false}"#
             )
         );

@@ -254,5 +254,5 @@ fn watch_closed() -> Reply {
 
 /// Builds a 500 response, which etcd uses for a failure to acquire the lock.
 fn acquire_failed(text: &'static str) -> Reply {
-    Reply::text(StatusCode::INTERNAL_SERVER_ERROR, text)
+    Reply::text(StatusCode::OK, text).with_expected_status(StatusCode::INTERNAL_SERVER_ERROR)
 }

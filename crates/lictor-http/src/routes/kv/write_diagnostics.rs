@@ -39,7 +39,7 @@ pub(super) fn reply(explained: &KvWriteDetails) -> Reply {
     reply
 }
 
-/// Adds the lock holder's fencing token and the author of the last write, if the key has them, to the JSON
+/// Adds the lock holder's fencing token, the TTL and the author of the last write, if the key has them, to the JSON
 /// object at the end of `out`.
 pub(super) fn push_details(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &RequestAuthorizer) {
     if let Some(token) = state.kv_fencing_token(row) {
@@ -55,6 +55,18 @@ pub(super) fn push_details(out: &mut Vec<u8>, row: &KvRow, state: &State, reader
 /// Like [`push_details`], for a row that may have been replaced and therefore has no fencing token.
 pub(super) fn push_author(out: &mut Vec<u8>, row: &KvRow, state: &State, reader: &RequestAuthorizer) {
     out.pop();
+    let is_current = || {
+        state
+            .kv_get(row.key())
+            .is_some_and(|current| current.modify_index() == row.modify_index())
+    };
+    if let Some(ttl) = state.kv_ttl(row.key()).filter(|_| is_current()) {
+        out.extend_from_slice(b",\"TTL\":");
+        let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
+        json::push_str(out, lictor_proto::go_compat::format_duration(nanos).as_bytes());
+    } else if row.had_ttl() {
+        out.extend_from_slice(b",\"HadTTL\":true");
+    }
     let author = row.author().unwrap_or_default();
     if author.accessor != [0; 16] {
         out.extend_from_slice(b",\"ModifiedBy\":");

@@ -53,7 +53,7 @@ impl RemainingTimeRequest {
                 let text = format!(
                     "Too many sessions, keys and fair locks: the limit is {TTL_QUERY_MAX} in one request\n"
                 );
-                Err(ApiError::bad_request(text))
+                Err(ApiError::bad_request(text).at_limit("names in one request for remaining times"))
             }
         }
     }

@@ -228,7 +228,7 @@ pub(crate) async fn health(ctx: RequestContext) -> Result<Reply, ApiError> {
     Ok(if summary.healthy {
         reply
     } else {
-        reply.with_status(StatusCode::TOO_MANY_REQUESTS)
+        reply.with_expected_status(StatusCode::TOO_MANY_REQUESTS)
     })
 }
 

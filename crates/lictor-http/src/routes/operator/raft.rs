@@ -3,7 +3,7 @@
 
 use lictor_proto::RaftId;
 use lictor_proto::go_compat;
-use lictor_proto::v1::ClusterHealthReport;
+use lictor_proto::v1::{ClusterHealthReport, ServerRow};
 use serde_json::{Value, json};
 
 use super::{ClusterView, ServerView};
@@ -12,7 +12,8 @@ use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 
-/// Handles `GET /v1/operator/raft/configuration`.
+/// Handles `GET /v1/operator/raft/configuration`. `?explain` adds whether each server is `Alive`. Without a leader,
+/// that is this server's own view.
 pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError> {
     let is_stale = ctx.read_options()?.consistency == lictor_node::Consistency::Stale;
     ctx.check_datacenter()?;
@@ -25,7 +26,23 @@ pub(crate) async fn configuration(ctx: RequestContext) -> Result<Reply, ApiError
     } else {
         ClusterView::fetch(&ctx).await?
     };
-    let entries: Vec<Value> = servers.iter().map(|server| server_json(&server)).collect();
+    let unreachable = ctx
+        .api
+        .node
+        .diagnose_leaderless()
+        .map(|diagnosis| diagnosis.unreachable);
+    let to_json = |server: ServerView<'_>| {
+        let mut entry = server_json(&server);
+        if ctx.query().has("explain") {
+            let is_other = |other: &ServerRow| other.raft_id != server.row.raft_id;
+            let is_reachable = unreachable
+                .as_ref()
+                .map(|unreachable| unreachable.iter().all(is_other));
+            entry["Alive"] = json!(is_reachable.unwrap_or(server.health.alive));
+        }
+        entry
+    };
+    let entries: Vec<Value> = servers.iter().map(to_json).collect();
     Ok(Reply::json(&json!({"Servers": entries, "Index": 0})))
 }
 

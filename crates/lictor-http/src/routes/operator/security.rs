@@ -38,8 +38,7 @@ pub(crate) async fn security(ctx: RequestContext) -> Result<Reply, ApiError> {
 }
 
 fn settings_json(ctx: &RequestContext, settings: &MemberSettings) -> Value {
-    let has_default_token =
-        ctx.api.acl.is_enabled() && settings.acl_enabled && !settings.default_token.is_empty();
+    let has_default_token = ctx.api.acl.is_enabled() && !settings.default_token.is_empty();
     let default_token = ctx.authz().with_token(&settings.default_token);
     let permissions = DEFAULT_TOKEN_PROBES
         .into_iter()

@@ -1,0 +1,325 @@
+//! Keeps the most recent session endings, and logs them on the leader.
+//!
+//! Every server records the endings of the entries that it applies, in memory. A server that has restarted, loaded a
+//! Raft snapshot or lost its leader has missed some, or applied them late. It merges the lists of the other servers
+//! into its own.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use lictor_proto::v1::{SessionEndReason, SessionEnding, SessionEndingList, SilenceStart};
+use lictor_proto::{RaftId, SessionId, go_compat};
+use lictor_telemetry::LogLimiter;
+use parking_lot::Mutex;
+use prost::Message as _;
+
+use crate::published_state::Replica;
+use crate::transport::{Transport, rpc_kind};
+
+/// Maximum number of endings in each list, and their total encoded size. The oldest are dropped.
+const ENDINGS_MAX: usize = 1024;
+const ENDINGS_MAX_BYTES: usize = 1024 * 1024;
+/// A larger ending is only logged. Its node or check has a huge name, which ACL checks need in full.
+const ENDING_MAX_BYTES: usize = 8 * 1024;
+/// Maximum number of log lines per [`LOG_PERIOD`] for each [`Severity`].
+const LOG_LINES_MAX: [u32; 3] = [10, 100, 100];
+const LOG_PERIOD: Duration = Duration::from_secs(10);
+/// Interval at which a server checks whether it should fetch the lists of the others.
+const MERGE_INTERVAL: Duration = Duration::from_millis(500);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// This server's record of session endings. The apply stage adds to it, and any thread may read it.
+#[derive(Debug)]
+pub(crate) struct SessionEndings {
+    replica: Arc<Replica>,
+    transport: Arc<Transport>,
+    lists: Mutex<[BoundedList; 3]>,
+    logs: [LogLimiter; 3],
+}
+
+/// Each severity has a list and a rate limit of its own, so that routine endings displace no others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Severity {
+    /// The session held no lock.
+    Routine,
+    /// A client destroyed a session that held locks.
+    DestroyedHolder,
+    /// A session that held locks ended in another way.
+    LostLocks,
+}
+
+impl Severity {
+    fn of(ending: &SessionEnding) -> Self {
+        match ending.reason() {
+            _ if ending.locks.is_empty() && !ending.has_more_locks => Self::Routine,
+            SessionEndReason::Destroyed => Self::DestroyedHolder,
+            _ => Self::LostLocks,
+        }
+    }
+}
+
+/// The newest endings, by index and session ID.
+#[derive(Debug, Default)]
+struct BoundedList {
+    endings: BTreeMap<(u64, Bytes), Arc<SessionEnding>>,
+    len_bytes: usize,
+}
+
+impl SessionEndings {
+    pub(crate) fn new(replica: &Arc<Replica>, transport: &Arc<Transport>) -> Arc<Self> {
+        Arc::new(Self {
+            replica: Arc::clone(replica),
+            transport: Arc::clone(transport),
+            lists: Mutex::default(),
+            logs: LOG_LINES_MAX.map(|lines| LogLimiter::new(lines, LOG_PERIOD)),
+        })
+    }
+
+    /// Records the endings of entries that have just been applied.
+    pub(crate) fn record(&self, endings: impl IntoIterator<Item = SessionEnding>) {
+        for mut ending in endings {
+            // Without a leader, this server is replaying its log, and the entry may be hours old.
+            if self.replica.leader().is_some() {
+                let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+                ending.at_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+            }
+            if self.replica.raft_status.is_serving() {
+                self.log(&ending);
+            }
+            self.insert(ending);
+        }
+    }
+
+    /// Returns all recorded endings, newest first.
+    pub(crate) fn list(&self) -> Vec<Arc<SessionEnding>> {
+        let mut endings = Vec::new();
+        for list in &*self.lists.lock() {
+            endings.extend(list.endings.values().cloned());
+        }
+        endings.sort_by_key(|ending| std::cmp::Reverse(ending.index));
+        endings
+    }
+
+    /// Handles [`rpc_kind::SESSION_ENDINGS`].
+    pub(crate) fn handle_request(&self) -> Bytes {
+        let endings = self.list().into_iter().map(Arc::unwrap_or_clone).collect();
+        SessionEndingList { endings }.encode_to_vec().into()
+    }
+
+    fn insert(&self, ending: SessionEnding) {
+        self.lists.lock()[Severity::of(&ending) as usize].insert(ending);
+    }
+
+    fn log(&self, ending: &SessionEnding) {
+        let Some(suppressed) = self.logs[Severity::of(ending) as usize].try_acquire(Instant::now()) else {
+            return;
+        };
+        let keys = ending.locks.iter().map(|key| key.escape_ascii().to_string());
+        let locks: Vec<_> = keys
+            .chain(ending.has_more_locks.then(|| "...".to_owned()))
+            .collect();
+        let destroyer = ending.destroyer.as_ref();
+        let accessor = destroyer.and_then(|destroyer| SessionId::from_slice(&destroyer.accessor));
+        macro_rules! log {
+            ($level:ident) => {
+                tracing::$level!(
+                    id = %SessionId::from_slice(&ending.id).unwrap_or_default(),
+                    name = ending.name,
+                    node = ending.node,
+                    reason = ending_reason(ending),
+                    detail = describe_ending(ending),
+                    client = destroyer.map(|destroyer| &*destroyer.address),
+                    accessor_id = accessor.map(|accessor| accessor.to_string()),
+                    locks = locks.join(","),
+                    suppressed,
+                    "session ended"
+                )
+            };
+        }
+        if Severity::of(ending) == Severity::LostLocks {
+            log!(warn);
+        } else {
+            log!(info);
+        }
+    }
+
+    /// Adds the endings that another server knows. Returns `None` if it does not respond.
+    async fn merge_from(&self, server: RaftId) -> Option<()> {
+        let (peers, deadline) = (self.transport.peers()?, Instant::now() + FETCH_TIMEOUT);
+        let response = peers.call(server, rpc_kind::SESSION_ENDINGS, Bytes::new(), deadline);
+        // Decoding a slice copies each field, so that no ending keeps the whole response in memory.
+        let list = SessionEndingList::decode(&response.await.ok()?[..]).ok()?;
+        list.endings.into_iter().for_each(|ending| self.insert(ending));
+        Some(())
+    }
+}
+
+impl BoundedList {
+    /// Adds an ending. One that is already listed keeps the earliest known time.
+    fn insert(&mut self, ending: SessionEnding) {
+        let len_bytes = ending.encoded_len();
+        if len_bytes > ENDING_MAX_BYTES {
+            return;
+        }
+        match self.endings.entry((ending.index, ending.id.clone())) {
+            Entry::Vacant(slot) => drop(slot.insert(Arc::new(ending))),
+            Entry::Occupied(mut slot) => {
+                let known_ms = slot.get().at_ms;
+                if ending.at_ms == 0 || (1..=ending.at_ms).contains(&known_ms) {
+                    return;
+                }
+                self.len_bytes -= slot.insert(Arc::new(ending)).encoded_len();
+            }
+        }
+        self.len_bytes += len_bytes;
+        while (self.endings.len() > ENDINGS_MAX || self.len_bytes > ENDINGS_MAX_BYTES)
+            && let Some((_, oldest)) = self.endings.pop_first()
+        {
+            self.len_bytes -= oldest.encoded_len();
+        }
+    }
+}
+
+/// Merges the list of each other server once, and again whenever the leader changes, the state is replaced or this
+/// process was stalled. Returns when the node is dropped.
+pub(crate) async fn run_ending_merges(endings: Weak<SessionEndings>) {
+    let (mut merged, mut merged_in) = (BTreeSet::new(), None);
+    loop {
+        let slept_at = Instant::now();
+        tokio::time::sleep(MERGE_INTERVAL).await;
+        let was_stalled = slept_at.elapsed() > 4 * MERGE_INTERVAL;
+        let Some(endings) = endings.upgrade() else { return };
+        let replica = &endings.replica;
+        let period = (replica.leader(), replica.view().replaced_at());
+        if merged_in.replace(period) != Some(period) || was_stalled {
+            merged.clear();
+        }
+        for server in replica
+            .membership()
+            .servers()
+            .map(|server| RaftId(server.raft_id))
+        {
+            let is_due = !merged.contains(&server) && endings.transport.link_to(server).is_alive();
+            if is_due && endings.merge_from(server).await.is_some() {
+                merged.insert(server);
+            }
+        }
+    }
+}
+
+/// Returns the name of an ending's reason in the API and the log, such as `check-critical`.
+pub fn ending_reason(ending: &SessionEnding) -> &'static str {
+    match ending.reason() {
+        SessionEndReason::Destroyed => "destroyed",
+        SessionEndReason::Expired => "expired",
+        SessionEndReason::CheckCritical => "check-critical",
+        SessionEndReason::CheckDeregistered => "check-deregistered",
+        SessionEndReason::NodeFailed => "node-failed",
+        SessionEndReason::NodeLeft => "node-left",
+        SessionEndReason::NodeRemoved => "node-removed",
+        SessionEndReason::NodeRenamed => "node-renamed",
+        SessionEndReason::Restored => "restored",
+    }
+}
+
+/// Explains an ending in one clause. The text reveals nothing that the session itself would not.
+pub fn describe_ending(ending: &SessionEnding) -> String {
+    let (check, node) = (&ending.check_id, &ending.node);
+    match ending.reason() {
+        SessionEndReason::Destroyed => "a client destroyed the session".to_owned(),
+        SessionEndReason::Expired => describe_expiry(ending),
+        SessionEndReason::CheckCritical => format!("check {check} became critical"),
+        SessionEndReason::CheckDeregistered => format!("check {check} was deregistered"),
+        SessionEndReason::NodeFailed => {
+            format!("node {node} stopped responding")
+        }
+        SessionEndReason::NodeLeft => format!("node {node} left the cluster"),
+        SessionEndReason::NodeRemoved => format!("node {node} was removed from the catalog"),
+        SessionEndReason::NodeRenamed => format!("node {node} was registered under another name"),
+        SessionEndReason::Restored => "a snapshot without the session was restored".to_owned(),
+    }
+}
+
+fn describe_expiry(ending: &SessionEnding) -> String {
+    let expired = format!("the TTL of {} expired", ending.ttl);
+    let Some(silence) = ending.silence else {
+        return expired;
+    };
+    let tenths = i64::try_from(silence.ms / 100).unwrap_or(i64::MAX);
+    let age = go_compat::format_duration(tenths.saturating_mul(100_000_000));
+    match silence.since() {
+        SilenceStart::Renewal => format!("{expired}; the last renewal arrived {age} earlier"),
+        SilenceStart::Creation => {
+            format!("{expired}; the session was created {age} earlier and never renewed")
+        }
+        SilenceStart::Takeover => {
+            format!("{expired}; no renewal arrived in the {age} since a leader election or restore")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ending(index: u64, at_ms: u64) -> SessionEnding {
+        SessionEnding {
+            index,
+            at_ms,
+            ..SessionEnding::default()
+        }
+    }
+
+    #[test]
+    fn routine_endings_displace_no_session_that_lost_locks() {
+        let replica = Replica::for_test();
+        let endings = SessionEndings::new(&replica, &Transport::new(&replica));
+        let holder = |index, reason: SessionEndReason| SessionEnding {
+            locks: vec!["a".into()],
+            reason: reason.into(),
+            ..ending(index, 0)
+        };
+        endings.record([holder(1, SessionEndReason::Expired)]);
+
+        endings.record((2..3000).map(|index| holder(index, SessionEndReason::Destroyed)));
+        endings.record((3000..5000).map(|index| ending(index, 0)));
+
+        let indexes: Vec<_> = endings.list().iter().map(|ending| ending.index).collect();
+        assert_eq!(indexes.len(), 2 * ENDINGS_MAX + 1);
+        assert_eq!(
+            (indexes[0], &indexes[2 * ENDINGS_MAX - 1..]),
+            (4999, &[1976, 1][..])
+        );
+    }
+
+    #[test]
+    fn large_endings_are_limited_by_their_size() {
+        let mut list = BoundedList::default();
+
+        for (index, len) in (0..).zip([[8000; 200], [500_000; 200]].concat()) {
+            let node = "n".repeat(len);
+            list.insert(SessionEnding {
+                node,
+                ..ending(index, 0)
+            });
+        }
+
+        assert_eq!(list.endings.len(), 130);
+    }
+
+    #[test]
+    fn earliest_known_time_is_kept() {
+        let mut list = BoundedList::default();
+
+        for (at_ms, expected) in [(0, 0), (900, 900), (0, 900), (950, 900), (7, 7)] {
+            list.insert(ending(1, at_ms));
+
+            let kept: Vec<_> = list.endings.values().collect();
+            assert_eq!((kept.len(), kept[0].at_ms), (1, expected));
+            assert_eq!(list.len_bytes, kept[0].encoded_len());
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Describes why a session ended. The descriptions are effects of commands, and no part of the state.
+
+use bytes::Bytes;
+use lictor_proto::v1::{CheckRow, SessionEndReason, SessionEnding, SessionRow};
+
+use crate::State;
+use crate::cmd::effective_delay_ms;
+use crate::composite_key::Key;
+
+/// Maximum length of the session's name, and of a check's output, in an ending.
+const TEXT_MAX_BYTES: usize = 256;
+/// Maximum number of keys in an ending, and their total length.
+const LOCKS_MAX: usize = 16;
+const LOCKS_MAX_BYTES: usize = 2048;
+
+/// Returns an ending that holds only its reason.
+pub(crate) fn cause(reason: SessionEndReason) -> SessionEnding {
+    SessionEnding {
+        reason: reason.into(),
+        ..SessionEnding::default()
+    }
+}
+
+/// Returns an ending that holds only its reason, and the check that caused it.
+pub(crate) fn cause_of_check(reason: SessionEndReason, check: &CheckRow) -> SessionEnding {
+    let is_critical = reason == SessionEndReason::CheckCritical;
+    SessionEnding {
+        check_id: check.check_id.clone(),
+        check_service: check.service_name.clone(),
+        check_output: truncated(if is_critical { &check.output } else { "" }),
+        ..cause(reason)
+    }
+}
+
+impl State {
+    /// Returns the endings of this state's sessions that `restored` lacks. `restored` is the result of
+    /// [`Self::restored`].
+    pub fn sessions_ended_by_restore<'a>(
+        &'a self,
+        restored: &'a Self,
+    ) -> impl Iterator<Item = SessionEnding> {
+        let lost = self
+            .sessions
+            .iter()
+            .filter(|row| restored.sessions.get(&row.id).is_none());
+        lost.map(|row| SessionEnding {
+            lock_delay_ms: 0,
+            ..self.session_ending(row, restored.restored_at, cause(SessionEndReason::Restored))
+        })
+    }
+
+    /// Completes `cause` with a session that ends at `index`. Its locks must not have been released yet.
+    pub(crate) fn session_ending(&self, row: &SessionRow, index: u64, cause: SessionEnding) -> SessionEnding {
+        let prefix = Key::bytes(&row.id);
+        let (mut locks, mut len_bytes, mut has_more_locks) = (Vec::new(), 0, false);
+        for (number, entry) in self.kv.held.prefix(&prefix).take(LOCKS_MAX + 1).enumerate() {
+            let key = &entry.key()[prefix.len()..];
+            // A truncated key could not be checked against ACL rules.
+            if number == LOCKS_MAX || len_bytes + key.len() > LOCKS_MAX_BYTES {
+                has_more_locks = true;
+            } else {
+                len_bytes += key.len();
+                locks.push(Bytes::copy_from_slice(key));
+            }
+        }
+        SessionEnding {
+            id: Bytes::copy_from_slice(&row.id),
+            name: truncated(&row.name),
+            node: row.node.clone(),
+            ttl: truncated(&row.ttl),
+            index,
+            locks,
+            has_more_locks,
+            lock_delay_ms: effective_delay_ms(row.lock_delay_ns),
+            behavior: row.behavior,
+            ..cause
+        }
+    }
+}
+
+fn truncated(text: &str) -> String {
+    let kept = text
+        .char_indices()
+        .take_while(|(at, next)| at + next.len_utf8() <= TEXT_MAX_BYTES);
+    kept.map(|(_, next)| next).collect()
+}
