@@ -53,6 +53,7 @@ mod request_forwarding;
 mod rpc_port;
 mod server_maintenance;
 mod server_rules;
+mod session_endings;
 mod sessions;
 mod state_quota;
 mod stored_values;

@@ -3,10 +3,12 @@
 
 mod consul_subcommands;
 mod demo;
+mod diagnostics;
 mod kv_history;
 mod kv_rollback;
 mod lock;
 mod lock_descendants;
+mod lock_diagnostics;
 mod lock_signals;
 mod watch;
 

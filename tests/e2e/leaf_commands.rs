@@ -40,7 +40,7 @@ macro_rules! scenarios {
 
 scenarios! {
     acl_commands: acl::scenario => ["acl", "login", "logout"];
-    key_commands: data::keys => ["kv", "session", "lock", "watch"];
+    key_commands: data::keys => ["kv", "session", "lock", "locks", "watch"];
     copy_commands: data::copies => ["snapshot", "mirror"];
     catalog_commands: data::catalog => ["demo", "services", "catalog", "maint", "event", "rtt"];
     diagnostic_commands: operations::diagnostics => ["info", "reload", "monitor", "debug", "doctor", "keyring"];

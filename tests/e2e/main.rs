@@ -49,6 +49,7 @@ mod recover_command;
 mod request_logging;
 mod reverse_proxy;
 mod session_checks;
+mod session_endings;
 mod sessions;
 mod shared_limits;
 mod signals_and_syslog;

@@ -22,6 +22,7 @@ pub(crate) mod services;
 pub(crate) mod session;
 pub(crate) mod snapshot;
 pub(crate) mod tls;
+pub(crate) mod units;
 pub(crate) mod watch;
 
 use clap::{Parser, Subcommand};
@@ -64,7 +65,7 @@ pub(crate) enum Command {
     /// Remove a permanently failed member from the cluster.
     ForceLeave(cluster::ForceLeaveArgs),
     /// Print the agent's status and statistics.
-    Info(agent_admin::ConnectionOnlyArgs),
+    Info(agent_admin::InfoArgs),
     /// Generate configuration and certificates for a secure cluster, one directory per server.
     Init(init::InitArgs),
     /// Join the agent to a cluster.
@@ -80,6 +81,8 @@ pub(crate) enum Command {
     Leave(cluster::LeaveArgs),
     /// Run a command while holding a lock.
     Lock(Box<lock::LockArgs>),
+    /// List locks with their holders, waiters and lock-delays.
+    Locks(lock::LocksArgs),
     /// Log in with an auth method to obtain an ACL token.
     Login(Box<login::LoginArgs>),
     /// Delete an ACL token that was created by `login`.
@@ -103,7 +106,7 @@ pub(crate) enum Command {
     /// Recover from permanent quorum loss, using one surviving server.
     Recover(recover::RecoverArgs),
     /// Reload the agent's configuration files.
-    Reload(agent_admin::ConnectionOnlyArgs),
+    Reload(agent_admin::ReloadArgs),
     /// Estimate the network round-trip time between two nodes.
     Rtt(cluster::RttArgs),
     /// Register and deregister services with the local agent.
@@ -165,10 +168,19 @@ pub(crate) struct VersionArgs {
     pub(crate) as_consul: bool,
 }
 
+/// Returns the `-format` flag of a command that always prints JSON. Scripts can thus pass it to every command that
+/// reads.
+fn json_only_format() -> clap::Arg {
+    let flag = clap::Arg::new("format").long("format").value_name("FORMAT");
+    flag.value_parser(["json"])
+        .help("Output format, which is always JSON")
+}
+
 /// The output format of a command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum OutputFormat {
     /// Human-readable text.
+    #[default]
     Pretty,
     /// Machine-readable JSON.
     Json,

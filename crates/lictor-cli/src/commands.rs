@@ -9,6 +9,7 @@ pub(crate) mod debug;
 pub(crate) mod demo;
 pub(crate) mod doctor;
 pub(crate) mod event;
+mod incomplete_results;
 pub(crate) mod init;
 pub(crate) mod job;
 pub(crate) mod join_leave;
@@ -16,6 +17,7 @@ pub(crate) mod keygen;
 pub(crate) mod keyring;
 pub(crate) mod kv;
 pub(crate) mod lock;
+pub(crate) mod locks;
 pub(crate) mod login;
 pub(crate) mod maint;
 pub(crate) mod man;
@@ -51,6 +53,14 @@ impl CommandError {
     pub(crate) fn error(text: impl Display) -> Self {
         Self(format!("Error! {text}"))
     }
+
+    /// Adds the reason, if it is known, on a line of its own. The first line thus stays Consul's.
+    pub(crate) fn because(self, reason: Option<String>) -> Self {
+        match reason {
+            Some(reason) => Self(format!("{}\nReason: {reason}", self.0)),
+            None => self,
+        }
+    }
 }
 
 impl From<io::Error> for CommandError {
@@ -75,6 +85,8 @@ pub(crate) struct Ui<'a> {
     pub(crate) shows_progress: bool,
     /// Whether standard output is a terminal.
     pub(crate) out_is_terminal: bool,
+    /// Whether standard input is a terminal, so that a person can answer a question.
+    pub(crate) input_is_terminal: bool,
     /// Parser for the service and check definitions in configuration files.
     pub(crate) definitions: Option<DefinitionValidators>,
 }
@@ -153,6 +165,13 @@ pub(crate) fn print_json(ui: &mut Ui<'_>, value: &impl serde::Serialize) -> Comm
         .map_err(|error| CommandError::error(format_args!("Failed to write the output: {error}")))?;
     ui.line("")?;
     Ok(())
+}
+
+/// Converts a response that was kept as JSON, in case `-format=json` prints it.
+pub(crate) fn decode<T: serde::de::DeserializeOwned>(
+    response: &serde_json::Value,
+) -> Result<T, CommandError> {
+    T::deserialize(response).map_err(|error| query_failed(ClientError::InvalidResponse(error.to_string())))
 }
 
 /// Fails with Consul's usual message if there are any positional arguments.

@@ -119,6 +119,7 @@ impl ClientCommand {
             env: &|name| std::env::var_os(name),
             shows_progress: stdout::has_terminal_to_itself(),
             out_is_terminal: io::stdout().is_terminal(),
+            input_is_terminal: io::stdin().is_terminal(),
             definitions: Some(validators),
         };
         let exit = run_client_command(*self.0, &mut ui);
@@ -268,6 +269,7 @@ async fn dispatch(command: Command, ui: &mut Ui<'_>) -> ExitCodeResult {
         Command::Kv(command) => commands::kv::run(command, ui).await,
         Command::Leave(args) => commands::join_leave::leave(&args, ui).await,
         Command::Lock(args) => return commands::lock::run(*args, ui).await,
+        Command::Locks(args) => commands::locks::run(&args, ui).await,
         Command::Login(args) => commands::login::login(&args, ui).await,
         Command::Logout(args) => commands::login::logout(&args, ui).await,
         Command::Maint(args) => commands::maint::run(&args, ui).await,
@@ -386,6 +388,24 @@ mod tests {
             // command.
             let last = command.rsplit(' ').next().unwrap_or_default();
             assert!(is_mentioned || page.contains(&format!("`{last}`")), "{command}");
+        }
+    }
+
+    #[test]
+    fn every_command_that_reads_accepts_format_json() {
+        // The last words of the commands that change something, run a server, or write files.
+        let others = "agent completion create debug delete demo deregister event exec force-leave import init join \
+                      keygen leave lock login logout mirror purge put raft-kv-demo recover register reload \
+                      remove-peer restore rollback save set set-agent-token set-config transfer-leader";
+        let root = Cli::command();
+        for name in commands() {
+            let words = name.split(' ');
+            let command = words.fold(&root, |parent, word| parent.find_subcommand(word).unwrap());
+
+            let has_format = command.get_arguments().any(|flag| flag.get_id() == "format");
+
+            let is_other = others.split(' ').any(|other| other == command.get_name());
+            assert!(has_format || is_other || name == "services export", "{name}");
         }
     }
 

@@ -58,6 +58,7 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
         env: &env,
         shows_progress: false,
         out_is_terminal: false,
+        input_is_terminal: false,
         definitions: None,
     };
     let exit = crate::run_client_command(command, &mut ui);

@@ -39,14 +39,16 @@ pub struct ApiResponse {
     pub index: Option<u64>,
     /// Value of `X-Lictor-Fencing-Token`, which a successful `?acquire&explain` returns.
     pub fencing_token: Option<u64>,
+    /// Value of `X-Lictor-Refused`: why a write with `?explain` returned `false`.
+    pub refusal: Option<String>,
     /// Decoded value of `X-Lictor-Next`: the `after` parameter of the next page. It need not be valid UTF-8.
     pub next_page: Option<Vec<u8>>,
     /// Value of `X-Lictor-Floor`, the oldest index that can be read. Only reads of a key's history return it.
     pub history_floor: Option<u64>,
     /// Whether ACLs filtered some results out of the response.
     pub is_filtered: bool,
-    /// Whether `X-Consul-Default-ACL-Policy` is `allow`.
-    pub is_default_allow: bool,
+    /// Whether `X-Consul-Default-ACL-Policy` is `allow`, if the response has that header.
+    pub is_default_allow: Option<bool>,
     /// Value of `X-Lictor-No-Leader`, in which the member list explains why the agent knows no leader.
     pub no_leader_advice: Option<String>,
     /// Value of `X-Lictor-Needs-Restart`: the changed configuration keys that a reload did not apply.
@@ -180,8 +182,12 @@ type OpenResponse = (Response<Incoming>, SendRequest<RequestBody>, String);
 /// A response body that is read in chunks.
 #[derive(Debug)]
 pub struct ResponseStream {
+    /// The response status.
+    pub status: StatusCode,
     /// Whether ACLs filtered some results out of the response.
     pub is_filtered: bool,
+    /// Whether `X-Consul-Default-ACL-Policy` is `allow`, if the response has that header.
+    pub is_default_allow: Option<bool>,
     body: Incoming,
     /// Keeps the connection open until the stream is dropped.
     _connection: SendRequest<RequestBody>,
@@ -237,6 +243,19 @@ impl Client {
         &self.endpoint.address
     }
 
+    /// Makes all further reads stale.
+    pub fn allow_stale(&mut self) {
+        self.endpoint.stale = true;
+    }
+
+    /// Returns whether requests carry an ACL token.
+    pub fn has_token(&self) -> bool {
+        self.endpoint
+            .token
+            .as_ref()
+            .is_some_and(|token| !token.is_empty())
+    }
+
     /// Returns a client for the same agent that uses its own connection.
     #[must_use]
     pub fn with_new_connection(&self) -> Self {
@@ -285,10 +304,10 @@ impl Client {
         let history_floor = number("X-Lictor-Floor");
         let next_page = next_page(&response);
         let is_filtered = is_filtered(&response);
-        let default_policy = response.headers().get("X-Consul-Default-ACL-Policy");
-        let is_default_allow = default_policy.is_some_and(|policy| policy == "allow");
+        let is_default_allow = is_default_allow(&response);
         let text = |name: &str| Some(response.headers().get(name)?.to_str().ok()?.to_owned());
         let (no_leader_advice, needs_restart) = (text("X-Lictor-No-Leader"), text("X-Lictor-Needs-Restart"));
+        let refusal = text("X-Lictor-Refused");
         let body = response.into_body().collect().await;
         let body = body
             .map_err(|error| self.transport_error(&api_request, &target, &error))?
@@ -305,6 +324,7 @@ impl Client {
             status,
             index,
             fencing_token,
+            refusal,
             next_page,
             history_floor,
             is_filtered,
@@ -322,10 +342,30 @@ impl Client {
     /// Returns [`ClientError::Status`] for any status other than 200, and [`ClientError::Transport`] if the
     /// connection fails.
     pub async fn stream(&mut self, api_request: ApiRequest<'_>) -> Result<ResponseStream, ClientError> {
+        self.stream_with_status(api_request, &[StatusCode::OK]).await
+    }
+
+    /// Like [`Self::stream`], for a list of keys, which has the status 404 if it is empty.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::stream`], except for that status.
+    pub async fn stream_keys(&mut self, api_request: ApiRequest<'_>) -> Result<ResponseStream, ClientError> {
+        self.stream_with_status(api_request, &[StatusCode::OK, StatusCode::NOT_FOUND])
+            .await
+    }
+
+    async fn stream_with_status(
+        &mut self,
+        api_request: ApiRequest<'_>,
+        accepted: &[StatusCode],
+    ) -> Result<ResponseStream, ClientError> {
         let (response, connection, target) = self.open(&api_request).await?;
-        if response.status() == StatusCode::OK {
+        if accepted.contains(&response.status()) {
             return Ok(ResponseStream {
+                status: response.status(),
                 is_filtered: is_filtered(&response),
+                is_default_allow: is_default_allow(&response),
                 body: response.into_body(),
                 _connection: connection,
             });
@@ -509,6 +549,11 @@ fn next_page(response: &Response<Incoming>) -> Option<Vec<u8>> {
 fn is_filtered(response: &Response<Incoming>) -> bool {
     let filtered = response.headers().get("X-Consul-Results-Filtered-By-Acls");
     filtered.is_some_and(|filtered| filtered == "true")
+}
+
+fn is_default_allow(response: &Response<Incoming>) -> Option<bool> {
+    let policy = response.headers().get("X-Consul-Default-ACL-Policy");
+    policy.map(|policy| policy == "allow")
 }
 
 /// Returns the target of a redirect to the same server. Other redirects are not followed, because the request

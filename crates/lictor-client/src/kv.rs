@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
 /// A KV entry as returned by the HTTP API.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct KvEntry {
     /// The full key.
@@ -24,6 +24,12 @@ pub struct KvEntry {
     /// The ID of the session that holds the lock, or an empty string.
     #[serde(default)]
     pub session: String,
+    /// The key's TTL as a Go duration. Only reads with `?explain` return it.
+    #[serde(rename = "TTL")]
+    pub ttl: Option<String>,
+    /// Whether this earlier version of the key had a TTL. Only reads with `?explain` return it.
+    #[serde(default, rename = "HadTTL")]
+    pub had_ttl: bool,
 }
 
 impl KvEntry {

@@ -165,12 +165,13 @@ mod tests {
             status: hyper::StatusCode::OK,
             index: Some(index),
             fencing_token: None,
+            refusal: None,
             next_page: None,
             history_floor: None,
             is_filtered: false,
             no_leader_advice: None,
             needs_restart: None,
-            is_default_allow: true,
+            is_default_allow: Some(true),
             body: bytes::Bytes::from_static(body.as_bytes()),
         }
     }

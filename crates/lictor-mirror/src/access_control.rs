@@ -180,7 +180,7 @@ async fn inspect(store: &mut RemoteStore, probes: &[Probe]) -> Result<AccessCont
         .send(ApiRequest::get("status/leader"), RESPONSE_TIMEOUT)
         .await??;
     Ok(AccessControl::Enabled {
-        is_default_allow: status.is_default_allow,
+        is_default_allow: status.is_default_allow == Some(true),
         allowed,
     })
 }

@@ -33,10 +33,12 @@ fn lock_runs_child_exclusively_and_cleans_up() -> Result<()> {
         assert!(holder(server, "job/.lock")?.is_some());
 
         let (code, output) = program.failure(&["lock", "-timeout=1s", "job", "true"])?;
-        assert_eq!(
-            (code, output.as_str()),
-            (1, "Shutdown triggered or timeout during lock acquisition\n")
-        );
+        let mut expected = "Shutdown triggered or timeout during lock acquisition\n".to_owned();
+        if program.path == lictor_tests::binary()? {
+            let holder = holder(server, "job/.lock")?.unwrap_or_default();
+            expected = format!("{expected}Reason: the lock is held by session {holder}\n");
+        }
+        assert_eq!((code, output), (1, expected));
         let second = program.start(&["lock", "-verbose", "job", "echo $CONSUL_LOCK_HELD"])?;
         std::fs::write(dir.path().join("release"), "")?;
 

@@ -27,6 +27,7 @@ pub(super) fn keys(user: &mut User) -> Result<()> {
         .enter("red\n")?
         .finish(0, "Success!")?;
     user.run("kv get app/color", "red\n")?;
+    user.run("kv du", "app/")?;
     user.run("kv history app/color", "blue")?;
     let rollback = format!("kv rollback -to={blue_index} app/color");
     user.run_with_progress(&rollback, "/1 keys", "restored 1 key")?;
@@ -61,6 +62,7 @@ fn jobs(user: &mut User, server: &Server) -> Result<()> {
     lock.enter("world\n")?.finish(0, "hello world")?;
     let lock = user.start("lock job 'echo held; exec sleep 120'")?;
     lock.await_text("held")?;
+    user.run("locks", "job/.lock")?;
     lock.interrupt()?.finish(0, "held")?;
     ensure!(server.get("/v1/kv/job/.lock")?.status == 404);
 

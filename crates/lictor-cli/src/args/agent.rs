@@ -9,6 +9,50 @@ use lictor_config::schema::{self, Key, ValueKind};
 use lictor_config::{ConfigFormat, ConfigSources};
 use serde_json::{Map, Value, json};
 
+/// The headings of the help, with the flags under each. The help omits the other flags, which have no effect.
+const HELP_GROUPS: [(&str, &str); 8] = [
+    (
+        "Configuration",
+        "dev config-file config-dir config-format hcl auto-reload-config data-dir pid-file",
+    ),
+    ("Node", "node node-id node-meta datacenter"),
+    (
+        "Cluster",
+        "server bootstrap bootstrap-expect retry-join join retry-interval retry-max encrypt disable-keyring-file",
+    ),
+    (
+        "Traffic between agents",
+        "bind advertise advertise-wan server-port serf-lan-bind serf-lan-port",
+    ),
+    (
+        "HTTP API and web UI",
+        "client http-port https-port addr allow-write-http-from cors default-query-time max-query-time ui \
+         ui-content-path",
+    ),
+    ("DNS", "dns-port domain alt-domain recursor"),
+    (
+        "Health checks",
+        "enable-local-script-checks enable-script-checks check_output_max_size",
+    ),
+    (
+        "Logging",
+        "log-level log-json log-file log-rotate-bytes log-rotate-duration log-rotate-max-files syslog",
+    ),
+];
+
+/// Orders the flags by [`HELP_GROUPS`], and sets their headings.
+fn grouped(mut flags: Vec<Arg>) -> Vec<Arg> {
+    let mut ordered = Vec::new();
+    for (heading, names) in HELP_GROUPS {
+        for name in names.split(' ') {
+            let found = flags.extract_if(.., |flag| flag.get_id() == name);
+            ordered.extend(found.map(|flag| flag.help_heading(heading)));
+        }
+    }
+    ordered.extend(flags.into_iter().map(|flag| flag.hide(true)));
+    ordered
+}
+
 /// Returns the configuration keys that have a flag, as (dotted name, key, flag name, value placeholder).
 fn flags() -> impl Iterator<Item = (String, &'static Key, &'static str, &'static str)> {
     schema::leaves().filter_map(|(name, key)| key.flag.map(|(flag, value)| (name, key, flag, value)))
@@ -150,37 +194,33 @@ impl Args for AgentArgs {
                 .value_name("PATH")
                 .help(help)
         };
-        command
-            .arg(
-                Arg::new(DEV)
-                    .long(DEV)
-                    .value_parser(value_parser!(bool))
-                    .help("Development mode: run a single server on 127.0.0.1 without persisting data"),
-            )
-            .args(flags().map(|(_, key, flag, value)| arg(key, flag, value)))
-            .arg(path(
+        let mut all = vec![
+            Arg::new(DEV)
+                .long(DEV)
+                .value_parser(value_parser!(bool))
+                .help("Development mode: run a single server on 127.0.0.1 without persisting data"),
+            path(
                 CONFIG_FILE,
                 "Configuration file in JSON or HCL, detected by its extension; may be repeated, and \
                  later files override earlier ones",
-            ))
-            .arg(path(
+            ),
+            path(
                 CONFIG_DIR,
                 "Directory of configuration files, loaded in alphabetical order; may be repeated",
-            ))
-            .arg(
-                Arg::new(FORMAT)
-                    .long(FORMAT)
-                    .value_name("FORMAT")
-                    .value_parser(clap::value_parser!(ConfigFormat))
-                    .help("Parse all configuration files in this format, regardless of their extensions"),
-            )
-            .arg(
-                Arg::new(FRAGMENT)
-                    .long(FRAGMENT)
-                    .action(ArgAction::Append)
-                    .value_name("TEXT")
-                    .help("HCL configuration fragment that overrides files and flags; may be repeated"),
-            )
+            ),
+            Arg::new(FORMAT)
+                .long(FORMAT)
+                .value_name("FORMAT")
+                .value_parser(clap::value_parser!(ConfigFormat))
+                .help("Parse all configuration files in this format, regardless of their extensions"),
+            Arg::new(FRAGMENT)
+                .long(FRAGMENT)
+                .action(ArgAction::Append)
+                .value_name("TEXT")
+                .help("HCL configuration fragment that overrides files and flags; may be repeated"),
+        ];
+        all.extend(flags().map(|(_, key, flag, value)| arg(key, flag, value)));
+        command.args(grouped(all))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -318,6 +358,20 @@ mod tests {
                 config.unsupported_keys.iter().any(|absent| absent == key),
                 "{key}"
             );
+        }
+    }
+
+    #[test]
+    fn help_groups_the_flags_and_omits_exactly_those_without_effect() {
+        let command = AgentArgs::augment_args(Command::new("agent"));
+
+        for flag in command.get_arguments() {
+            let help = flag.get_help().expect("every flag has help").to_string();
+            let is_ignored = ["and ignored", "Has no effect", "Alias of retry_join_wan"]
+                .iter()
+                .any(|phrase| help.contains(phrase));
+            assert_eq!(flag.is_hide_set(), is_ignored, "{}: {help}", flag.get_id());
+            assert_eq!(flag.get_help_heading().is_none(), is_ignored, "{}", flag.get_id());
         }
     }
 

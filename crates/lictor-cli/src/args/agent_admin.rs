@@ -7,12 +7,34 @@ use std::time::Duration;
 use clap::Args;
 use lictor_config::{ConfigFormat, parse_duration};
 
+use super::OutputFormat;
 use super::connection::ClientArgs;
 
-/// Arguments of commands that have only connection flags. Positional arguments are accepted, as in Consul.
+/// Arguments of commands that read without further options.
 #[derive(Debug, Args)]
-pub(crate) struct ConnectionOnlyArgs {
+pub(crate) struct ReportArgs {
     /// Extra command-line arguments, which are accepted and ignored, as in Consul.
+    #[arg(hide = true)]
+    pub(crate) rest: Vec<String>,
+    /// Output format of the report.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InfoArgs {
+    /// Also show Lictor's version. The field `version` has the Consul version that the agent reports to clients.
+    #[arg(long)]
+    pub(crate) lictor_version: Option<bool>,
+    #[command(flatten)]
+    pub(crate) report: ReportArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReloadArgs {
+    /// Positional arguments, which are ignored, as in Consul.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
     #[command(flatten)]
@@ -36,6 +58,9 @@ pub(crate) struct MaintArgs {
     /// Positional arguments, which are ignored, as in Consul.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
+    /// Output format of the list of what is in maintenance.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -49,6 +74,9 @@ pub(crate) struct MonitorArgs {
     /// Print each log line as a JSON object.
     #[arg(long)]
     pub(crate) log_json: Option<bool>,
+    /// Output format of the log. `json` is equivalent to -log-json.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -88,4 +116,7 @@ pub(crate) struct ValidateArgs {
     /// Print nothing if the configuration is valid.
     #[arg(long)]
     pub(crate) quiet: Option<bool>,
+    /// Output format of the result.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
 }

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 
+use super::OutputFormat;
 use super::connection::ClientArgs;
 
 #[derive(Debug, Subcommand)]
@@ -20,6 +21,9 @@ pub(crate) struct DatacentersArgs {
     /// only flags.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
+    /// Output format of the datacenter list.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -45,6 +49,9 @@ pub(crate) struct NodesArgs {
     /// Print only the nodes that provide this service.
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
+    /// Output format of the node list.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -64,6 +71,9 @@ pub(crate) struct ServicesArgs {
     /// Also print the tags of each service.
     #[arg(long)]
     pub(crate) tags: Option<bool>,
+    /// Output format of the service list.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

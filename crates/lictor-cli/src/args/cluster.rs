@@ -2,6 +2,7 @@
 
 use clap::Args;
 
+use super::OutputFormat;
 use super::connection::ClientArgs;
 
 #[derive(Debug, Args)]
@@ -12,6 +13,12 @@ pub(crate) struct MembersArgs {
     /// Print only the members that match this filter expression.
     #[arg(long, value_name = "EXPRESSION")]
     pub(crate) filter: Option<String>,
+    /// Output format of the member list.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
+    /// Show Lictor's version in the Build column, instead of the Consul version that agents report to clients.
+    #[arg(long)]
+    pub(crate) lictor_version: Option<bool>,
     /// Accepted for compatibility with Consul and ignored: network segments are not supported.
     #[arg(long, hide = true)]
     pub(crate) segment: Option<String>,
@@ -72,6 +79,9 @@ pub(crate) struct RttArgs {
     /// Estimate the round-trip time between servers across datacenters. Name each node as NODE.DATACENTER.
     #[arg(long)]
     pub(crate) wan: Option<bool>,
+    /// Output format of the estimate.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

@@ -1,9 +1,13 @@
 //! Flags of the `kv` command.
 
+use std::time::Duration;
+
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 
 use super::connection::ClientArgs;
-use super::lock::{SignedDuration, parse_signed_duration};
+use super::units::{parse_duration, parse_size};
+use super::{OutputFormat, json_only_format};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KvCommand {
@@ -13,6 +17,8 @@ pub(crate) enum KvCommand {
     Put(PutArgs),
     /// Delete a key, or all keys with a prefix.
     Delete(DeleteArgs),
+    /// Show how many keys and bytes each prefix has, largest first.
+    Du(DuArgs),
     /// Export all keys with a prefix as JSON, for use with `kv import`.
     Export(ExportArgs),
     /// Import keys from JSON produced by `kv export`.
@@ -67,6 +73,9 @@ pub(crate) struct GetArgs {
     /// With -keys, list key names only up to this separator. An empty separator lists full names.
     #[arg(long, default_value = "/", value_name = "TEXT")]
     pub(crate) separator: String,
+    /// Output format of the keys. JSON has the values in base64.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -99,6 +108,9 @@ pub(crate) struct PutArgs {
     /// Session ID for -acquire and -release.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "ID")]
     pub(crate) session: String,
+    /// Delete the key after this time, from 1s to 366d. A write without -ttl makes the key permanent.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -118,7 +130,7 @@ pub(crate) struct DeleteArgs {
     /// the rule's history, and cannot be rolled back.
     #[arg(long)]
     pub(crate) nohistory: Option<bool>,
-    /// Delete all keys with the prefix. Without a prefix, this deletes every key.
+    /// Delete all keys with the prefix. Without a prefix, this deletes every key, and asks first in a terminal.
     #[arg(long)]
     pub(crate) recurse: Option<bool>,
     #[command(flatten)]
@@ -126,6 +138,21 @@ pub(crate) struct DeleteArgs {
 }
 
 #[derive(Debug, Default, Args)]
+pub(crate) struct DuArgs {
+    /// Prefix of the keys to count. Default: all keys.
+    pub(crate) prefix: Option<String>,
+    /// Number of levels below the prefix to show, from 0 to 16. Each slash in a key ends a level.
+    #[arg(long, default_value_t = 1, value_name = "NUMBER", value_parser = clap::value_parser!(u8).range(0..=16))]
+    pub(crate) depth: u8,
+    /// Output format of the sizes.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
+#[derive(Debug, Default, Args)]
+#[command(arg = json_only_format())]
 pub(crate) struct ExportArgs {
     /// Prefix of the keys to export. Default: all keys.
     pub(crate) prefix: Vec<String>,
@@ -155,6 +182,9 @@ pub(crate) struct HistoryArgs {
     /// Maximum number of versions or deleted keys to print. 0 prints all of them.
     #[arg(long, default_value_t = 100, value_name = "NUMBER")]
     pub(crate) limit: usize,
+    /// Output format of the versions or deleted keys.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -186,12 +216,13 @@ pub(crate) struct RollbackArgs {
 pub(crate) struct RetentionSetArgs {
     /// Prefix of the keys whose versions to retain, or / for all keys. The prefixes of rules cannot nest.
     pub(crate) prefix: String,
-    /// How long a version is retained after it is overwritten or deleted, such as 24h.
-    #[arg(long, value_name = "DURATION", value_parser = parse_signed_duration)]
-    pub(crate) max_age: SignedDuration,
-    /// Maximum total size of the retained versions, in bytes. Default: the current limit, or 67108864 (64 MiB) for a new rule.
-    #[arg(long, value_name = "BYTES")]
-    pub(crate) max_bytes: Option<u64>,
+    /// How long a version is retained after it is overwritten or deleted, such as 24h or 7d.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) max_age: Duration,
+    /// Maximum total size of the retained versions, such as 1GiB. Default: the current limit, or 64MiB for a new
+    /// rule.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub(crate) max_bytes: Option<ByteSize>,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -200,6 +231,9 @@ pub(crate) struct RetentionSetArgs {
 pub(crate) struct RetentionListArgs {
     /// List only the rule that covers this key or prefix, and the rules under it. Default: all rules.
     pub(crate) prefix: Option<String>,
+    /// Output format of the retention rules.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

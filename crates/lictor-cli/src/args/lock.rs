@@ -1,9 +1,10 @@
-//! Flags of the `lock` command.
+//! Flags of the `lock` and `locks` commands.
 
 use std::time::Duration;
 
 use clap::Args;
 
+use super::OutputFormat;
 use super::connection::ClientArgs;
 use lictor_proto::go_compat;
 
@@ -46,6 +47,17 @@ pub(crate) struct LockArgs {
     pub(crate) client: ClientArgs,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct LocksArgs {
+    /// Prefix of the keys and fair lock names to list. Default: all locks.
+    pub(crate) prefix: Option<String>,
+    /// Output format of the lock list.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
+    #[command(flatten)]
+    pub(crate) client: ClientArgs,
+}
+
 /// A Go duration in nanoseconds. It may be negative, so that the command can reject it with its own error
 /// message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,12 +70,6 @@ impl SignedDuration {
     }
 }
 
-impl std::fmt::Display for SignedDuration {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&go_compat::format_duration(self.0))
-    }
-}
-
-pub(crate) fn parse_signed_duration(text: &str) -> Result<SignedDuration, go_compat::ParseDurationError> {
+fn parse_signed_duration(text: &str) -> Result<SignedDuration, go_compat::ParseDurationError> {
     go_compat::parse_duration(text).map(SignedDuration)
 }

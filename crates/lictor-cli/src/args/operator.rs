@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use lictor_config::parse_duration;
 
 use super::OutputFormat;
-use super::agent_admin::ConnectionOnlyArgs;
+use super::agent_admin::ReportArgs;
 use super::connection::ClientArgs;
 
 #[derive(Debug, Subcommand)]
@@ -22,17 +22,17 @@ pub(crate) enum OperatorCommand {
     Usage(UsageCommand),
     /// Show the version of each server, and the cluster version: the highest feature level that all servers
     /// support.
-    Version(ConnectionOnlyArgs),
+    Version(ReportArgs),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AutopilotCommand {
     /// Show the autopilot configuration.
-    GetConfig(ConnectionOnlyArgs),
+    GetConfig(ReportArgs),
     /// Update the autopilot configuration.
     SetConfig(SetConfigArgs),
     /// Show the health of all servers, as seen by autopilot.
-    State(StateArgs),
+    State(ReportArgs),
 }
 
 #[derive(Debug, Args)]
@@ -66,19 +66,10 @@ pub(crate) struct SetConfigArgs {
     pub(crate) client: ClientArgs,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct StateArgs {
-    /// Output format of the autopilot state.
-    #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
-    pub(crate) format: OutputFormat,
-    #[command(flatten)]
-    pub(crate) client: ClientArgs,
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum RaftCommand {
     /// List the servers in the Raft configuration.
-    ListPeers(ConnectionOnlyArgs),
+    ListPeers(ReportArgs),
     /// Remove a permanently failed server from the Raft configuration.
     RemovePeer(RemovePeerArgs),
     /// Transfer leadership to another server.
@@ -123,6 +114,9 @@ pub(crate) struct InstancesArgs {
     /// Report only service mesh instances.
     #[arg(long)]
     pub(crate) connect: Option<bool>,
+    /// Output format of the counts.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }
@@ -159,6 +153,9 @@ pub(crate) struct KeyringArgs {
     /// Positional arguments, which are ignored, as in Consul.
     #[arg(hide = true)]
     pub(crate) rest: Vec<String>,
+    /// Output format of -list and -list-primary.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) format: OutputFormat,
     #[command(flatten)]
     pub(crate) client: ClientArgs,
 }

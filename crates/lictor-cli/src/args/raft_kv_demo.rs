@@ -4,11 +4,11 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use lictor_config::{
-    ConfigError, ConfigSources, RaftKvDemoConfig, parse_duration, parse_host_port, resolve_host_port,
-};
+use lictor_config::{ConfigError, ConfigSources, RaftKvDemoConfig, parse_host_port, resolve_host_port};
 use lictor_proto::HostPort;
 use serde_json::{Map, json};
+
+use super::units::parse_duration;
 
 /// Maximum length of a node name in bytes: the first value applies without `-data-dir`, the second with it.
 const NAME_MAX_BYTES: (usize, usize) = (60, 512);

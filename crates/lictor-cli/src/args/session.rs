@@ -1,9 +1,12 @@
 //! Flags of the `session` command.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 
 use super::OutputFormat;
 use super::connection::ClientArgs;
+use super::units::parse_duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SessionCommand {
@@ -11,9 +14,9 @@ pub(crate) enum SessionCommand {
     Create(CreateArgs),
     /// Destroy a session. Its locked keys are released or deleted, depending on the session's behavior.
     Destroy(SessionIdArgs),
-    /// Show a session.
+    /// Show a session, or why it ended.
     Info(SessionIdArgs),
-    /// List all sessions.
+    /// List all sessions, or those that ended recently.
     List(ListArgs),
     /// List the sessions of a node.
     Node(NodeArgs),
@@ -30,12 +33,12 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     pub(crate) node: Option<String>,
     /// Session TTL from 10s to 24h, such as 30s. The session expires unless it is renewed.
-    #[arg(long)]
-    pub(crate) ttl: Option<String>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) ttl: Option<Duration>,
     /// Time during which the session's locks cannot be acquired after the session is invalidated, such as
     /// 15s.
-    #[arg(long, value_name = "DURATION")]
-    pub(crate) lock_delay: Option<String>,
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub(crate) lock_delay: Option<Duration>,
     /// Whether to release or delete the locked keys when the session is invalidated.
     #[arg(long, value_parser = ["release", "delete"])]
     pub(crate) behavior: Option<String>,
@@ -66,6 +69,9 @@ pub(crate) struct SessionIdArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
+    /// List the sessions that ended recently and the reasons, newest first.
+    #[arg(long)]
+    pub(crate) ended: Option<bool>,
     /// Output format of the session list.
     #[arg(long, value_enum, default_value_t = OutputFormat::Pretty)]
     pub(crate) format: OutputFormat,

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use lictor_config::parse_duration;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::connection::ClientArgs;
 use super::s3::{BucketArgs, StoreArgs};
+use super::units::parse_duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {

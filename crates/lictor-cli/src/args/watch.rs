@@ -6,6 +6,7 @@ use lictor_client::watch::{HandlerCommand, WatchParams};
 use super::connection::ClientArgs;
 
 #[derive(Debug, Args)]
+#[command(arg = super::json_only_format())]
 pub(crate) struct WatchArgs {
     /// Command to run on each change. It receives the new state as JSON on stdin. If omitted, the current
     /// state is printed once.

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use lictor_client::ApiRequest;
 use serde::Deserialize;
 
-use super::{CommandError, CommandResult, Ui};
-use crate::args::agent_admin::ConnectionOnlyArgs;
+use super::{CommandError, CommandResult, Ui, print_json};
+use crate::args::OutputFormat;
+use crate::args::agent_admin::{InfoArgs, ReloadArgs};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -15,12 +16,15 @@ struct AgentSelf {
     stats: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-pub(crate) async fn info(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let agent_info: Result<AgentSelf, _> = ui
-        .client(&args.client)?
-        .fetch(ApiRequest::get("agent/self"))
-        .await;
+pub(crate) async fn info(args: &InfoArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let is_json = args.report.format == OutputFormat::Json;
+    let explain = (is_json || args.lictor_version == Some(true)).then_some("");
+    let request = ApiRequest::get("agent/self").with_optional("explain", explain);
+    let agent_info: Result<AgentSelf, _> = ui.client(&args.report.client)?.fetch(request).await;
     let agent_info = agent_info.map_err(|error| CommandError(format!("Error querying agent: {error}")))?;
+    if is_json {
+        return print_json(ui, &agent_info.stats);
+    }
     for (group, values) in &agent_info.stats {
         ui.line(format_args!("{group}:"))?;
         for (name, value) in values {
@@ -30,7 +34,7 @@ pub(crate) async fn info(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandR
     Ok(())
 }
 
-pub(crate) async fn reload(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+pub(crate) async fn reload(args: &ReloadArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let reloaded = client.send(ApiRequest::put("agent/reload", "")).await;
     let response = reloaded.map_err(|error| CommandError(format!("Error reloading: {error}")))?;

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 
 use lictor_client::ApiRequest;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::table_output::{WIDE_GAP, align_columns, print_table};
-use super::{CommandError, CommandResult, Ui, reject_arguments};
+use super::{CommandError, CommandResult, Ui, print_json, reject_arguments};
+use crate::args::OutputFormat;
 use crate::args::catalog::{CatalogCommand, DatacentersArgs, NodesArgs, ServicesArgs};
 
 /// Number of characters of a node ID that are printed without `-detailed`.
 const SHORT_ID_CHARS: usize = 8;
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct CatalogNode {
     #[serde(rename = "ID", default)]
@@ -56,10 +57,11 @@ async fn datacenters(args: &DatacentersArgs, ui: &mut Ui<'_>) -> CommandResult {
     reject_arguments(&args.rest)?;
     let mut client = ui.client(&args.client)?;
     let found: Result<Vec<String>, _> = client.fetch(ApiRequest::get("catalog/datacenters")).await;
-    for name in found.map_err(|error| CommandError(format!("Error listing datacenters: {error}")))? {
-        ui.line(name)?;
+    let names = found.map_err(|error| CommandError(format!("Error listing datacenters: {error}")))?;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &names);
     }
-    Ok(())
+    Ok(names.iter().try_for_each(|name| ui.line(name))?)
 }
 
 async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> CommandResult {
@@ -76,12 +78,15 @@ async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> CommandResult {
     // List a node only once, even if it runs several instances of the service.
     let mut seen = std::collections::BTreeSet::new();
     found.retain(|node| seen.insert(node.name.clone()));
+    if args.near.is_none() {
+        found.sort_by(|a, b| a.name.cmp(&b.name));
+    }
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &found);
+    }
     if found.is_empty() {
         ui.warn("No nodes match the given query - try expanding your search.")?;
         return Ok(());
-    }
-    if args.near.is_none() {
-        found.sort_by(|a, b| a.name.cmp(&b.name));
     }
     if args.detailed == Some(true) {
         let header = ["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"].map(str::to_owned);
@@ -110,7 +115,7 @@ async fn nodes(args: &NodesArgs, ui: &mut Ui<'_>) -> CommandResult {
 async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> CommandResult {
     reject_arguments(&args.rest)?;
     let mut client = ui.client(&args.client)?;
-    let found: BTreeMap<String, Vec<String>> = if let Some(node) = &args.node {
+    let mut found: BTreeMap<String, Vec<String>> = if let Some(node) = &args.node {
         let path = format!("catalog/node/{node}");
         let request = with_meta(ApiRequest::get(&path), &args.node_meta);
         let found: Result<Option<NodeServices>, _> = client.fetch(request).await;
@@ -128,16 +133,21 @@ async fn services(args: &ServicesArgs, ui: &mut Ui<'_>) -> CommandResult {
         let found = client.fetch(request).await;
         found.map_err(|error| CommandError(format!("Error listing services: {error}")))?
     };
+    for tags in found.values_mut() {
+        tags.sort();
+        tags.dedup();
+    }
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &found);
+    }
     if found.is_empty() {
         ui.warn("No services match the given query - try expanding your search.")?;
         return Ok(());
     }
     let mut rows = Vec::new();
-    for (name, mut tags) in found {
+    for (name, tags) in found {
         let mut row = vec![name];
         if args.tags == Some(true) {
-            tags.sort();
-            tags.dedup();
             row.push(tags.join(","));
         }
         rows.push(row);

@@ -23,11 +23,7 @@ const STEP_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(args: &DemoArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let duration = args.duration.map(|requested| {
-        let invalid = || CommandError("Duration must be positive".to_owned());
-        requested.non_negative().ok_or_else(invalid)
-    });
-    let duration = duration.transpose()?.filter(|duration| !duration.is_zero());
+    let duration = args.duration.filter(|duration| !duration.is_zero());
     let client = ui.client(&args.client)?;
     let mut signals = ShutdownSignals::new()?;
     let address = client.address().clone();
@@ -130,12 +126,5 @@ mod tests {
         assert_eq!(result.requests, ["GET /v1/kv/demo/?recurse"]);
         let error = result.failure.expect("the command should fail");
         assert!(error.contains("\"demo/shop/orders\""), "{error}");
-    }
-
-    #[test]
-    fn negative_duration_is_rejected_before_any_request() {
-        let result = run("lictor demo -duration=-1s", "", &[]);
-
-        assert_eq!(result.failure.as_deref(), Some("Duration must be positive"));
     }
 }

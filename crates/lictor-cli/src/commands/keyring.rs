@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use lictor_client::ApiRequest;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::{CommandError, CommandResult, Ui};
+use super::{CommandError, CommandResult, Ui, decode, print_json};
+use crate::args::OutputFormat;
 use crate::args::operator::KeyringArgs;
 
 const RELAY_FACTOR_MAX: i64 = 5;
@@ -78,15 +79,22 @@ pub(crate) async fn run(args: &KeyringArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 async fn list(args: &KeyringArgs, primary: bool, ui: &mut Ui<'_>) -> CommandResult {
-    let qualifier = if primary { "primary " } else { "" };
-    ui.flush_line(format_args!(
-        "==> Gathering installed {qualifier}encryption keys..."
-    ))?;
+    let is_json = args.format == OutputFormat::Json;
+    if !is_json {
+        let qualifier = if primary { "primary " } else { "" };
+        ui.flush_line(format_args!(
+            "==> Gathering installed {qualifier}encryption keys..."
+        ))?;
+    }
     let request = ApiRequest::get("operator/keyring")
         .with("relay-factor", args.relay_factor.to_string())
         .with_optional("local-only", args.local_only.map(|local| local.to_string()));
-    let rings: Result<Vec<KeyringResponse>, _> = ui.client(&args.client)?.fetch(request).await;
-    for ring in rings.map_err(|error| CommandError(format!("error: {error}")))? {
+    let rings: Result<Value, _> = ui.client(&args.client)?.fetch(request).await;
+    let rings = rings.map_err(|error| CommandError(format!("error: {error}")))?;
+    if is_json {
+        return print_json(ui, &rings);
+    }
+    for ring in decode::<Vec<KeyringResponse>>(&rings)? {
         let pool = if ring.wan {
             "WAN".to_owned()
         } else {

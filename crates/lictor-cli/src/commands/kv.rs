@@ -1,6 +1,7 @@
 //! Implements the `kv` subcommands. Output, messages and exit codes match those observed from Consul 1.20.6.
 
 mod delete;
+mod du;
 mod get;
 mod history;
 mod import_export;
@@ -24,17 +25,13 @@ pub(crate) async fn run(command: KvCommand, ui: &mut Ui<'_>) -> CommandResult {
         KvCommand::Get(args) => get::run(args, ui).await,
         KvCommand::Put(args) => put::run(args, ui).await,
         KvCommand::Delete(args) => delete::run(args, ui).await,
+        KvCommand::Du(args) => du::run(&args, ui).await,
         KvCommand::Export(args) => import_export::export(args, ui).await,
         KvCommand::Import(args) => import_export::import(args, ui).await,
         KvCommand::History(args) => history::run(args, ui).await,
         KvCommand::Rollback(args) => rollback::run(args, ui).await,
         KvCommand::Retention(command) => retention::run(command, ui).await,
     }
-}
-
-fn parse_entries(body: &[u8]) -> Result<Vec<KvEntry>, CommandError> {
-    serde_json::from_slice(body)
-        .map_err(|error| CommandError(format!("Error querying Consul agent: {error}")))
 }
 
 /// Returns the single optional argument, or Consul's error message if there is more than one.
@@ -68,7 +65,7 @@ fn missing_key() -> CommandError {
 }
 
 /// Returns `text`, quoted and escaped if it has characters that a terminal would not print as they are.
-fn printable(text: &str) -> Cow<'_, str> {
+pub(super) fn printable(text: &str) -> Cow<'_, str> {
     if text.chars().all(go_compat::is_print) {
         Cow::Borrowed(text)
     } else {
@@ -77,6 +74,6 @@ fn printable(text: &str) -> Cow<'_, str> {
 }
 
 /// Formats a number with its noun, such as `1 key` or `3 keys`.
-fn count(number: usize, noun: &str) -> String {
+pub(super) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -28,10 +28,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::job::{Job, JobSignals, Orphans, Received, resume_process_group};
+use super::session::endings;
 use super::{CommandError, ExitCodeResult, Ui, query_failed};
 use crate::args::lock::LockArgs;
 use contender::{Cleanup, Contender, until};
 use mutex::Mutex;
+pub(super) use mutex::explain_refusal;
 use session::Session;
 use supervisor::{MESSAGES_MAX, Message, SUSPEND_REFUSED, supervise};
 
@@ -41,8 +43,21 @@ const CHILD_FAILED: u8 = 2;
 const FENCING_TOKEN_VARIABLE: &str = "LICTOR_FENCING_TOKEN";
 /// Time after `-timeout` that an attempt in progress gets to complete.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for asking the server why the session has ended.
+const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for releasing the lock. If the release times out, the session's TTL frees the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The start of the session's default name, which is Consul's.
+const SESSION_NAME_START: &str = "Consul lock for '";
+
+/// Returns the key that a `lock` command contends for, if `session_name` is the default name of its session.
+pub(super) fn contended_key(session_name: &str) -> Option<String> {
+    let (_, prefix) = session_name
+        .strip_prefix(SESSION_NAME_START)?
+        .rsplit_once("' at '")?;
+    Some(super::kv::normalize_prefix(prefix.strip_suffix('\'')?) + ".lock")
+}
 
 /// A failure to acquire or release the lock.
 #[derive(Debug, thiserror::Error)]
@@ -109,9 +124,14 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let session = session.ok_or_else(not_acquired)?.map_err(acquisition_failed)?;
     let mut contender = Contender::new(&options, client.with_new_connection(), session.id());
 
+    let mut reason = None;
     let acquired = tokio::select! {
         acquired = until(last_deadline, contender.acquire(deadline)) => acquired.unwrap_or(Ok(false)),
-        () = session.lost() => Ok(false),
+        () = session.lost() => {
+            let ending = explain_ending(&client, &session).await;
+            reason = Some(ending.unwrap_or_else(|| "the lock's session could not be renewed".to_owned()));
+            Ok(false)
+        }
         () = wait_for_shutdown(&signals, ui) => Ok(false),
     };
     match acquired {
@@ -120,7 +140,7 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
             // Release the lock even though acquisition was cancelled, because the cancelled request may
             // already have succeeded on the server.
             release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
-            return Err(not_acquired());
+            return Err(not_acquired().because(reason.or_else(|| contender.obstacle())));
         }
         Err(error) => {
             // Destroy the session now, so that other contenders need not wait for its TTL to expire.
@@ -141,6 +161,13 @@ async fn wait_for_shutdown(signals: &JobSignals, ui: &mut Ui<'_>) {
         resume_process_group();
         let _ = ui.warn(SUSPEND_REFUSED);
     }
+}
+
+/// Returns why the session has ended, if the server knows that and responds in time.
+async fn explain_ending(client: &Client, session: &Session) -> Option<String> {
+    let (mut client, id) = (client.with_new_connection(), session.id());
+    let reason = tokio::time::timeout(EXPLANATION_TIMEOUT, endings::find_reason(&mut client, &id));
+    reason.await.ok()?
 }
 
 fn not_acquired() -> CommandError {
@@ -195,7 +222,11 @@ impl LockOptions {
 
     fn session_name(&self) -> String {
         if self.args.name.is_empty() {
-            format!("Consul lock for '{}' at '{}'", self.child.join(" "), self.prefix)
+            format!(
+                "{SESSION_NAME_START}{}' at '{}'",
+                self.child.join(" "),
+                self.prefix
+            )
         } else {
             self.args.name.clone()
         }
@@ -237,6 +268,13 @@ async fn run_child(
     }
     let end = supervisor.await.map_err(CommandError::error)?;
     let end = end.map_err(|error| CommandError(format!("Error waiting for handler: {error}")))?;
+    if end.was_lost {
+        let reason = explain_ending(client, session).await.unwrap_or_else(|| {
+            let id = session.id();
+            format!("its key was released or deleted, or no leader responded; its session was {id}")
+        });
+        let _ = ui.warn(format_args!("Lost the lock: {reason}"));
+    }
     let Some(reason) = subprocess::exit_error(end.status) else {
         return Ok(false);
     };

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use lictor_client::{ApiRequest, Client};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
-use super::{CommandError, CommandResult, Ui, query_failed};
+use super::{CommandError, CommandResult, Ui, print_json, query_failed};
+use crate::args::OutputFormat;
 use crate::args::agent_admin::MaintArgs;
 
 /// ID of the check that marks a node as being in maintenance mode.
@@ -13,7 +14,7 @@ const NODE_CHECK: &str = "_node_maintenance";
 /// ID prefix of the checks that mark a service as being in maintenance mode.
 const SERVICE_CHECK_PREFIX: &str = "_service_maintenance:";
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Deserialize, Serialize)]
 struct Check {
     #[serde(rename = "Node")]
     node: String,
@@ -39,7 +40,7 @@ pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> CommandResult {
     }
     let mut client = ui.client(&args.client)?;
     if !enable && !disable {
-        return print_status(&mut client, ui).await;
+        return print_status(&mut client, args.format, ui).await;
     }
     let service = (!args.service.is_empty()).then_some(args.service.as_str());
     let path = match service {
@@ -63,20 +64,23 @@ pub(crate) async fn run(args: &MaintArgs, ui: &mut Ui<'_>) -> CommandResult {
 }
 
 /// Prints the node and services that are in maintenance mode, if any.
-async fn print_status(client: &mut Client, ui: &mut Ui<'_>) -> CommandResult {
+async fn print_status(client: &mut Client, format: OutputFormat, ui: &mut Ui<'_>) -> CommandResult {
     let checks: BTreeMap<String, Check> = client
         .fetch(ApiRequest::get("agent/checks"))
         .await
         .map_err(query_failed)?;
-    for check in checks.values() {
+    let mut checks: Vec<_> = checks.into_values().collect();
+    checks.retain(|check| check.id == NODE_CHECK || check.id.starts_with(SERVICE_CHECK_PREFIX));
+    if format == OutputFormat::Json {
+        return print_json(ui, &checks);
+    }
+    for check in checks {
         if check.id == NODE_CHECK {
             ui.line("Node:")?;
             ui.line(format_args!("  Name:   {}", check.node))?;
-        } else if check.id.starts_with(SERVICE_CHECK_PREFIX) {
+        } else {
             ui.line("Service:")?;
             ui.line(format_args!("  ID:     {}", check.service))?;
-        } else {
-            continue;
         }
         ui.line(format_args!("  Reason: {}\n", check.notes))?;
     }

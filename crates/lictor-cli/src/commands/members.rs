@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use lictor_client::{ApiRequest, ApiResponse};
 use lictor_filter::compile_regex;
 use serde::Deserialize;
+use serde_json::Value;
 
+use super::incomplete_results::warn_about_acls;
 use super::table_output::print_table;
-use super::{CommandError, ExitCodeResult, Ui};
+use super::{CommandError, ExitCodeResult, Ui, decode, print_json};
+use crate::args::OutputFormat;
 use crate::args::cluster::MembersArgs;
 
 /// Exit code when no member matches the filters.
@@ -67,14 +70,14 @@ impl Member {
         self
     }
 
-    fn summary_row(&self) -> [String; 9] {
+    fn summary_row(&self, build_tag: &str) -> [String; 9] {
         let kind = match self.tag("role") {
             Some("node") => "client",
             Some("consul") => "server",
             _ => "unknown",
         };
         // The `build` tag can have the form `VERSION:REVISION`.
-        let build = self.tag("build").unwrap_or("unknown");
+        let build = self.tag(build_tag).unwrap_or("unknown");
         let build = build.split(':').next().unwrap_or_default();
         let or_unknown = |name| self.tag(name).unwrap_or("unknown");
         [
@@ -109,25 +112,35 @@ impl Member {
 pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let status_filter = compile_regex(&args.status)
         .map_err(|error| CommandError(format!("Failed to compile status regexp: {error}")))?;
+    let (is_json, shows_own_version) = (
+        args.format == OutputFormat::Json,
+        args.lictor_version == Some(true),
+    );
     let request = ApiRequest::get("agent/members")
         .with("segment", args.segment.as_deref().unwrap_or("_all"))
         .with_flag("wan", args.wan)
-        .with_optional("filter", args.filter.as_deref());
+        .with_optional("filter", args.filter.as_deref())
+        .with_optional("explain", (is_json || shows_own_version).then_some(""));
     let failed = |error| CommandError(format!("Error retrieving members: {error}"));
-    let response = ui.client(&args.client)?.send(request).await;
+    let mut client = ui.client(&args.client)?;
+    let response = client.send(request).await;
     let response = response.and_then(ApiResponse::require_found).map_err(failed)?;
-    let found: Vec<Member> = response.json().map_err(failed)?;
+    let mut found = Vec::new();
+    for object in response.json::<Vec<Value>>().map_err(failed)? {
+        found.push((decode::<Member>(&object)?.with_default_tags(), object));
+    }
     if let Some(advice) = &response.no_leader_advice {
         ui.warn(format_args!("Warning: {advice}"))?;
     }
-    let mut members: Vec<_> = found
-        .into_iter()
-        .filter(|member| status_filter.is_match(member.status()))
-        .map(Member::with_default_tags)
-        .collect();
-    members.sort_by(|a, b| a.name.cmp(&b.name));
-    if members.is_empty() {
-        return Ok(EXIT_NO_MEMBERS);
+    warn_about_acls(&mut client, (&response).into(), ui).await?;
+    found.retain(|(member, _)| status_filter.is_match(member.status()));
+    found.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
+    let (members, objects): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+    if is_json {
+        print_json(ui, &objects)?;
+    }
+    if is_json || members.is_empty() {
+        return Ok(if members.is_empty() { EXIT_NO_MEMBERS } else { 0 });
     }
     if args.detailed == Some(true) {
         let header = ["Node", "Address", "Status", "Tags"].map(str::to_owned);
@@ -148,8 +161,13 @@ pub(crate) async fn run(args: &MembersArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
             "Segment",
         ]
         .map(str::to_owned);
+        let build_tag = if shows_own_version {
+            "lictor_version"
+        } else {
+            "build"
+        };
         let rows: Vec<_> = std::iter::once(header)
-            .chain(members.iter().map(Member::summary_row))
+            .chain(members.iter().map(|member| member.summary_row(build_tag)))
             .collect();
         print_table(ui, &rows)?;
     }

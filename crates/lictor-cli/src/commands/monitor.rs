@@ -6,12 +6,13 @@ use lictor_client::ApiRequest;
 
 use super::signals::ShutdownSignals;
 use super::{CommandError, CommandResult, Ui};
+use crate::args::OutputFormat;
 use crate::args::agent_admin::MonitorArgs;
 
 pub(crate) async fn run(args: &MonitorArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let mut signals = ShutdownSignals::new()?;
-    let json = (args.log_json == Some(true)).then_some("true");
+    let json = (args.log_json == Some(true) || args.format == OutputFormat::Json).then_some("true");
     let request = ApiRequest::get("agent/monitor")
         .with_optional("logjson", json)
         .with("loglevel", args.log_level.as_deref().unwrap_or("INFO"));

@@ -2,8 +2,10 @@
 
 use lictor_client::{ApiRequest, Client};
 use serde::Deserialize;
+use serde_json::json;
 
-use super::{CommandError, CommandResult, Ui};
+use super::{CommandError, CommandResult, Ui, print_json};
+use crate::args::OutputFormat;
 use crate::args::cluster::RttArgs;
 
 /// A Vivaldi network coordinate: a Euclidean position, a height that models the access link, and an
@@ -115,6 +117,9 @@ pub(crate) async fn run(args: &RttArgs, ui: &mut Ui<'_>) -> CommandResult {
     let coordinates =
         coordinates.map_err(|name| CommandError(format!("Could not find a coordinate for node {name:?}")))?;
     let ms = coordinates[0].distance(&coordinates[1]) * 1000.0;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &json!({"Nodes": names, "RTTMs": ms, "Coordinates": kind}));
+    }
     ui.line(format_args!(
         "Estimated {} <-> {} rtt: {ms:.3} ms (using {kind} coordinates)",
         names[0], names[1]

@@ -1,38 +1,43 @@
 //! Implements the `session` subcommands. Consul has no such command, so they follow the conventions of its
 //! other commands.
 
+pub(super) mod endings;
+
 use hyper::StatusCode;
 use lictor_client::{ApiRequest, ApiResponse, ClientError};
 use serde_json::{Map, Value, json};
 
+use super::incomplete_results::{OutageReader, warn_about_acls};
+use super::kv::printable;
 use super::table_output::print_table;
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::OutputFormat;
 use crate::args::connection::ClientArgs;
-use crate::args::session::{CreateArgs, SessionCommand};
+use crate::args::session::{CreateArgs, SessionCommand, SessionIdArgs};
+use crate::args::units::format_duration;
+
+/// The fields that describe a session, also after it has ended.
+const SUMMARY_FIELDS: [&str; 6] = ["ID", "Name", "Node", "TTL", "Behavior", "LockDelay"];
 
 pub(crate) async fn run(command: SessionCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {
         SessionCommand::Create(args) => create(args, ui).await,
         SessionCommand::Destroy(args) => destroy(&args.id, args.format, &args.client, ui).await,
-        SessionCommand::Info(args) => {
-            let path = format!("session/info/{}", args.id);
-            let sessions = fetch_sessions(ApiRequest::get(&path), &args.client, ui).await?;
-            print_session(&sessions, &args.id, args.format, ui)
+        SessionCommand::Info(args) => info(&args, ui).await,
+        SessionCommand::Renew(args) => renew(&args, ui).await,
+        SessionCommand::List(args) if args.ended == Some(true) => {
+            list("session/ended", endings::table, args.format, &args.client, ui).await
         }
-        SessionCommand::Renew(args) => {
-            let path = format!("session/renew/{}", args.id);
-            let sessions = fetch_sessions(ApiRequest::put(&path, ""), &args.client, ui).await?;
-            print_session(&sessions, &args.id, args.format, ui)
-        }
-        SessionCommand::List(args) => {
-            let sessions = fetch_sessions(ApiRequest::get("session/list"), &args.client, ui).await?;
-            print_sessions(&sessions, args.format, ui)
-        }
+        SessionCommand::List(args) => list("session/list", table, args.format, &args.client, ui).await,
         SessionCommand::Node(args) => {
-            let path = format!("session/node/{}", args.node);
-            let sessions = fetch_sessions(ApiRequest::get(&path), &args.client, ui).await?;
-            print_sessions(&sessions, args.format, ui)
+            list(
+                &format!("session/node/{}", args.node),
+                table,
+                args.format,
+                &args.client,
+                ui,
+            )
+            .await
         }
     }
 }
@@ -42,8 +47,8 @@ async fn create(args: CreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     for (name, value) in [
         ("Name", args.name),
         ("Node", args.node),
-        ("TTL", args.ttl),
-        ("LockDelay", args.lock_delay),
+        ("TTL", args.ttl.map(format_duration)),
+        ("LockDelay", args.lock_delay.map(format_duration)),
         ("Behavior", args.behavior),
     ] {
         if let Some(value) = value {
@@ -94,26 +99,69 @@ fn request_failed(operation: &str, error: impl std::fmt::Display) -> CommandErro
     CommandError::error(format_args!("Failed to {operation}: {error}"))
 }
 
-async fn fetch_sessions(
-    request: ApiRequest<'_>,
-    args: &ClientArgs,
-    ui: &mut Ui<'_>,
-) -> Result<Vec<Value>, CommandError> {
-    let response = match ui.client(args)?.send(request).await {
-        // Renewing a session that no longer exists returns 404. The caller reports the empty list as "no such
-        // session".
+/// Shows a session. One that has ended is shown too, but the command fails, so that scripts can tell the difference.
+async fn info(args: &SessionIdArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut reader = OutageReader::connect(&args.client, ui).await?;
+    let (sessions, mut acls) = reader.list(&format!("session/info/{}", args.id), &[], ui).await?;
+    if let Some(session) = sessions.first() {
+        return print_session(session, args.format, ui);
+    }
+    let endings = reader
+        .list::<Value>("session/ended", &[("session", &args.id)], ui)
+        .await;
+    let (endings, ending_acls) = endings.map_err(|error| {
+        let reason = format!("unknown, because the request for it failed: {}", error.0);
+        not_found(&args.id).because(Some(reason))
+    })?;
+    let Some(ending) = endings.first() else {
+        acls.is_filtered |= ending_acls.is_filtered;
+        warn_about_acls(&mut reader.client, acls, ui).await?;
+        return Err(not_found(&args.id));
+    };
+    match args.format {
+        OutputFormat::Json => ui.line(format_args!("{ending:#}"))?,
+        OutputFormat::Pretty => print_table(ui, &endings::details(ending))?,
+    }
+    Err(CommandError::error(format_args!("Session {} has ended", args.id)))
+}
+
+async fn renew(args: &SessionIdArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let mut client = ui.client(&args.client)?;
+    let path = format!("session/renew/{}", args.id);
+    match client.send(ApiRequest::put(&path, "")).await {
         Err(ClientError::Status {
             status: StatusCode::NOT_FOUND,
             ..
-        }) => return Ok(Vec::new()),
-        response => response.map_err(query_failed)?,
-    };
-    match parse(&response)? {
-        Value::Array(sessions) => Ok(sessions),
-        other => Err(CommandError::error(format_args!(
-            "Expected a list of sessions in the server's response, got: {other}"
-        ))),
+        }) => Err(not_found(&args.id).because(endings::find_reason(&mut client, &args.id).await)),
+        response => {
+            let sessions = parse(&response.map_err(query_failed)?)?;
+            print_session(
+                sessions.get(0).ok_or_else(|| not_found(&args.id))?,
+                args.format,
+                ui,
+            )
+        }
     }
+}
+
+async fn list(
+    path: &str,
+    to_table: fn(&[Value]) -> Vec<Vec<String>>,
+    format: OutputFormat,
+    args: &ClientArgs,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
+    let mut reader = OutageReader::connect(args, ui).await?;
+    let (sessions, acls) = reader.list(path, &[], ui).await?;
+    match format {
+        OutputFormat::Json => ui.line(format_args!("{:#}", Value::Array(sessions)))?,
+        OutputFormat::Pretty => print_table(ui, &to_table(&sessions))?,
+    }
+    warn_about_acls(&mut reader.client, acls, ui).await
+}
+
+fn not_found(id: &str) -> CommandError {
+    CommandError::error(format_args!("No session exists with ID: {id}"))
 }
 
 fn parse(response: &ApiResponse) -> Result<Value, CommandError> {
@@ -121,18 +169,12 @@ fn parse(response: &ApiResponse) -> Result<Value, CommandError> {
         .map_err(|error| CommandError::error(format_args!("Failed to parse the server's response: {error}")))
 }
 
-fn print_session(sessions: &[Value], id: &str, format: OutputFormat, ui: &mut Ui<'_>) -> CommandResult {
-    let Some(session) = sessions.first() else {
-        return Err(CommandError::error(format_args!(
-            "No session exists with ID: {id}"
-        )));
-    };
+fn print_session(session: &Value, format: OutputFormat, ui: &mut Ui<'_>) -> CommandResult {
     if format == OutputFormat::Json {
         ui.line(format_args!("{session:#}"))?;
         return Ok(());
     }
-    let names = ["ID", "Name", "Node", "TTL", "Behavior", "LockDelay"];
-    let mut rows: Vec<[String; 2]> = names
+    let mut rows: Vec<[String; 2]> = SUMMARY_FIELDS
         .map(|name| [name.to_owned(), format_field(session, name)])
         .to_vec();
     rows.push(["NodeChecks".to_owned(), format_checks(session, "NodeChecks")]);
@@ -146,24 +188,16 @@ fn print_session(sessions: &[Value], id: &str, format: OutputFormat, ui: &mut Ui
     Ok(())
 }
 
-fn print_sessions(sessions: &[Value], format: OutputFormat, ui: &mut Ui<'_>) -> CommandResult {
-    if format == OutputFormat::Json {
-        ui.line(format_args!("{:#}", Value::Array(sessions.to_vec())))?;
-        return Ok(());
-    }
-    let names = ["ID", "Name", "Node", "TTL", "Behavior", "LockDelay"];
-    let rows = sessions
-        .iter()
-        .map(|session| names.map(|name| format_field(session, name)));
-    let table_rows: Vec<_> = std::iter::once(names.map(str::to_owned)).chain(rows).collect();
-    print_table(ui, &table_rows)?;
-    Ok(())
+fn table(sessions: &[Value]) -> Vec<Vec<String>> {
+    let row = |session| SUMMARY_FIELDS.map(|name| format_field(session, name)).to_vec();
+    let header = SUMMARY_FIELDS.map(str::to_owned).to_vec();
+    std::iter::once(header).chain(sessions.iter().map(row)).collect()
 }
 
 /// Formats a session field as a table cell. `LockDelay` is converted from nanoseconds to seconds.
 fn format_field(session: &Value, name: &str) -> String {
     match session.get(name) {
-        Some(Value::String(text)) if !text.is_empty() => text.clone(),
+        Some(Value::String(text)) if !text.is_empty() => printable(text).into_owned(),
         Some(Value::Number(ns)) if name == "LockDelay" => {
             format!(
                 "{}s",
@@ -194,6 +228,8 @@ mod tests {
     const ONE_SESSION: &str = r#"[{"ID":"s-1","Name":"n","Node":"vm","LockDelay":15000000000,"Behavior":"release","TTL":"30s",
         "NodeChecks":["serfHealth"],"ServiceChecks":[{"ID":"web","Namespace":""}],"CreateIndex":7,"ModifyIndex":8}]"#;
 
+    const LEADER: (u16, &str) = (200, r#""127.0.0.1:8300""#);
+
     #[test]
     fn create_sends_the_flags_and_prints_the_id() {
         let line =
@@ -220,15 +256,19 @@ mod tests {
 
     #[test]
     fn list_prints_a_table_or_json() {
-        let result = run("lictor session list", "", &[(200, ONE_SESSION)]);
+        let result = run("lictor session list", "", &[LEADER, (200, ONE_SESSION)]);
         let table = "ID   Name  Node  TTL  Behavior  LockDelay\ns-1  n     vm    30s  release   15s\n";
         assert_eq!(
-            (result.requests, result.out.as_str()),
-            (vec!["GET /v1/session/list".to_owned()], table)
+            (result.requests[1].as_str(), result.out.as_str()),
+            ("GET /v1/session/list", table)
         );
 
-        let result = run("lictor session node -format=json vm", "", &[(200, ONE_SESSION)]);
-        assert_eq!(result.requests, ["GET /v1/session/node/vm"]);
+        let result = run(
+            "lictor session node -format=json vm",
+            "",
+            &[LEADER, (200, ONE_SESSION)],
+        );
+        assert_eq!(result.requests[1], "GET /v1/session/node/vm");
         let printed: serde_json::Value =
             serde_json::from_str(&result.out).expect("the output should be valid JSON");
         assert_eq!(printed[0]["ID"], "s-1");
@@ -236,9 +276,9 @@ mod tests {
 
     #[test]
     fn info_shows_every_field() {
-        let result = run("lictor session info s-1", "", &[(200, ONE_SESSION)]);
+        let result = run("lictor session info s-1", "", &[LEADER, (200, ONE_SESSION)]);
 
-        assert_eq!(result.requests, ["GET /v1/session/info/s-1"]);
+        assert_eq!(result.requests[1], "GET /v1/session/info/s-1");
         for row in [
             "ID             s-1\n",
             "NodeChecks     serfHealth\n",
@@ -254,7 +294,7 @@ mod tests {
         let not_found = Some("Error! No session exists with ID: s-1".to_owned());
 
         assert_eq!(
-            run("lictor session info s-1", "", &[(200, "[]")]).failure,
+            run("lictor session info s-1", "", &[LEADER, (200, "[]"), (200, "[]")]).failure,
             not_found
         );
         assert_eq!(
@@ -265,6 +305,25 @@ mod tests {
             )
             .failure,
             not_found
+        );
+    }
+
+    #[test]
+    fn info_reads_stale_if_the_leader_is_lost_and_reports_a_failed_lookup() {
+        let responses = [LEADER, (500, "No cluster leader"), (200, "[]"), (429, "busy")];
+
+        let result = run("lictor session info s-1", "", &responses);
+
+        let stale = [
+            "GET /v1/session/info/s-1?stale",
+            "GET /v1/session/ended?session=s-1&stale",
+        ];
+        assert_eq!(result.requests[2..], stale);
+        assert!(result.err.contains("no leader"), "{}", result.err);
+        assert!(
+            result
+                .failure
+                .is_some_and(|failure| failure.ends_with("429 (busy)"))
         );
     }
 

@@ -167,6 +167,7 @@ mod tests {
             env: &|_| None,
             shows_progress: false,
             out_is_terminal: false,
+            input_is_terminal: false,
             definitions: None,
         };
         run(command, dir, &mut ui).map_err(|failure| failure.0)?;

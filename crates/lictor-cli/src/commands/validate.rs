@@ -1,8 +1,10 @@
 //! Implements `validate`, which checks agent configuration files without starting an agent.
 
 use lictor_config::ConfigSources;
+use serde_json::json;
 
-use super::{CommandError, CommandResult, Ui};
+use super::{CommandError, CommandResult, Ui, print_json};
+use crate::args::OutputFormat;
 use crate::args::agent_admin::ValidateArgs;
 
 pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> CommandResult {
@@ -22,6 +24,12 @@ pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> CommandResult {
         .map_err(|error| CommandError(format!("Config validation failed: {error}")))?;
     if args.quiet == Some(true) {
         return Ok(());
+    }
+    if args.format == OutputFormat::Json {
+        return print_json(
+            ui,
+            &json!({"IgnoredKeys": config.unsupported_keys, "Warnings": config.warnings}),
+        );
     }
     if !config.unsupported_keys.is_empty() {
         let keys = config.unsupported_keys.join(", ");

@@ -1,5 +1,8 @@
 //! Implements `kv delete`.
-use lictor_client::ApiRequest;
+use std::fs::File;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+
+use lictor_client::{ApiRequest, Client};
 
 use super::{CommandError, CommandResult, Ui, missing_key, optional_argument, strip_leading_slash};
 use crate::args::kv::DeleteArgs;
@@ -27,6 +30,11 @@ pub(super) async fn run(args: DeleteArgs, ui: &mut Ui<'_>) -> CommandResult {
     }
 
     let mut client = ui.client(&args.client)?;
+    if key.is_empty() && ui.input_is_terminal && !confirm_deleting_all(&client, ui)? {
+        return Err(CommandError::error(
+            "Did not delete any key, because the answer was not yes",
+        ));
+    }
     let path = format!("kv/{key}");
     let request = ApiRequest::delete(&path);
     let request = match (recurse, cas) {
@@ -47,6 +55,22 @@ pub(super) async fn run(args: DeleteArgs, ui: &mut Ui<'_>) -> CommandResult {
         ui.line(format_args!("Success! Deleted key: {key}"))?;
     }
     Ok(())
+}
+
+fn confirm_deleting_all(client: &Client, ui: &mut Ui<'_>) -> Result<bool, CommandError> {
+    const ANSWER_MAX_BYTES: u64 = 4096;
+    let question = format!(
+        "No prefix was given. Delete ALL keys at {}? [y/N] ",
+        client.address()
+    );
+    // Standard error may be redirected.
+    match File::options().write(true).open("/dev/tty") {
+        Ok(mut terminal) => terminal.write_all(question.as_bytes())?,
+        Err(_) => ui.err.write_all(question.as_bytes())?,
+    }
+    let mut answer = String::new();
+    let read = BufReader::new((&mut ui.input).take(ANSWER_MAX_BYTES)).read_line(&mut answer);
+    Ok(read.is_ok() && ["y", "yes"].contains(&&*answer.trim().to_ascii_lowercase()))
 }
 
 fn noun(recurse: bool) -> &'static str {

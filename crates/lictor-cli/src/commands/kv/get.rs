@@ -2,13 +2,14 @@
 use std::io::{self, Write as _};
 
 use lictor_client::ApiRequest;
+use serde_json::Value;
 
 use super::{
-    CommandError, CommandResult, KvEntry, Ui, history, missing_key, optional_argument, parse_entries,
-    strip_leading_slash,
+    CommandError, CommandResult, KvEntry, Ui, history, missing_key, optional_argument, strip_leading_slash,
 };
+use crate::args::OutputFormat;
 use crate::args::kv::GetArgs;
-use crate::commands::query_failed;
+use crate::commands::{print_json, query_failed};
 
 pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
     let key = strip_leading_slash(optional_argument(&args.key)?.unwrap_or_default());
@@ -28,28 +29,27 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
         (false, true) => request.with("recurse", ""),
         (false, false) => request,
     };
+    let is_json = args.format == OutputFormat::Json;
+    let has_entries = !keys_only || lists_details;
+    let request = request
+        .with_optional("explain", (is_json && has_entries).then_some(""))
+        .with_optional("novalue", (is_json && lists_details).then_some(""));
     let response = match args.at {
         Some(index) => history::read(&mut client, request.with("at", index.to_string())).await?,
         None => client.send(request).await.map_err(query_failed)?,
     };
-    let found = response.status.is_success();
-    if keys_only && !lists_details {
-        let keys: Vec<String> = if found {
-            serde_json::from_slice(&response.body)
-                .map_err(|error| CommandError(format!("Error querying Consul agent: {error}")))?
-        } else {
-            Vec::new()
-        };
-        for key in keys {
-            ui.line(key)?;
+    if is_json {
+        let elements: Vec<Value> = history::elements(&response)?;
+        if keys_only || recursive {
+            return print_json(ui, &elements);
         }
-        return Ok(());
+        return print_json(ui, elements.first().ok_or_else(|| not_found(key, args.at))?);
     }
-    let entries = if found {
-        parse_entries(&response.body)?
-    } else {
-        Vec::new()
-    };
+    if !has_entries {
+        let keys: Vec<String> = history::elements(&response)?;
+        return Ok(keys.iter().try_for_each(|key| ui.line(key))?);
+    }
+    let entries: Vec<KvEntry> = history::elements(&response)?;
     let printer = EntryPrinter {
         detailed,
         has_values: !keys_only,
@@ -58,12 +58,13 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
     if recursive {
         return printer.print_entries(&entries, ui);
     }
-    match (entries.first(), args.at) {
-        (Some(entry), _) => printer.print_entry(entry, ui),
-        (None, None) => Err(CommandError::error(format_args!("No key exists at: {key}"))),
-        (None, Some(index)) => Err(CommandError::error(format_args!(
-            "Key {key} did not exist at index {index}"
-        ))),
+    printer.print_entry(entries.first().ok_or_else(|| not_found(key, args.at))?, ui)
+}
+
+fn not_found(key: &str, at: Option<u64>) -> CommandError {
+    match at {
+        None => CommandError::error(format_args!("No key exists at: {key}")),
+        Some(index) => CommandError::error(format_args!("Key {key} did not exist at index {index}")),
     }
 }
 

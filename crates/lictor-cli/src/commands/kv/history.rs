@@ -1,18 +1,22 @@
 //! Implements `kv history`, and the reads of earlier states that `kv get -at` and `kv rollback` share with it.
 
+use std::io::Write as _;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::StatusCode;
 use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use super::{
     CommandError, CommandResult, Ui, count, missing_key, optional_argument, printable, strip_leading_slash,
 };
+use crate::args::OutputFormat;
 use crate::args::kv::HistoryArgs;
-use crate::commands::query_failed;
 use crate::commands::table_output::print_table;
+use crate::commands::{decode, print_json, query_failed};
 
 /// Number of entries in a page with values. A page is held in memory, and each value may have up to 2 MiB.
 pub(super) const VALUE_PAGE_ENTRIES: usize = 64;
@@ -44,9 +48,9 @@ pub(super) async fn run(args: HistoryArgs, ui: &mut Ui<'_>) -> CommandResult {
     }
     let mut client = ui.client(&args.client)?;
     if lists_deleted {
-        print_deleted_keys(&mut client, key, limit, ui).await
+        print_deleted_keys(&mut client, key, limit, args.format, ui).await
     } else {
-        print_versions(&mut client, key, limit, ui).await
+        print_versions(&mut client, key, limit, args.format, ui).await
     }
 }
 
@@ -78,31 +82,46 @@ pub(super) fn elements<T: DeserializeOwned>(response: &ApiResponse) -> Result<Ve
     response.json().map_err(query_failed)
 }
 
-async fn print_versions(client: &mut Client, key: &str, limit: usize, ui: &mut Ui<'_>) -> CommandResult {
+async fn print_versions(
+    client: &mut Client,
+    key: &str,
+    limit: usize,
+    format: OutputFormat,
+    ui: &mut Ui<'_>,
+) -> CommandResult {
     let path = format!("kv/{key}");
-    let (mut rows, mut after) = (Vec::new(), None);
+    let mut rows = vec![["Index", "Time", "Author", "Flags", "Value"].map(str::to_owned)];
+    let (mut versions, mut after) = (0, None);
     loop {
-        let page_entries = VALUE_PAGE_ENTRIES.min(limit - rows.len());
+        let page_entries = VALUE_PAGE_ENTRIES.min(limit - versions);
         let request = ApiRequest::get(&path)
             .with("history", "")
             .page(page_entries, after);
         let response = read(client, request).await?;
-        rows.extend(elements(&response)?.into_iter().map(version_row));
+        for version in elements::<Value>(&response)? {
+            match format {
+                // Each version is printed at once, because all values together may not fit in memory.
+                OutputFormat::Json => {
+                    write!(ui.out, "{}\n    {version}", if versions == 0 { '[' } else { ',' })?;
+                }
+                OutputFormat::Pretty => rows.push(version_row(decode(&version)?)),
+            }
+            versions += 1;
+        }
         after = response.next_page;
-        if after.is_none() || rows.len() >= limit {
+        if after.is_none() || versions >= limit {
             break;
         }
     }
-    if rows.is_empty() {
+    if versions == 0 {
         return Err(CommandError::error(format_args!(
             "No versions are retained for key {key}. To list the deleted keys with a prefix, use -deleted."
         )));
     }
-    rows.insert(
-        0,
-        ["Index", "Time", "Author", "Flags", "Value"].map(str::to_owned),
-    );
-    print_table(ui, &rows)?;
+    match format {
+        OutputFormat::Json => ui.line("\n]")?,
+        OutputFormat::Pretty => print_table(ui, &rows)?,
+    }
     if after.is_some() {
         ui.warn("Older versions are not shown. Use -limit=0 to print all of them.")?;
     }
@@ -147,10 +166,11 @@ async fn print_deleted_keys(
     client: &mut Client,
     prefix: &str,
     limit: usize,
+    format: OutputFormat,
     ui: &mut Ui<'_>,
 ) -> CommandResult {
     let path = format!("kv/{prefix}");
-    let (mut rows, mut after) = (Vec::new(), None);
+    let (mut shown, mut after) = (Vec::new(), None);
     let (mut total, mut latest_index, mut latest_keys, mut is_filtered) = (0, 0, 0, false);
     loop {
         let request = ApiRequest::get(&path)
@@ -163,11 +183,8 @@ async fn print_deleted_keys(
                 (latest_index, latest_keys) = (deletion.modify_index, 0);
             }
             latest_keys += usize::from(deletion.modify_index == latest_index);
-            if rows.len() < limit {
-                rows.push([
-                    deletion.modify_index.to_string(),
-                    printable(&deletion.key).into_owned(),
-                ]);
+            if shown.len() < limit {
+                shown.push((deletion.modify_index, deletion.key));
             }
         }
         is_filtered |= response.is_filtered;
@@ -179,11 +196,23 @@ async fn print_deleted_keys(
     if is_filtered {
         ui.warn("Warning: ACLs hide some keys with this prefix from the token.")?;
     }
+    if format == OutputFormat::Json {
+        let deletions = shown
+            .iter()
+            .map(|(index, key)| json!({"Key": key, "Deleted": true, "ModifyIndex": index}));
+        print_json(ui, &deletions.collect::<Value>())?;
+    } else if total > 0 {
+        let mut rows = vec![["Index", "Key"].map(str::to_owned)];
+        rows.extend(
+            shown
+                .iter()
+                .map(|(index, key)| [index.to_string(), printable(key).into_owned()]),
+        );
+        print_table(ui, &rows)?;
+    }
     if total == 0 {
         return Ok(ui.warn("No deleted keys are retained with this prefix.")?);
     }
-    rows.insert(0, ["Index", "Key"].map(str::to_owned));
-    print_table(ui, &rows)?;
     if total > limit {
         ui.warn(format_args!(
             "Only {limit} of {total} deleted keys are shown. Use -limit=0 to print all of them."

@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hyper::StatusCode;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use lictor_client::{ApiRequest, ClientError, KvEntry, os_error};
+use lictor_client::{ApiRequest, KvEntry, os_error};
 use lictor_proto::{JsonArraySplitter, go_compat};
 use serde::ser::SerializeSeq as _;
 use serde::{Deserialize, Serialize, Serializer as _};
@@ -18,6 +17,7 @@ use serde_json::{Map, Value};
 
 use super::{CommandError, CommandResult, Ui, count, optional_argument, strip_leading_slash};
 use crate::args::kv::{ExportArgs, ImportArgs};
+use crate::commands::incomplete_results::{AclHeaders, warn_about_acls};
 use crate::commands::query_failed;
 
 /// Maximum size of one entry in JSON. It is generous, because the limit on values is configurable.
@@ -61,14 +61,10 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let spinner = progress_bar(ui, None, "waiting for the server to send the keys to export");
     let path = format!("kv/{prefix}");
-    let mut stream = match client.stream(ApiRequest::get(&path).with("recurse", "")).await {
-        Ok(stream) => Some(stream),
-        Err(ClientError::Status {
-            status: StatusCode::NOT_FOUND,
-            ..
-        }) => None,
-        Err(error) => return Err(query_failed(error)),
-    };
+    let stream = client
+        .stream_keys(ApiRequest::get(&path).with("recurse", ""))
+        .await;
+    let mut stream = stream.map_err(query_failed)?;
     // From here on, each key redraws the spinner.
     spinner.disable_steady_tick();
     if ui.out_is_terminal {
@@ -82,7 +78,7 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut json = serde_json::Serializer::with_formatter(&mut ui.out, tabs);
     // An error leaves the array unclosed, so that a partial export cannot be imported.
     let mut array = json.serialize_seq(None).map_err(write_failed)?;
-    if let Some(stream) = &mut stream {
+    if stream.status.is_success() {
         let mut objects = JsonArraySplitter::new(ENTRY_MAX_BYTES);
         while let Some(chunk) = stream.next().await.map_err(query_failed)? {
             let mut rest = &chunk[..];
@@ -105,7 +101,12 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     spinner.finish_and_clear();
     array.end().map_err(write_failed)?;
     ui.line("")?;
-    Ok(())
+    let acl_headers = AclHeaders {
+        is_filtered: stream.is_filtered,
+        is_default_deny: stream.is_default_allow == Some(false),
+        is_outage: false,
+    };
+    warn_about_acls(&mut client, acl_headers, ui).await
 }
 
 /// The data to import. It is read twice, so that nothing is imported from a malformed or truncated file.

@@ -6,6 +6,9 @@ use lictor_proto::go_compat;
 
 use super::{CommandError, CommandResult, Ui, missing_key};
 use crate::args::kv::PutArgs;
+use crate::args::units::format_duration;
+use crate::commands::lock::explain_refusal;
+use crate::commands::session::endings;
 
 /// The kind of write that `kv put` performs. If several of `-cas`, `-acquire` and `-release` are set, the
 /// first in that order wins, as in Consul.
@@ -34,6 +37,11 @@ pub(super) async fn run(args: PutArgs, ui: &mut Ui<'_>) -> CommandResult {
             "Missing -session (required with -acquire and -release)",
         ));
     }
+    if (acquire || release) && args.ttl.is_some() {
+        return Err(CommandError::error(
+            "Cannot specify -ttl with -acquire or -release",
+        ));
+    }
     if key.starts_with('/') {
         let reason = format_args!("Invalid key. Key must not begin with a '/': {key}");
         return Err(CommandError::error(format_args!("Failed writing data: {reason}")));
@@ -48,24 +56,35 @@ pub(super) async fn run(args: PutArgs, ui: &mut Ui<'_>) -> CommandResult {
 
     let mut client = ui.client(&args.client)?;
     let path = format!("kv/{key}");
-    let mut request = ApiRequest::put(&path, value);
+    let mut request = ApiRequest::put(&path, value).with_optional("ttl", args.ttl.map(format_duration));
     if args.flags != 0 {
         request = request.with("flags", args.flags.to_string());
     }
     request = match mode {
         PutMode::Cas => request.with("cas", args.modify_index.to_string()),
-        PutMode::Acquire => request.with("acquire", &args.session),
+        PutMode::Acquire => request.with("acquire", &args.session).with("explain", ""),
         PutMode::Release => request.with("release", &args.session),
         PutMode::Plain => request,
     };
-    let failed = |error| CommandError::error(format_args!("Failed writing data: {error}"));
-    let response = client.send(request).await.map_err(failed)?;
+    let response = match client.send(request).await {
+        Ok(response) => response,
+        Err(error) => {
+            let error = CommandError::error(format_args!("Failed writing data: {error}"));
+            if !error.0.contains("invalid session") {
+                return Err(error);
+            }
+            return Err(error.because(endings::find_reason(&mut client, &args.session).await));
+        }
+    };
     let succeeded = response.is_true();
     match (mode, succeeded) {
         (PutMode::Acquire, true) => ui.line(format_args!("Success! Lock acquired on: {key}"))?,
         (PutMode::Release, true) => ui.line(format_args!("Success! Lock released on: {key}"))?,
         (PutMode::Cas | PutMode::Plain, true) => ui.line(format_args!("Success! Data written to: {key}"))?,
-        (mode, false) => return Err(rejection_error(&mode, key, args.modify_index)),
+        (mode, false) => {
+            let error = rejection_error(&mode, key, args.modify_index);
+            return Err(error.because(response.refusal.as_deref().map(explain_refusal)));
+        }
     }
     Ok(())
 }

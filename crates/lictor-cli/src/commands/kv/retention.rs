@@ -2,12 +2,14 @@
 
 use lictor_client::ApiRequest;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{CommandError, CommandResult, Ui, printable, strip_leading_slash};
+use crate::args::OutputFormat;
 use crate::args::kv::{RetentionCommand, RetentionListArgs, RetentionRuleArgs, RetentionSetArgs};
-use crate::commands::query_failed;
+use crate::args::units::format_duration;
 use crate::commands::table_output::print_table;
+use crate::commands::{decode, print_json, query_failed};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -29,9 +31,9 @@ pub(super) async fn run(command: RetentionCommand, ui: &mut Ui<'_>) -> CommandRe
 }
 
 async fn set(args: RetentionSetArgs, ui: &mut Ui<'_>) -> CommandResult {
-    let mut body = json!({ "MaxAge": args.max_age.to_string() });
+    let mut body = json!({ "MaxAge": format_duration(args.max_age) });
     if let Some(max_bytes) = args.max_bytes {
-        body["MaxBytes"] = max_bytes.into();
+        body["MaxBytes"] = max_bytes.as_u64().into();
     }
     let (path, name) = (path(&args.prefix), name(&args.prefix));
     let request = ApiRequest::put(&path, body.to_string().into_bytes());
@@ -46,7 +48,11 @@ async fn set(args: RetentionSetArgs, ui: &mut Ui<'_>) -> CommandResult {
 async fn list(args: RetentionListArgs, ui: &mut Ui<'_>) -> CommandResult {
     let path = path(&args.prefix.unwrap_or_default());
     let mut client = ui.client(&args.client)?;
-    let rules: Vec<Rule> = client.fetch(ApiRequest::get(&path)).await.map_err(query_failed)?;
+    let rules: Value = client.fetch(ApiRequest::get(&path)).await.map_err(query_failed)?;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &rules);
+    }
+    let rules: Vec<Rule> = decode(&rules)?;
     if rules.is_empty() {
         return Ok(ui.warn("No retention rules found.")?);
     }

@@ -9,9 +9,7 @@ mod comparison;
 mod dry_run_output;
 mod plan;
 
-use hyper::StatusCode;
-use lictor_client::{ApiRequest, Client, ClientError};
-use serde_json::Value;
+use lictor_client::Client;
 
 use self::comparison::{Comparison, Difference};
 use self::plan::Plan;
@@ -19,9 +17,7 @@ use super::{
     CommandError, CommandResult, Ui, count, missing_key, optional_argument, printable, strip_leading_slash,
 };
 use crate::args::kv::RollbackArgs;
-use crate::commands::query_failed;
-
-const ANONYMOUS_ACCESSOR_ID: &str = "00000000-0000-0000-0000-000000000002";
+use crate::commands::incomplete_results::is_anonymous;
 
 pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResult {
     let key = strip_leading_slash(optional_argument(&args.key)?.unwrap_or_default());
@@ -111,6 +107,13 @@ async fn fill_plan(
                 printable(&target.key)
             ))?;
         }
+        if difference.drops_ttl() {
+            ui.warn(format_args!(
+                "Warning: {} has or had a TTL, and the rollback makes it permanent. To set a TTL again, use \
+                 `lictor kv put -ttl`.",
+                printable(difference.key())
+            ))?;
+        }
         plan.push(difference)?;
     }
     for name in comparison.unaddressable_keys() {
@@ -129,15 +132,7 @@ async fn fill_plan(
 /// Warns if ACLs are enabled and the client has no token. The server does not tell such a client that it omitted
 /// keys from a list.
 async fn warn_if_anonymous(client: &mut Client, ui: &mut Ui<'_>) -> CommandResult {
-    let is_anonymous = match client.fetch::<Value>(ApiRequest::get("acl/token/self")).await {
-        Ok(token) => token["AccessorID"] == ANONYMOUS_ACCESSOR_ID,
-        // The status is 401 if ACLs are disabled.
-        Err(ClientError::Status { status, .. }) if status.is_client_error() => {
-            status == StatusCode::FORBIDDEN
-        }
-        Err(error) => return Err(query_failed(error)),
-    };
-    if is_anonymous {
+    if is_anonymous(client).await {
         ui.warn(
             "Warning: Without a valid ACL token, the rollback cannot detect keys that ACLs hide, and leaves \
              them unchanged.",

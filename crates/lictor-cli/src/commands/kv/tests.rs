@@ -203,7 +203,7 @@ fn put_sends_value_flags_and_condition() {
     succeeds(
         "lictor kv put -acquire -session s a b",
         ok,
-        "PUT /v1/kv/a?acquire=s b",
+        "PUT /v1/kv/a?acquire=s&explain b",
         acquired,
     );
     let released = "Success! Lock released on: a\n";

@@ -59,6 +59,14 @@ impl Contender {
         }
     }
 
+    /// Returns why the last attempt did not acquire the lock.
+    pub(super) fn obstacle(&mut self) -> Option<String> {
+        match self {
+            Self::Mutex(mutex) => mutex.obstacle.take(),
+            Self::Semaphore(semaphore) => semaphore.obstacle.take(),
+        }
+    }
+
     /// Returns the fencing token of the acquired lock. A semaphore has none, because its holders overlap.
     pub(super) fn fencing_token(&self) -> Option<u64> {
         match self {

@@ -17,6 +17,8 @@ pub(super) struct Mutex {
     session: String,
     /// The fencing token of the last acquisition. Consul returns none.
     pub(super) fencing_token: Option<u64>,
+    /// Why the last attempt did not acquire the lock.
+    pub(super) obstacle: Option<String>,
 }
 
 impl Mutex {
@@ -26,6 +28,7 @@ impl Mutex {
             path: format!("kv/{key}"),
             session,
             fencing_token: None,
+            obstacle: None,
         }
     }
 
@@ -35,6 +38,7 @@ impl Mutex {
             path: self.path.clone(),
             session: self.session.clone(),
             fencing_token: self.fencing_token,
+            obstacle: None,
         }
     }
 
@@ -49,13 +53,12 @@ impl Mutex {
                 return Ok(false);
             };
             let response = response.map_err(LockError::context("read lock"))?;
-            let held = match parse_entry(&response)? {
+            let holder = match parse_entry(&response)? {
                 Some(entry) if entry.flags != LOCK_FLAGS => return Err(LockError::KeyConflict),
-                entry => {
-                    entry.is_some_and(|entry| !entry.session.is_empty() && entry.session != self.session)
-                }
+                entry => entry.map(|entry| entry.session),
             };
-            if held {
+            if let Some(holder) = holder.filter(|holder| !holder.is_empty() && *holder != self.session) {
+                self.obstacle = Some(held_by(&holder));
                 index = response.index;
                 continue;
             }
@@ -69,6 +72,7 @@ impl Mutex {
                 self.fencing_token = response.fencing_token;
                 return Ok(true);
             }
+            self.obstacle = response.refusal.as_deref().map(explain_refusal);
             // Either another client acquired the lock first, or a lock-delay is in effect.
             index = None;
             let response = self.client.send(ApiRequest::get(&self.path)).await;
@@ -121,6 +125,24 @@ impl Mutex {
             Cleanup::InUse
         })
     }
+}
+
+/// Converts the `X-Lictor-Refused` header of an acquisition into a clause.
+pub(in crate::commands) fn explain_refusal(refusal: &str) -> String {
+    match refusal.split_once('=') {
+        Some(("held; session", session)) => held_by(session),
+        Some(("lock-delay; remaining", time)) => {
+            format!("the holder's session has ended, and its lock-delay had {time} left at the last attempt")
+        }
+        Some(("queued; waiting", sessions)) => {
+            format!("the lock is reserved for the sessions in its queue, of which there are {sessions}")
+        }
+        _ => refusal.to_owned(),
+    }
+}
+
+fn held_by(session: &str) -> String {
+    format!("the lock is held by session {session}")
 }
 
 /// Returns the KV entry in a response, or `None` if the key does not exist.

@@ -41,6 +41,8 @@ pub(super) struct Semaphore {
     prefix: String,
     session: String,
     limit: u64,
+    /// Why the last attempt did not acquire a slot.
+    pub(super) obstacle: Option<String>,
 }
 
 impl Semaphore {
@@ -50,6 +52,7 @@ impl Semaphore {
             prefix: format!("kv/{prefix}"),
             session,
             limit,
+            obstacle: None,
         }
     }
 
@@ -59,6 +62,7 @@ impl Semaphore {
             prefix: self.prefix.clone(),
             session: self.session.clone(),
             limit: self.limit,
+            obstacle: None,
         }
     }
 
@@ -95,6 +99,11 @@ impl Semaphore {
             let mut state = self.parse_state(&response.map_err(LockError::context("read lock"))?)?;
             let held = u64::try_from(state.holders.holders.len()).unwrap_or(u64::MAX);
             if held >= self.limit {
+                let holders: Vec<_> = state.holders.holders.into_keys().collect();
+                self.obstacle = Some(format!(
+                    "all {held} slots are held, by the sessions {}",
+                    holders.join(", ")
+                ));
                 index = state.index;
                 continue;
             }

@@ -40,6 +40,8 @@ pub(super) struct JobEnd {
     pub(super) status: ExitStatus,
     /// Whether the lock was lost or a signal arrived. The status then does not count as a failure.
     pub(super) was_terminated: bool,
+    /// Whether the lock was lost.
+    pub(super) was_lost: bool,
 }
 
 /// Waits until the child exits, `lost` completes, or a shutdown signal arrives. Returns only after the child's
@@ -51,11 +53,13 @@ pub(super) async fn supervise(
     messages: mpsc::Sender<Message>,
 ) -> io::Result<JobEnd> {
     let step = |text: &str| drop(messages.try_send(Message::Step(text.to_owned())));
+    let mut was_lost = false;
     let shutdown = tokio::select! {
         // Ctrl-C reaches the job too. Its exit then counts as a shutdown.
         biased;
         () = lost => {
             step("Lock lost, killing child");
+            was_lost = true;
             Some(Shutdown::TERMINATE)
         }
         shutdown = next_shutdown(&signals, &messages) => {
@@ -74,6 +78,7 @@ pub(super) async fn supervise(
     Ok(JobEnd {
         status,
         was_terminated: shutdown.is_some(),
+        was_lost,
     })
 }
 

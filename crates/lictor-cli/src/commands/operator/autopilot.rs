@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_client::ApiRequest;
-use lictor_proto::go_compat;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{CommandError, CommandResult, Ui};
 use crate::args::OutputFormat;
-use crate::args::agent_admin::ConnectionOnlyArgs;
-use crate::args::operator::{AutopilotCommand, SetConfigArgs, StateArgs};
+use crate::args::agent_admin::ReportArgs;
+use crate::args::operator::{AutopilotCommand, SetConfigArgs};
+use crate::args::units::format_duration;
+use crate::commands::print_json;
 
 const CONFIG_PATH: &str = "operator/autopilot/configuration";
 
@@ -56,11 +57,14 @@ pub(super) async fn run(command: AutopilotCommand, ui: &mut Ui<'_>) -> CommandRe
     }
 }
 
-async fn get_config(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+async fn get_config(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let found: Result<Map<String, Value>, _> =
         ui.client(&args.client)?.fetch(ApiRequest::get(CONFIG_PATH)).await;
     let settings =
         found.map_err(|error| CommandError(format!("Error querying Autopilot configuration: {error}")))?;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &settings);
+    }
     for name in [
         "CleanupDeadServers",
         "LastContactThreshold",
@@ -98,13 +102,7 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut settings =
         found.map_err(|error| CommandError(format!("Error querying Autopilot configuration: {error}")))?;
     let boolean = |text: Option<String>| text.map(|text| json!(text == "true"));
-    let duration = |flag: Option<Duration>| {
-        flag.map(|flag| {
-            json!(go_compat::format_duration(
-                flag.as_nanos().try_into().unwrap_or(i64::MAX)
-            ))
-        })
-    };
+    let duration = |flag: Option<Duration>| flag.map(|flag| json!(format_duration(flag)));
     for (name, value) in [
         ("CleanupDeadServers", boolean(args.cleanup_dead_servers)),
         ("LastContactThreshold", duration(args.last_contact_threshold)),
@@ -137,7 +135,7 @@ async fn set_config(args: SetConfigArgs, ui: &mut Ui<'_>) -> CommandResult {
     Ok(())
 }
 
-async fn state(args: &StateArgs, ui: &mut Ui<'_>) -> CommandResult {
+async fn state(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let failed = |error| CommandError(format!("Error querying Autopilot state: {error}"));
     let response = client.send(ApiRequest::get("operator/autopilot/state")).await;
@@ -145,7 +143,7 @@ async fn state(args: &StateArgs, ui: &mut Ui<'_>) -> CommandResult {
         .and_then(lictor_client::ApiResponse::require_found)
         .map_err(failed)?;
     if args.format == OutputFormat::Json {
-        return crate::commands::print_json(ui, &response.json::<Value>().map_err(failed)?);
+        return print_json(ui, &response.json::<Value>().map_err(failed)?);
     }
     let state: AutopilotState = response.json().map_err(failed)?;
     ui.line(format_args!("Healthy:                      {}", state.healthy))?;

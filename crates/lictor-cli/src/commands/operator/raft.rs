@@ -2,17 +2,15 @@
 
 use lictor_client::ApiRequest;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::{CommandError, CommandResult, Ui};
-use crate::args::agent_admin::ConnectionOnlyArgs;
+use crate::args::OutputFormat;
+use crate::args::agent_admin::ReportArgs;
 use crate::args::operator::{RaftCommand, RemovePeerArgs, TransferLeaderArgs};
+use crate::commands::kv::count;
 use crate::commands::table_output::print_table;
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct RaftConfiguration {
-    servers: Vec<RaftServer>,
-}
+use crate::commands::{decode, print_json};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -25,8 +23,11 @@ struct RaftServer {
     #[serde(default)]
     protocol_version: String,
     voter: bool,
+    /// 0 if the responding server does not know it.
     #[serde(default)]
     last_index: u64,
+    /// Consul does not return this field.
+    alive: Option<bool>,
 }
 
 pub(super) async fn run(command: RaftCommand, ui: &mut Ui<'_>) -> CommandResult {
@@ -37,17 +38,18 @@ pub(super) async fn run(command: RaftCommand, ui: &mut Ui<'_>) -> CommandResult 
     }
 }
 
-async fn list_peers(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+async fn list_peers(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
-    let found: Result<RaftConfiguration, _> =
-        client.fetch(ApiRequest::get("operator/raft/configuration")).await;
-    let servers = found
-        .map_err(|error| {
-            CommandError(format!(
-                "Error getting peers: Failed to retrieve raft configuration: {error}"
-            ))
-        })?
-        .servers;
+    let request = ApiRequest::get("operator/raft/configuration").with("explain", "");
+    let configuration: Value = client.fetch(request).await.map_err(|error| {
+        CommandError(format!(
+            "Error getting peers: Failed to retrieve raft configuration: {error}"
+        ))
+    })?;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &configuration["Servers"]);
+    }
+    let servers: Vec<RaftServer> = decode(&configuration["Servers"])?;
     let leader_index = servers
         .iter()
         .find(|server| server.leader)
@@ -66,11 +68,17 @@ async fn list_peers(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult
     let row = |server: RaftServer| {
         let state = if server.leader { "leader" } else { "follower" };
         let behind = match leader_index.filter(|_| !server.leader) {
+            _ if server.alive == Some(false) => "unknown".to_owned(),
             None => "-".to_owned(),
-            Some(index) => match index.saturating_sub(server.last_index) {
-                1 => "1 commit".to_owned(),
-                behind => format!("{behind} commits"),
-            },
+            Some(index) if index == 0 || server.last_index == 0 => "unknown".to_owned(),
+            Some(index) => {
+                let behind = index.saturating_sub(server.last_index);
+                count(behind.try_into().unwrap_or(usize::MAX), "commit")
+            }
+        };
+        let last_index = match server.last_index {
+            0 => "unknown".to_owned(),
+            index => index.to_string(),
         };
         [
             server.node,
@@ -79,7 +87,7 @@ async fn list_peers(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult
             state.to_owned(),
             server.voter.to_string(),
             server.protocol_version,
-            server.last_index.to_string(),
+            last_index,
             behind,
         ]
     };
@@ -141,7 +149,7 @@ mod tests {
             ],"Index":0}"#;
         let result = run("lictor operator raft list-peers", "", &[(200, response)]);
 
-        assert_eq!(result.requests, ["GET /v1/operator/raft/configuration"]);
+        assert_eq!(result.requests, ["GET /v1/operator/raft/configuration?explain"]);
         let table = "Node  ID   Address      State     Voter  RaftProtocol  Commit Index  Trails Leader By\n\
                      n1    i-1  127.0.0.1:1  leader    true   3             30            -\n\
                      n2    i-2  127.0.0.1:2  follower  false  3             26            4 commits\n";

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use lictor_client::ApiRequest;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::{CommandError, CommandResult, Ui};
+use crate::args::OutputFormat;
 use crate::args::operator::{InstancesArgs, UsageCommand};
 use crate::commands::table_output::{WIDE_GAP, print_table_with_gap};
+use crate::commands::{decode, print_json};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -38,8 +41,12 @@ async fn instances(args: &InstancesArgs, ui: &mut Ui<'_>) -> CommandResult {
         ));
     }
     let request = ApiRequest::get("operator/usage").with_flag("global", args.all_datacenters);
-    let found: Result<Usage, _> = ui.client(&args.client)?.fetch(request).await;
+    let found: Result<Value, _> = ui.client(&args.client)?.fetch(request).await;
     let usage = found.map_err(|error| CommandError(format!("Error fetching usage information: {error}")))?;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &usage["Usage"]);
+    }
+    let usage: Usage = decode(&usage)?;
     let all_datacenters = args.all_datacenters == Some(true);
     if !connect {
         show_billable(&usage.usage, all_datacenters, ui)?;

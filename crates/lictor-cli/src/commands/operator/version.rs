@@ -5,9 +5,10 @@ use lictor_client::ApiRequest;
 use serde::Deserialize;
 
 use super::{CommandResult, Ui};
-use crate::args::agent_admin::ConnectionOnlyArgs;
-use crate::commands::query_failed;
+use crate::args::OutputFormat;
+use crate::args::agent_admin::ReportArgs;
 use crate::commands::table_output::print_table;
+use crate::commands::{decode, print_json, query_failed};
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -24,10 +25,14 @@ struct ServerVersion {
     level: u32,
 }
 
-pub(super) async fn run(args: &ConnectionOnlyArgs, ui: &mut Ui<'_>) -> CommandResult {
+pub(super) async fn run(args: &ReportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.client)?;
     let response = client.fetch(ApiRequest::get("operator/version")).await;
-    let VersionReport { level, servers } = response.map_err(query_failed)?;
+    let report: serde_json::Value = response.map_err(query_failed)?;
+    if args.format == OutputFormat::Json {
+        return print_json(ui, &report);
+    }
+    let VersionReport { level, servers } = decode(&report)?;
     let highest = servers.iter().map(|server| server.level).max().unwrap_or(level);
     let behind = servers.iter().filter(|server| server.level < highest);
     let behind: Vec<_> = behind.map(|server| server.node.as_str()).collect();

@@ -37,6 +37,16 @@ impl Difference {
         &entry.key
     }
 
+    /// Returns whether the rollback writes a key that has a TTL now, or had one at the target index.
+    pub(super) fn drops_ttl(&self) -> bool {
+        let expires = |entry: &KvEntry| entry.ttl.is_some() || entry.had_ttl;
+        match self {
+            Self::Deleted(target) => expires(target),
+            Self::Created(_) => false,
+            Self::Modified { target, current } => expires(target) || expires(current),
+        }
+    }
+
     /// Returns the ID of the session that holds the key now.
     pub(super) fn lock_holder(&self) -> Option<&str> {
         match self {
@@ -62,12 +72,9 @@ impl Comparison {
         target_index: u64,
     ) -> Result<Self, CommandError> {
         let path = format!("kv/{key}");
-        let target = history::read(
-            client,
-            ApiRequest::get(&path).with("at", target_index.to_string()),
-        )
-        .await?;
-        let current = client.send(ApiRequest::get(&path)).await.map_err(query_failed)?;
+        let request = || ApiRequest::get(&path).with("explain", "");
+        let target = history::read(client, request().with("at", target_index.to_string())).await?;
+        let current = client.send(request()).await.map_err(query_failed)?;
         let listing = |entries: Vec<KvEntry>| Listing {
             entries: entries.into(),
             is_last_page: true,
@@ -172,6 +179,7 @@ impl Listing {
         while self.entries.is_empty() && !self.is_last_page {
             let request = ApiRequest::get(&self.path)
                 .with("recurse", "")
+                .with("explain", "")
                 .with("at", self.index.to_string())
                 .page(VALUE_PAGE_ENTRIES, self.after.take());
             let response = history::read(client, request).await?;

@@ -317,11 +317,7 @@ mod tests {
             let entry = KvEntry {
                 key: "a\nb".to_owned(),
                 value: Some("A".repeat(*len)),
-                flags: 0,
-                lock_index: 0,
-                create_index: 1,
-                modify_index: 1,
-                session: String::new(),
+                ..KvEntry::default()
             };
             plan.push(Difference::Deleted(entry))
                 .expect("the plan should fit in memory");

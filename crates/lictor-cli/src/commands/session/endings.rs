@@ -1,0 +1,80 @@
+//! Fetches and formats the records of `GET /v1/session/ended`, which say why sessions ended.
+
+use lictor_client::{ApiRequest, Client};
+use serde_json::Value;
+
+use super::{SUMMARY_FIELDS, format_field};
+use crate::commands::kv::printable;
+
+/// Asks why a session has ended. Returns `None` if the server does not say, as Consul never does.
+pub(in crate::commands) async fn find_reason(client: &mut Client, id: &str) -> Option<String> {
+    let request = ApiRequest::get("session/ended").with("session", id);
+    let endings: Vec<Value> = client.fetch(request).await.ok()?;
+    endings.first().map(explain)
+}
+
+/// Explains an ending in one clause.
+pub(in crate::commands) fn explain(ending: &Value) -> String {
+    let (id, detail) = (format_field(ending, "ID"), format_field(ending, "Detail"));
+    match destroyer(ending) {
+        Some(destroyer) => format!("session {id} was destroyed by {destroyer}"),
+        None => format!("session {id} ended because {detail}"),
+    }
+}
+
+/// Returns one row for each field of an ending.
+pub(super) fn details(ending: &Value) -> Vec<[String; 2]> {
+    let names = SUMMARY_FIELDS
+        .into_iter()
+        .chain(["EndTime", "EndIndex", "Reason", "Detail"]);
+    let names = names.chain(ending.get("CheckOutput").map(|_| "CheckOutput"));
+    let mut rows: Vec<_> = names
+        .map(|name| [name.to_owned(), format_field(ending, name)])
+        .collect();
+    rows.extend(destroyer(ending).map(|destroyer| ["DestroyedBy".to_owned(), destroyer]));
+    rows.push(["Locks".to_owned(), locks(ending)]);
+    rows
+}
+
+pub(super) fn table(endings: &[Value]) -> Vec<Vec<String>> {
+    let row = |ending: &Value| {
+        let mut row = ["EndTime", "ID", "Name", "Node", "Reason"]
+            .map(|name| format_field(ending, name))
+            .to_vec();
+        let detail = match destroyer(ending) {
+            Some(destroyer) => format!("destroyed by {destroyer}"),
+            None => format_field(ending, "Detail"),
+        };
+        row.extend([locks(ending), detail]);
+        row
+    };
+    let header = ["EndTime", "ID", "Name", "Node", "Reason", "Locks", "Detail"].map(str::to_owned);
+    std::iter::once(header.to_vec())
+        .chain(endings.iter().map(row))
+        .collect()
+}
+
+/// Describes the client that destroyed the session, if the token may know it.
+fn destroyer(ending: &Value) -> Option<String> {
+    let client = ending.get("DestroyedBy")?;
+    let mut parts = vec![format_field(client, "Address")];
+    parts.extend(
+        client["AccessorID"]
+            .as_str()
+            .map(|accessor| format!("with token {accessor}")),
+    );
+    let description = client["Description"].as_str().filter(|text| !text.is_empty());
+    parts.extend(description.map(|text| format!("({})", printable(text))));
+    Some(parts.join(" "))
+}
+
+fn locks(ending: &Value) -> String {
+    let keys = ending["Locks"].as_array().into_iter().flatten();
+    let mut keys: Vec<_> = keys.filter_map(Value::as_str).map(printable).collect();
+    keys.extend((ending["LocksOmitted"] == true).then(|| "(some not shown)".into()));
+    if keys.is_empty() {
+        "-".to_owned()
+    } else {
+        keys.join(", ")
+    }
+}
