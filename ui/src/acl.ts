@@ -3,6 +3,7 @@ import { createContext } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { ApiError, FORBIDDEN_EVENT, parseJson, request, sleep, TOKEN_SELF_PATH } from "./api";
 import type { AclObject } from "./acl-objects";
+import { useHasLeader } from "./leader";
 
 /** `token` is set if the server resolved the token that the UI sends. */
 export type AclStatus = { isEnabled: boolean; token?: AclObject };
@@ -57,13 +58,17 @@ async function fetchAclStatus(signal: AbortSignal): Promise<AclStatus> {
 /** An operation to authorize, such as `["write", "key", "app/x"]`. */
 export type Operation = [access: "read" | "write", resource: string, name?: string];
 
-/** Returns whether the current token is allowed to perform each operation. All results are false until the server responds. */
+/**
+ * Returns whether the current token is allowed to perform each operation. All results are false until the server responds. The
+ * check needs a leader, so without one, operations that have not been checked count as allowed.
+ */
 export function usePermissions(...operations: Operation[]): boolean[] {
   const isEnabled = useContext(AclContext)?.isEnabled;
+  const hasLeader = useHasLeader();
   const body = JSON.stringify(operations.map(([Access, Resource, Segment = ""]) => ({ Resource, Access, Segment })));
   const [result, setResult] = useState<{ body: string; allowed: boolean[] }>();
   useEffect(() => {
-    if (!isEnabled) return;
+    if (!isEnabled || !hasLeader) return;
     const controller = new AbortController();
     const { signal } = controller;
     const report = (allowed: boolean[]) => signal.aborted || setResult({ body, allowed });
@@ -72,7 +77,7 @@ export function usePermissions(...operations: Operation[]): boolean[] {
       // If the check fails, offer every action. The server still enforces ACLs on the actual request.
       .catch(() => report(operations.map(() => true)));
     return () => controller.abort();
-  }, [isEnabled, body]);
+  }, [isEnabled, hasLeader, body]);
   if (isEnabled && result?.body === body) return result.allowed;
-  return operations.map(() => isEnabled === false);
+  return operations.map(() => isEnabled === false || !hasLeader);
 }

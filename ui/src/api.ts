@@ -1,5 +1,6 @@
 // HTTP client: requests, user-facing error messages, blocking queries and polling.
 import { useEffect, useState } from "preact/hooks";
+import { hasLeader, leaderChange } from "./leader";
 import { currentToken, getSettings } from "./settings";
 
 /** A failed request, with a message for the user. `status` is 0 if no response was received. */
@@ -13,11 +14,17 @@ export type ApiResponse = {
   status: number;
   /** The value of `X-Consul-Index`, or 0 if the header is missing or CORS hides it. */
   index: number;
+  /** Whether the server omitted entries that the token may not read. */
+  isFiltered: boolean;
+  /** The percent-encoded value of `?after` for the next page of a list, or null on the last page. */
+  next: string | null;
   text: string;
 };
 
 type Options = {
   method?: string;
+  /** Whether the request changes nothing, so that it can be repeated. The default is true if there is no `method`. */
+  isRead?: boolean;
   query?: Record<string, string | number | undefined>;
   body?: Uint8Array<ArrayBuffer> | string;
   signal?: AbortSignal;
@@ -54,20 +61,36 @@ export const FORBIDDEN_EVENT = "lictor-forbidden";
 
 /**
  * Sends a request to the current server. A 404 is returned, not thrown, because it is the normal response for a missing key.
+ *
+ * Without a leader, a read is sent with `?stale`. A read in flight is sent again when the cluster loses or regains its leader.
+ * Otherwise it would wait for a leader and fail, or stay a stale read for as long as it blocks.
  * @throws {ApiError} on a network error or any other error status
  */
 export async function request(path: string, options: Options = {}): Promise<ApiResponse> {
+  if (!(options.isRead ?? !options.method)) return send(path, options);
+  for (;;) {
+    const change = leaderChange();
+    const query = { ...options.query, stale: hasLeader() ? undefined : "" };
+    try {
+      return await send(path, { ...options, query, signal: anySignal(options.signal, change) });
+    } catch (error) {
+      if (!change.aborted || options.signal?.aborted) throw error;
+    }
+  }
+}
+
+async function send(path: string, options: Options): Promise<ApiResponse> {
   const headers: Record<string, string> = {};
   if (currentToken()) headers["X-Consul-Token"] = currentToken();
   const timeout = options.timeoutMs ? AbortSignal.timeout(options.timeoutMs) : undefined;
   let response: Response;
   let text: string;
   try {
-    response = await fetch(getSettings().server + path + queryString(options.query), {
+    response = await fetch(getSettings().server + withQuery(path, options.query), {
       method: options.method ?? "GET",
       body: options.body,
       headers,
-      signal: AbortSignal.any([options.signal, timeout].filter((signal) => signal !== undefined)),
+      signal: anySignal(options.signal, timeout),
       cache: "no-store",
       credentials: "same-origin",
     });
@@ -84,7 +107,12 @@ export async function request(path: string, options: Options = {}): Promise<ApiR
     latestIndex = index;
     indexListeners.forEach((listener) => listener(index));
   }
-  return { status: response.status, index, text };
+  const isFiltered = response.headers.get("X-Consul-Results-Filtered-By-ACLs") === "true";
+  return { status: response.status, index, isFiltered, next: response.headers.get("X-Lictor-Next"), text };
+}
+
+function anySignal(...signals: (AbortSignal | undefined)[]): AbortSignal {
+  return AbortSignal.any(signals.filter((signal) => signal !== undefined));
 }
 
 /**
@@ -100,9 +128,10 @@ export function parseJson<T>(response: ApiResponse): T {
   }
 }
 
-function queryString(query: Options["query"] = {}): string {
+function withQuery(path: string, query: Options["query"] = {}): string {
   const pairs = Object.entries(query).filter(([, value]) => value !== undefined);
-  return pairs.length ? "?" + pairs.map(([name, value]) => `${name}=${encodeURIComponent(value!)}`).join("&") : "";
+  if (pairs.length === 0) return path;
+  return path + (path.includes("?") ? "&" : "?") + pairs.map(([name, value]) => `${name}=${encodeURIComponent(value!)}`).join("&");
 }
 
 function describeNetworkError(): string {
@@ -118,7 +147,7 @@ function describeStatus(status: number, text: string): string {
   if (status === 401 || status === 403) {
     return `The server rejected the request: ${detail || "permission denied"}. Set an ACL token with the required permission in the connection settings.`;
   }
-  if (/no cluster leader/i.test(detail)) return "No cluster leader. Try again after a leader has been elected.";
+  if (/no cluster leader/i.test(detail)) return "The request had no effect, because the cluster has no leader. Try again after one has been elected.";
   if (status === 404) return detail || "The requested resource was not found (HTTP 404).";
   if (status === 501) return "This server does not support the request (HTTP 501).";
   return detail ? `Request failed: ${detail}` : `Request failed with HTTP status ${status}.`;
@@ -210,6 +239,7 @@ export type WatchResult<T> = {
   /** Undefined until the first response. */
   data?: T;
   index: number;
+  isFiltered?: boolean;
   error?: string;
 };
 
@@ -225,7 +255,7 @@ export function useWatch<T>(path: string | null, query: string, parse: (response
     const controller = new AbortController();
     const onResponse = (response: ApiResponse) => {
       try {
-        setResult({ data: parse(response), index: response.index, watchKey });
+        setResult({ data: parse(response), index: response.index, isFiltered: response.isFiltered, watchKey });
       } catch (error) {
         setResult((old) => ({ ...(old.watchKey === watchKey ? old : { index: 0, watchKey }), error: errorMessage(error) }));
       }
@@ -238,7 +268,7 @@ export function useWatch<T>(path: string | null, query: string, parse: (response
 }
 
 /** Calls `poll` periodically while the tab is visible, and returns the error message if the last call failed. */
-export function usePoll(poll: (signal: AbortSignal) => Promise<void>, intervalMs: number, deps: unknown[]): string | undefined {
+export function usePoll(poll: (signal: AbortSignal) => Promise<unknown>, intervalMs: number, deps: unknown[]): string | undefined {
   const [error, setError] = useState<string>();
   useEffect(() => {
     const controller = new AbortController();

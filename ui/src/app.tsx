@@ -8,10 +8,11 @@ import { Dialog, Toast } from "./components/dialog";
 import { EmptyState, Notice } from "./components/primitives";
 import { Icon, type IconName, Logo } from "./components/icons";
 import { parseConsulLink } from "./consul-links";
+import { useHasLeader } from "./leader";
 import { navigate, useRoute, viewUrl } from "./router";
 import { currentToken, type Theme, updateSettings, useSettings } from "./settings";
 import { AclView } from "./views/acls";
-import { ConnectionDialog, LoginBar } from "./views/connection-settings";
+import { ConnectionDialog, LoginBar, LogoutButton } from "./views/connection-settings";
 import { ClusterView } from "./views/cluster";
 import { KeysView } from "./views/keys";
 import { LocksView } from "./views/locks";
@@ -51,6 +52,7 @@ export function App(): JSX.Element {
           {views.map((item) => <a href={viewUrl(item.view)} aria-current={item.view === view ? "page" : undefined}>{item.name}</a>)}
         </nav>
         <ConnectionStatus key={connectionKey} onConnect={() => setConnectionOpen(true)} onAgentReadDenied={() => setAgentReadDeniedFor(connectionKey)} />
+        {Object.keys(settings.tokens).length > 0 && <LogoutButton />}
         <ThemeToggle theme={settings.theme} />
         <button type="button" class="quiet" aria-label="Keyboard shortcuts" title="Keyboard shortcuts (?)" onClick={() => setHelpOpen(true)}>?</button>
       </header>
@@ -97,19 +99,20 @@ function NotFound(): JSX.Element {
 type AgentSelf = { Config: { NodeName: string; Datacenter: string } };
 
 const STATUS_POLL_MS = 2000;
+const NO_LEADER = "No cluster leader. The data shown may be stale, and changes cannot be saved until a leader is elected.";
 
 /** Shows whether the server is reachable, has a leader and reports all servers as healthy, its name, and the highest index seen. */
 function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => void; onAgentReadDenied: () => void }): JSX.Element {
   const [agent, setAgent] = useState<AgentSelf>();
-  const [hasLeader, setHasLeader] = useState(true);
+  const hasLeader = useHasLeader();
   const [health, setHealth] = useState<Health | null>(null);
   /** The agent's name is needed only once, and a denied request is not repeated. */
   const shouldFetch = useRef({ agent: true, health: true }).current;
   const index = useLatestIndex();
   const { server } = useSettings();
-  const error = usePoll(async (signal) => {
-    const leader = await fetchLeader(signal);
-    setHasLeader(leader !== "");
+  // The leader has its own poll, because a request for the health hangs if the leader has just failed.
+  const leaderError = usePoll(fetchLeader, STATUS_POLL_MS, []);
+  const healthError = usePoll(async (signal) => {
     if (shouldFetch.agent) {
       try {
         setAgent(parseJson<AgentSelf>(await request("/v1/agent/self", { signal, timeoutMs: STATUS_TIMEOUT_MS })));
@@ -120,14 +123,14 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
         if (!shouldFetch.agent) onAgentReadDenied();
       }
     }
-    if (leader && shouldFetch.health) {
+    if (hasLeader && shouldFetch.health) {
       const latest = await fetchHealth(signal);
       shouldFetch.health = latest !== null;
       setHealth(latest);
     }
-  }, STATUS_POLL_MS, []);
+  }, STATUS_POLL_MS, [hasLeader]);
   const unhealthy = health?.Servers.filter(({ Healthy }) => !Healthy).map(({ Name }) => Name) ?? [];
-  const failure = error ?? (hasLeader ? undefined : "No cluster leader.");
+  const failure = leaderError ?? (hasLeader ? healthError : NO_LEADER);
   const warning = unhealthy.length > 0 && `Unhealthy ${unhealthy.length === 1 ? "server" : "servers"}: ${unhealthy.join(", ")}.`;
   const [tone, label] = failure ? (["bad", "error"] as const) : warning ? (["warn", "degraded"] as const) : (["good", "OK"] as const);
   return (
@@ -181,7 +184,7 @@ function useHotkeys(onHelp: () => void): void {
 
 const SHORTCUTS: [string, string][] = [
   ["1 2 3 4 5", "Go to Key/Value, Locks, Services, Cluster or ACLs"],
-  ["/", "Filter the list, or go to a key"],
+  ["/", "Search the list, or go to a key"],
   ["↑ ↓ or k j", "Select the previous or next row"],
   ["Enter or →", "Open the selected row"],
   ["← or Backspace", "Go to the parent prefix"],

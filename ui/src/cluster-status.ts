@@ -1,18 +1,29 @@
 // Client for the leader and the health of the servers.
 import { ApiError, parseJson, request } from "./api";
+import { setHasLeader } from "./leader";
 
 export type Server = {
   ID: string; Name: string; Address: string; SerfStatus: string; Leader: boolean; LastContact: string; LastTerm: number;
   LastIndex: number; Healthy: boolean; Voter: boolean; StableSince: string;
 };
 export type Health = { Healthy: boolean; FailureTolerance: number; Servers: Server[] };
+/** A server in the Raft configuration. Consul and older servers do not report `Alive`. */
+export type Peer = { Node: string; Address: string; Voter: boolean; Alive?: boolean };
 
 /** The timeout of a request for status. It exceeds the 7 seconds for which a server waits for a leader. */
 export const STATUS_TIMEOUT_MS = 10_000;
 
-/** Returns the address of the leader, or an empty string if there is none. */
+/** Returns the address of the leader, or an empty string if there is none. Also updates `hasLeader`. */
 export async function fetchLeader(signal: AbortSignal): Promise<string> {
-  return parseJson<string>(await request("/v1/status/leader", { signal, timeoutMs: STATUS_TIMEOUT_MS }));
+  const leader = parseJson<string>(await request("/v1/status/leader", { signal, timeoutMs: STATUS_TIMEOUT_MS }));
+  setHasLeader(leader !== "");
+  return leader;
+}
+
+/** Returns the servers of the Raft configuration. Unlike their health, it can be read without a leader. */
+export async function fetchPeers(signal: AbortSignal): Promise<Peer[]> {
+  const response = await request("/v1/operator/raft/configuration", { query: { explain: "" }, signal, timeoutMs: STATUS_TIMEOUT_MS });
+  return parseJson<{ Servers: Peer[] }>(response).Servers.sort((a, b) => a.Node.localeCompare(b.Node));
 }
 
 /**

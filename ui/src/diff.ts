@@ -1,8 +1,6 @@
 // Line-based diffs with a bounded running time and output.
 import { diffArrays } from "diff";
 
-export type DiffLines = { text: string; differs: boolean }[];
-
 /** One line of a unified diff. An `omitted` line says how many lines it stands for. */
 export type UnifiedLine = { kind: "same" | "removed" | "added" | "omitted"; text: string };
 
@@ -17,14 +15,6 @@ const LINE_CHARS_MAX = 2000;
 
 function blocks(left: string[], right: string[]): { value: string[]; added?: boolean; removed?: boolean }[] {
   return diffArrays(left, right, SEARCH_LIMITS) ?? [{ value: left, removed: true }, { value: right, added: true }];
-}
-
-/** Returns the lines of both texts, marking those that only one of them has. */
-export function diff(left: string, right: string): [DiffLines, DiffLines] {
-  const all = blocks(left.split("\n"), right.split("\n"));
-  const side = (other: "added" | "removed") =>
-    all.flatMap((block) => (block[other] ? [] : block.value.map((text) => ({ text, differs: Boolean(block.added || block.removed) }))));
-  return [side("added"), side("removed")];
 }
 
 /** Returns the changes from `before` to `after` with their context. Any omitted text is marked. */

@@ -2,6 +2,7 @@
 // blocking queries cannot detect it. The UI polls instead, for the visible rows only.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { parseJson, request, sleep, untilVisible } from "./api";
+import { useHasLeader } from "./leader";
 
 /** The session IDs, keys and fair lock names to poll for. */
 export type Targets = { sessions: string[]; keys: string[]; fairLocks: string[] };
@@ -25,15 +26,17 @@ const NAMES_MAX = 128;
 const QUERY_LENGTH_MAX = 4000;
 
 /**
- * Polls for the deadlines of `targets`, early if the targets or `changes` change. Returns undefined while loading or after
- * an error, and null if the server lacks the endpoint (as Consul does).
+ * Polls for the deadlines of `targets`, early if the targets or `changes` change. Returns undefined while loading, after
+ * an error or without a leader, and null if the server lacks the endpoint (as Consul does).
  */
 export function useDeadlines(targets: Targets, changes: unknown[]): Deadlines | null | undefined {
   const [deadlines, setDeadlines] = useState<Deadlines | null>();
   const latestTargets = useRef(targets);
   latestTargets.current = targets;
   const wakeUp = useRef(new AbortController());
+  const hasLeader = useHasLeader();
   useEffect(() => {
+    if (!hasLeader) return setDeadlines(undefined);
     const controller = new AbortController();
     const { signal } = controller;
     void (async () => {
@@ -51,7 +54,7 @@ export function useDeadlines(targets: Targets, changes: unknown[]): Deadlines | 
       }
     })();
     return () => controller.abort();
-  }, []);
+  }, [hasLeader]);
   useEffect(() => wakeUp.current.abort(), [buildQueries(targets).join(), ...changes]);
   return deadlines;
 }

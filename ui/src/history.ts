@@ -8,6 +8,7 @@ const POLL_MS = 2000;
 export type HistoryList = {
   /** Undefined while loading, and null if no retention rule covers the key or prefix. */
   items?: Entry[] | null;
+  isFiltered: boolean;
   error?: string;
   /** Loads another page. Undefined if the list is complete. */
   showMore?: () => void;
@@ -20,18 +21,21 @@ export type HistoryList = {
 export function useHistoryList(name: string, kind: "history" | "deleted", pageSize: number, trigger?: number): HistoryList {
   const [limit, setLimit] = useState(pageSize);
   const [items, setItems] = useState<Entry[] | null>();
+  const [isFiltered, setFiltered] = useState(false);
   const error = usePoll(async (signal) => {
     try {
       // The additional entry shows whether the list continues.
       const query = { [kind]: "", novalue: kind === "history" ? "" : undefined, limit: limit + 1 };
-      setItems(parseEntries(await request(keyPath(name), { query, signal })));
+      const response = await request(keyPath(name), { query, signal });
+      setItems(parseEntries(response));
+      setFiltered(response.isFiltered);
     } catch (error) {
       if (!(error instanceof ApiError && error.status === 400 && /retention rule/i.test(error.message))) throw error;
       setItems(null);
     }
   }, POLL_MS, [name, limit, trigger]);
   const showMore = items && items.length > limit ? () => setLimit(limit + pageSize) : undefined;
-  return { items: items && items.slice(0, limit), error, showMore };
+  return { items: items && items.slice(0, limit), isFiltered, error, showMore };
 }
 
 /**

@@ -1,5 +1,6 @@
 // Client for the KV API.
 import { ApiError, type ApiResponse, parseJson, request } from "./api";
+import { hasLeader } from "./leader";
 import { fromBase64, toBase64 } from "./value-encoding";
 
 export type Entry = {
@@ -13,6 +14,10 @@ export type Entry = {
   modifyIndex: number;
   /** The time and token of the last write, if the server records them. */
   modified?: string;
+  /** The key's TTL, such as `1m0s`. Only `readEntry` and other reads with `?explain` report it. */
+  ttl?: string;
+  /** Whether this is an earlier version that had a TTL. The history does not record its length. */
+  hadTtl?: boolean;
   /** Whether this is a deletion in a key's history. A deletion has an empty value. */
   isDeleted?: boolean;
 };
@@ -21,6 +26,8 @@ type KvPair = {
   Key: string;
   Value?: string | null;
   Flags?: string;
+  TTL?: string;
+  HadTTL?: boolean;
   Deleted?: boolean;
   Session?: string;
   LockIndex: number;
@@ -39,6 +46,8 @@ function toEntry(pair: KvPair): Entry {
     key: pair.Key,
     value: fromBase64(pair.Value ?? ""),
     flags: pair.Flags ?? "0",
+    ttl: pair.TTL,
+    hadTtl: pair.HadTTL,
     isDeleted: pair.Deleted,
     session: pair.Session || null,
     lockIndex: pair.LockIndex,
@@ -84,8 +93,9 @@ type Operation = { Verb: string; Key: string; Value?: string; Flags?: string; In
  */
 async function transact(operations: Operation[], signal?: AbortSignal): Promise<(Entry | null)[] | null> {
   const body = JSON.stringify(operations.map((KV) => ({ KV }))).replace(/"Flags":"(\d+)"/g, '"Flags":$1');
+  const isRead = operations.every(({ Verb }) => Verb === "get-or-empty");
   try {
-    const response = await request("/v1/txn", { method: "PUT", body, signal });
+    const response = await request("/v1/txn", { method: "PUT", isRead, body, signal });
     const text = response.text.replace(FLAGS_PATTERN, '"Flags":"$1"');
     const results = parseJson<{ Results: { KV: KvPair }[] | null }>({ ...response, text }).Results ?? [];
     return results.map(({ KV }) => (KV.ModifyIndex ? toEntry(KV) : null));
@@ -103,7 +113,8 @@ export async function readMany(keys: string[], signal: AbortSignal): Promise<(En
   const result: (Entry | null)[] = [];
   for (let offset = 0; offset < keys.length; offset += BATCH_SIZE) {
     const batch = keys.slice(offset, offset + BATCH_SIZE);
-    const entries = await transact(batch.map((Key) => ({ Verb: "get-or-empty", Key })), signal).catch(() => null);
+    // If ACLs are enabled, even a stale transaction waits for a leader.
+    const entries = hasLeader() ? await transact(batch.map((Key) => ({ Verb: "get-or-empty", Key })), signal).catch(() => null) : null;
     result.push(...(entries ?? (await readEach(batch, signal))));
   }
   return result;
@@ -112,8 +123,8 @@ export async function readMany(keys: string[], signal: AbortSignal): Promise<(En
 /** The fallback for a failed batch, for example if the token may not read one of the keys or `/v1/txn` is blocked. */
 async function readEach(keys: string[], signal: AbortSignal): Promise<(Entry | null)[]> {
   const result: (Entry | null)[] = [];
-  for (const key of keys.filter(isPathSafe)) {
-    result.push(await request(keyPath(key), { signal }).then(parseEntry).catch(() => null));
+  for (const key of keys) {
+    result.push(isPathSafe(key) ? await request(keyPath(key), { signal }).then(parseEntry).catch(() => null) : null);
   }
   return result;
 }
@@ -124,13 +135,18 @@ export async function readEntry(key: string, signal?: AbortSignal): Promise<Entr
   return (await transact([{ Verb: "get-or-empty", Key: key }], signal))?.[0] ?? null;
 }
 
-/** Writes a key with check-and-set. A `cas` of 0 requires that the key does not exist. Returns false on a mismatch. */
-export async function write(key: string, value: Uint8Array, flags: string, cas: number): Promise<boolean> {
+/**
+ * Writes a key with check-and-set, and keeps its TTL. A `cas` of 0 requires that the key does not exist, and creates it with
+ * `newKeyTtl`. Returns false on a mismatch.
+ */
+export async function write(key: string, value: Uint8Array, flags: string, cas: number, newKeyTtl?: string): Promise<boolean> {
   if (!isPathSafe(key)) {
     const Value = toBase64(value);
     return (await transact([{ Verb: "cas", Key: key, Value, Flags: flags, Index: cas }])) !== null;
   }
-  const query = { cas, flags: flags === "0" ? undefined : flags };
+  // A write without `ttl` makes the key permanent. The TTL is read now, because it can change without changing the index.
+  const ttl = cas === 0 ? newKeyTtl : (await readEntry(key))?.ttl;
+  const query = { cas, ttl, flags: flags === "0" ? undefined : flags };
   const body = new Uint8Array(value);
   return isTrue(await request(keyPath(key), { method: "PUT", query, body }));
 }

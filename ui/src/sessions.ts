@@ -20,8 +20,42 @@ function parseSessions(response: ApiResponse): Session[] {
   return parseJson<Session[]>(response);
 }
 
+/** Parses a list from one of Lictor's own endpoints. Returns null if the server does not have it (Consul does not). */
+function parseExtension<T>(response: ApiResponse): T[] | null {
+  return response.status === 404 ? null : parseJson<T[]>(response);
+}
+
 export function useSessions(): WatchResult<Session[]> {
   return useWatch("/v1/session/list", "", parseSessions);
+}
+
+/** The record of why a session ended. */
+export type SessionEnding = Pick<Session, "ID" | "Name" | "Node" | "TTL" | "Behavior" | "LockDelay"> & {
+  EndIndex: number;
+  EndTime: string | null;
+  /** A keyword, such as `expired`. */
+  Reason: string;
+  /** The reason as a clause, such as "check web became critical". */
+  Detail: string;
+  /** The keys that the session held. The list is incomplete if `LocksOmitted` is set. */
+  Locks: string[];
+  LocksOmitted: boolean;
+  CheckID?: string;
+  CheckOutput?: string;
+  DestroyedBy?: { Address: string; AccessorID?: string; Description?: string };
+};
+
+/** Watches the recent endings, newest first, while `isEnabled`. `data` is null if the server does not record them. */
+export function useSessionEndings(isEnabled: boolean): WatchResult<SessionEnding[] | null> {
+  return useWatch(isEnabled ? "/v1/session/ended" : null, "", parseExtension<SessionEnding>);
+}
+
+/** Returns the ending that started the lock-delay of `lock`. Several sessions can end at one index, for example with their node. */
+export function findDelayCause(lock: Lock, endings: SessionEnding[]): SessionEnding | undefined {
+  if (lock.Session) return undefined;
+  const candidates = endings.filter(({ EndIndex }) => EndIndex === lock.ModifyIndex);
+  const incomplete = candidates.filter(({ LocksOmitted }) => LocksOmitted);
+  return candidates.find(({ Locks }) => Locks.includes(lock.Key)) ?? (incomplete.length === 1 ? incomplete[0] : undefined);
 }
 
 /** A key that is locked or in its lock-delay. `Session` is empty during a lock-delay. */
@@ -30,31 +64,29 @@ export type Lock = {
   Session: string;
   LockDelay: number;
   LockIndex: number;
+  /** During a lock-delay, the index at which it started. */
   ModifyIndex: number;
+  FencingToken?: number;
   /** The IDs of the sessions that wait for the lock, in queue order. */
   Waiting?: string[];
 };
 
-/** Returns null if the server does not have this endpoint (Consul does not). */
-function parseLocks(response: ApiResponse): Lock[] | null {
-  return response.status === 404 ? null : parseJson<Lock[]>(response);
-}
-
 /** Watches all keys that are locked or in their lock-delay. `data` is null if the server cannot list them. */
 export function useLocks(): WatchResult<Lock[] | null> {
-  return useWatch("/v1/locks", "", parseLocks);
+  return useWatch("/v1/locks", "", parseExtension<Lock>);
 }
 
 /** The holder of a fair lock, or one of its waiters. */
-export type FairLockEntry = { Name: string; Index: number; Value: string | null; TTL: number; Holds: boolean };
-
-function parseFairLocks(response: ApiResponse): FairLockEntry[] | null {
-  return response.status === 404 ? null : parseJson<FairLockEntry[]>(response);
-}
+export type FairLockEntry = { Name: string; Index: number; Value: string | null; TTL: number; Holds: boolean; FencingToken?: number };
 
 /** Watches the holders and waiters of all fair locks. `data` is null if the server does not support fair locks. */
 export function useFairLocks(): WatchResult<FairLockEntry[] | null> {
-  return useWatch("/v1/fair-locks", "", parseFairLocks);
+  return useWatch("/v1/fair-locks", "", parseExtension<FairLockEntry>);
+}
+
+/** Returns the name of a session, or the start of its ID if it is unnamed. */
+export function displayName({ ID, Name }: Pick<Session, "ID" | "Name">): string {
+  return Name || ID.slice(0, 8);
 }
 
 /** Returns the name of a session, or the start of its ID if the session is unnamed or unknown. */

@@ -58,6 +58,11 @@ export function connect(server: string, secret: string): void {
   updateSettings({ server, tokens: secret ? { ...others, [server]: secret } : others });
 }
 
+// The Back button can restore a page from memory, with tokens that a later page in this tab has removed.
+addEventListener("pageshow", ({ persisted }) => {
+  if (persisted && (sessionStorage.getItem(STORAGE_KEY) ?? "{}") !== JSON.stringify(settings.tokens)) location.reload();
+});
+
 export function useSettings(): Settings {
   const [, rerender] = useState({});
   useEffect(() => {

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { mkdirSync } from "node:fs";
 import { after, before, beforeEach, test } from "node:test";
-import { accessibilityViolations } from "./accessibility.mjs";
+import { accessibilityViolations, appearanceProblems } from "./accessibility.mjs";
 import { freshPage, launch, waitUntil } from "./browser.mjs";
 import { Server } from "./server.mjs";
 
@@ -133,10 +133,83 @@ test("policies, roles and tokens can be created, edited and deleted", async () =
 
   await page.goto(viewUrl("access", { kind: "token", id: created.AccessorID }));
   await button("Delete").click();
+  await page.getByRole("dialog").waitFor();
+  assert.deepEqual(await appearanceProblems(page, "dialog-delete-token"), []);
   await page.getByRole("dialog").getByRole("button", { name: "Delete" }).click();
   await waitUntil(async () => !(await canWrite(created.SecretID)));
   await link("developer token").waitFor({ state: "detached" });
   assert.deepEqual(errors, []);
+});
+
+test("every empty list says when ACLs may be the reason", async () => {
+  await server.request("PUT", "/v1/kv-retention/hidden/", '{"MaxAge":"1h"}');
+  await server.put("hidden/lock", "", `?acquire=${await server.session({})}`);
+  await server.put("hidden/gone", "");
+  await server.request("DELETE", "/v1/kv/hidden/gone");
+  await server.request("PUT", `/v1/session/destroy/${await server.session({})}`);
+  await server.request("POST", "/mod/v2/lock/hidden?ttl=600");
+  const lists = [
+    ["keys", { in: "hidden/" }],
+    ["locks", {}], ["locks", { kind: "fair" }], ["locks", { kind: "sessions" }], ["locks", { kind: "ended" }],
+    ["services", {}], ["services", { kind: "nodes" }], ["services", { service: "consul" }], ["services", { node: "acl-server" }],
+  ];
+  const expectInAllLists = async (text) => {
+    for (const [view, query] of lists) {
+      await page.goto(viewUrl(view, query));
+      await page.locator(query.service || query.node ? ".side-pane" : ".list").getByText(text).waitFor();
+    }
+  };
+
+  await expectInAllLists("ACLs may be hiding entries, because you are not logged in.");
+  await page.goto(viewUrl("keys", { in: "hidden/", deleted: "1" }));
+  await waitForText("ACLs may be hiding a rule");
+  await logIn(await createToken("partial", 'key_prefix "hidden/" { policy = "read" } key "hidden/lock" { policy = "deny" } key "hidden/gone" { policy = "deny" }'));
+  await waitForText("ACLs are hiding entries that your token may not read.");
+  await expectInAllLists("ACLs are hiding entries that your token may not read.");
+
+  await page.goto(viewUrl("keys", { in: "hidden/nothing/" }));
+  await waitForText("A prefix exists only while at least one key starts with it.");
+  assert.equal(await page.getByText("hiding entries").count(), 0);
+});
+
+test("logging out removes the token, the data that was read with it, and unsaved edits", async () => {
+  await server.put("logout/key", "classified");
+  await page.goto(viewUrl("keys", { key: "logout/key" }));
+  await logIn(MANAGEMENT_TOKEN);
+  await button("Edit").click();
+  await field("Value").fill("classified draft");
+  assert.deepEqual(await appearanceProblems(page, "logged-in"), []);
+
+  await button("Log out").click();
+  await waitForText("Your unsaved changes to 1 key will be discarded.");
+  assert.deepEqual(await appearanceProblems(page, "dialog-log-out"), []);
+  await button("Discard and log out").click();
+
+  await waitForText("ACLs are enabled. Log in with a token.");
+  assert.doesNotMatch(await page.content(), /classified/);
+  assert.doesNotMatch(await page.evaluate("JSON.stringify([localStorage, sessionStorage])"), /c0ffee00/);
+  assert.equal(await button("Log out").count(), 0);
+  await logIn(MANAGEMENT_TOKEN);
+  await button("Edit").click();
+  assert.equal(await field("Value").inputValue(), "classified");
+
+  await button("Log out").click();
+  await waitForText("ACLs are enabled. Log in with a token.");
+  await page.reload();
+  await waitForText("ACLs are enabled. Log in with a token.");
+  assert.deepEqual(errors, []);
+});
+
+test("a page that the browser restores from memory after a logout does not keep the token", async () => {
+  await page.goto(viewUrl("keys"));
+  await logIn(MANAGEMENT_TOKEN);
+  await button("Log out").waitFor();
+
+  // Chromium has no back-forward cache under Playwright, so simulate the logout on a later page and the return.
+  await page.evaluate('sessionStorage.setItem("lictor", "{}"); void setTimeout(() => dispatchEvent(new PageTransitionEvent("pageshow", { persisted: true })))');
+
+  await waitForText("ACLs are enabled. Log in with a token.");
+  assert.equal(await button("Log out").count(), 0);
 });
 
 const VIEWS = {

@@ -38,8 +38,8 @@ export class Server {
   }
 
   /** Starts one server for each name, and waits until they have formed a cluster. */
-  static async startCluster(names, flags = []) {
-    const servers = await Promise.all(names.map(async (name) => new Server(name, await reservePorts(3))));
+  static async startCluster(names, flags = [], token = "") {
+    const servers = await Promise.all(names.map(async (name) => new Server(name, await reservePorts(3), token)));
     for (const server of servers) server.directory = await mkdtemp(join(tmpdir(), "lictor-ui-"));
     const common = ["-server", `-bootstrap-expect=${names.length}`, ...servers.map(({ joinFlag }) => joinFlag), ...flags];
     await Server.#startAll(servers, ({ directory }) => [`-data-dir=${directory}`, ...common]);
@@ -54,10 +54,16 @@ export class Server {
     return agent;
   }
 
+  /** Starts those of `servers` that have crashed again, with their data, and waits until they are ready. */
+  static async restart(servers) {
+    await Server.#startAll(servers.filter(({ child }) => hasExited(child)), ({ flags }) => flags);
+  }
+
   static async #startAll(servers, flagsOf) {
     try {
       for (const server of servers) {
-        server.child = spawn(BINARY, [...server.args, ...flagsOf(server)], { stdio: ["ignore", "ignore", "inherit"] });
+        server.flags = flagsOf(server);
+        server.child = spawn(BINARY, [...server.args, ...server.flags], { stdio: ["ignore", "ignore", "inherit"] });
       }
       for (const server of servers) await server.#waitUntilReady();
     } catch (error) {

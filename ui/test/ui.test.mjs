@@ -5,7 +5,7 @@ import { after, before, beforeEach, test } from "node:test";
 import { freshPage, launch, waitUntil } from "./browser.mjs";
 import { Server } from "./server.mjs";
 import { loadSampleData } from "./sample-data.mjs";
-import { accessibilityViolations } from "./accessibility.mjs";
+import { accessibilityViolations, appearanceProblems } from "./accessibility.mjs";
 
 const SCREENSHOT_DIR = process.env.LICTOR_SHOTS;
 let browser, server, page, errors, requests;
@@ -63,8 +63,8 @@ test("a key can be created, edited and deleted", async () => {
   assert.equal(await server.value("crud/nested/key"), null);
 });
 
-for (const [choice, expected] of [["Save my version", "mine"], ["Use server version", "theirs"]]) {
-  test(`an edit conflict shows both versions and can be resolved: ${choice}`, async () => {
+for (const [choice, expected] of [["Overwrite…", "mine"], ["Use server version", "theirs"]]) {
+  test(`an edit conflict shows the other writer's change and can be resolved: ${choice}`, async () => {
     await server.put("conflict", "before");
     await page.goto(viewUrl("keys", { key: "conflict" }));
     await button("Edit").click();
@@ -73,11 +73,15 @@ for (const [choice, expected] of [["Save my version", "mine"], ["Use server vers
     await server.put("conflict", "theirs");
 
     const conflict = page.getByRole("alert", { name: "Conflict" });
-    await conflict.getByText("theirs", { exact: false }).first().waitFor();
-    await conflict.getByText("mine", { exact: false }).first().waitFor();
+    await conflict.locator("del", { hasText: "before" }).waitFor();
+    await conflict.locator("ins", { hasText: "theirs" }).waitFor();
     assert.equal(await button("Save").isDisabled(), true);
     assert.equal(await valueField().inputValue(), "mine");
     await conflict.getByRole("button", { name: choice }).click();
+    if (expected === "mine") {
+      await dialog().locator("ins", { hasText: "mine" }).waitFor();
+      await dialog().getByRole("button", { name: "Overwrite" }).click();
+    }
     await button("Edit").waitFor();
     await waitForText(expected, pane());
     assert.equal(String(await server.value("conflict")), expected);
@@ -98,11 +102,11 @@ test("a draft survives navigation, and editing can continue after a conflict", a
   await page.goBack();
   const conflict = page.getByRole("alert", { name: "Conflict" });
   await waitForText("was deleted", conflict);
-  await conflict.getByRole("button", { name: "Continue editing" }).click();
   assert.equal(await valueField().inputValue(), "mine");
-  await button("Save").click();
+  await valueField().fill("mine, continued");
+  await button("Recreate key").click();
   await button("Edit").waitFor();
-  assert.equal(String(await server.value("drafts/one")), "mine");
+  assert.equal(String(await server.value("drafts/one")), "mine, continued");
 });
 
 test("creating a key does not overwrite an existing key", async () => {
@@ -181,7 +185,7 @@ test("the Locks view shows new locks and can invalidate their session", async ()
   await waitForText("600s (minimum lifetime without renewal)", pane());
   await button("Invalidate session").click();
   await dialog().getByRole("button", { name: "Invalidate session" }).click();
-  await waitForText("Session not found", pane());
+  await waitForText("This session ended because a client destroyed the session.", pane());
 });
 
 test("the Locks view shows the number of waiters", async () => {
@@ -426,6 +430,39 @@ test("a long key list is virtualized and its last key is reachable", async () =>
   await page.getByRole("row", { name: "02999" }).getByText("x").waitFor();
 });
 
+test("search finds keys at all levels below the prefix, in any case, and follows changes", async () => {
+  for (const key of ["find/a/b/c/Needle", "find/a/needles/x", "find/needle", "find/a/hay", "find/a/[*]Ü", "outside/needle"]) await server.put(key, `value of ${key}`);
+  const waitForRows = (...names) => waitUntil(async () => String(await page.locator(".row-group .col-key a").allTextContents()) === String(names));
+  await page.goto(viewUrl("keys", { in: "find/" }));
+
+  await page.getByRole("searchbox").fill("neeDle");
+
+  await waitForRows("needle", "a/b/c/Needle", "a/needles/x");
+  await waitForText("3 matches");
+  await server.put("find/z/needle", "");
+  await waitForRows("needle", "a/b/c/Needle", "a/needles/x", "z/needle");
+  await page.getByRole("link", { name: "a/b/c/Needle" }).click();
+  await waitForText("value of find/a/b/c/Needle", pane());
+  assert.deepEqual(await appearanceProblems(page, "search"), []);
+  await page.getByRole("searchbox").fill("[*]ü");
+  await waitForRows("a/[*]Ü");
+  await page.getByRole("searchbox").fill("find");
+  await waitForText("No keys match the search");
+});
+
+test("search reads further pages, and says when it has stopped at its limit", async () => {
+  const importKeys = (keys) => server.request("PUT", "/v1/kv/paged/?import", JSON.stringify(keys.map((key) => ({ key }))));
+  await importKeys([...Array.from({ length: 1001 }, (_, i) => `a b/${i}`), "z/paged"]);
+  await page.goto(viewUrl("keys", { in: "paged/" }));
+
+  // The server also matches the prefix, so its first page has no key that the UI accepts.
+  await page.getByRole("searchbox").fill("paged");
+  await page.getByRole("link", { name: "z/paged" }).waitFor();
+
+  await page.getByRole("searchbox").fill("b/");
+  await waitForText("The first 1,001 matches");
+});
+
 test("the UI can connect to another server only if CORS allows it", async () => {
   let other, withoutCors;
   try {
@@ -513,6 +550,42 @@ test("the health of a service includes the checks of its node", async () => {
   await waitForText("1 check passing", row("consul"));
   if (SCREENSHOT_DIR) await page.screenshot({ path: `${SCREENSHOT_DIR}/dead-node.png` });
   await server.request("PUT", "/v1/catalog/deregister", JSON.stringify({ Node: "remote" }));
+});
+
+test("critical and warning checks are counted separately", async () => {
+  const Checks = ["critical", "warning", "warning", "passing"].map((Status, i) => ({ CheckID: `c${i}`, Name: `c${i}`, ServiceID: "mixed", Status }));
+  await server.request("PUT", "/v1/catalog/register", JSON.stringify({ Node: "mixed", Address: "10.0.0.8", Service: { Service: "mixed" }, Checks }));
+  const chips = async (within) => (await within.locator(".chip").first().waitFor(), within.locator(".chip").allTextContents());
+  const health = page.getByRole("row", { name: "mixed" }).locator(".col-health");
+  const expected = ["1 of 4 critical", "2 warning"];
+
+  await page.goto(viewUrl("services", { service: "mixed" }));
+  assert.deepEqual([await chips(health), await chips(pane().locator("h2"))], [expected, expected]);
+  await page.goto(viewUrl("services", { kind: "nodes" }));
+  assert.deepEqual(await chips(health), expected);
+
+  assert.deepEqual(await appearanceProblems(page, "mixed-health"), []);
+  await server.request("PUT", "/v1/catalog/deregister", JSON.stringify({ Node: "mixed" }));
+});
+
+test("every dialog passes the accessibility checks in light, dark and narrow modes", async () => {
+  const session = await server.session({ Name: "dialogs" });
+  await server.put("dialogs/key", "1", `?acquire=${session}`);
+  const problems = [];
+  for (const [url, names] of [
+    [viewUrl("keys", { key: "dialogs/key" }), [/^Connection/, /^Keyboard shortcuts/, /^Delete prefix/, /^Delete$/, /^Invalidate session/]],
+    [viewUrl("locks", { session }), [/^Invalidate session/]],
+  ]) {
+    await page.goto(url);
+    for (const name of names) {
+      await page.getByRole("button", { name }).click();
+      await dialog().waitFor();
+      problems.push(...(await appearanceProblems(page, `dialog-${name.source.replace(/\W/g, "")}`)));
+      await page.keyboard.press("Escape");
+      await dialog().waitFor({ state: "detached" });
+    }
+  }
+  assert.deepEqual(problems, []);
 });
 
 const VIEWS = {

@@ -12,7 +12,7 @@ async function load(name, type = "ts") {
 
 const { fromHex, valueKind, formatSize, toHex, toText } = await load("value-encoding");
 const { formatJson } = await load("json-format");
-const { diff, unifiedDiff } = await load("diff");
+const { unifiedDiff } = await load("diff");
 const { parseLinks, formatLinks } = await load("acl-objects");
 const { parseConsulLink } = await load("consul-links");
 const { formatDuration } = await load("components/countdown", "tsx");
@@ -45,13 +45,6 @@ test("JSON formatting preserves every literal", () => {
   const formatted = formatJson(text);
   assert.equal(formatted.replace(/\n */g, "").replace(/": /g, '":'), text);
   assert.ok(formatted.includes('  "b": {},\n  "c": [],\n  "d": {\n    "e": null\n  }\n}'));
-});
-
-test("diff marks the lines that appear in only one text", () => {
-  const [left, right] = diff("a\nb\nc\nd", "a\nx\nc\nd\ne");
-  const marked = (side) => side.filter(({ differs }) => differs).map(({ text }) => text);
-  assert.deepEqual([marked(left), marked(right)], [["b"], ["x", "e"]]);
-  assert.equal(left.map(({ text }) => text).join("\n"), "a\nb\nc\nd");
 });
 
 test("a unified diff shows changes with their context, and counts the omitted lines", () => {

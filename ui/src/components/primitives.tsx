@@ -89,6 +89,12 @@ export function formatCount(number: number, singular: string, plural = `${singul
   return `${number.toLocaleString("en")} ${number === 1 ? singular : plural}`;
 }
 
+/** Formats an RFC 3339 time in the browser's time zone. Returns an empty string for a missing time, and for Go's zero time. */
+export function formatTime(time: string | null): string {
+  const date = new Date(time ?? "");
+  return date.getFullYear() >= 2000 ? date.toLocaleString("en", { dateStyle: "medium", timeStyle: "medium" }) : "";
+}
+
 /** Returns the first eight characters of an ID. */
 export function shortId(id: string): string {
   return id.slice(0, 8);

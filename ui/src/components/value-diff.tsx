@@ -21,13 +21,15 @@ function toTexts(values: Uint8Array[]): { texts: string[]; note?: string } {
   return indented[0] === indented[1] ? { texts: texts as string[] } : { texts: indented, note: "JSON is shown indented." };
 }
 
+type Version = Pick<Entry, "value" | "flags" | "isDeleted">;
+
 /** A missing or deleted version is compared as an empty value. */
-export function ValueDiff({ before, after }: { before?: Entry | null; after: Entry }): JSX.Element {
+export function ValueDiff({ before, after }: { before?: Version | null; after: Version }): JSX.Element {
   const { lines, note } = useMemo(() => {
     const { texts, note } = toTexts([before?.value ?? new Uint8Array(), after.value]);
     return { lines: unifiedDiff(texts[0]!, texts[1]!), note: texts[0] && texts[0] === texts[1] ? "The values are equal." : note };
   }, [before, after]);
-  const size = (entry?: Entry | null) => (entry && !entry.isDeleted ? formatSize(entry.value.length) : "none");
+  const size = (entry?: Version | null) => (entry && !entry.isDeleted ? formatSize(entry.value.length) : "none");
   const [oldFlags, newFlags] = [before?.flags ?? "0", after.flags];
   return (
     <>

@@ -5,6 +5,7 @@ import { AclContext, usePermissions } from "../acl";
 import { type ApiResponse, parseJson, useWatch } from "../api";
 import { type AclObject, formatLinks, type LinkField } from "../acl-objects";
 import { Chip, EmptyState, formatCount, Notice, shortId } from "../components/primitives";
+import { EmptyList } from "../components/empty-list";
 import { Icon } from "../components/icons";
 import { VirtualTable } from "../components/virtual-table";
 import { viewUrl } from "../router";
@@ -77,7 +78,7 @@ export function AclView({ query }: { query: Record<string, string> }): JSX.Eleme
 type ListProps = { kind: AclKind; name: string; path: string; filter: string; selected?: string };
 
 function ObjectList({ kind, name, path, filter, selected }: ListProps): JSX.Element {
-  const { data, error } = useWatch(path, "", parseObjects);
+  const { data, isFiltered, error } = useWatch(path, "", parseObjects);
   const rows = useMemo(() => {
     const needle = filter.toLowerCase();
     const searchText = (row: AclObject) => `${objectName(row)} ${row.Description} ${objectId(row)} ${linkNames(row).join(" ")}`;
@@ -94,7 +95,7 @@ function ObjectList({ kind, name, path, filter, selected }: ListProps): JSX.Elem
                 <span role="cell" class="col-summary">{kind === "policy" ? row.Description : linkNames(row).map((link) => <Chip>{link}</Chip>)}</span>
               </>
             )} />
-        : <EmptyState title={filter ? `No ${name.toLowerCase()} match the filter` : `No ${name.toLowerCase()}`} />)}
+        : <EmptyList title={filter ? `No ${name.toLowerCase()} match the filter` : `No ${name.toLowerCase()}`} isFiltered={isFiltered} />)}
       <p class="footer" aria-live="polite">{data && formatCount(rows.length, kind, name.toLowerCase())}</p>
     </>
   );

@@ -2,9 +2,10 @@
 import type { JSX } from "preact";
 import { useRef, useState } from "preact/hooks";
 import { parseJson, request, usePoll } from "../api";
-import { fetchHealth, fetchLeader, type Health, type Server, STATUS_TIMEOUT_MS } from "../cluster-status";
-import { Chip, EmptyState, Notice, type Tone } from "../components/primitives";
+import { fetchHealth, fetchLeader, fetchPeers, type Health, type Peer, type Server, STATUS_TIMEOUT_MS } from "../cluster-status";
+import { Chip, EmptyState, formatTime, Notice, type Tone } from "../components/primitives";
 import { Chart } from "../components/chart";
+import { useHasLeader } from "../leader";
 
 type ServerVersion = { ID: string; Node: string; Version: string; Level: number };
 type Versions = { Level: number; Servers: ServerVersion[] };
@@ -12,8 +13,10 @@ type Versions = { Level: number; Servers: ServerVersion[] };
 type AgentSelf = { Config: { NodeName: string; Datacenter: string }; Stats: { raft?: Record<string, string>; consul: Record<string, string> } };
 type Metrics = { Gauges: { Name: string; Value: number }[] };
 
-/** The results of one poll. */
-type Sample = { time: number; health: Health | null; versions: Versions | null; agent: AgentSelf; gauges: Record<string, number>; leader: string };
+/** The results of one poll. `health` is read while there is a leader, and `peers` while there is none. */
+type Sample = {
+  time: number; health: Health | null; peers: Peer[] | null; versions: Versions | null; agent: AgentSelf; gauges: Record<string, number>; leader: string;
+};
 
 const GAUGES = ["raft.term", "kv.entries", "state.sessions", "runtime.alloc_bytes"];
 const POLL_MS = 1000;
@@ -22,22 +25,25 @@ const SAMPLES_MAX = 120;
 export function ClusterView(): JSX.Element {
   const samples = useRef<Sample[]>([]);
   const [, rerender] = useState(0);
+  const hasLeader = useHasLeader();
   const error = usePoll(async (signal) => {
     const get = <T,>(path: string) => request(path, { signal, timeoutMs: STATUS_TIMEOUT_MS }).then((response) => parseJson<T>(response));
     const leader = await fetchLeader(signal);
-    const [health, versions, agent, metrics] = await Promise.all([
+    const [health, versions, peers, agent, metrics] = await Promise.all([
       // These two requests would wait for a leader. The rest of the view is still useful without one.
       leader ? fetchHealth(signal).catch(() => null) : null,
       leader ? get<Versions>("/v1/operator/version").catch(() => null) : null,
+      leader ? null : fetchPeers(signal).catch(() => null),
       get<AgentSelf>("/v1/agent/self"),
       get<Metrics>("/v1/agent/metrics").catch(() => ({ Gauges: [] })),
     ]);
+    signal.throwIfAborted();
     // Match by suffix, because gauge names start with a prefix and the host name: `consul.HOST.raft.term`.
     const found = GAUGES.map((suffix) => [suffix, metrics.Gauges.find(({ Name }) => Name.endsWith(`.${suffix}`))?.Value] as const);
     const gauges = Object.fromEntries(found.filter(([, value]) => value !== undefined)) as Record<string, number>;
-    samples.current = [...samples.current.slice(1 - SAMPLES_MAX), { time: performance.now(), health, versions, agent, gauges, leader }];
+    samples.current = [...samples.current.slice(1 - SAMPLES_MAX), { time: performance.now(), health, peers, versions, agent, gauges, leader }];
     rerender((count) => count + 1);
-  }, POLL_MS, []);
+  }, POLL_MS, [hasLeader]);
   const sample = samples.current.at(-1);
   return (
     <div class="page" tabIndex={0}>
@@ -49,7 +55,9 @@ export function ClusterView(): JSX.Element {
 }
 
 function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): JSX.Element {
-  const { agent, health, versions, gauges, leader } = sample;
+  const { agent, health, peers, versions, gauges, leader } = sample;
+  const down = health?.Servers.filter(({ SerfStatus }) => SerfStatus !== "alive").map(({ Name }) => Name)
+    ?? peers?.filter(({ Alive }) => Alive === false).map(({ Node }) => Node) ?? [];
   const outdated = versions?.Servers.filter(({ Level }) => Level < highestClusterVersion(versions)) ?? [];
   const leaderServer = health?.Servers.find((server) => server.Leader);
   const raft = agent.Stats.raft;
@@ -59,6 +67,8 @@ function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): J
         <h1>{headline(sample)}</h1>
         <p class="muted">Reported by <b>{agent.Config.NodeName}</b> in datacenter <b>{agent.Config.Datacenter}</b></p>
       </header>
+      {down.length > 0 && <Notice tone="bad">Down or unreachable: <b>{down.join(", ")}</b>.</Notice>}
+      {!leader && !peers && <Notice>Failed to list the servers. That requires <code>operator:read</code>, and a server that responds.</Notice>}
       <dl class="stats">
         <Stat name="Leader" value={leaderServer?.Name ?? (leader || "none")} tone={leader ? undefined : "bad"} />
         {raft && (
@@ -78,6 +88,7 @@ function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): J
         </Notice>
       )}
       {health && <Servers health={health} versions={versions} />}
+      {peers && <Peers peers={peers} />}
       <Charts samples={samples} />
     </>
   );
@@ -149,9 +160,27 @@ function Servers({ health, versions }: { health: Health; versions: Versions | nu
   );
 }
 
-function formatTime(time: string): string {
-  const date = new Date(time);
-  return Number.isNaN(date.getTime()) || date.getFullYear() < 2000 ? "" : date.toLocaleString("en", { dateStyle: "medium", timeStyle: "short" });
+/** Lists the servers while there is no leader. A reachable server is not shown in green, because it cannot accept writes. */
+function Peers({ peers }: { peers: Peer[] }): JSX.Element {
+  return (
+    <section class="servers" aria-label="Servers" tabIndex={0}>
+      <table>
+        <thead>
+          <tr><th>Server</th><th>Status</th><th>Role</th><th>Address</th></tr>
+        </thead>
+        <tbody>
+          {peers.map(({ Node, Address, Voter, Alive }) => (
+            <tr>
+              <td><b>{Node}</b></td>
+              <td>{Alive === false ? <Chip tone="bad">unreachable</Chip> : <Chip>{Alive ? "reachable" : "unknown"}</Chip>}</td>
+              <td>{Voter ? "Voter" : "Learner (non-voter)"}</td>
+              <td class="muted mono">{Address}</td>
+            </tr>
+          ))}
+        </tbody>
+      </table>
+    </section>
+  );
 }
 
 function Charts({ samples }: { samples: Sample[] }): JSX.Element {

@@ -1,9 +1,10 @@
 // Forms that select the server and the ACL token.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
-import { Field, Notice } from "../components/primitives";
-import { Dialog } from "../components/dialog";
-import { connect, currentToken, getSettings } from "../settings";
+import { Field, formatCount, Notice } from "../components/primitives";
+import { ConfirmDialog, Dialog, showToast } from "../components/dialog";
+import { connect, currentToken, getSettings, updateSettings } from "../settings";
+import { drafts } from "./unsaved-edits";
 
 /** Parses a server address into an origin. Returns an empty string for the UI's own origin, and null if the address is invalid. */
 function parseOrigin(text: string): string | null {
@@ -35,7 +36,8 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
     try {
       const headers: Record<string, string> = secret ? { "X-Consul-Token": secret } : {};
       const response = await fetch(`${target}/v1/status/leader`, { cache: "no-store" });
-      const tokenResponse = secret ? await fetch(`${target}/v1/acl/token/self`, { headers, cache: "no-store" }) : response;
+      const hasLeader = (await response.text()).trim() !== '""';
+      const tokenResponse = secret ? await fetch(`${target}/v1/acl/token/self${hasLeader ? "" : "?stale"}`, { headers, cache: "no-store" }) : response;
       if (tokenResponse.status === 403) return setError("ACL token not found. It may have expired or been deleted.");
       if (!response.ok) return setError(`Request failed with HTTP status ${response.status}. Check that the address belongs to a Lictor server.`);
     } catch {
@@ -65,6 +67,26 @@ export function ConnectionDialog({ onClose }: { onClose: () => void }): JSX.Elem
         </div>
       </form>
     </Dialog>
+  );
+}
+
+/** Removes the tokens for all servers, and the drafts, which contain values that were read with them. */
+export function LogoutButton(): JSX.Element {
+  const [isConfirming, setConfirming] = useState(false);
+  const logOut = async () => {
+    drafts.clear();
+    updateSettings({ tokens: {} });
+    showToast("Logged out.");
+  };
+  return (
+    <>
+      <button type="button" onClick={() => (drafts.count() > 0 ? setConfirming(true) : logOut())}>Log out</button>
+      {isConfirming && (
+        <ConfirmDialog title="Log out?" action="Discard and log out" onConfirm={logOut} onClose={() => setConfirming(false)}>
+          <p>Your unsaved changes to {formatCount(drafts.count(), "key")} will be discarded.</p>
+        </ConfirmDialog>
+      )}
+    </>
   );
 }
 

@@ -2,7 +2,7 @@
 import type { JSX } from "preact";
 import { useEffect, useState } from "preact/hooks";
 import { usePermissions } from "../acl";
-import { useWatch } from "../api";
+import { useWatch, type WatchResult } from "../api";
 import { formatSize, toHex, toText } from "../value-encoding";
 import * as kv from "../kv";
 import type { Entry } from "../kv";
@@ -24,18 +24,18 @@ type EntryState = { entry?: Entry | null; error?: string; refresh: () => Promise
 function useEntry(name: string): EntryState {
   const isWatched = kv.isPathSafe(name);
   const watched = useWatch(isWatched ? kv.keyPath(name) : null, "explain=", kv.parseEntry);
-  const [refreshed, setRefreshed] = useState<{ entry: Entry | null; since: number }>();
+  const [refreshed, setRefreshed] = useState<{ entry: Entry | null; since: number; replaces: WatchResult<unknown> }>();
   const [error, setError] = useState<string>();
   const refresh = async () => {
     const entry = await kv.readEntry(name);
-    setRefreshed({ entry, since: entry?.modifyIndex ?? watched.index });
+    setRefreshed({ entry, since: entry?.modifyIndex ?? watched.index, replaces: watched });
     return entry;
   };
   useEffect(() => {
     if (!isWatched) refresh().catch((error: Error) => setError(error.message));
   }, []);
-  // An explicit refresh after a write can be newer than the watch's last response.
-  const isAhead = refreshed !== undefined && (watched.data === undefined || refreshed.since > watched.index);
+  // An explicit refresh can be newer than the watch's last response: after a write, or if only the TTL has changed.
+  const isAhead = refreshed !== undefined && (watched.data === undefined || refreshed.replaces === watched || refreshed.since > watched.index);
   return { entry: isAhead ? refreshed.entry : watched.data, error: watched.error ?? error, refresh };
 }
 
@@ -50,6 +50,11 @@ export function EntryPane({ name, prefix, query, sessions }: PaneProps): JSX.Ele
   const back = viewUrl("keys", { in: prefix, deleted: query.deleted });
   const isHistory = query.history !== undefined;
   const edit = () => setEditing(true);
+  // A change of the TTL alone does not wake the watch, so read the key again before an action that affects the TTL. The watch
+  // reports any error.
+  useEffect(() => {
+    if (isEditing || isHistory || confirming === "release") refresh().catch(() => {});
+  }, [isEditing, isHistory, confirming]);
   const actions = (
     <>
       <CopyButton text={name} label="key" />
@@ -108,6 +113,7 @@ export function EntryPane({ name, prefix, query, sessions }: PaneProps): JSX.Ele
       {confirming === "release" && (
         <ConfirmDialog title="Release this lock?" action="Release" onConfirm={release} onClose={() => setConfirming(undefined)}>
           <p>The lock will be released on behalf of its session, which stays valid. The client may continue to act as if it held the lock.</p>
+          {entry?.ttl && <Notice tone="warn">A release removes the key's TTL of {entry.ttl}. The key will be permanent.</Notice>}
         </ConfirmDialog>
       )}
       {confirming === "invalidate" && (
@@ -135,7 +141,8 @@ function LockInfo({ entry, sessions, canRelease, canInvalidate, onAction }: Lock
           {session && (session.TTL ? `TTL ${session.TTL}. ` : "No TTL. ")}
           {session && (session.Behavior === "delete" ? "The key is deleted when the session is invalidated. " : "")}
           {session && (session.LockDelay ? `Lock-delay ${formatLockDelay(session.LockDelay)}. ` : "No lock-delay. ")}
-          Acquired {entry.lockIndex === 1 ? "once" : `${entry.lockIndex} times`}.
+          Acquired {entry.lockIndex === 1 ? "once" : `${entry.lockIndex} times`}.{" "}
+          <a href={viewUrl("locks", { key: entry.key })}>Show waiters</a>
         </p>
       </div>
       <div class="actions">
@@ -182,6 +189,7 @@ function Metadata({ entry }: { entry: Entry }): JSX.Element {
   return (
     <dl class="details">
       {entry.modified && <Detail name="Modified">{entry.modified}</Detail>}
+      {entry.ttl && <Detail name="TTL">{entry.ttl} (the key is deleted this long after its last write)</Detail>}
       <Detail name="ModifyIndex">{entry.modifyIndex}</Detail>
       <Detail name="CreateIndex">{entry.createIndex}</Detail>
       <Detail name="LockIndex">{entry.lockIndex}</Detail>

@@ -1,14 +1,14 @@
-// The KV editor. It saves with check-and-set. If the key changes during the edit, the editor shows both versions and the
-// user chooses one.
+// The KV editor. It saves with check-and-set. If the key changes during the edit, the editor shows that change, and overwrites
+// it only after the user has confirmed what is lost.
 import type { JSX } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { formatSize, toText, valueKind } from "../value-encoding";
-import { diff, type DiffLines } from "../diff";
 import { formatJson } from "../json-format";
 import type { Entry } from "../kv";
 import { write } from "../kv";
 import { Field, Notice, useAction } from "../components/primitives";
-import { showToast } from "../components/dialog";
+import { ConfirmDialog, showToast } from "../components/dialog";
+import { ValueDiff } from "../components/value-diff";
 import { defaultFormat, draftError, type Format, FormatSelector, toDraftText } from "../components/value-viewer";
 import { createDraft, type Draft, draftBytes, drafts, flagsError, isChanged, NEW_KEY } from "./unsaved-edits";
 
@@ -26,6 +26,8 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
   const draftKey = onName ? NEW_KEY : name;
   const [draft, setDraft] = useState(() => drafts.get(draftKey) ?? createDraft(onName ? null : live));
   const [error, isBusy, run] = useAction();
+  /** The entry that the confirmation dialog shows. A change that arrives later is not overwritten. */
+  const [overwriting, setOverwriting] = useState<Entry>();
   const formElement = useRef<HTMLFormElement>(null);
   const changed = isChanged(draft);
   const change = (update: Partial<Draft>) => {
@@ -42,15 +44,25 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
   const hasConflict = indexOf(live) !== indexOf(draft.base);
   const validationError = (name === "" ? "Enter a key name." : null) ?? flagsError(draft.flags) ?? draftError(draft.text, draft.format);
 
-  const save = (expected: Entry | null) => run(async () => {
-    if (await write(name, draftBytes(draft), draft.flags, indexOf(expected))) {
-      await refresh();
+  // A key that expired or was deleted during the edit is recreated with the TTL that it had.
+  const { ttl } = live ?? draft.base ?? {};
+
+  /** Returns false if the key no longer matches `expected`. */
+  const saveOver = async (expected: Entry | null) => {
+    const isWritten = await write(name, draftBytes(draft), draft.flags, indexOf(expected), ttl);
+    const current = await refresh();
+    if (isWritten) {
       showToast(`Saved ${name}.`);
       close(true);
-    } else if (indexOf(await refresh()) === indexOf(expected)) {
+    } else if (indexOf(current) === indexOf(expected)) {
       throw new Error("Failed to save the key: the check-and-set write was rejected. Try again.");
     }
-  });
+    return isWritten;
+  };
+  const save = (expected: Entry | null) => run(async () => void (await saveOver(expected)));
+  const overwrite = async () => {
+    if (!(await saveOver(overwriting!))) throw new Error("Failed to save the key: another client has changed it again. Cancel, review the change and try again.");
+  };
   const onSubmit = (event: Event) => {
     event.preventDefault();
     if (!validationError && !isBusy && !hasConflict) save(draft.base);
@@ -71,23 +83,34 @@ export function Editor({ name, onName, live, refresh, onDone }: Props): JSX.Elem
     change({ format, text: toDraftText(value, format) });
   };
   return (
-    <form class="editor" ref={formElement} onSubmit={onSubmit} onKeyDown={onKeyDown}>
-      {onName && <NameField name={name} onName={onName} />}
-      {hasConflict && (
-        <Conflict draft={draft} live={live} isNew={onName !== undefined} isBusy={isBusy || validationError !== null}
-          onOverwrite={() => save(live)} onDiscard={() => close(live !== null)} onContinue={() => change({ base: live })} />
+    <>
+      <form class="editor" ref={formElement} onSubmit={onSubmit} onKeyDown={onKeyDown}>
+        {onName && <NameField name={name} onName={onName} />}
+        {hasConflict && (
+          <Conflict base={draft.base} live={live} isNew={onName !== undefined} isBusy={isBusy || validationError !== null}
+            onOverwrite={() => (live ? setOverwriting(live) : save(null))} onDiscard={() => close(live !== null)} />
+        )}
+        <ValueField draft={draft} onChange={change} isNew={onName !== undefined} onFile={upload} />
+        <Field name="Flags" isShort input={(ids) => (
+          <input {...ids} inputMode="numeric" value={draft.flags} autocomplete="off" onInput={(event) => change({ flags: event.currentTarget.value.trim() })} />
+        )} />
+        {ttl && <p><b>TTL {ttl}.</b> Saving keeps this TTL and starts it again.</p>}
+        {validationError && (changed || !onName) && <Notice tone="warn">{validationError}</Notice>}
+        {error && <Notice tone="bad">{error}</Notice>}
+        <div class="actions">
+          <button type="button" onClick={() => close(false)}>{changed ? "Discard" : "Cancel"}</button>
+          <button class="primary" disabled={isBusy || validationError !== null || hasConflict || (!changed && !onName && draft.base !== null)} title="Ctrl+S">Save</button>
+        </div>
+      </form>
+      {overwriting && (
+        <ConfirmDialog title="Overwrite the other client's change?" action="Overwrite" onConfirm={overwrite} onClose={() => setOverwriting(undefined)}>
+          <p>Your version will replace the server's version of <code>{name}</code>. The lines marked with a minus sign will be lost.</p>
+          <ValueDiff before={overwriting} after={{ value: draftBytes(draft), flags: draft.flags }} />
+          {overwriting.ttl && <p>The key keeps its TTL of {overwriting.ttl}, which starts again.</p>}
+          {draft.base?.ttl && !overwriting.ttl && <Notice tone="warn">The other client removed the TTL of {draft.base.ttl}. The key stays permanent.</Notice>}
+        </ConfirmDialog>
       )}
-      <ValueField draft={draft} onChange={change} isNew={onName !== undefined} onFile={upload} />
-      <Field name="Flags" isShort input={(ids) => (
-        <input {...ids} inputMode="numeric" value={draft.flags} autocomplete="off" onInput={(event) => change({ flags: event.currentTarget.value.trim() })} />
-      )} />
-      {validationError && (changed || !onName) && <Notice tone="warn">{validationError}</Notice>}
-      {error && <Notice tone="bad">{error}</Notice>}
-      <div class="actions">
-        <button type="button" onClick={() => close(false)}>{changed ? "Discard" : "Cancel"}</button>
-        <button class="primary" disabled={isBusy || validationError !== null || hasConflict || (!changed && !onName && draft.base !== null)} title="Ctrl+S">Save</button>
-      </div>
-    </form>
+    </>
   );
 }
 
@@ -110,7 +133,8 @@ type ValueProps = { draft: Draft; isNew: boolean; onChange: (update: Partial<Dra
 function ValueField({ draft, isNew, onChange, onFile }: ValueProps): JSX.Element {
   const field = useRef<HTMLTextAreaElement>(null);
   useEffect(() => {
-    if (!isNew) field.current!.focus();
+    // Scrolling could move a conflict out of view.
+    if (!isNew) field.current!.focus({ preventScroll: true });
   }, []);
   const bytes = (() => {
     try {
@@ -144,44 +168,33 @@ function ValueField({ draft, isNew, onChange, onFile }: ValueProps): JSX.Element
 }
 
 type ConflictProps = {
-  draft: Draft;
+  /** The entry with which the edit started. */
+  base: Entry | null;
   live: Entry | null;
   isNew: boolean;
   isBusy: boolean;
   onOverwrite: () => void;
   onDiscard: () => void;
-  onContinue: () => void;
 };
 
-function Conflict({ draft, live, isNew, isBusy, onOverwrite, onDiscard, onContinue }: ConflictProps): JSX.Element {
-  const summary = live === null ? "This key was deleted while you were editing it."
+function Conflict({ base, live, isNew, isBusy, onOverwrite, onDiscard }: ConflictProps): JSX.Element {
+  const section = useRef<HTMLElement>(null);
+  useEffect(() => {
+    section.current!.querySelector("del, ins")?.scrollIntoView({ block: "center" });
+    section.current!.scrollIntoView({ block: "nearest" });
+  }, [live?.modifyIndex]);
+  const summary = live === null ? `This key ${base?.ttl ? "expired or " : ""}was deleted while you were editing it.`
     : isNew ? "A key with this name already exists."
-    : draft.base === null ? "This key was created while you were editing it."
-    : "This key was modified while you were editing it.";
-  const serverText = live === null ? "" : toDraftText(live.value, draft.format === "hex" || toText(live.value) === null ? "hex" : "text");
-  const [left, right] = diff(serverText, draft.text);
+    : `Another client ${base ? "changed" : "created"} this key while you were editing it.`;
   return (
-    <section class="conflict" role="alert" aria-label="Conflict">
-      <p><b>{summary}</b> Compare the two versions and choose one.</p>
-      <div class="versions">
-        <Version title={live === null ? "Server version (deleted)" : `Server version (ModifyIndex ${live.modifyIndex})`} side={live === null ? [] : left} />
-        <Version title="Your version" side={right} />
-      </div>
-      {live && live.flags !== draft.flags && <p>Flags: {live.flags} on the server, {draft.flags} in your version.</p>}
+    <section class="conflict" ref={section} role="alert" aria-label="Conflict">
+      <p><b>{summary}</b> {live && `To keep the ${base ? "change" : "value"} shown here, copy it into your version below before you overwrite the key.`}</p>
+      {live && <ValueDiff before={base} after={live} />}
+      {live && live.ttl !== base?.ttl && <p class="muted">TTL: {base?.ttl ?? "none"} → {live.ttl ?? "none"}.</p>}
       <div class="actions">
         <button type="button" onClick={onDiscard}>{live === null ? "Keep key deleted" : "Use server version"}</button>
-        <button type="button" onClick={onContinue}>Continue editing</button>
-        <button type="button" class="primary" disabled={isBusy} onClick={onOverwrite}>{live === null ? "Recreate key" : "Save my version"}</button>
+        <button type="button" class="danger" disabled={isBusy} onClick={onOverwrite}>{live === null ? "Recreate key" : "Overwrite…"}</button>
       </div>
     </section>
-  );
-}
-
-function Version({ title, side }: { title: string; side: DiffLines }): JSX.Element {
-  return (
-    <figure>
-      <figcaption>{title}</figcaption>
-      <pre tabIndex={0}>{side.map(({ text, differs }) => <span class={differs ? "differs" : ""}>{text + "\n"}</span>)}</pre>
-    </figure>
   );
 }

@@ -1,13 +1,16 @@
 // The history of keys: a key's versions with their differences and a Restore button, and the deleted keys of a prefix.
 import type { JSX } from "preact";
-import { useEffect, useState } from "preact/hooks";
+import { useContext, useEffect, useState } from "preact/hooks";
+import { AclContext } from "../acl";
 import { errorMessage } from "../api";
 import { ConfirmDialog, showToast } from "../components/dialog";
+import { EmptyList } from "../components/empty-list";
 import { Icon } from "../components/icons";
 import { Chip, EmptyState, Notice } from "../components/primitives";
 import { ValueDiff } from "../components/value-diff";
 import { VirtualTable } from "../components/virtual-table";
 import { readVersion, useHistoryList, useRulePrefixes } from "../history";
+import { isMatch } from "../key-search";
 import { type Entry, isPathSafe, parentPrefix, write } from "../kv";
 import { viewUrl } from "../router";
 
@@ -17,8 +20,11 @@ const DELETED_KEYS_PER_PAGE = 1000;
 const NO_VERSION = 0;
 
 function NoRule({ subject, prefix }: { subject: string; prefix: string }): JSX.Element {
+  const hasAcls = useContext(AclContext)?.isEnabled;
   return (
     <EmptyState title={`No retention rule covers this ${subject}`}>
+      {/* The server does not report that it has hidden a rule. */}
+      {hasAcls && subject === "prefix" && <p>ACLs may be hiding a rule, if you may not read its prefix.</p>}
       <p>To retain earlier versions from now on, run:</p>
       <pre>lictor kv retention set -max-age=24h {/^[\w./][\w./-]*$/.test(prefix) ? prefix : "PREFIX"}</pre>
     </EmptyState>
@@ -102,6 +108,10 @@ function Versions({ name, live, canWrite, refresh }: HistoryProps): JSX.Element 
           onConfirm={() => restore(restoring)} onClose={() => setRestoring(undefined)}>
           <p><code>{name}</code> will be {restoring.seen ? "changed" : "recreated"} as follows, unless another client writes it first.</p>
           <ValueDiff before={restoring.seen} after={restoring.version} />
+          {restoring.seen?.ttl && <p>The key keeps its TTL of {restoring.seen.ttl}, which starts again.</p>}
+          {restoring.version.hadTtl && !restoring.seen?.ttl && (
+            <Notice tone="warn">This version had a TTL, which is not restored. The key will be permanent.</Notice>
+          )}
           {restoring.version.session && <Notice tone="warn">This version was locked. The lock is not restored.</Notice>}
         </ConfirmDialog>
       )}
@@ -139,9 +149,9 @@ type DeletedProps = { prefix: string; filter: string; selected?: string; /** The
 
 /** Lists the deleted keys under `prefix`, at any depth. */
 export function DeletedKeys({ prefix, filter, selected, index }: DeletedProps): JSX.Element {
-  const { items, error, showMore } = useHistoryList(prefix, "deleted", DELETED_KEYS_PER_PAGE, index);
+  const { items, isFiltered, error, showMore } = useHistoryList(prefix, "deleted", DELETED_KEYS_PER_PAGE, index);
   if (items === null) return <RulesUnder prefix={prefix} />;
-  const shown = items?.filter(({ key }) => key.slice(prefix.length).toLowerCase().includes(filter.toLowerCase()));
+  const shown = items?.filter(({ key }) => isMatch(key, prefix, filter));
   const row = ({ key, modifyIndex }: Entry) => (
     <>
       <span role="cell" class="col-key">
@@ -156,7 +166,7 @@ export function DeletedKeys({ prefix, filter, selected, index }: DeletedProps): 
       {error && <Notice tone="bad">{error}</Notice>}
       {shown && (shown.length
         ? <VirtualTable label="Deleted keys" columns={COLUMNS} items={shown} idOf={({ key }) => key} selected={selected} row={row} />
-        : <EmptyState title={filter ? "No deleted keys match the filter" : "No deleted keys are retained under this prefix"} />)}
+        : <EmptyList title={filter ? "No deleted keys match the search" : "No deleted keys are retained under this prefix"} isFiltered={isFiltered} />)}
       {showMore && <p class="footer"><button type="button" onClick={showMore}>Load more deleted keys</button></p>}
     </>
   );

@@ -7,9 +7,11 @@ import { formatSize, preview, valueKind } from "../value-encoding";
 import * as kv from "../kv";
 import type { Entry } from "../kv";
 import { ConfirmDialog, showToast } from "../components/dialog";
-import { Chip, EmptyState, formatCount, Notice } from "../components/primitives";
+import { EmptyList } from "../components/empty-list";
+import { Chip, formatCount, Notice } from "../components/primitives";
 import { Icon } from "../components/icons";
 import { VirtualTable } from "../components/virtual-table";
+import { isMatch, useKeySearch } from "../key-search";
 import { navigate, viewUrl } from "../router";
 import { type Session, sessionName, useSessions } from "../sessions";
 import { currentToken } from "../settings";
@@ -34,12 +36,19 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
   const filterField = useRef<HTMLInputElement>(null);
   useEffect(() => setFilter(""), [prefix]);
 
+  const search = useKeySearch(prefix, showsDeleted ? "" : filter, listed.index);
+  const isSearching = filter !== "" && !search.matches && !search.error;
+  const error = listed.error ?? search.error;
+  // The matches at this level come first, and do not wait for the search.
   const names = useMemo(() => {
-    const needle = filter.toLowerCase();
-    const found = (listed.data ?? []).filter((name) => name.slice(prefix.length).toLowerCase().includes(needle));
+    const found = (listed.data ?? []).filter((name) => isMatch(name, prefix, filter));
     const isPrefix = (name: string) => name !== prefix && name.endsWith("/");
-    return [...found.filter(isPrefix), ...found.filter((name) => !isPrefix(name))];
-  }, [listed.data, filter, prefix]);
+    const nested = search.matches?.keys.filter((name) => kv.parentPrefix(name) !== prefix) ?? [];
+    return [...found.filter(isPrefix), ...found.filter((name) => !isPrefix(name)), ...nested];
+  }, [listed.data, search.matches, filter, prefix]);
+  const summary = isSearching ? "Searching…"
+    : search.matches?.isTruncated ? `The first ${formatCount(names.length, "match", "matches")}`
+    : filter ? formatCount(names.length, "match", "matches") : formatCount(names.length, "item");
   const [entries, onView] = useEntries(names, prefix, listed.index);
 
   const open = (name: string) => navigate(itemUrl(name, prefix));
@@ -67,10 +76,11 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
     <div class={`panes ${isPaneOpen ? "with-side-pane" : ""}`}>
       <section class="list" aria-label="Key/Value browser">
         <div class="toolbar">
+          <h1 class="hidden">Key/Value</h1>
           <Breadcrumbs prefix={prefix} />
           <form class="filter" role="search" onSubmit={onFilterSubmit}>
-            <input ref={filterField} type="search" data-hotkey="/" aria-label="Filter keys, or type a path and press Enter"
-              placeholder="Filter or go to path" value={filter} autocomplete="off" spellcheck={false}
+            <input ref={filterField} type="search" data-hotkey="/" aria-label="Search keys at all levels, or type a path and press Enter"
+              placeholder="Search or go to path" value={filter} autocomplete="off" spellcheck={false}
               onInput={(event) => setFilter(event.currentTarget.value)} />
           </form>
           {prefix && canWrite && !showsDeleted && (
@@ -79,17 +89,17 @@ export function KeysView({ query }: { query: Record<string, string> }): JSX.Elem
           {/* A token without write permission on the root may still have it on some prefix. */}
           {(canWrite || (!prefix && currentToken())) && <a class="button primary" href={viewUrl("keys", { in: prefix, new: "1" })} data-hotkey="n"><Icon name="plus" />New key</a>}
         </div>
-        {listed.error && <Notice tone="bad">{listed.error}</Notice>}
+        {error && <Notice tone="bad">{error}</Notice>}
         {showsDeleted && <DeletedKeys key={prefix} prefix={prefix} filter={filter} selected={selected} index={listed.index} />}
         {!showsDeleted && listed.data && (names.length
           ? <VirtualTable label={`Keys under ${prefix || "the root"}`} columns={COLUMNS} items={names} idOf={(name) => name} selected={selected}
               onView={onView} onKey={onRowKey} rowClass={(name) => (entries.get(name)?.isChanged ? "changed" : "")}
               row={(name) => <KeyRow name={name} prefix={prefix} entry={entries.get(name)?.entry} sessions={sessions} />} />
-          : <NoKeys prefix={prefix} filter={filter} canWrite={canWrite!} />)}
+          : <NoKeys prefix={prefix} filter={filter} isSearching={isSearching} isFiltered={listed.isFiltered || search.matches?.isFiltered} />)}
         <p class="footer">
           {showsDeleted
             ? <span>To restore many keys at once, use <code>lictor kv rollback</code>.</span>
-            : <span aria-live="polite">{listed.data && (filter ? `${formatCount(names.length, "match", "matches")} of ${listed.data.length}` : formatCount(names.length, "item"))}</span>}
+            : <span aria-live="polite">{listed.data && summary}</span>}
           <a href={viewUrl("keys", { in: prefix, deleted: showsDeleted ? "" : "1" })}>Show {showsDeleted ? "existing" : "deleted"} keys</a>
         </p>
       </section>
@@ -150,15 +160,15 @@ function KeyRow({ name, prefix, entry, sessions }: KeyRowProps): JSX.Element {
   );
 }
 
-function NoKeys({ prefix, filter, canWrite }: { prefix: string; filter: string; canWrite: boolean }): JSX.Element {
-  if (filter) return <EmptyState title="No keys match the filter"><p>Press Enter to go to <code>{prefix + filter}</code>.</p></EmptyState>;
-  if (prefix) return <EmptyState title="No keys under this prefix"><p>A prefix exists only while at least one key starts with it.</p></EmptyState>;
-  if (!canWrite) return <EmptyState title="No keys are visible with your permissions" />;
+function NoKeys({ prefix, filter, isSearching, isFiltered }: { prefix: string; filter: string; isSearching: boolean; isFiltered?: boolean }): JSX.Element {
+  if (isSearching) return <div class="empty" />;
+  if (filter) return <EmptyList title="No keys match the search" isFiltered={isFiltered}><p>Press Enter to go to <code>{prefix + filter}</code>.</p></EmptyList>;
+  if (prefix) return <EmptyList title="No keys under this prefix" isFiltered={isFiltered}><p>A prefix exists only while at least one key starts with it.</p></EmptyList>;
   return (
-    <EmptyState title="No keys yet">
+    <EmptyList title="No keys" isFiltered={isFiltered}>
       <p>Create a key with <b>New key</b>, or from the command line:</p>
       <pre>lictor kv put greeting hello</pre>
-    </EmptyState>
+    </EmptyList>
   );
 }
 

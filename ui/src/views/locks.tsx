@@ -1,16 +1,22 @@
-// The Locks view: locked keys, fair locks with their queues, and sessions.
+// The Locks view: locked keys and fair locks with their queues, and current and ended sessions.
 import type { JSX } from "preact";
 import { useMemo, useRef, useState } from "preact/hooks";
 import { usePermissions } from "../acl";
+import type { WatchResult } from "../api";
 import { Chip, CopyButton, Detail, EmptyState, formatCount, Notice, shortId } from "../components/primitives";
 import { ConfirmDialog, showToast } from "../components/dialog";
+import { EmptyList } from "../components/empty-list";
 import { Icon } from "../components/icons";
 import { Countdown, formatDuration, useSecondTick } from "../components/countdown";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
 import { viewUrl } from "../router";
-import { destroySession, type FairLockEntry, formatLockDelay, type Lock, type Session, useFairLocks, useLocks, useSessions } from "../sessions";
+import {
+  destroySession, displayName, type FairLockEntry, findDelayCause, formatLockDelay, type Lock, type Session, type SessionEnding, useFairLocks, useLocks,
+  useSessionEndings, useSessions,
+} from "../sessions";
 import { type Deadlines, type Targets, useDeadlines } from "../expiry-times";
+import { EndingDetails, EndingRow } from "./session-endings";
 
 const column = (name: string, className: string) => ({ name, class: `col-${className}` });
 const LOCK_COLUMNS = [column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Acquired", "acquired"), column("ModifyIndex", "modifyindex")];
@@ -19,6 +25,7 @@ const SESSION_COLUMNS = [
   column("Session", "holder"), column("Node", "node"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Lock-delay", "delay"),
   column("Behavior", "behavior"), column("Locks", "count"),
 ];
+const ENDING_COLUMNS = [column("Session", "holder"), column("Node", "node"), column("Reason", "reason"), column("Ended", "time")];
 
 /** Removes the "Expires in" column if the server does not report remaining times. */
 const availableColumns = (columns: typeof LOCK_COLUMNS, deadlines?: Deadlines | null) => (deadlines === null ? columns.filter(({ name }) => name !== "Expires in") : columns);
@@ -47,6 +54,9 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
   const needle = filter.toLowerCase();
   const kind = query.kind ?? "held";
   const byId = useMemo(() => new Map((sessions.data ?? []).map((session) => [session.ID, session])), [sessions.data]);
+  const isSessionGone = query.session !== undefined && sessions.data !== undefined && !byId.has(query.session);
+  // The list of endings is long and takes one of the browser's few connections, so it is watched only while it is needed.
+  const endings = useSessionEndings(kind === "ended" || isSessionGone || (locks.data ?? []).some(({ Session }) => Session === ""));
   const held = useMemo(() => {
     const searchText = ({ Key, Session, Waiting = [] }: Lock) => `${Key} ${Session} ${Waiting.join(" ")} ${byId.get(Session)?.Name} ${byId.get(Session)?.Node}`;
     return (locks.data ?? []).filter((lock) => searchText(lock).toLowerCase().includes(needle)).sort((a, b) => (a.Key < b.Key ? -1 : 1));
@@ -61,23 +71,29 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
     () => (sessions.data ?? []).filter(({ Name, ID, Node }) => `${Name} ${ID} ${Node}`.toLowerCase().includes(needle)),
     [sessions.data, needle],
   );
+  const matchingEndings = useMemo(
+    () => (endings.data ?? []).filter(({ Name, ID, Node, Reason, Locks }) => `${Name} ${ID} ${Node} ${Reason} ${Locks.join(" ")}`.toLowerCase().includes(needle)),
+    [endings.data, needle],
+  );
+  const causeOf = (lock?: Lock) => lock && findDelayCause(lock, endings.data ?? []);
   const heldLocks = (id: string) => locks.data?.filter((lock) => lock.Session === id);
-  const error = sessions.error ?? locks.error ?? fairLockEntries.error;
+  const error = sessions.error ?? locks.error ?? fairLockEntries.error ?? endings.error;
   const isLoaded = sessions.data !== undefined && locks.data !== undefined && fairLockEntries.data !== undefined;
-  const selected = query.session ?? query.lock;
+  const selected = query.session ?? query.lock ?? query.key;
+  const lock = locks.data?.find(({ Key }) => Key === query.key);
   const fairLock = fairLocks.find(({ name }) => name === query.lock);
   const [visibleRows, setVisibleRows] = useState<VisibleRows>({});
-  const kinds = [["held", "Locks", held.length], ["fair", "Fair locks", fairLocks.length], ["sessions", "Sessions", matchingSessions.length]] as const;
+  const kinds = [["held", "Locks", held.length], ["fair", "Fair locks", fairLocks.length], ["sessions", "Sessions", matchingSessions.length], ["ended", "Ended", undefined]] as const;
   const isEmpty = kinds.some(([item, , number]) => item === kind && number === 0);
   const targets = useMemo(() => {
-    const { locks, fairLocks = [], sessions = [] } = isEmpty ? {} : visibleRows;
+    const { locks = [], fairLocks = [], sessions = [] } = isEmpty || kind === "ended" ? {} : visibleRows;
     const selectedSession = byId.get(query.session ?? "");
     return expiringTargets({
-      locks,
+      locks: lock && !locks.includes(lock) ? [...locks, lock] : locks,
       fairLocks: fairLock && !fairLocks.includes(fairLock) ? [...fairLocks, fairLock] : fairLocks,
       sessions: selectedSession && !sessions.includes(selectedSession) ? [...sessions, selectedSession] : sessions,
     });
-  }, [visibleRows, isEmpty, byId, fairLock, query.session]);
+  }, [visibleRows, isEmpty, kind, byId, lock, fairLock, query.session]);
   const deadlines = useDeadlines(targets, [sessions.index, locks.index, fairLockEntries.index]);
   return (
     <div class={`panes ${selected ? "with-side-pane" : ""}`}>
@@ -86,7 +102,7 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
           <h1 class="hidden">Locks and sessions</h1>
           <nav class="segments" aria-label="Lists">
             {kinds.map(([item, name, number]) => (
-              <a href={viewUrl("locks", { kind: item })} aria-current={kind === item ? "page" : undefined}>{name} <span class="number">{isLoaded && number}</span></a>
+              <a href={viewUrl("locks", { kind: item })} aria-current={kind === item ? "page" : undefined}>{name} {isLoaded && number !== undefined && <span class="number">{number}</span>}</a>
             ))}
           </nav>
           <form class="filter" role="search" onSubmit={(event) => event.preventDefault()}>
@@ -96,60 +112,75 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
         </div>
         {error && <Notice tone="bad">{error}</Notice>}
         {isLoaded && kind === "held" && (held.length > 0
-          ? <VirtualTable label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} onView={(locks) => setVisibleRows({ locks })}
-              row={(lock) => <LockRow lock={lock} session={byId.get(lock.Session)} deadlines={deadlines} />} />
-          : <NoLocks isSupported={locks.data !== null} hasSessions={byId.size > 0} filter={filter} />)}
+          ? <VirtualTable label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} selected={query.key} onView={(locks) => setVisibleRows({ locks })}
+              row={(lock) => <LockRow lock={lock} session={byId.get(lock.Session)} cause={causeOf(lock)} deadlines={deadlines} />} />
+          : <NoLocks locks={locks} hasSessions={byId.size > 0} filter={filter} />)}
         {isLoaded && kind === "fair" && (fairLocks.length > 0
           ? <VirtualTable label="Fair locks" columns={availableColumns(FAIR_LOCK_COLUMNS, deadlines)} items={fairLocks} idOf={({ name }) => name} selected={query.lock} onView={(fairLocks) => setVisibleRows({ fairLocks })}
               row={(fairLock) => <FairLockRow fairLock={fairLock} deadlines={deadlines} />} />
-          : <NoFairLocks isSupported={fairLockEntries.data !== null} filter={filter} />)}
+          : <NoFairLocks entries={fairLockEntries} filter={filter} />)}
         {isLoaded && kind === "sessions" && (matchingSessions.length > 0
           ? <VirtualTable label="Sessions" columns={availableColumns(SESSION_COLUMNS, deadlines)} items={matchingSessions} idOf={({ ID }) => ID} selected={query.session} onView={(sessions) => setVisibleRows({ sessions })}
               row={(item) => <SessionRow session={item} heldLocks={heldLocks(item.ID)} deadlines={deadlines} />} />
-          : <EmptyState title={filter ? "No sessions match the filter" : "No sessions"}>{!filter && <p>Clients create sessions to acquire locks.</p>}</EmptyState>)}
+          : <EmptyList title={filter ? "No sessions match the filter" : "No sessions"} isFiltered={sessions.isFiltered}>{!filter && <p>Clients create sessions to acquire locks.</p>}</EmptyList>)}
+        {endings.data !== undefined && kind === "ended" && (matchingEndings.length > 0
+          ? <VirtualTable label="Ended sessions" columns={ENDING_COLUMNS} items={matchingEndings} idOf={({ ID, EndIndex }) => `${ID} ${EndIndex}`}
+              rowClass={({ ID }) => (ID === query.session ? "selected" : "")} row={(ending) => <EndingRow ending={ending} />} />
+          : <NoEndings endings={endings} filter={filter} />)}
       </section>
-      {query.session && isLoaded && <SessionPane key={query.session} id={query.session} session={byId.get(query.session)} heldLocks={heldLocks(query.session)} deadlines={deadlines} back={viewUrl("locks", { kind })} />}
-      {query.lock && isLoaded && <FairLockPane name={query.lock} fairLock={fairLock} deadlines={deadlines} />}
+      {query.session && isLoaded && (
+        <SessionPane key={query.session} id={query.session} session={byId.get(query.session)} endings={endings} heldLocks={heldLocks(query.session)}
+          deadlines={deadlines} back={viewUrl("locks", { kind })} />
+      )}
+      {query.key && isLoaded && <LockPane name={query.key} lock={lock} isFiltered={locks.isFiltered} sessions={byId} cause={causeOf(lock)} deadlines={deadlines} />}
+      {query.lock && isLoaded && <FairLockPane name={query.lock} fairLock={fairLock} isFiltered={fairLockEntries.isFiltered} deadlines={deadlines} />}
     </div>
   );
 }
 
-function NoLocks({ hasSessions, isSupported, filter }: { hasSessions: boolean; isSupported: boolean; filter: string }): JSX.Element {
-  if (filter) return <EmptyState title="No locks match the filter" />;
-  if (!isSupported) return <EmptyState title="This server cannot list locks"><p>The Key/Value view shows the lock holder of each key.</p></EmptyState>;
+function NoLocks({ locks: { data, isFiltered }, hasSessions, filter }: { locks: WatchResult<unknown>; hasSessions: boolean; filter: string }): JSX.Element {
+  if (filter) return <EmptyList title="No locks match the filter" isFiltered={isFiltered} />;
+  if (data === null) return <EmptyState title="This server cannot list locks"><p>The Key/Value view shows the lock holder of each key.</p></EmptyState>;
   return (
-    <EmptyState title="No locks">
+    <EmptyList title="No locks" isFiltered={isFiltered}>
       <p>{hasSessions ? "No session currently holds a lock." : "To run a command while holding a lock:"}</p>
       {!hasSessions && <pre>lictor lock my/lock ./job</pre>}
-    </EmptyState>
+    </EmptyList>
   );
 }
 
-function NoFairLocks({ isSupported, filter }: { isSupported: boolean; filter: string }): JSX.Element {
-  if (filter) return <EmptyState title="No fair locks match the filter" />;
-  if (!isSupported) return <EmptyState title="This server does not support fair locks" />;
+function NoFairLocks({ entries: { data, isFiltered }, filter }: { entries: WatchResult<unknown>; filter: string }): JSX.Element {
+  if (filter) return <EmptyList title="No fair locks match the filter" isFiltered={isFiltered} />;
+  if (data === null) return <EmptyState title="This server does not support fair locks" />;
   return (
-    <EmptyState title="No fair locks">
+    <EmptyList title="No fair locks" isFiltered={isFiltered}>
       <p>A fair lock is granted in request order. To acquire one:</p>
       <pre>curl -X POST '{location.origin}/mod/v2/lock/deploys?ttl=60'</pre>
-    </EmptyState>
+    </EmptyList>
   );
 }
 
-function displayName(session: Session): string {
-  return session.Name || shortId(session.ID);
+function NoEndings({ endings: { data, isFiltered }, filter }: { endings: WatchResult<unknown>; filter: string }): JSX.Element {
+  if (data === null) return <EmptyState title="This server does not record why sessions end" />;
+  return <EmptyList title={filter ? "No ended sessions match the filter" : "No sessions have ended recently"} isFiltered={isFiltered} />;
 }
 
 type DeadlineProps = { deadlines?: Deadlines | null };
 
-function LockRow({ lock, session, deadlines }: { lock: Lock; session?: Session } & DeadlineProps): JSX.Element {
+function SessionLink({ session }: { session: Pick<Session, "ID" | "Name"> }): JSX.Element {
+  return <a href={viewUrl("locks", { session: session.ID })} title={session.ID}>{displayName(session)}</a>;
+}
+
+/** `cause` is the ending that started the lock-delay. */
+function LockRow({ lock, session, cause, deadlines }: { lock: Lock; session?: Session; cause?: SessionEnding } & DeadlineProps): JSX.Element {
   return (
     <>
-      <span role="cell" class="col-key"><Icon name="lock" /><a href={viewUrl("keys", { key: lock.Key })} title={lock.Key}>{lock.Key}</a></span>
+      <span role="cell" class="col-key"><Icon name="lock" /><a href={viewUrl("locks", { key: lock.Key })} title={lock.Key}>{lock.Key}</a></span>
       <span role="cell" class="col-holder">
-        {session && <a href={viewUrl("locks", { session: session.ID })} title={session.ID}>{displayName(session)}</a>}
+        {session && <SessionLink session={session} />}
         {lock.Session === "" && <LockDelay key={lock.ModifyIndex} lock={lock} deadlines={deadlines} />}
         {lock.Waiting && lock.Waiting.length > 0 && <>{" "}<Chip tone="accent">{lock.Waiting.length} waiting</Chip></>}
+        {cause && <>{" "}<a href={viewUrl("locks", { session: cause.ID })} title={cause.Detail}>{displayName(cause)}: {cause.Reason}</a></>}
       </span>
       <span role="cell" class="col-node">{session?.Node}</span>
       <span role="cell" class="col-acquired">{lock.LockIndex}×</span>
@@ -207,18 +238,45 @@ function SessionRow({ session, heldLocks, deadlines }: { session: Session; heldL
   );
 }
 
-function FairLockPane({ name, fairLock, deadlines }: { name: string; fairLock?: FairLock } & DeadlineProps): JSX.Element {
+type LockPaneProps = { name: string; lock?: Lock; isFiltered?: boolean; sessions: Map<string, Session>; cause?: SessionEnding } & DeadlineProps;
+
+function LockPane({ name, lock, isFiltered, sessions, cause, deadlines }: LockPaneProps): JSX.Element {
+  const waiters = lock?.Waiting ?? [];
+  // A token that may read the key may be unable to read the sessions.
+  const describe = (ID: string) => <span><SessionLink session={sessions.get(ID) ?? { ID, Name: "" }} />{sessions.has(ID) && ` on ${sessions.get(ID)!.Node}`}</span>;
+  return (
+    <SidePane title={name} label="Lock" back={viewUrl("locks")} actions={<a class="button" href={viewUrl("keys", { key: name })}>Open key</a>}>
+      {!lock && <EmptyList title="This key is not locked" isFiltered={isFiltered} />}
+      {lock && (
+        <ol class="lock-queue" aria-label="Lock queue">
+          <li class="holder">
+            <span class="position"><Icon name="lock" /></span>
+            {lock.Session ? describe(lock.Session) : <LockDelay key={lock.ModifyIndex} lock={lock} deadlines={deadlines} />}
+            <span class="muted">{lock.Session ? "holder" : "no holder"}{lock.FencingToken && `, fencing token ${lock.FencingToken}`}</span>
+          </li>
+          {waiters.map((id, i) => (
+            <li><span class="position">{i + 1}</span>{describe(id)}<span class="muted">{i === 0 ? "next waiter" : "waiter"}</span></li>
+          ))}
+        </ol>
+      )}
+      {cause && <p>The lock-delay started when session <SessionLink session={cause} /> ended, because {cause.Detail}.</p>}
+      {lock && waiters.length === 0 && <p class="muted">No session is in the queue. Clients that retry or watch the key are not listed.</p>}
+    </SidePane>
+  );
+}
+
+function FairLockPane({ name, fairLock, isFiltered, deadlines }: { name: string; fairLock?: FairLock; isFiltered?: boolean } & DeadlineProps): JSX.Element {
   const deadline = deadlines?.fairLocks.get(name);
   return (
     <SidePane title={name} label="Fair lock" back={viewUrl("locks", { kind: "fair" })}>
-      {!fairLock && <EmptyState title="This lock has no holder and no waiters" />}
+      {!fairLock && <EmptyList title="This lock has no holder and no waiters" isFiltered={isFiltered} />}
       {fairLock && (
         <ol class="lock-queue" aria-label="Lock queue">
           {fairLock.queue.map((entry, i) => (
             <li class={entry.Holds ? "holder" : ""}>
               <span class="position">{entry.Holds ? <Icon name="lock" /> : i}</span>
               <span><EntryValue entry={entry} /></span>
-              <span class="muted">{entry.Holds ? "holder" : i === 1 ? "next waiter" : "waiter"}, TTL {entry.TTL} s{entry.Holds && deadline !== undefined && <>, expires in <Countdown deadline={deadline} /></>}, index {entry.Index}</span>
+              <span class="muted">{entry.Holds ? "holder" : i === 1 ? "next waiter" : "waiter"}, TTL {entry.TTL} s{entry.Holds && deadline !== undefined && <>, expires in <Countdown deadline={deadline} /></>}, index {entry.Index}{entry.FencingToken && `, fencing token ${entry.FencingToken}`}</span>
             </li>
           ))}
         </ol>
@@ -227,11 +285,12 @@ function FairLockPane({ name, fairLock, deadlines }: { name: string; fairLock?: 
   );
 }
 
-type SessionProps = { id: string; session?: Session; heldLocks?: Lock[]; back: string } & DeadlineProps;
+type SessionProps = { id: string; session?: Session; endings: WatchResult<SessionEnding[] | null>; heldLocks?: Lock[]; back: string } & DeadlineProps;
 
-function SessionPane({ id, session, heldLocks, back, deadlines }: SessionProps): JSX.Element {
+function SessionPane({ id, session, endings, heldLocks, back, deadlines }: SessionProps): JSX.Element {
   const [isConfirming, setConfirming] = useState(false);
   const [canInvalidate] = usePermissions(["write", "session", session?.Node]);
+  const ending = session ? undefined : endings.data?.find(({ ID }) => ID === id);
   const checks = [...(session?.NodeChecks ?? []), ...(session?.ServiceChecks ?? []).map(({ ID }) => ID)];
   const invalidate = async () => {
     await destroySession(id);
@@ -239,8 +298,11 @@ function SessionPane({ id, session, heldLocks, back, deadlines }: SessionProps):
   };
   const action = session && canInvalidate && <button type="button" class="danger" onClick={() => setConfirming(true)}>Invalidate session</button>;
   return (
-    <SidePane title={session ? displayName(session) : shortId(id)} label="Session" back={back} actions={action}>
-      {!session && <EmptyState title="Session not found"><p>The session may have expired or been invalidated. It no longer holds any locks.</p></EmptyState>}
+    <SidePane title={displayName(session ?? ending ?? { ID: id, Name: "" })} label="Session" back={back} actions={action}>
+      {ending && <EndingDetails ending={ending} />}
+      {!session && !ending && endings.data !== undefined && (
+        <EmptyList title="Session not found" isFiltered={endings.isFiltered}><p>The session never existed, or the server no longer has a record of its end.</p></EmptyList>
+      )}
       {session && (
         <>
           <dl class="details">
@@ -257,7 +319,7 @@ function SessionPane({ id, session, heldLocks, back, deadlines }: SessionProps):
           </dl>
           {heldLocks && <h2>Holds {heldLocks.length ? formatCount(heldLocks.length, "lock") : "no locks"}</h2>}
           <ul class="plain">
-            {heldLocks?.map(({ Key }) => <li><Icon name="lock" /><a class="mono" href={viewUrl("keys", { key: Key })}>{Key}</a></li>)}
+            {heldLocks?.map(({ Key }) => <li><Icon name="lock" /><a class="mono" href={viewUrl("locks", { key: Key })}>{Key}</a></li>)}
           </ul>
         </>
       )}

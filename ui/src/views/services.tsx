@@ -2,7 +2,8 @@
 import type { JSX } from "preact";
 import { useMemo, useRef, useState } from "preact/hooks";
 import { type ApiResponse, parseJson, request, usePoll, useWatch } from "../api";
-import { Chip, EmptyState, formatCount, Notice, type Tone } from "../components/primitives";
+import { EmptyList } from "../components/empty-list";
+import { Chip, formatCount, Notice, type Tone } from "../components/primitives";
 import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
 import { viewUrl } from "../router";
@@ -31,11 +32,6 @@ const HEALTH_POLL_MS = 300;
 
 const TONES: Record<string, Tone> = { passing: "good", warning: "warn", critical: "bad" };
 
-/** Returns the most severe status among `checks`. */
-function worstStatus(checks: Check[]): string {
-  return ["critical", "warning"].find((status) => checks.some((check) => check.Status === status)) ?? "passing";
-}
-
 export function ServicesView({ query }: { query: Record<string, string> }): JSX.Element {
   const services = useWatch("/v1/catalog/services", "", parseServices);
   const nodes = useWatch("/v1/catalog/nodes", "", parseNodes);
@@ -53,6 +49,7 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
   // After an error, checks that were passing may be failing, so their last status is not shown.
   const checksOf = (name: string) =>
     error ? undefined : kind === "node" ? checks.data?.filter((check) => check.Node === name) : health.checksOf(name);
+  const list = kind === "node" ? nodes : services;
   const selected = kind === "node" ? query.node : query.service;
   return (
     <div class={`panes ${selected ? "with-side-pane" : ""}`}>
@@ -69,14 +66,14 @@ export function ServicesView({ query }: { query: Record<string, string> }): JSX.
           </form>
         </div>
         {error && <Notice tone="bad">{error}</Notice>}
-        {(kind === "node" ? nodes.data : services.data) && (rows.length > 0
+        {list.data && (rows.length > 0
           ? <VirtualTable label={kind === "node" ? "Nodes" : "Services"} columns={COLUMNS} items={rows} idOf={({ name }) => name} selected={selected}
               onView={health.onView} row={(row) => <ServiceRow row={row} checks={checksOf(row.name)} />} />
-          : <EmptyState title="No results" />)}
+          : <EmptyList title={filter ? `No ${kind}s match the filter` : `No ${kind}s`} isFiltered={list.isFiltered} />)}
         <p class="footer" aria-live="polite">{formatCount(rows.length, kind)}</p>
       </section>
       {selected !== undefined && (kind === "node"
-        ? <NodePane key={selected} name={selected} checks={checksOf(selected)} />
+        ? <NodePane key={selected} name={selected} checks={checksOf(selected)} isFiltered={checks.isFiltered} />
         : <ServicePane key={selected} name={selected} />)}
     </div>
   );
@@ -109,9 +106,15 @@ function useServiceChecks(catalogVersion: object) {
 
 function HealthChip({ checks }: { checks: Check[] }): JSX.Element {
   if (checks.length === 0) return <span class="muted">no checks</span>;
-  const status = worstStatus(checks);
-  const failing = checks.filter((check) => check.Status !== "passing").length;
-  return <Chip tone={TONES[status]}>{status === "passing" ? formatCount(checks.length, "check") + " passing" : `${failing} of ${checks.length} ${status}`}</Chip>;
+  const count = (status: string) => checks.filter((check) => check.Status === status).length;
+  const [worst, other] = ["critical", "warning"].filter(count);
+  if (!worst) return <Chip tone="good">{formatCount(checks.length, "check")} passing</Chip>;
+  return (
+    <>
+      <Chip tone={TONES[worst]}>{count(worst)} of {checks.length} {worst}</Chip>
+      {other && <Chip tone={TONES[other]}>{count(other)} {other}</Chip>}
+    </>
+  );
 }
 
 /** `checks` is undefined until they are loaded, and after an error. */
@@ -126,11 +129,11 @@ function ServiceRow({ row, checks }: { row: Row; checks?: Check[] }): JSX.Elemen
 }
 
 function ServicePane({ name }: { name: string }): JSX.Element {
-  const { data, error } = useWatch(`/v1/health/service/${encodeURIComponent(name)}`, "", parseInstances);
+  const { data, isFiltered, error } = useWatch(`/v1/health/service/${encodeURIComponent(name)}`, "", parseInstances);
   return (
     <SidePane title={name} label="Service" back={viewUrl("services")}>
       {error && <Notice tone="bad">{error}</Notice>}
-      {data?.length === 0 && <EmptyState title="This service has no instances" />}
+      {data?.length === 0 && <EmptyList title="No instances" isFiltered={isFiltered} />}
       {!error && data?.map(({ Node, Service, Checks }) => (
         <section class="instance">
           <h2>{Service.ID} <HealthChip checks={Checks} /></h2>
@@ -138,23 +141,22 @@ function ServicePane({ name }: { name: string }): JSX.Element {
             on <a href={viewUrl("services", { node: Node.Node })}>{Node.Node}</a> at <code>{Service.Address || Node.Address}{Service.Port ? `:${Service.Port}` : ""}</code>{" "}
             {Service.Tags?.map((tag) => <Chip>{tag}</Chip>)}
           </p>
-          <CheckList checks={Checks} />
+          {Checks.length > 0 && <CheckList checks={Checks} />}
         </section>
       ))}
     </SidePane>
   );
 }
 
-function NodePane({ name, checks }: { name: string; checks?: Check[] }): JSX.Element {
+function NodePane({ name, checks, isFiltered }: { name: string; checks?: Check[]; isFiltered?: boolean }): JSX.Element {
   return (
     <SidePane title={name} label="Node" back={viewUrl("services", { kind: "nodes" })}>
-      {checks && <CheckList checks={checks} />}
+      {checks && (checks.length > 0 ? <CheckList checks={checks} /> : <EmptyList title="No health checks" isFiltered={isFiltered} />)}
     </SidePane>
   );
 }
 
 function CheckList({ checks }: { checks: Check[] }): JSX.Element {
-  if (checks.length === 0) return <p class="muted">No health checks.</p>;
   return (
     <ul class="checks">
       {checks.map((check) => (

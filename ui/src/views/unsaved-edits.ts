@@ -23,6 +23,9 @@ export const drafts = {
   set: (name: string, draft: Draft) => void store.set(idOf(name), draft),
   delete: (name: string) => void store.delete(idOf(name)),
   has: (name: string) => store.has(idOf(name)),
+  // `count` and `clear` cover the drafts for all servers.
+  count: () => store.size,
+  clear: () => store.clear(),
 };
 
 addEventListener("beforeunload", (event) => {

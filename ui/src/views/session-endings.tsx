@@ -1,0 +1,47 @@
+// Sessions that have ended: a row of their list, and the details of why one ended.
+import type { JSX } from "preact";
+import { Icon } from "../components/icons";
+import { Chip, CopyButton, Detail, formatTime, Notice, shortId } from "../components/primitives";
+import { viewUrl } from "../router";
+import { displayName, formatLockDelay, type SessionEnding } from "../sessions";
+
+export function EndingRow({ ending }: { ending: SessionEnding }): JSX.Element {
+  return (
+    <>
+      <span role="cell" class="col-holder">
+        <a href={viewUrl("locks", { kind: "ended", session: ending.ID })} title={ending.ID}>{displayName(ending)}</a>{" "}
+        <span class="muted mono">{ending.Name && shortId(ending.ID)}</span>
+      </span>
+      <span role="cell" class="col-node">{ending.Node}</span>
+      <span role="cell" class="col-reason"><Chip tone={ending.Reason === "destroyed" ? "plain" : "warn"}>{ending.Reason}</Chip></span>
+      <span role="cell" class="col-time">{formatTime(ending.EndTime)}</span>
+    </>
+  );
+}
+
+export function EndingDetails({ ending }: { ending: SessionEnding }): JSX.Element {
+  const { DestroyedBy: destroyer, Locks: locks } = ending;
+  return (
+    <>
+      <Notice tone="warn">This session ended because {ending.Detail}.</Notice>
+      <dl class="details">
+        <Detail name="ID"><code>{ending.ID}</code><CopyButton text={ending.ID} label="session ID" /></Detail>
+        <Detail name="Node">{ending.Node}</Detail>
+        <Detail name="Ended">{ending.EndTime && `${formatTime(ending.EndTime)}, `}at index {ending.EndIndex}</Detail>
+        {destroyer && <Detail name="Destroyed from">{destroyer.Address}</Detail>}
+        {destroyer?.AccessorID && (
+          <Detail name="With token"><a href={viewUrl("access", { kind: "token", id: destroyer.AccessorID })}>{destroyer.Description || destroyer.AccessorID}</a></Detail>
+        )}
+        {ending.CheckID && <Detail name="Health check"><Chip>{ending.CheckID}</Chip></Detail>}
+        <Detail name="TTL">{ending.TTL || "none"}</Detail>
+        <Detail name="Lock-delay">{formatLockDelay(ending.LockDelay)}</Detail>
+      </dl>
+      {ending.CheckOutput && <><h2>Output of the check</h2><pre class="value" tabIndex={0}>{ending.CheckOutput}</pre></>}
+      <h2>{locks.length === 0 && !ending.LocksOmitted ? "Held no locks" : ending.Behavior === "delete" ? "Deleted keys" : "Released locks"}</h2>
+      <ul class="plain">
+        {locks.map((key) => <li><Icon name="lock" /><a class="mono" href={viewUrl("locks", { key })}>{key}</a></li>)}
+        {ending.LocksOmitted && <li class="muted">Some keys are not listed, because there were too many or your token may not read them.</li>}
+      </ul>
+    </>
+  );
+}

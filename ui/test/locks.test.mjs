@@ -1,0 +1,117 @@
+// Browser tests of a lock's waiters, and of why sessions ended.
+import assert from "node:assert/strict";
+import { after, afterEach, before, beforeEach, test } from "node:test";
+import { appearanceProblems } from "./accessibility.mjs";
+import { freshPage, launch } from "./browser.mjs";
+import { Server } from "./server.mjs";
+
+let browser, server, page, errors;
+
+before(async () => {
+  browser = await launch();
+  server = await Server.start("alpha", ['-hcl=session_ttl_min = "1s"']);
+});
+
+after(async () => {
+  await browser?.close();
+  await server?.stop();
+});
+
+beforeEach(async () => {
+  for (const context of browser.contexts()) await context.close();
+  ({ page, errors } = await freshPage(browser));
+});
+
+afterEach(() => assert.deepEqual(errors, []));
+
+const open = (query) => page.goto(`${server.base}/ui/locks?${new URLSearchParams(query)}`);
+const pane = () => page.locator("section.side-pane");
+const link = (name, within = page) => within.getByRole("link", { name, exact: true });
+const row = (name) => page.getByRole("row", { name });
+const queue = () => page.getByRole("list", { name: "Lock queue" }).getByRole("listitem");
+const setCheck = (Node, Status, Output) =>
+  server.request("PUT", "/v1/catalog/register", JSON.stringify({ Node, Address: "10.0.0.9", Check: { CheckID: "disk", Name: "Disk", Status, Output } }));
+
+test("a lock lists its holder and its waiters in order, and follows a handover", async () => {
+  const [holder, ...waiters] = [await server.session({ Name: "first" }), await server.session({ Name: "second" }), await server.session({ Name: "third" })];
+  await server.put("queued", "", `?acquire=${holder}`);
+  await page.goto(`${server.base}/ui/keys?key=queued`);
+  await link("Show waiters").click();
+  await pane().getByText("No session is in the queue.").waitFor();
+
+  for (const [i, id] of waiters.entries()) {
+    // The last of these requests waits until the server stops.
+    server.put("queued", "", `?acquire=${id}&queue&wait=600s`).catch(() => {});
+    await queue().nth(i + 1).waitFor();
+  }
+
+  const [{ FencingToken }] = JSON.parse(await server.request("GET", "/v1/locks?prefix=queued"));
+  assert.deepEqual(await queue().allTextContents(), [`first on alphaholder, fencing token ${FencingToken}`, "1second on alphanext waiter", "2third on alphawaiter"]);
+  assert.deepEqual(await appearanceProblems(page, "lock-waiters"), []);
+  await server.put("queued", "", `?release=${holder}`);
+  await link("second", queue().first()).waitFor();
+  await link("third", queue().nth(1)).waitFor();
+});
+
+test("a fair lock lists its holder's fencing token and its waiters", async () => {
+  await server.request("POST", "/mod/v2/lock/deploys?ttl=600&value=first");
+  server.request("POST", "/mod/v2/lock/deploys?ttl=600&value=second").catch(() => {});
+  const [{ FencingToken }] = JSON.parse(await server.request("GET", "/v1/fair-locks"));
+
+  await open({ kind: "fair", lock: "deploys" });
+
+  await queue().first().getByText(`fencing token ${FencingToken}`).waitFor();
+  await queue().nth(1).filter({ hasText: "second" }).getByText("next waiter").waitFor();
+});
+
+test("ended sessions are listed with their reasons, newest first, and each says why it ended", async () => {
+  await setCheck("worker", "passing");
+  const checked = await server.session({ Name: "checked", Node: "worker", NodeChecks: ["disk"] });
+  await server.put("ended/lock", "", `?acquire=${checked}`);
+  await open({});
+  await link("Ended").click();
+
+  await server.session({ Name: "silent", TTL: "1s" });
+  await row("silent").getByText("expired").waitFor();
+  await server.request("PUT", `/v1/session/destroy/${await server.session({ Name: "finished" })}`);
+  await setCheck("worker", "critical", "disk is 99% full");
+
+  await row("checked").waitFor();
+  assert.deepEqual((await page.locator(".row-group .col-reason").allTextContents()).slice(0, 3), ["check-critical", "destroyed", "expired"]);
+  assert.deepEqual(await appearanceProblems(page, "ended-sessions"), []);
+  await link("silent").click();
+  await pane().getByText("This session ended because the TTL of 1s expired").waitFor();
+  await link("finished").click();
+  await pane().locator(".detail", { hasText: "Destroyed from" }).getByText("127.0.0.1").waitFor();
+  await page.getByRole("searchbox").fill("ended/lock");
+  await row("finished").waitFor({ state: "detached" });
+  await link("checked").waitFor();
+
+  await open({ session: checked });
+  await pane().getByText("This session ended because check disk became critical.").waitFor();
+  await pane().getByText("disk is 99% full").waitFor();
+  await link("ended/lock", pane()).waitFor();
+  assert.deepEqual(await appearanceProblems(page, "ended-session"), []);
+});
+
+test("a session of which the server has no record is not found", async () => {
+  await open({ session: "11111111-2222-4333-8444-555555555555" });
+
+  await pane().getByText("the server no longer has a record of its end").waitFor();
+});
+
+test("a lock-delay names the ending that caused it, although several sessions ended at once", async () => {
+  await setCheck("doomed", "passing");
+  for (const Name of ["one", "two"]) {
+    await server.put(`delayed/${Name}`, "", `?acquire=${await server.session({ Name, Node: "doomed", NodeChecks: [], LockDelay: "60s" })}`);
+  }
+  await open({});
+  await link("two", row("delayed/two")).waitFor();
+
+  await server.request("PUT", "/v1/catalog/deregister", JSON.stringify({ Node: "doomed" }));
+
+  for (const name of ["one", "two"]) await link(`${name}: node-removed`, row(`delayed/${name}`)).waitFor();
+  await link("delayed/one").click();
+  await pane().getByText("The lock-delay started when session one ended, because node doomed was removed from the catalog.").waitFor();
+  assert.deepEqual(await appearanceProblems(page, "lock-delay"), []);
+});
