@@ -1,4 +1,4 @@
-//! What the commands offer beyond Consul's: JSON output, sizes, TTLs, units, and warnings before a mistake.
+//! Tests of Lictor's CLI extensions: JSON output, `kv du`, TTLs, units, warnings and confirmations.
 
 use anyhow::{Context as _, Result};
 use lictor_tests::{Cli, Server, ServerOptions, Terminal};

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{CommandError, CommandResult, Ui, query_failed};
 use crate::args::connection::ClientArgs;
 
-const ANONYMOUS_ACCESSOR_ID: &str = "00000000-0000-0000-0000-000000000002";
+pub(super) const ANONYMOUS_ACCESSOR_ID: &str = "00000000-0000-0000-0000-000000000002";
 const NO_LEADER: &str = "No cluster leader";
 
 /// The client of a command that helps during an outage. Without a leader, it warns and uses stale reads.
@@ -76,7 +76,7 @@ impl OutageReader {
     }
 }
 
-/// What the headers of a list say about ACLs.
+/// The response headers that determine the ACL warning for a list.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AclHeaders {
     pub(super) is_filtered: bool,

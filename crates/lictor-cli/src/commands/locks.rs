@@ -1,6 +1,6 @@
 //! Implements `locks`, which lists KV locks and fair locks with their holders, waiters and lock-delays.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use lictor_client::{ApiRequest, Client, ClientError, strip_leading_slash};
@@ -146,6 +146,13 @@ fn describe_kv_locks(locks: Vec<KvLock>, sessions: &[Session], endings: &[Value]
             contenders.entry(key).or_default().push(&session.id);
         }
     }
+    let mut endings_by_index = BTreeMap::<_, Vec<_>>::new();
+    for ending in endings {
+        endings_by_index
+            .entry(ending["EndIndex"].as_u64())
+            .or_default()
+            .push(ending);
+    }
     let party = |id: &String| Party {
         id: id.clone(),
         name: by_id.get(&**id).map(|session| session.name.clone()),
@@ -176,7 +183,7 @@ fn describe_kv_locks(locks: Vec<KvLock>, sessions: &[Session], endings: &[Value]
                     .try_into()
                     .ok()
             }),
-            ending: cause_of_delay(&lock, endings).filter(|_| !is_held).cloned(),
+            ending: cause_of_delay(&lock, &endings_by_index).cloned(),
             key: lock.key,
             ..LockStatus::default()
         }
@@ -185,18 +192,17 @@ fn describe_kv_locks(locks: Vec<KvLock>, sessions: &[Session], endings: &[Value]
 }
 
 /// Finds the ending that started a lock-delay. An ending does not list all keys of a session that had many.
-fn cause_of_delay<'a>(lock: &KvLock, endings: &'a [Value]) -> Option<&'a Value> {
-    let candidates: Vec<_> = endings
-        .iter()
-        .filter(|ending| ending["EndIndex"] == lock.modify_index)
-        .collect();
+fn cause_of_delay<'a>(lock: &KvLock, by_index: &BTreeMap<Option<u64>, Vec<&'a Value>>) -> Option<&'a Value> {
+    let candidates = by_index
+        .get(&Some(lock.modify_index))
+        .filter(|_| lock.session.is_empty())?;
     let lists_key = |ending: &&Value| {
         let keys = ending["Locks"].as_array();
         keys.is_some_and(|keys| keys.iter().any(|key| *key == *lock.key))
     };
     match candidates[..] {
         [only] if only["LocksOmitted"] == true => Some(only),
-        _ => candidates.into_iter().find(lists_key),
+        _ => candidates.iter().copied().find(lists_key),
     }
 }
 
@@ -316,19 +322,17 @@ fn print_locks(locks: &[LockStatus], ui: &mut Ui<'_>) -> CommandResult {
     let mut rows = vec![header.map(str::to_owned)];
     rows.extend(locks.iter().map(LockStatus::row));
     print_table(ui, &rows)?;
-    let mut explained = BTreeSet::new();
+    // The number of keys of each ending that is yet to be explained.
+    let mut unexplained = BTreeMap::<_, usize>::new();
+    for ending in locks.iter().flat_map(|lock| &lock.ending) {
+        *unexplained.entry(ending["ID"].as_str()).or_default() += 1;
+    }
     for lock in locks {
         let key = printable(&lock.key);
         if let Some(ending) = &lock.ending
-            && explained.insert(ending["ID"].as_str())
+            && let Some(keys) = unexplained.remove(&ending["ID"].as_str())
         {
-            let has_same_cause = |other: &&LockStatus| {
-                other
-                    .ending
-                    .as_ref()
-                    .is_some_and(|other| other["ID"] == ending["ID"])
-            };
-            let subject = match locks.iter().filter(has_same_cause).count() - 1 {
+            let subject = match keys - 1 {
                 0 => format!("{key} is"),
                 others => format!("{key} and {} are", count(others, "other key")),
             };

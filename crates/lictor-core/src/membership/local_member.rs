@@ -108,7 +108,7 @@ pub struct LocalMember {
     /// The address of the original, if this process is a copy.
     original: Option<String>,
     copy: Option<KnownCopy>,
-    /// The address of another process with this Raft ID, and until when to greet it because a stall put off the decision.
+    /// The address of a possible duplicate whose resolution was deferred after a stall, and the deadline for retries.
     undecided: Option<(String, Duration)>,
     /// The latest obstacle, and when this server last met it.
     obstacle: Option<(JoinObstacle, Duration)>,

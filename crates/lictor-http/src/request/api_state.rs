@@ -149,7 +149,7 @@ impl ApiState {
     }
 
     /// On a client agent, returns the default token to attach to requests that have none. The servers may require it
-    /// even if the agent has ACLs disabled. As in Consul, such an agent does not lend it to the ACL endpoints, which
+    /// even if the agent has ACLs disabled. As in Consul, such an agent does not use it for the ACL endpoints, which
     /// would reveal its secret.
     pub(crate) fn default_token_to_forward(&self, path: &str) -> Option<String> {
         let secret = self.node.is_client().then(|| self.agent.default_token());

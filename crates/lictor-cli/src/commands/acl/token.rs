@@ -25,7 +25,10 @@ pub(super) const KIND: AclObjectKind = AclObjectKind {
 };
 
 /// The CLI alias and the accessor ID of the anonymous token.
-const ANONYMOUS: (&str, &str) = ("anonymous", "00000000-0000-0000-0000-000000000002");
+const ANONYMOUS: (&str, &str) = (
+    "anonymous",
+    crate::commands::incomplete_results::ANONYMOUS_ACCESSOR_ID,
+);
 
 pub(super) async fn run(command: TokenCommand, ui: &mut Ui<'_>) -> CommandResult {
     match command {

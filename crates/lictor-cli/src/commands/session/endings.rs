@@ -1,4 +1,4 @@
-//! Fetches and formats the records of `GET /v1/session/ended`, which say why sessions ended.
+//! Fetches and formats the records of `GET /v1/session/ended`, with the reason for each ending.
 
 use lictor_client::{ApiRequest, Client};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::{SUMMARY_FIELDS, format_field};
 use crate::commands::kv::printable;
 
-/// Asks why a session has ended. Returns `None` if the server does not say, as Consul never does.
+/// Fetches the reason why a session ended. Returns `None` if the request fails or the server has no record.
 pub(in crate::commands) async fn find_reason(client: &mut Client, id: &str) -> Option<String> {
     let request = ApiRequest::get("session/ended").with("session", id);
     let endings: Vec<Value> = client.fetch(request).await.ok()?;

@@ -15,7 +15,7 @@ use crate::address;
 pub const DUPLICATE_REMEDY: &str = "one of the two data directories is a copy. Stop the copy, and replace it with a new \
     server with an empty data directory. If this server is the original, keep its data directory and restart it afterwards";
 
-/// How long a process keeps greeting a silent one against which it has put off the decision.
+/// How long to retry the resolution of a duplicate after it was deferred.
 const UNDECIDED_FOR: Duration = Duration::from_secs(60);
 
 /// Another process that this one has prevailed against.
