@@ -47,9 +47,6 @@ SHELL := /bin/bash
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/lictor
 TARGET_DIR := $(abspath $(or $(CARGO_TARGET_DIR),target))
 export LICTOR_BASELINE := $(CACHE)/upgrade-baseline/$(shell cat tests/upgrade-baseline-commit)/lictor
-# A build from before the value store. Its peer protocol is too old for a mixed cluster, so it cannot be the upgrade baseline.
-FORMAT_BASELINE_COMMIT := 6518fc349228814230c650df43f0c7f686a4cbf9
-export LICTOR_FORMAT_BASELINE := $(CACHE)/upgrade-baseline/$(FORMAT_BASELINE_COMMIT)/lictor
 ifneq ($(wildcard $(CACHE)/peers/consul),)
 export CONSUL_BIN ?= $(CACHE)/peers/consul
 endif
@@ -153,8 +150,7 @@ consul:
 	tests/peers/install.sh consul $(CACHE)/peers
 
 upgrade: upgrade-baseline
-	scripts/upgrade-baseline $(LICTOR_FORMAT_BASELINE) $(FORMAT_BASELINE_COMMIT)
-	@scripts/run-test-stages "upgrade tests" "$(CARGO_TEST) --test cluster $(ALL) upgrade:: of_the_baseline can_be_upgraded"
+	@scripts/run-test-stages "upgrade tests" "$(CARGO_TEST) --test cluster $(ALL) upgrade::"
 
 sim: deps
 	cargo run --quiet --profile sim -p lictor-sim -- $(if $(SIM_PROFILE),--profile $(SIM_PROFILE)) \

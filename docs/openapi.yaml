@@ -1323,7 +1323,7 @@ paths:
       responses:
         "200":
           description: |
-            A snapshot as a gzip-compressed tar archive. With `log`, the line `LICTOR-LOG 3` followed by the binary records
+            A snapshot as a gzip-compressed tar archive. With `log`, the line `LICTOR-LOG 4` followed by the binary records
             that `crates/lictor-archive/src/backup_log.rs` specifies; this response has none of the headers below.
           headers:
             X-Consul-Index:
@@ -1545,8 +1545,8 @@ paths:
             application/json:
               schema: {$ref: "#/components/schemas/Versions"}
               example:
-                Level: 2
-                Servers: [{ID: 3de2b407-8bb5-4193-b39a-6552e930c96b, Node: node-1, Version: 0.1.0, Level: 2}]
+                Level: 1
+                Servers: [{ID: 3de2b407-8bb5-4193-b39a-6552e930c96b, Node: node-1, Version: 0.1.0, Level: 1}]
         "400": {$ref: "#/components/responses/BadRequest"}
         "403": {$ref: "#/components/responses/Forbidden"}
         "429": {$ref: "#/components/responses/TooManyRequests"}

@@ -339,26 +339,6 @@ fn weaker_authentication_prevents_startup_unless_it_is_announced() -> Result<()>
 }
 
 #[test]
-fn marker_of_an_earlier_build_still_requires_mutual_tls() -> Result<()> {
-    with_servers(1, ("", ""), |cluster, _, files| {
-        let server = cluster.server_mut(0);
-        server.kill()?;
-        fs::write(server.data_dir().join("MUTUAL_TLS"), "")?;
-
-        server.relaunch()?;
-
-        ensure!(server.await_ready().is_err());
-        await_log_line(
-            server,
-            &["refusing to start with weaker authentication", "verify_incoming"],
-        )?;
-        files.configure(STRONG)?;
-        server.relaunch()?;
-        server.await_ready()
-    })
-}
-
-#[test]
 fn chain_that_ends_in_an_unusable_ca_is_refused_but_the_bundle_works() -> Result<()> {
     let cases: [(Change, &str); 4] = [
         (EXPIRED, "has expired"),

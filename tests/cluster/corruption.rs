@@ -202,7 +202,7 @@ fn diverged_server_serves_nothing() -> Result<()> {
     with_cluster(3, |cluster| {
         // Without the watermark file, the loss cannot be detected, and the two servers elect a leader.
         lose_log_end(cluster)?;
-        fs::remove_file(cluster.server(1).data_dir().join("SHOWN"))?;
+        fs::remove_file(cluster.server(1).data_dir().join("WATERMARKS"))?;
         for number in [1, 2] {
             cluster.server_mut(number).relaunch()?;
         }
@@ -470,7 +470,7 @@ fn corrupt_watermark_file_is_rebuilt() -> Result<()> {
         write_keys(cluster.server(0), 10)?;
         cluster.server_mut(0).kill()?;
         cluster.await_leader(&[1, 2])?;
-        let path = cluster.server(0).data_dir().join("SHOWN");
+        let path = cluster.server(0).data_dir().join("WATERMARKS");
         flip_bit(&File::options().read(true).write(true).open(path)?, 2)?;
 
         cluster.server_mut(0).relaunch()?;

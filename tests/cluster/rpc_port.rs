@@ -14,8 +14,8 @@ const PREAMBLES: [Option<&[u8]>; 6] = [
     None,
     Some(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"),
     Some(b"L"),
-    Some(b"LICT\x03\x03\x03\x00\x40"),
-    Some(b"LICT\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"),
+    Some(b"LCTR\x01\x01\x03\x00\x40"),
+    Some(b"LCTR\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"),
     Some(&[0x16, 0x03, 0x01, 0xff, 0xff, 0x01, 0x00, 0xff, 0xff]),
 ];
 /// Number of concurrent connections per port.
@@ -128,10 +128,10 @@ fn oversized_handshake_is_not_read() -> Result<()> {
     with_cluster(1, |cluster| {
         let node_config = cluster.server(0).node_config();
         let mut stream = TcpStream::connect((node_config.address, node_config.server_port))?;
-        stream.write_all(b"LICT\x03\x03\x05\x00")?;
+        stream.write_all(b"LCTR\x01\x01\x05\x00")?;
         let mut response = [0; 8];
         stream.read_exact(&mut response)?;
-        ensure!(response.starts_with(b"LICT\0"), "the preamble was rejected");
+        ensure!(response.starts_with(b"LCTR\0"), "the preamble was rejected");
 
         stream.write_all(&LENGTH.to_le_bytes())?;
         let written = stream.write_all(&vec![0; usize::try_from(LENGTH)?]);

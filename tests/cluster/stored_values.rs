@@ -437,33 +437,3 @@ fn repair_waits_for_the_only_server_with_an_intact_copy() -> Result<()> {
         Ok(())
     })
 }
-
-#[test]
-#[ignore = "needs the build from before the value store; run `make upgrade`"]
-fn values_of_the_baseline_move_to_disk_and_the_baseline_then_reports_the_format() -> Result<()> {
-    let baseline = std::env::var_os("LICTOR_FORMAT_BASELINE").map(PathBuf::from);
-    let Some(baseline) = baseline.filter(|path| path.exists()) else {
-        return skip("needs the build from before the value store; run `make upgrade`");
-    };
-    let mut server = Server::start_with(ServerOptions {
-        program: Some(baseline.clone()),
-        ..ServerOptions::default()
-    })?;
-    write(&server, 0..4, 0)?;
-    stop(&mut server)?;
-
-    server.relaunch_as(None)?;
-    server.await_ready()?;
-
-    ensure_values(&server, 0..4, 0)?;
-    stop(&mut server)?;
-    ensure!(!blob_files(&server)?.is_empty());
-    server.relaunch_as(Some(baseline))?;
-    let (status, log) = (server.await_exit()?, server.log_tail());
-    ensure!(!status.success() && !log.contains("corrupt"), "{status}: {log}");
-    ensure!(
-        log.contains("unsupported data format 4") || log.contains("a newer version"),
-        "{log}"
-    );
-    Ok(())
-}

@@ -15,7 +15,6 @@ use serde_json::json;
 use crate::bootstrap::await_log_line;
 use crate::client_agent_acl::{MANAGEMENT_TOKEN, create_token};
 use crate::identity::ensure_fails_with;
-use crate::upgrade::baseline_binary;
 use crate::voter_changes::{acquire, ensure_locks_stay_held};
 use crate::{FAST_PROMOTION_HCL, TIMEOUT};
 
@@ -130,45 +129,6 @@ fn tls_is_enabled_and_disabled_by_rolling_restarts() -> Result<()> {
         "ui = true".to_owned(),
     ];
     roll_out(&steps, |_| Ok(()))
-}
-
-#[test]
-#[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
-fn cluster_with_certificates_for_the_former_default_domain_can_be_upgraded() -> Result<()> {
-    let Some(baseline) = baseline_binary() else {
-        return skip("needs the upgrade baseline; run `make upgrade-baseline`");
-    };
-    let dir = tempfile::tempdir()?;
-    for args in [&["ca", "create"][..], &["cert", "create", "-server"]] {
-        ensure!(
-            Command::new(&baseline)
-                .arg("tls")
-                .args(args)
-                .arg("-domain=lictor")
-                .current_dir(&dir)
-                .output()?
-                .status
-                .success()
-        );
-    }
-    let hcl = format!(
-        "ca_file = \"{0}/lictor-agent-ca.pem\"\ncert_file = \"{0}/dc1-server-lictor-0.pem\"\n\
-         key_file = \"{0}/dc1-server-lictor-0-key.pem\"\ndomain = \"lictor\"\n{STRONG}{ENCRYPT}",
-        dir.path().display()
-    );
-    run(Cluster::new(3, 3)?.with_hcl(&hcl), |cluster| {
-        for number in 0..3 {
-            cluster.launch_with(number, |options| options.program = Some(baseline.clone()))?;
-        }
-        cluster.await_ready()?;
-        for number in 0..3 {
-            cluster.server_mut(number).kill()?;
-            cluster.server_mut(number).relaunch_as(None)?;
-            cluster.await_ready()?;
-            (0..3).try_for_each(|number| await_write(cluster.server(number)))?;
-        }
-        Ok(())
-    })
 }
 
 #[test]

@@ -15,7 +15,7 @@ use crate::{FAST_PROMOTION_HCL, TIMEOUT, verify_histories, with_cluster};
 
 /// Returns the binary of the older build to upgrade from (the upgrade baseline), if `$LICTOR_BASELINE` names
 /// one.
-pub(crate) fn baseline_binary() -> Option<PathBuf> {
+fn baseline_binary() -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os("LICTOR_BASELINE")?);
     path.exists().then_some(path)
 }
@@ -108,8 +108,8 @@ fn snapshot_of_the_baseline_can_be_restored() -> Result<()> {
 /// Performs the peer handshake with server 0 as the member with `raft_id`, claiming to support cluster
 /// versions up to `max_version`. Returns the encoded response as text.
 fn handshake(cluster: &Cluster, raft_id: u64, max_version: u64) -> Result<String> {
-    // Protocol versions 3 to 3, a connection for a single RPC, and no TLS.
-    const PREAMBLE: &[u8] = b"\x03\x03\x05\x00";
+    // Protocol versions 1 to 1, a connection for a single RPC, and no TLS.
+    const PREAMBLE: &[u8] = b"\x01\x01\x05\x00";
     // A `PeerHello` with the node ID (2), name (4), datacenter (6) and preamble (8), followed by the Raft ID
     // (3) and the maximum cluster version (9) as varints.
     let mut hello = [
@@ -130,7 +130,7 @@ fn handshake(cluster: &Cluster, raft_id: u64, max_version: u64) -> Result<String
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(
         &[
-            &b"LICT"[..],
+            &b"LCTR"[..],
             PREAMBLE,
             &u32::try_from(hello.len())?.to_le_bytes(),
             &hello,
@@ -140,7 +140,7 @@ fn handshake(cluster: &Cluster, raft_id: u64, max_version: u64) -> Result<String
     let (mut preamble, mut len) = ([0; 8], [0; 4]);
     stream.read_exact(&mut preamble)?;
     ensure!(
-        preamble.starts_with(b"LICT\0"),
+        preamble.starts_with(b"LCTR\0"),
         "the preamble was rejected: {preamble:?}"
     );
     stream.read_exact(&mut len)?;

@@ -1,5 +1,5 @@
-//! Data and peers from builds with older formats. Their snapshots can be restored. Their data directories, backup
-//! logs and peer connections are rejected with the reason.
+//! Data and peers in other formats. Snapshots of every earlier format can be restored. Data directories, backup logs
+//! and peer connections in an unsupported format are rejected with the reason.
 //!
 //! Each `tests/fixtures/snapshot-format-N.snap` was saved by a build that wrote snapshot format N, and the JSON
 //! file next to it holds that build's responses just before the save. Never regenerate the snapshots.
@@ -202,7 +202,7 @@ fn fingerprint(dir: &Path) -> Result<BTreeMap<PathBuf, FileState>> {
 }
 
 #[test]
-fn data_directory_in_format_1_is_rejected_untouched() -> Result<()> {
+fn data_directory_without_the_format_marker_is_rejected_untouched() -> Result<()> {
     if is_consul()? {
         return skip("Consul's data directory has no format version");
     }
@@ -223,7 +223,7 @@ fn data_directory_in_format_1_is_rejected_untouched() -> Result<()> {
 
     for error in errors {
         let expected = [
-            "data format 1 is too old",
+            "unsupported data format 1 (this build supports lictor-data/1)",
             "lictor snapshot save",
             "lictor snapshot restore",
         ];
@@ -234,7 +234,7 @@ fn data_directory_in_format_1_is_rejected_untouched() -> Result<()> {
 }
 
 #[test]
-fn peer_with_protocol_version_1_is_rejected() -> Result<()> {
+fn peer_with_another_protocol_version_is_rejected() -> Result<()> {
     if is_consul()? {
         return skip("Consul has another peer protocol");
     }
@@ -245,13 +245,13 @@ fn peer_with_protocol_version_1_is_rejected() -> Result<()> {
             TcpStream::connect((server.node_config().address, server.node_config().server_port))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
 
-        stream.write_all(b"LICT\x01\x01\x05\x00")?;
+        stream.write_all(b"LCTR\x02\x03\x05\x00")?;
 
-        // Status 1 and the supported versions let the old peer log the mismatch too.
+        // Status 1 and the supported versions let the peer log the mismatch too.
         let mut response = [0; 8];
         stream.read_exact(&mut response)?;
-        assert_eq!(&response, b"LICT\x01\x03\x03\x00");
-        let reason = "the peer supports 1 to 1; upgrade the agent with the lower version";
+        assert_eq!(&response, b"LCTR\x01\x01\x01\x00");
+        let reason = "the peer supports 2 to 3; upgrade the agent with the lower version";
         wait_until("the server to log the rejection", TIMEOUT, || {
             Ok(server.log().contains(reason).then_some(()))
         })
@@ -259,7 +259,7 @@ fn peer_with_protocol_version_1_is_rejected() -> Result<()> {
 }
 
 #[test]
-fn backup_log_in_format_1_is_rejected() -> Result<()> {
+fn backup_log_in_another_format_is_rejected() -> Result<()> {
     if is_consul()? {
         return skip("Consul has no backup logs");
     }

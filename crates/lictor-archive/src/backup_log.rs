@@ -1,7 +1,7 @@
 //! File format of the backup log that accompanies a snapshot: consecutive committed Raft entries, and bounds on their
 //! times.
 //!
-//! A log starts with the line `LICTOR-LOG 3`, followed by records. Integers are little-endian.
+//! A log starts with the line `LICTOR-LOG 4`, followed by records. Integers are little-endian.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -32,7 +32,7 @@ use lictor_proto::{LogIndex, Term};
 
 /// The first line of every backup log. Its number is the format version, which must be raised whenever an
 /// existing entry would decode or apply differently.
-pub const MAGIC: &[u8] = b"LICTOR-LOG 3\n";
+pub const MAGIC: &[u8] = b"LICTOR-LOG 4\n";
 /// The part of [`MAGIC`] that all format versions share.
 const MAGIC_PREFIX: &[u8] = b"LICTOR-LOG ";
 /// The resolution of a restore to a time, in milliseconds. The state may lack the writes that were acknowledged this
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn encoding_matches_documented_format() {
         let expected = [
-            &b"LICTOR-LOG 3\n"[..],
+            &b"LICTOR-LOG 4\n"[..],
             &[12, 0, 0, 0],
             &crc32fast::hash(&log()[MAGIC.len() + 8..][..36]).to_le_bytes(),
             &[7, 0, 0, 0, 0, 0, 0, 0],

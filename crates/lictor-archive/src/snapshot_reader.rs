@@ -33,7 +33,7 @@ impl SnapshotContents {
     /// restores this snapshot identically.
     pub fn min_cluster_version(&self) -> u32 {
         let versions = self.state.services().map(|service| service.min_cluster_version());
-        versions.fold(self.state.history_cluster_version(), u32::max)
+        versions.max().unwrap_or(0)
     }
 }
 

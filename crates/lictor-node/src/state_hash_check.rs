@@ -175,11 +175,9 @@ impl ConsistencyChecker {
 
     /// Starts hashing `state` on a new thread. Called by the apply thread.
     ///
-    /// Does nothing if an earlier hash is still being computed, or if `request` is from a build that hashes the
-    /// contents of values. Such a leader may not know yet that this server was upgraded, and would take this
-    /// server's hash for a mismatch.
-    pub(crate) fn start_hash(self: &Arc<Self>, request: ComputeStateHash, state: State) {
-        if !request.value_digests || !self.hasher.try_begin() {
+    /// Does nothing if an earlier hash is still being computed.
+    pub(crate) fn start_hash(self: &Arc<Self>, state: State) {
+        if !self.hasher.try_begin() {
             return;
         }
         let weak = Arc::downgrade(self);
@@ -224,7 +222,7 @@ impl ConsistencyChecker {
             return Err(ProposeError::NoLeader);
         }
         let before = self.hasher.last().map(|computed| computed.index);
-        let compare = Command::ComputeStateHash(ComputeStateHash { value_digests: true });
+        let compare = Command::ComputeStateHash(ComputeStateHash {});
         self.proposer
             .propose_in_term(self.replica.raft_status.term(), compare)
             .await?;
@@ -418,22 +416,6 @@ mod tests {
 
     fn voters(count: u64) -> Vec<RaftId> {
         (1..=count).map(RaftId).collect()
-    }
-
-    #[tokio::test]
-    async fn leader_that_hashes_the_contents_of_values_gets_no_hash() {
-        let replica = Replica::for_test();
-        let transport = Transport::new(&replica);
-        let values = crate::value_repair::ValueRepairer::new(&replica, &transport);
-        let proposer = Proposer::new(&replica, &transport, &values, &crate::read::Reads::new(&replica));
-        let checker = ConsistencyChecker::new(&replica, &transport, &proposer);
-
-        for (value_digests, len) in [(false, 0), (true, 32)] {
-            checker.start_hash(ComputeStateHash { value_digests }, State::default());
-            let reply = checker.handle_state_hash(Bytes::new()).await;
-
-            assert_eq!(StateHashReply::decode(reply).unwrap().state_hash.len(), len);
-        }
     }
 
     #[test]

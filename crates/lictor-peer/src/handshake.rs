@@ -1,8 +1,8 @@
 //! The handshake that starts every peer connection.
 //!
-//! 1. The dialing side sends an 8-byte preamble: `LICT`, its minimum and maximum protocol version, the
+//! 1. The dialing side sends an 8-byte preamble: `LCTR`, its minimum and maximum protocol version, the
 //!    [stream kind](StreamKind) and the [security mode](crate::Security). The accepting side replies with 8
-//!    bytes: `LICT`, a status (0 accepted, 1 version mismatch, 2 security mode mismatch, 3 unknown stream
+//!    bytes: `LCTR`, a status (0 accepted, 1 version mismatch, 2 security mode mismatch, 3 unknown stream
 //!    kind), its own minimum and maximum version, and the security mode that it prefers. The dialing side may
 //!    then start over in a stronger mode.
 //! 2. Both sides run the TLS handshake, unless the mode is plaintext.
@@ -33,9 +33,9 @@ use crate::security::{Security, SecurityMode};
 use crate::tcp_tls_stream::{Stream, configure_socket};
 use crate::wire::length_prefix;
 
-const MAGIC: [u8; 4] = *b"LICT";
+const MAGIC: [u8; 4] = *b"LCTR";
 /// The minimum and maximum protocol version that this build supports.
-const VERSIONS: (u8, u8) = (3, 3);
+const VERSIONS: (u8, u8) = (1, 1);
 /// Maximum size of the hello message and of its response.
 const HELLO_MAX_BYTES: usize = 4096;
 /// Maximum length of the name, address, datacenter and version in a hello message.

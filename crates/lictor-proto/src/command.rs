@@ -12,17 +12,9 @@ use crate::v1::{Author, KvLockEnqueue, KvSetTtl, ServiceRow, ServiceTxnOp, txn_o
 /// The members of a cluster agree on a version that all of them support, and never write a command that needs
 /// a higher one.
 ///
-/// | version | adds |
-/// |---|---|
-/// | 1 | negative service ports |
-/// | 2 | hidden keys in transactions; the history of keys |
-///
-/// Every build supports version 1. The simulator runs servers that are limited to version 0, so that rolling
-/// upgrades are tested with a real command.
-pub const CLUSTER_VERSION_MAX: u32 = 2;
-
-/// The lowest cluster version that supports retention rules and the history of keys.
-pub const HISTORY_CLUSTER_VERSION: u32 = 2;
+/// Every release supports version 1. Negative service ports require it, although no release has a lower version.
+/// The simulator runs servers that are limited to version 0, and so tests rolling upgrades with a real command.
+pub const CLUSTER_VERSION_MAX: u32 = 1;
 
 /// The first byte of an encoded Raft log entry: the protobuf tag of its `kind` field. The kind is below 128,
 /// so it fills the second byte.
@@ -89,18 +81,10 @@ impl Command {
     /// Returns the lowest cluster version that supports this command.
     pub fn min_cluster_version(&self) -> u32 {
         match self {
-            Self::ComputeStateHash(hash) if hash.value_digests => 2,
             Self::Register(register) => register
                 .service
                 .as_ref()
                 .map_or(0, ServiceRow::min_cluster_version),
-            Self::KvRetentionSet(_)
-            | Self::KvRetentionDelete(_)
-            | Self::KvHistoryPurge(_)
-            | Self::KvHistoryTick(_)
-            | Self::KvDeleteTree(crate::v1::KvDeleteTree { no_history: true, .. })
-            | Self::Txn(crate::v1::Txn { no_history: true, .. }) => HISTORY_CLUSTER_VERSION,
-            Self::Txn(txn) if !txn.hidden_keys.is_empty() => crate::v1::Txn::HIDDEN_KEYS_CLUSTER_VERSION,
             Self::Txn(txn) => {
                 let services = txn.ops.iter().filter_map(|op| match &op.op {
                     Some(txn_op::Op::Service(ServiceTxnOp { service, .. })) => service.as_ref(),
@@ -205,12 +189,6 @@ impl Command {
     }
 }
 
-impl crate::v1::Txn {
-    /// The lowest cluster version that supports `hidden_keys`. An older server would count the hidden keys towards
-    /// the size limit of the results, and could roll back a transaction that the other servers commit.
-    pub const HIDDEN_KEYS_CLUSTER_VERSION: u32 = 2;
-}
-
 impl ServiceRow {
     /// Returns the lowest cluster version that supports this service definition.
     pub fn min_cluster_version(&self) -> u32 {
@@ -221,7 +199,7 @@ impl ServiceRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{Entry, KvSet, Register, Restore, Txn};
+    use crate::v1::{Entry, KvSet, Register, Restore};
 
     #[test]
     fn command_encoding_round_trips() {
@@ -241,28 +219,6 @@ mod tests {
         assert!(Command::rebases_indexes(
             &Command::Restore(Restore::default()).to_entry_bytes()
         ));
-    }
-
-    #[test]
-    fn builds_that_hash_the_contents_of_values_skip_a_hash_of_digests() {
-        let command = Command::ComputeStateHash(crate::v1::ComputeStateHash { value_digests: true });
-
-        let entry = Entry::decode(&command.to_entry_bytes()[..]).unwrap();
-
-        assert_eq!((entry.required_version, entry.skippable), (2, true));
-    }
-
-    #[test]
-    fn transaction_with_hidden_keys_requires_cluster_version_2() {
-        let version = |hidden_keys| {
-            Command::Txn(Txn {
-                hidden_keys,
-                ..Txn::default()
-            })
-            .min_cluster_version()
-        };
-
-        assert_eq!([vec![], vec!["a".into()]].map(version), [0, 2]);
     }
 
     #[test]

@@ -27,7 +27,7 @@ pub mod v1 {
 }
 
 pub use address::{HostPort, ParseHostPortError};
-pub use command::{CLUSTER_VERSION_MAX, Command, DecodeError, HISTORY_CLUSTER_VERSION};
+pub use command::{CLUSTER_VERSION_MAX, Command, DecodeError};
 pub use ids::{ConsulIndex, LogIndex, MonoTime, RaftId, ReadyNo, SessionId, Term};
 pub use json_splitter::{JsonArraySplitter, JsonSplitError};
 pub use sha256::Sha256;

@@ -181,7 +181,7 @@ fn examine<R: LogReader>(
         return Err(OpenError::LogLost {
             last: last.index,
             proven: watermark.last.index,
-            proof: "the file SHOWN",
+            proof: "the file WATERMARKS",
         });
     }
     Ok(Findings {

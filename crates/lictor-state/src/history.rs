@@ -25,7 +25,7 @@ use lictor_proto::limits::{
     RETENTION_AGE_MS, RETENTION_BYTES, RETENTION_PREFIX_MAX_BYTES, RETENTION_RULES_MAX,
 };
 use lictor_proto::v1::{KvHistoryTick, KvRetentionRow, KvVerb, txn_op};
-use lictor_proto::{Command, HISTORY_CLUSTER_VERSION, go_compat};
+use lictor_proto::{Command, go_compat};
 
 pub use read::{HistoryChange, KeyScan, KvHistory, KvVersion};
 pub(crate) use row::{ByKey, counted_bytes};
@@ -75,8 +75,6 @@ pub(crate) struct HistoryTables {
     pub(crate) by_key: Tree<ByKey>,
     /// Set if a `Cleanup` command may have rows to remove. Apply never reads it.
     pub(crate) needs_cleanup: bool,
-    /// Set if the state was loaded from a snapshot file without the history rows of that file.
-    pub(crate) has_skipped_rows: bool,
 }
 
 impl HistoryTables {
@@ -262,15 +260,6 @@ impl State {
     /// Returns the total size of the retained history in bytes, as it counts against the limits of the rules.
     pub fn history_bytes(&self) -> u64 {
         self.retention_rules(b"").map(RetentionRule::bytes).sum()
-    }
-
-    /// Returns the lowest cluster version that supports the retention rules and the history of this state.
-    pub fn history_cluster_version(&self) -> u32 {
-        if self.history.rules.is_empty() && self.history.rows.is_empty() && !self.history.has_skipped_rows {
-            0
-        } else {
-            HISTORY_CLUSTER_VERSION
-        }
     }
 
     /// Returns the command that ages the history, if one is due. `elapsed` is the time since this leader last

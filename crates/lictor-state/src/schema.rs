@@ -191,14 +191,6 @@ tables! {
     KvHistory(HistoryRow): 101, "kv_history", history.rows, Loader::add_history_row;
 }
 
-impl Table {
-    /// Returns whether a checkpoint has this table only once a row was written to it. A build that does not know
-    /// the table can open the checkpoint until then.
-    pub fn is_created_on_demand(self) -> bool {
-        matches!(self, Self::KvRetention | Self::KvHistory)
-    }
-}
-
 /// The position of each secondary index within its table. See [`Keyed::index_keys`].
 pub(crate) const SESSIONS_BY_NODE: usize = 0;
 pub(crate) const SESSIONS_BY_CHECK: usize = 1;

@@ -37,9 +37,6 @@ type Db = DBWithThreadMode<MultiThreaded>;
 
 /// The size of each write batch when a complete state is installed.
 const INSTALL_BATCH_BYTES: usize = 1 << 20;
-/// The format in the meta row of a checkpoint that may contain stubs. A build without a value store rejects it, and
-/// can still open a checkpoint of a server that has never stored a large value.
-const FORMAT_WITH_STUBS: u32 = 4;
 
 /// The checkpoint store: keeps the on-disk copy of the state machine in RocksDB. The checkpoint thread owns
 /// this store.
@@ -58,7 +55,7 @@ pub struct StateStore {
     is_conserving: Option<bool>,
     /// Shared with the checkpoint that replaces this one.
     values: Arc<OwnedValueStore>,
-    /// Whether the files still contain large values from before an upgrade or from a higher threshold. The checkpoint
+    /// Whether the files still contain large values from a time when the threshold was higher. The checkpoint
     /// thread replaces them with stubs before its first flush.
     has_inline_values: bool,
 }
@@ -211,15 +208,6 @@ impl StateStore {
         &self.values.0
     }
 
-    /// Returns the format to record in the meta row.
-    fn format(&self) -> u32 {
-        if self.values().is_used() {
-            FORMAT_WITH_STUBS
-        } else {
-            FORMAT
-        }
-    }
-
     /// Durably records the initial membership of a new cluster.
     ///
     /// # Errors
@@ -247,7 +235,7 @@ impl StateStore {
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
         let mut meta = state.meta();
-        meta.format = self.format();
+        meta.format = FORMAT;
         meta.installed_index = meta.applied_index;
         meta.conf_state = match members {
             Some(members) => Bytes::copy_from_slice(members),
@@ -292,13 +280,7 @@ impl StateStore {
             .map_err(from_rocksdb_error)
     }
 
-    /// Returns the column family of a table, which may have to be created first.
     fn column(&self, table: Table) -> Result<Arc<BoundColumnFamily<'_>>, CheckpointError> {
-        if table.is_created_on_demand() && self.db.cf_handle(table.name()).is_none() {
-            self.db
-                .create_cf(table.name(), &open::options(self.memtables_bytes))
-                .map_err(from_rocksdb_error)?;
-        }
         let missing =
             || CheckpointError::Failed(format!("table {} is missing from the checkpoint", table.name()));
         self.db.cf_handle(table.name()).ok_or_else(missing)
@@ -308,7 +290,7 @@ impl StateStore {
 impl CheckpointStore for StateStore {
     fn write(&mut self, set: &WriteSet) -> Result<(), CheckpointError> {
         let mut meta = set.meta.clone();
-        meta.format = self.format();
+        meta.format = FORMAT;
         meta.conf_state = match &set.members {
             Some(members) => members.clone().into(),
             None => self.meta.conf_state.clone(),

@@ -9,7 +9,7 @@
 //! | `KEYRING` | the cluster keys in hex, one per line, primary key first |
 //! | `PEER_AUTH` | the settings that authenticated peers at the last start, one name per line |
 //! | `AUTO_ENCRYPT_CA` | the CA that issues certificates to client agents, with its key; absent without `auto_encrypt` |
-//! | `SHOWN` | the read and log watermarks, and the log positions that the members have acknowledged |
+//! | `WATERMARKS` | the read and log watermarks, and the log positions that the members have acknowledged |
 //! | `BALLAST` | no data; holds space that is released when the disk is full |
 //! | `raft/` | the Raft log |
 //! | `state/`, `state-N/` | the checkpoint; after it has been replaced, `state.at` names the current directory |
@@ -36,7 +36,9 @@ use prost::Message as _;
 use crate::StoreError;
 
 /// The version of the data directory format that this build reads and writes.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 1;
+/// The text before the version in the `format` field of the `FORMAT` file.
+const FORMAT_MARKER: &str = "lictor-data/";
 
 /// The identity assigned to a data directory when it is created. Only a repair changes the Raft ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -174,7 +176,7 @@ impl DataDir {
     /// Returns the path of the file that records the highest log position served to readers (the read
     /// watermark).
     pub fn read_watermark_path(&self) -> PathBuf {
-        self.path.join("SHOWN")
+        self.path.join("WATERMARKS")
     }
 
     /// Returns the base path of the checkpoint directory.
@@ -268,7 +270,7 @@ fn from_hex(line: &str) -> Option<Vec<u8>> {
 /// Returns whether `name` is the Raft log, a checkpoint, or another entry that is replaced when a server is rebuilt.
 fn is_replicated_entry(name: &str) -> bool {
     let generation = name.strip_prefix("state-");
-    ["raft", "values", "SHOWN", "state", "state.at"].contains(&name)
+    ["raft", "values", "WATERMARKS", "state", "state.at"].contains(&name)
         || generation.is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
@@ -397,27 +399,19 @@ fn render(identity: &DirIdentity) -> String {
         raft_id,
         cluster_id,
     } = identity;
-    format!("format={FORMAT}\nnode_id={node_id}\nraft_id={raft_id}\ncluster_id={cluster_id}\n")
+    format!("format={FORMAT_MARKER}{FORMAT}\nnode_id={node_id}\nraft_id={raft_id}\ncluster_id={cluster_id}\n")
 }
 
 /// Rejects the text of a `FORMAT` file that names a format other than [`FORMAT`].
 fn check_format(dir: &Path, text: &str) -> Result<(), StoreError> {
-    let Some(format) = text.lines().find_map(|line| line.strip_prefix("format=")) else {
-        return Ok(());
-    };
-    let (path, expected) = (dir.to_owned(), FORMAT);
-    match format.parse::<u32>() {
-        Ok(FORMAT) => Ok(()),
-        Ok(found @ 1..FORMAT) => Err(StoreError::OldFormat {
-            path,
-            found,
+    let expected = format!("{FORMAT_MARKER}{FORMAT}");
+    match text.lines().find_map(|line| line.strip_prefix("format=")) {
+        Some(found) if found != expected => Err(StoreError::UnsupportedFormat {
+            path: dir.to_owned(),
+            found: found.to_owned(),
             expected,
         }),
-        _ => Err(StoreError::UnsupportedFormat {
-            path,
-            found: format.to_owned(),
-            expected,
-        }),
+        _ => Ok(()),
     }
 }
 
@@ -536,15 +530,17 @@ mod tests {
     #[test]
     fn unsupported_format_is_rejected() {
         let root = tempfile::tempdir().unwrap();
-        fs::write(root.path().join("FORMAT"), "format=99\nnode_id=n\n").unwrap();
+        for format in ["1", "3", "lictor-data/2", "lictor-data/10"] {
+            fs::write(root.path().join("FORMAT"), format!("format={format}\nnode_id=n\n")).unwrap();
 
-        let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();
+            let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();
 
-        assert!(
-            matches!(&error, StoreError::UnsupportedFormat { found, .. } if found == "99"),
-            "{error}"
-        );
-        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+            assert!(
+                matches!(&error, StoreError::UnsupportedFormat { found, .. } if found == format),
+                "{error}"
+            );
+            assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+        }
     }
 
     #[test]
@@ -574,7 +570,7 @@ mod tests {
     #[test]
     fn malformed_format_file_is_corruption() {
         let root = tempfile::tempdir().unwrap();
-        for text in ["", "format=3\n", "format=3\nnode_id=n\nraft_id=0\ncluster_id=c\n"] {
+        for text in ["", "format=lictor-data/1\n", "format=lictor-data/1\nnode_id=n\nraft_id=0\ncluster_id=c\n"] {
             fs::write(root.path().join("FORMAT"), text).unwrap();
 
             let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();

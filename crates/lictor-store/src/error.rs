@@ -8,25 +8,12 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The directory was written by a build with an older data format, which this build cannot convert.
+    /// The directory has a data format that this build cannot read.
     #[error(
-        "data directory {path}: data format {found} is too old (this build supports format {expected}); no \
-         data was modified. Run the build that wrote it and save a snapshot (`lictor snapshot save`), then \
-         start this build with an empty -data-dir and restore the snapshot (`lictor snapshot restore`). A \
-         client agent needs only an empty -data-dir"
-    )]
-    OldFormat {
-        /// The path of the data directory.
-        path: PathBuf,
-        /// The format version found on disk.
-        found: u32,
-        /// The format version that this build supports.
-        expected: u32,
-    },
-    /// The directory was written by a build with an unknown data format.
-    #[error(
-        "data directory {path}: unsupported data format {found} (this build supports format \
-         {expected}); run the Lictor version that wrote it, or choose another -data-dir"
+        "data directory {path}: unsupported data format {found} (this build supports {expected}); no data was \
+         modified. Run the Lictor version that wrote it. To move the data of an older version, save a snapshot with \
+         it (`lictor snapshot save`), start this version with an empty -data-dir, and restore the snapshot (`lictor \
+         snapshot restore`). A client agent needs only an empty -data-dir"
     )]
     UnsupportedFormat {
         /// The path of the data directory.
@@ -34,7 +21,7 @@ pub enum StoreError {
         /// The format version found on disk.
         found: String,
         /// The format version that this build supports.
-        expected: u32,
+        expected: String,
     },
     /// The directory contains data from a newer build that this build cannot read.
     #[error(

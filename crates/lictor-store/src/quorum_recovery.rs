@@ -50,11 +50,11 @@ pub enum RecoverError {
     /// The checkpoint could not be written.
     #[error("failed to write the checkpoint: {0}")]
     State(#[from] CheckpointError),
-    /// The `CLUSTER` file (cluster ID and initial members) or the `SHOWN` file (served and acknowledged log
+    /// The `CLUSTER` file (cluster ID and initial members) or the `WATERMARKS` file (served and acknowledged log
     /// positions) could not be read or written.
     #[error(
         "failed to read or write the bootstrap record (file CLUSTER) or the highest served log index \
-     (file SHOWN) in the data directory"
+     (file WATERMARKS) in the data directory"
     )]
     Io(#[from] io::Error),
     /// The data directory contains no state to recover from.

@@ -1,4 +1,4 @@
-//! The file `SHOWN`, which stores a server's [`ReadWatermark`]. It is overwritten in place and normally not synced.
+//! The file `WATERMARKS`, which stores a server's [`ReadWatermark`]. It is overwritten in place and normally not synced.
 //!
 //! The file has two sections, each with a CRC-32C. The first holds the highest log position served to readers and
 //! the [`LogWatermark`]. The second holds the members' acknowledged log positions. An invalid section is rebuilt.
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn watermark_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("SHOWN");
+        let path = dir.path().join("WATERMARKS");
         let at_startup = |state| WatermarkFile::open(&path, Some(at(state))).unwrap().at_startup();
         let first = WatermarkFile::open(&path, None).unwrap();
         assert_eq!(

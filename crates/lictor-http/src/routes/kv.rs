@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::HeaderMap;
 use lictor_node::{LockRequest, ProposeError, Topic};
-use lictor_proto::{Command, HISTORY_CLUSTER_VERSION, v1};
+use lictor_proto::{Command, v1};
 use lictor_state::{ApplyError, KeySelector, KvRow, Outcome, State};
 use tokio::time::Instant;
 
@@ -593,9 +593,7 @@ pub(crate) fn permit_nohistory(ctx: &RequestContext, permit: Permit) -> Result<(
     if !ctx.query().has("nohistory") {
         return Ok((permit, false));
     }
-    // A cluster with a lower version has no history, and would refuse the command.
-    let has_history = ctx.api.node.membership().cluster_version() >= HISTORY_CLUSTER_VERSION;
-    Ok((permit.and(ctx.permit(Resource::Operator)?), has_history))
+    Ok((permit.and(ctx.permit(Resource::Operator)?), true))
 }
 
 async fn write(ctx: &RequestContext, permit: &Permit, command: Command) -> Result<Reply, ApiError> {

@@ -239,10 +239,10 @@ impl ApplyWorker {
         }
         match Command::from_entry_bytes(data) {
             Ok(Some(Command::Restore(restore))) => self.restore(index, term, &restore.sha256),
-            Ok(Some(Command::ComputeStateHash(request))) => {
+            Ok(Some(Command::ComputeStateHash(_))) => {
                 self.state.apply_empty(index, term);
                 if self.replica.has_peers() {
-                    self.consistency.start_hash(request, self.state.clone());
+                    self.consistency.start_hash(self.state.clone());
                 }
                 Outcome::Bool(true)
             }

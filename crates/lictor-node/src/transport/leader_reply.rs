@@ -58,8 +58,7 @@ pub(crate) fn to_refusal(error: &ProposeError) -> Refusal {
         ProposeError::Storage(text) => (RefusalKind::Storage, text.as_str(), Vec::new()),
         ProposeError::Refused(text) => (RefusalKind::Refused, text.as_str(), Vec::new()),
         ProposeError::ResultsTooLarge(bytes) => (RefusalKind::ResultsTooLarge, "", vec![*bytes as u64]),
-        // Older versions would report a new kind as an unknown outcome. This kind tells them of the commit.
-        ProposeError::ResultsUnavailable(text) => (RefusalKind::ResultsTooLarge, text.as_str(), Vec::new()),
+        ProposeError::ResultsUnavailable(text) => (RefusalKind::ResultsUnavailable, text.as_str(), Vec::new()),
         ProposeError::TooLarge(bytes) => (RefusalKind::TooLarge, "", vec![*bytes as u64]),
         ProposeError::LockDelay(operations) => {
             let numbers = operations.iter().map(|&at| at as u64).collect();
@@ -79,10 +78,8 @@ fn to_error(refusal: Refusal) -> ProposeError {
         RefusalKind::Overloaded => ProposeError::Overloaded,
         RefusalKind::Storage => ProposeError::Storage(refusal.text),
         RefusalKind::Refused => ProposeError::Refused(refusal.text),
-        RefusalKind::ResultsTooLarge => match numbers.next() {
-            Some(bytes) => ProposeError::ResultsTooLarge(bytes),
-            None => ProposeError::ResultsUnavailable(refusal.text),
-        },
+        RefusalKind::ResultsTooLarge => ProposeError::ResultsTooLarge(numbers.next().unwrap_or_default()),
+        RefusalKind::ResultsUnavailable => ProposeError::ResultsUnavailable(refusal.text),
         RefusalKind::TooLarge => ProposeError::TooLarge(numbers.next().unwrap_or_default()),
         RefusalKind::LockDelay => ProposeError::LockDelay(numbers.collect()),
         RefusalKind::Malformed => {

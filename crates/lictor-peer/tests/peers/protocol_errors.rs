@@ -34,7 +34,7 @@ async fn send_raw(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
 async fn connect_as_peer(server: &TestServer, stream_kind: u8) -> TcpStream {
     let mut socket = TcpStream::connect(server.address).await.unwrap();
     let preamble = [3, 3, stream_kind, 0];
-    socket.write_all(b"LICT").await.unwrap();
+    socket.write_all(b"LCTR").await.unwrap();
     socket.write_all(&preamble).await.unwrap();
     let hello = v1::PeerHello {
         cluster_id: Uuid::from_u128(1).as_bytes().to_vec().into(),
@@ -79,8 +79,8 @@ async fn garbage_input_closes_only_its_own_connection() {
         b"\xff\xff\xff\xff",
         b"\0\0\0\0",
     ] {
-        let bytes = [b"LICT\x03\x03\x03\x00", hello].concat();
-        assert_eq!(send_raw(&a, &bytes).await, b"LICT\0\x03\x03\0");
+        let bytes = [b"LCTR\x01\x01\x03\x00", hello].concat();
+        assert_eq!(send_raw(&a, &bytes).await, b"LCTR\0\x01\x01\0");
     }
 
     assert_eq!(b.echo_once(a.address).await.unwrap().1, "hello");
@@ -93,18 +93,18 @@ async fn protocol_version_mismatch_is_reported_to_both_sides() {
     let address = fake.local_addr().unwrap();
     let response = tokio::spawn(async move {
         let (mut socket, _) = fake.accept().await.unwrap();
-        socket.write_all(b"LICT\x01\x08\x09\x00").await.unwrap();
+        socket.write_all(b"LCTR\x01\x08\x09\x00").await.unwrap();
         read_until_closed(socket).await
     });
 
     assert_eq!(
-        send_raw(&a, b"LICT\x08\x09\x03\x00").await,
-        b"LICT\x01\x03\x03\x00"
+        send_raw(&a, b"LCTR\x08\x09\x03\x00").await,
+        b"LCTR\x01\x01\x01\x00"
     );
     let text = a.expect_rejection(address).await;
 
     assert!(
-        text.contains("this server supports versions 3 to 3, the peer supports 8 to 9"),
+        text.contains("this server supports versions 1 to 1, the peer supports 8 to 9"),
         "{text}"
     );
     assert_eq!(response.await.unwrap().len(), 8);
@@ -147,7 +147,7 @@ async fn pending_handshakes_time_out_and_are_limited() {
     let mut half_open = TcpStream::connect(a.address).await.unwrap();
     let mut slow = TcpStream::connect(a.address).await.unwrap();
     half_open.write_all(b"L").await.unwrap();
-    slow.write_all(b"LICT\x03\x03\x03\x00\x40").await.unwrap();
+    slow.write_all(b"LCTR\x01\x01\x03\x00\x40").await.unwrap();
     let mut response = [0; 8];
     slow.read_exact(&mut response).await.unwrap();
     // The two stalled connections reach the per-IP limit of pending handshakes, so the server closes a third

@@ -92,13 +92,9 @@ pub mod entry {
     }
 }
 /// Makes every server hash its state as of this Raft log entry, so that the hashes can be compared to detect
-/// divergence. Does not change the state.
+/// divergence. The hash covers the digest of each key's value instead of its contents. Does not change the state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ComputeStateHash {
-    /// The hash covers the digest of each key's value instead of its contents. Requires cluster version 2. A server
-    /// that computes the other kind of hash reports none.
-    #[prost(bool, tag = "1")]
-    pub value_digests: bool,
 }
 /// Imports indexes, sessions and locks from the source cluster of a migration. The keys must have been copied
 /// already.
@@ -2571,6 +2567,8 @@ pub enum RefusalKind {
     Refused = 50,
     /// The command was applied, but its results exceed the maximum message size.
     ResultsTooLarge = 80,
+    /// The command was applied, but the leader cannot read a value in its results.
+    ResultsUnavailable = 81,
 }
 impl RefusalKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2589,6 +2587,7 @@ impl RefusalKind {
             Self::Malformed => "REFUSAL_KIND_MALFORMED",
             Self::Refused => "REFUSAL_KIND_REFUSED",
             Self::ResultsTooLarge => "REFUSAL_KIND_RESULTS_TOO_LARGE",
+            Self::ResultsUnavailable => "REFUSAL_KIND_RESULTS_UNAVAILABLE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2604,6 +2603,7 @@ impl RefusalKind {
             "REFUSAL_KIND_MALFORMED" => Some(Self::Malformed),
             "REFUSAL_KIND_REFUSED" => Some(Self::Refused),
             "REFUSAL_KIND_RESULTS_TOO_LARGE" => Some(Self::ResultsTooLarge),
+            "REFUSAL_KIND_RESULTS_UNAVAILABLE" => Some(Self::ResultsUnavailable),
             _ => None,
         }
     }

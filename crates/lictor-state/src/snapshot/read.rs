@@ -314,10 +314,7 @@ impl SnapshotLoader {
                     *loading = Some((meta, loader));
                     Ok(())
                 }
-                (SnapshotRecord::Row(Table::KvHistory, ..), Some((_, loader))) if self.skips_history => {
-                    loader.state.history.has_skipped_rows = true;
-                    Ok(())
-                }
+                (SnapshotRecord::Row(Table::KvHistory, ..), Some(_)) if self.skips_history => Ok(()),
                 (SnapshotRecord::Row(table, key, value), Some((_, loader))) => {
                     let row = TableRow::decode(table, key, value, values).map_err(LoadError::from)?;
                     self.memory_bytes += row.min_memory_bytes();

@@ -67,14 +67,12 @@ fn invalid_rules_are_rejected() {
 #[test]
 fn keys_without_a_rule_have_no_history() {
     let mut harness = Harness::default();
-    assert_eq!(harness.state.history_cluster_version(), 0);
     harness.apply_ok(&rule("b/", 1000, 1024));
 
     harness.set("a", "1");
 
     assert_eq!((harness.effects.writes.len(), history_rows(&harness)), (1, 0));
     assert!(harness.state.history_tick(Duration::from_secs(3600)).is_none());
-    assert_eq!(harness.state.history_cluster_version(), 2);
 }
 
 #[test]
@@ -270,10 +268,7 @@ fn history_that_a_restore_discards_needs_no_memory() {
         .without_history()
         .read(&mut &bytes[..])
         .unwrap();
-    assert_eq!(
-        (loaded.state.kv_len(), loaded.state.history_cluster_version()),
-        (1, 2)
-    );
+    assert_eq!(loaded.state.kv_len(), 1);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use prost::Message;
 use rocksdb::ReadOptions;
 
 use super::open::to_store_error;
-use super::{Db, FORMAT_WITH_STUBS};
+use super::Db;
 use crate::{FORMAT, StoreError};
 
 const READAHEAD_BYTES: usize = 2 << 20;
@@ -53,13 +53,13 @@ impl CheckpointReader<'_> {
             let row = MetaRow::decode(value).map_err(|error| {
                 self.corrupt(format!("failed to decode the checkpoint's metadata row: {error}"))
             })?;
-            if !(FORMAT..=FORMAT_WITH_STUBS).contains(&row.format) {
+            if row.format != FORMAT {
                 let found = row.format.to_string();
                 let path = self.path.to_owned();
                 return Err(StoreError::UnsupportedFormat {
                     path,
                     found,
-                    expected: FORMAT_WITH_STUBS,
+                    expected: FORMAT.to_string(),
                 });
             }
             meta = Some(row);
@@ -135,9 +135,6 @@ impl CheckpointReader<'_> {
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         let Some(column) = self.db.cf_handle(table.name()) else {
-            if table.is_created_on_demand() {
-                return Ok(());
-            }
             return Err(self.corrupt(format!("table {} is missing from the checkpoint", table.name())));
         };
         let mut read = ReadOptions::default();

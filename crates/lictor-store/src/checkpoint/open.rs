@@ -36,10 +36,8 @@ pub(super) fn open(path: &Path, memtables_bytes: usize) -> Result<(Db, bool), St
         reject_unknown_tables(path, &options)?;
     }
     // The default column family is unused, but its options still affect the database.
-    let found = Db::list_cf(&options, path).unwrap_or_default();
     let names = Table::ALL
         .into_iter()
-        .filter(|table| !table.is_created_on_demand() || found.iter().any(|name| name == table.name()))
         .map(Table::name)
         .chain([DEFAULT_COLUMN_FAMILY_NAME]);
     let columns = names.map(|name| {

@@ -228,33 +228,6 @@ fn recursive_delete_works_for_prefixes_without_an_upper_bound() {
 }
 
 #[test]
-fn history_tables_are_created_with_their_first_rows() {
-    let dir = tempfile::tempdir().unwrap();
-    let history_tables = || {
-        let names = Db::list_cf(&rocksdb::Options::default(), dir.path()).unwrap();
-        names
-            .iter()
-            .filter(|name| ["kv_retention", "kv_history"].contains(&name.as_str()))
-            .count()
-    };
-    let rule = Command::KvRetentionSet(lictor_proto::v1::KvRetentionSet {
-        prefix: "a".into(),
-        max_age_ms: 1000,
-        max_bytes: 1024,
-    });
-
-    for (commands, expected) in [(vec![set("a", "1")], 0), (vec![rule, set("a", "2")], 2)] {
-        let mut harness = Harness::open(dir.path());
-        harness.apply_batch(&commands);
-        harness.store.flush().unwrap();
-        drop(harness.store);
-
-        assert_eq!(history_tables(), expected);
-        assert_same(&Harness::open(dir.path()).state, &harness.state);
-    }
-}
-
-#[test]
 fn missing_current_file_is_corruption_and_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let mut harness = Harness::open(dir.path());

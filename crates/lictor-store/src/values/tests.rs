@@ -147,10 +147,6 @@ impl Server {
     }
 }
 
-fn checkpoint_format(dir: &Path) -> u32 {
-    StateStore::inspect(&dir.join("state")).unwrap().unwrap().0.format
-}
-
 #[test]
 fn only_a_read_that_fills_the_cache_makes_a_value_available_without_io() {
     let dir = tempfile::tempdir().unwrap();
@@ -207,7 +203,7 @@ fn failed_verification_modifies_nothing() {
     let before = contents();
 
     assert!(StateStore::read(&dir.path().join("state"), OPTIONS).is_ok());
-    checkpoint_format(dir.path());
+    assert!(StateStore::inspect(&dir.path().join("state")).unwrap().is_some());
 
     assert!(contents() == before);
 }
@@ -228,7 +224,7 @@ fn values_survive_a_replacement_of_the_checkpoint() {
 }
 
 #[test]
-fn old_checkpoint_shrinks_and_changes_its_format_when_its_values_have_moved() {
+fn checkpoint_shrinks_when_a_lower_threshold_has_moved_its_values() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::open(dir.path(), ValueOptions::OFFLINE);
     (0..20).for_each(|seed| server.set(&format!("k{seed}"), seed));
@@ -238,7 +234,6 @@ fn old_checkpoint_shrinks_and_changes_its_format_when_its_values_have_moved() {
         .unwrap();
     let meta = server.state.meta();
     drop(server);
-    assert_eq!(checkpoint_format(dir.path()), crate::FORMAT);
 
     let mut server = Server::open(dir.path(), OPTIONS);
     server.move_values();
@@ -252,11 +247,6 @@ fn old_checkpoint_shrinks_and_changes_its_format_when_its_values_have_moved() {
     drop((server, rewrite));
 
     assert!(total_bytes(&files(&dir.path().join("state"), "sst")) < 2 * VALUE_BYTES);
-    assert_ne!(
-        checkpoint_format(dir.path()),
-        crate::FORMAT,
-        "older builds must reject the stubs"
-    );
     let moved = blob_files(dir.path());
     let server = Server::open(dir.path(), OPTIONS);
     assert_eq!((server.state.meta(), blob_files(dir.path())), (meta, moved));

@@ -18,16 +18,6 @@ const ENCRYPT: &str = "encrypt";
 /// Returns a one-line error with the remedy if the authentication is weaker than before.
 pub(super) fn check_and_update(config: &RuntimeConfig, dir: &DataDir, has_key: bool) -> anyhow::Result<()> {
     let (tls, path, keyring) = (&config.peer_tls, dir.peer_auth_path(), dir.path().join("KEYRING"));
-    // Earlier builds had an empty marker for the one setting that they recorded.
-    let marker = dir.path().join("MUTUAL_TLS");
-    if marker.exists() {
-        dir.save_peer_auth(if config.server {
-            "verify_incoming\n"
-        } else {
-            "verify_outgoing\n"
-        })?;
-        fs::remove_file(&marker).with_context(|| format!("failed to remove {}", marker.display()))?;
-    }
     let recorded = match fs::read_to_string(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         read => read.with_context(|| format!("failed to read {}", path.display()))?,

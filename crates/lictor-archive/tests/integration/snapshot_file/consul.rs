@@ -298,7 +298,6 @@ fn export_reports_data_that_consul_cannot_represent() {
         max_bytes: 1024,
     });
     let contents = fixture_after([binding_rule(9, "policy", "app"), rule, short, job]);
-    assert_eq!(contents.min_cluster_version(), 2);
 
     let archive = ConsulExport::new(contents).unwrap();
 

@@ -31,8 +31,6 @@ struct Settings {
     default_token_permissions: Vec<String>,
     script_checks: bool,
     plaintext_address: String,
-    /// Absent from the response of an older server.
-    #[serde(default)]
     peer_weakness: String,
     certificates_expire_at: Option<i64>,
     duplicate: Option<Duplicate>,

@@ -31,10 +31,6 @@ pub(super) fn restrict(reader: &RequestAuthorizer, mut txn: Txn) -> Txn {
 ///
 /// Returns 413 if the hidden keys exceed [`LOGGED_MASK_MAX_BYTES`].
 pub(super) fn restrict_write(ctx: &RequestContext, txn: Txn) -> Result<Txn, ApiError> {
-    // During an upgrade, hidden keys are only removed from the results, so that the transaction is not refused.
-    if ctx.api.node.membership().cluster_version() < Txn::HIDDEN_KEYS_CLUSTER_VERSION {
-        return Ok(txn);
-    }
     let txn = restrict(ctx.authz(), txn);
     if txn.hidden_keys.iter().map(Bytes::len).sum::<usize>() > LOGGED_MASK_MAX_BYTES {
         return Err(ApiError::too_large(
