@@ -205,7 +205,10 @@ fn unknown_format_version_is_rejected_without_changes() -> Result<()> {
     let format = data.join("FORMAT");
     let text = fs::read_to_string(&format)?;
     assert!(text.contains("format=lictor-data/1\n"), "{text}");
-    fs::write(&format, text.replace("format=lictor-data/1\n", "format=lictor-data/99\n"))?;
+    fs::write(
+        &format,
+        text.replace("format=lictor-data/1\n", "format=lictor-data/99\n"),
+    )?;
     let before = read_files(&data)?;
 
     let log = startup_error(&data)?;

@@ -24,7 +24,6 @@ mod check_status_saver;
 mod connect_ca;
 pub mod consul_state;
 mod content_hash;
-pub mod json_decode;
 mod local_state;
 mod mesh_validation;
 mod node_row;

@@ -1,9 +1,9 @@
 //! Validation of service mesh (Connect) settings. Lictor only stores these settings, but validates them as
 //! Consul does.
 
+use lictor_proto::go_json::{DecodeError, Object};
 use serde_json::Value;
 
-use crate::json_decode::{DecodeError, Object};
 use crate::service_definition::ServiceDefinition;
 
 /// Returns all violations in a service's mesh settings, with Consul's messages and in Consul's order.

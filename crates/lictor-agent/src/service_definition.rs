@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lictor_proto::go_json::{self, DecodeError, Object};
 use lictor_proto::limits::COPIED_BYTES_MAX;
 use lictor_proto::v1::{CheckRow, ServiceAddress, ServiceRow};
 use lictor_state::{CopyLimitExceeded, bytes_copied_per_check};
@@ -11,7 +12,6 @@ use serde_json::Value;
 
 use crate::tokens::Secret;
 
-use crate::json_decode::{self, DecodeError, Object};
 use crate::mesh_validation;
 
 /// Minimum interval between two runs of a check, as in Consul.
@@ -615,7 +615,11 @@ impl CheckDefinition {
         let request = HttpRequest {
             url: http,
             method: object.string("Method")?,
-            header: object.map("Header", json_decode::strings)?.unwrap_or_default(),
+            header: object
+                .map("Header", |values, name| {
+                    Ok(go_json::strings(values, name)?.unwrap_or_default())
+                })?
+                .unwrap_or_default(),
             body: object.string("Body")?,
             disable_redirects: object.flag("DisableRedirects")?,
             tls_server_name: object.string("TLSServerName")?,

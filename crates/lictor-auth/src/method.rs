@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_agent::json_decode::Object;
 use lictor_filter::Field;
+use lictor_proto::go_json::Object;
 use lictor_proto::v1::{AclAuthMethodRow, AclBindingRuleRow, AclTokenRow};
 use lictor_state::State;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! Wire formats: Go-compatible JSON encoding and decoding, and the API representations of rows.
+//! Wire formats: Go-compatible JSON encoding, and the API representations of rows.
 
 pub(crate) mod agent_json;
 pub(crate) mod audit_log_json;
@@ -6,5 +6,4 @@ pub(crate) mod catalog_decode;
 pub(crate) mod catalog_json;
 mod check_definition;
 pub(crate) mod json;
-pub(crate) mod json_decode;
 pub(crate) mod kv_json;

@@ -9,6 +9,7 @@ mod address;
 pub mod builtin_acl;
 mod command;
 pub mod go_compat;
+pub mod go_json;
 mod ids;
 mod json_splitter;
 pub mod limits;

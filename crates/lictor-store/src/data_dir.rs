@@ -531,7 +531,11 @@ mod tests {
     fn unsupported_format_is_rejected() {
         let root = tempfile::tempdir().unwrap();
         for format in ["1", "3", "lictor-data/2", "lictor-data/10"] {
-            fs::write(root.path().join("FORMAT"), format!("format={format}\nnode_id=n\n")).unwrap();
+            fs::write(
+                root.path().join("FORMAT"),
+                format!("format={format}\nnode_id=n\n"),
+            )
+            .unwrap();
 
             let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();
 
@@ -570,7 +574,11 @@ mod tests {
     #[test]
     fn malformed_format_file_is_corruption() {
         let root = tempfile::tempdir().unwrap();
-        for text in ["", "format=lictor-data/1\n", "format=lictor-data/1\nnode_id=n\nraft_id=0\ncluster_id=c\n"] {
+        for text in [
+            "",
+            "format=lictor-data/1\n",
+            "format=lictor-data/1\nnode_id=n\nraft_id=0\ncluster_id=c\n",
+        ] {
             fs::write(root.path().join("FORMAT"), text).unwrap();
 
             let error = DataDir::open(root.path(), unexpected_identity).unwrap_err();

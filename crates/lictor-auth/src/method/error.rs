@@ -1,7 +1,7 @@
 //! Errors of auth methods. Their messages are returned to clients, and use Consul's texts where it has them.
 
-use lictor_agent::json_decode::DecodeError;
 use lictor_filter::FilterError;
+use lictor_proto::go_json::DecodeError;
 
 /// An invalid auth method configuration.
 #[derive(Debug, thiserror::Error)]

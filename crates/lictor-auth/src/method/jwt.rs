@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jsonwebtoken::Algorithm;
-use lictor_agent::json_decode::{DecodeError, Object, strings};
+use lictor_proto::go_json::{self, DecodeError, Object, strings};
 use serde_json::Value;
 
 use super::error::ConfigError;
@@ -74,7 +74,7 @@ fn list(object: &mut Object, name: &str) -> Result<Vec<String>, DecodeError> {
     match object.take(name) {
         None => Ok(Vec::new()),
         Some(Value::String(one)) => Ok(vec![one]),
-        Some(other) => strings(other, name),
+        Some(other) => strings(other, name).map(Option::unwrap_or_default),
     }
 }
 
@@ -386,7 +386,7 @@ impl JwtConfig {
                 continue;
             };
             let text = claim_to_string(value).ok_or_else(|| {
-                let kind = lictor_agent::json_decode::type_name(value);
+                let kind = go_json::type_name(value);
                 format!("error converting claim '{claim}' to string from unknown type {kind}")
             })?;
             identity.values.insert(name.clone(), text);
@@ -477,6 +477,7 @@ fn audiences(claims: &Value) -> Result<Vec<String>, String> {
         None | Some(Value::Null) => Ok(Vec::new()),
         Some(Value::String(one)) => Ok(vec![one.clone()]),
         Some(other) => strings(other.clone(), "aud")
+            .map(Option::unwrap_or_default)
             .map_err(|_| "error validating claims: aud is not a string or a list of strings".to_owned()),
     }
 }

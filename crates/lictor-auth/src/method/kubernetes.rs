@@ -1,7 +1,7 @@
 //! The `kubernetes` auth method: verifies a service account token with the Kubernetes `TokenReview` API.
 
-use lictor_agent::json_decode::Object;
 use lictor_agent::service_definition::HttpRequest;
+use lictor_proto::go_json::Object;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::is_valid_identity_name;
 use lictor_node::Topic;
+use lictor_proto::go_json::{self, DecodeError, Object};
 use lictor_proto::v1::{AclDelete, AclIdentity, AclSet, AclTemplate, acl_delete, acl_set};
 use lictor_proto::{Command, SessionId};
 use lictor_state::{Outcome, State, WatchScope};
@@ -22,7 +22,6 @@ use crate::request::context::{ReadOptions, RequestContext};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, FnView};
-use crate::wire::json_decode;
 
 mod auth_methods;
 mod batch_authorize;
@@ -63,7 +62,7 @@ fn check_enabled(ctx: &RequestContext) -> Result<(), ApiError> {
 /// Reads the request body as a JSON object. `kind` names the object type in error messages.
 async fn body(ctx: &mut RequestContext, kind: &str) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| decode_error(kind, &cause))?;
+    let value = go_json::parse(&body).map_err(|cause| decode_error(kind, &cause))?;
     Object::new(value, kind).map_err(|cause| decode_error(kind, &cause))
 }
 

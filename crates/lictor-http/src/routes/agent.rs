@@ -25,11 +25,11 @@ pub(crate) use token::set as set_token;
 
 use hyper::StatusCode;
 use lictor_agent::{DefinitionError, Error, InvalidDefinition, LocalError, Secret};
+use lictor_proto::go_json;
 
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::json_decode;
 
 /// Maximum body size of a service or check registration.
 const BODY_MAX_BYTES: usize = 512 * 1024;
@@ -80,7 +80,7 @@ async fn reply_when_synced(ctx: &RequestContext, check: Option<&str>) -> Reply {
 /// Reads the request body as JSON.
 async fn json_body(ctx: &mut RequestContext) -> Result<serde_json::Value, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    json_decode::value(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))
+    go_json::parse(&body).map_err(|cause| ApiError::decode(&cause))
 }
 
 /// Returns the token that a client agent uses to sync this registration to the catalog. It is empty on a

@@ -5,8 +5,8 @@
 //! nothing else.
 
 use hyper::StatusCode;
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_node::Topic;
+use lictor_proto::go_json::{self, Object};
 use lictor_state::{State, WatchScope};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::response::reply::Reply;
 use crate::routes::blocking_query;
 use crate::routes::blocking_query::FnView;
 use crate::routes::blocking_query::Sharing;
-use crate::wire::{json, json_decode};
+use crate::wire::json;
 
 /// Maximum body size of a coordinate update.
 const BODY_MAX_BYTES: usize = 64 * 1024;
@@ -40,7 +40,7 @@ fn node_coordinate(api: &ApiState, node: &str) -> Value {
 /// Handles `PUT /v1/coordinate/update`.
 pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let body = json_decode::value(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let body = go_json::parse(&body).map_err(|cause| ApiError::decode(&cause))?;
     let (node, coordinate) = decode_update(body).map_err(|cause| ApiError::decode(&cause))?;
     ctx.reject_enterprise_params()?;
     ctx.check_datacenter()?;
@@ -59,24 +59,23 @@ pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 /// Decodes the body of a coordinate update. Returns the node name and the coordinate, as the JSON that reads
 /// will return.
 fn decode_update(body: Value) -> Result<(String, Value), String> {
-    let text = |error: DecodeError| error.to_string();
-    let mut entry = Object::new(body, "CoordinateUpdateRequest").map_err(text)?;
-    let node = entry.string("Node").map_err(text)?;
-    let mut coordinate = Object::new(entry.take("Coord").unwrap_or_default(), "Coord").map_err(text)?;
+    let mut entry = Object::new(body, "CoordinateUpdateRequest")?;
+    let node = entry.string("Node")?;
+    let mut coordinate = Object::new(entry.take("Coord").unwrap_or_default(), "Coord")?;
     let numbers = match coordinate.take("Vec").unwrap_or_default() {
         Value::Array(numbers) if numbers.iter().all(Value::is_number) => numbers,
         Value::Null => Vec::new(),
-        other => return Err(json_decode::type_error(&other, "Vec", "[]float64")),
+        other => return Err(go_json::type_error(&other, "Vec", "[]float64").into()),
     };
     let mut number = |name| match coordinate.take(name) {
         None => Ok(Value::from(0)),
         Some(number) if number.is_number() => Ok(number),
-        Some(other) => Err(json_decode::type_error(&other, name, "float64")),
+        Some(other) => Err(go_json::type_error(&other, name, "float64")),
     };
     let (error, adjustment, height) = (number("Error")?, number("Adjustment")?, number("Height")?);
-    coordinate.finish().map_err(text)?;
+    coordinate.finish()?;
     entry.skip(&["Segment", "Datacenter", "Token"]);
-    entry.finish().map_err(text)?;
+    entry.finish()?;
     let normalized = json!({"Vec": numbers, "Error": error, "Adjustment": adjustment, "Height": height});
     Ok((node, normalized))
 }

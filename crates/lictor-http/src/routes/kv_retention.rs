@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use lictor_node::Consistency;
+use lictor_proto::go_json;
 use lictor_proto::limits::RETENTION_DEFAULT_BYTES;
 use lictor_proto::{Command, go_compat, v1};
 use lictor_state::{Outcome, RetentionRule, State};
@@ -12,7 +13,7 @@ use crate::request::context::{RequestContext, Verb};
 use crate::request::kv_extensions::invalid_param;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
-use crate::wire::{json, json_decode};
+use crate::wire::json;
 
 const BODY_MAX_BYTES: usize = 16 * 1024;
 
@@ -66,7 +67,7 @@ pub(crate) async fn serve(mut ctx: RequestContext) -> Result<Reply, ApiError> {
 
 fn decode(state: &State, prefix: Bytes, body: &[u8]) -> Result<v1::KvRetentionSet, ApiError> {
     let request: RuleRequest =
-        json_decode::first(&json_decode::text(body)).map_err(|cause| ApiError::decode(&cause))?;
+        go_json::first(&go_json::text(body)).map_err(|cause| ApiError::decode(&cause))?;
     let nanos = go_compat::parse_duration(&request.max_age)
         .map_err(|error| invalid_param("MaxAge", request.max_age.as_bytes(), &error.to_string()))?;
     // An existing rule keeps its limit, because falling back to a lower default would discard history.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::StatusCode;
 use lictor_node::Topic;
+use lictor_proto::go_json;
 use lictor_proto::v1::{PreparedQueryDelete, PreparedQueryRow, PreparedQuerySet};
 use lictor_proto::{Command, go_compat};
 use lictor_query::ResolveError;
@@ -22,7 +23,6 @@ use crate::request::context::{ReadOptions, RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, FnView};
-use crate::wire::json_decode;
 
 use definition::{PreparedQueryRequest, PreparedQueryResponse};
 
@@ -111,7 +111,7 @@ async fn delete(ctx: RequestContext, id: String) -> Result<Reply, ApiError> {
 
 async fn read_body(ctx: &mut RequestContext) -> Result<PreparedQueryRequest, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let value = go_json::parse(&body).map_err(|cause| ApiError::decode(&cause))?;
     PreparedQueryRequest::read(value).map_err(|error| ApiError::decode(&error.to_string()))
 }
 

@@ -1,18 +1,12 @@
 //! Decodes catalog rows from the JSON of registrations and transactions. The rows preserve the difference
 //! between `null` and empty collections.
 
-use std::collections::BTreeMap;
-
 use lictor_agent::service_definition;
-use lictor_proto::{go_compat, v1};
+use lictor_proto::go_json::{self, flag, number, object, string_map, unknown_field};
+use lictor_proto::v1;
 use serde_json::{Map, Value};
 
-use crate::wire::{check_definition, json_decode};
-
-/// Formats Go's error message for an unknown field.
-pub(crate) fn unknown_field(name: &str) -> String {
-    format!("json: unknown field {}", go_compat::quote(name.as_bytes()))
-}
+use crate::wire::check_definition;
 
 /// Decodes a node.
 ///
@@ -27,16 +21,16 @@ pub(crate) fn node_row(fields: Map<String, Value>) -> Result<v1::NodeRow, String
     };
     for (name, value) in fields {
         match name.to_ascii_lowercase().as_str() {
-            "id" => row.id = json_decode::string(value, &name)?,
-            "node" => row.node = json_decode::string(value, &name)?,
-            "address" => row.address = json_decode::string(value, &name)?,
-            "datacenter" => row.datacenter = json_decode::string(value, &name)?,
+            "id" => row.id = go_json::string(value, &name)?,
+            "node" => row.node = go_json::string(value, &name)?,
+            "address" => row.address = go_json::string(value, &name)?,
+            "datacenter" => row.datacenter = go_json::string(value, &name)?,
             "taggedaddresses" => {
                 (row.tagged_addresses, row.tagged_addresses_null) = string_map(value, &name)?;
             }
             "meta" => (row.meta, row.meta_null) = string_map(value, &name)?,
             "modifyindex" => row.modify_index = number(&value, &name)?,
-            "partition" => drop(json_decode::string(value, &name)?),
+            "partition" => drop(go_json::string(value, &name)?),
             "createindex" | "peername" | "locality" => {}
             _ => return Err(unknown_field(&name)),
         }
@@ -61,18 +55,18 @@ pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, 
     let mut ports = None;
     for (name, value) in fields {
         match name.to_ascii_lowercase().as_str() {
-            "kind" => row.kind = json_decode::string(value, &name)?,
-            "id" => row.id = json_decode::string(value, &name)?,
-            "service" => row.service = json_decode::string(value, &name)?,
+            "kind" => row.kind = go_json::string(value, &name)?,
+            "id" => row.id = go_json::string(value, &name)?,
+            "service" => row.service = go_json::string(value, &name)?,
             "tags" => {
-                let tags = json_decode::strings(value, &name)?;
+                let tags = go_json::strings(value, &name)?;
                 row.tags_null = tags.is_none();
                 row.tags = tags.unwrap_or_default();
             }
             "meta" => (row.meta, row.meta_null) = string_map(value, &name)?,
             "port" => row.port = number(&value, &name)?,
-            "address" => row.address = json_decode::string(value, &name)?,
-            "socketpath" => row.socket_path = json_decode::string(value, &name)?,
+            "address" => row.address = go_json::string(value, &name)?,
+            "socketpath" => row.socket_path = go_json::string(value, &name)?,
             "taggedaddresses" => set_tagged_addresses(&mut row, value, &name)?,
             "weights" => set_weights(&mut row, value, &name)?,
             "enabletagoverride" => row.enable_tag_override = flag(&value, &name)?,
@@ -82,7 +76,7 @@ pub(crate) fn service_row(fields: Map<String, Value>) -> Result<v1::ServiceRow, 
             "ports" => ports = Some(value),
             "ai" => row.ai_json = to_raw_json(&value),
             "locality" => row.locality_json = to_raw_json(&value),
-            "namespace" | "partition" => drop(json_decode::string(value, &name)?),
+            "namespace" | "partition" => drop(go_json::string(value, &name)?),
             "createindex" | "contenthash" | "peername" | "datacenter" => {}
             _ => return Err(unknown_field(&name)),
         }
@@ -151,22 +145,22 @@ pub(crate) fn check_row(fields: Map<String, Value>) -> Result<v1::CheckRow, Stri
     let mut row = v1::CheckRow::default();
     for (name, value) in fields {
         match name.to_ascii_lowercase().as_str() {
-            "node" => row.node = json_decode::string(value, &name)?,
-            "checkid" => row.check_id = json_decode::string(value, &name)?,
-            "name" => row.name = json_decode::string(value, &name)?,
-            "status" => row.status = json_decode::string(value, &name)?,
-            "notes" => row.notes = json_decode::string(value, &name)?,
-            "output" => row.output = json_decode::string(value, &name)?,
-            "serviceid" => row.service_id = json_decode::string(value, &name)?,
-            "servicename" => row.service_name = json_decode::string(value, &name)?,
-            "servicetags" => row.service_tags = json_decode::strings(value, &name)?.unwrap_or_default(),
-            "type" => row.r#type = json_decode::string(value, &name)?,
-            "interval" => row.interval = json_decode::string(value, &name)?,
-            "timeout" => row.timeout = json_decode::string(value, &name)?,
+            "node" => row.node = go_json::string(value, &name)?,
+            "checkid" => row.check_id = go_json::string(value, &name)?,
+            "name" => row.name = go_json::string(value, &name)?,
+            "status" => row.status = go_json::string(value, &name)?,
+            "notes" => row.notes = go_json::string(value, &name)?,
+            "output" => row.output = go_json::string(value, &name)?,
+            "serviceid" => row.service_id = go_json::string(value, &name)?,
+            "servicename" => row.service_name = go_json::string(value, &name)?,
+            "servicetags" => row.service_tags = go_json::strings(value, &name)?.unwrap_or_default(),
+            "type" => row.r#type = go_json::string(value, &name)?,
+            "interval" => row.interval = go_json::string(value, &name)?,
+            "timeout" => row.timeout = go_json::string(value, &name)?,
             "exposedport" => row.exposed_port = number(&value, &name)?,
             "definition" => row.definition_json = check_definition::normalize(object(value, &name)?)?,
             "modifyindex" => row.modify_index = number(&value, &name)?,
-            "namespace" | "partition" => drop(json_decode::string(value, &name)?),
+            "namespace" | "partition" => drop(go_json::string(value, &name)?),
             "createindex" | "peername" => {}
             _ => return Err(unknown_field(&name)),
         }
@@ -180,7 +174,7 @@ fn set_tagged_addresses(row: &mut v1::ServiceRow, value: Value, field: &str) -> 
         let mut parsed = v1::ServiceAddress::default();
         for (name, value) in object(address, field)? {
             match name.to_ascii_lowercase().as_str() {
-                "address" => parsed.address = json_decode::string(value, &name)?,
+                "address" => parsed.address = go_json::string(value, &name)?,
                 "port" => parsed.port = number(&value, &name)?,
                 _ => return Err(unknown_field(&name)),
             }
@@ -207,64 +201,6 @@ fn set_weights(row: &mut v1::ServiceRow, value: Value, field: &str) -> Result<()
         (row.weight_passing, row.weight_warning) = (1, 1);
     }
     Ok(())
-}
-
-/// Returns the fields of an object. `null` is treated as an empty object.
-///
-/// # Errors
-///
-/// Returns Go's type error message for any other value.
-pub(crate) fn object(value: Value, field: &str) -> Result<Map<String, Value>, String> {
-    match value {
-        Value::Null => Ok(Map::new()),
-        Value::Object(fields) => Ok(fields),
-        other => Err(json_decode::type_error(&other, field, "object")),
-    }
-}
-
-/// Decodes a map of strings. Also returns whether the value was `null`.
-///
-/// # Errors
-///
-/// Returns Go's type error message if the value is not a map of strings.
-pub(crate) fn string_map(value: Value, field: &str) -> Result<(BTreeMap<String, String>, bool), String> {
-    let is_null = value.is_null();
-    let fields = object(value, field)?.into_iter();
-    let map = fields
-        .map(|(key, value)| Ok((key, json_decode::string(value, field)?)))
-        .collect::<Result<_, String>>()?;
-    Ok((map, is_null))
-}
-
-/// Decodes an integer. `null` becomes 0.
-///
-/// # Errors
-///
-/// Returns Go's type error message if the value is not an integer in range for `N`.
-pub(crate) fn number<N: TryFrom<i128> + Default>(value: &Value, field: &str) -> Result<N, String> {
-    if value.is_null() {
-        return Ok(N::default());
-    }
-    let integer = value
-        .as_u64()
-        .map(i128::from)
-        .or_else(|| value.as_i64().map(i128::from));
-    integer
-        .and_then(|n| N::try_from(n).ok())
-        .ok_or_else(|| json_decode::type_error(value, field, "int"))
-}
-
-/// Decodes a boolean. `null` becomes `false`.
-///
-/// # Errors
-///
-/// Returns Go's type error message for any other value.
-pub(crate) fn flag(value: &Value, field: &str) -> Result<bool, String> {
-    match value {
-        Value::Null => Ok(false),
-        Value::Bool(flag) => Ok(*flag),
-        other => Err(json_decode::type_error(other, field, "bool")),
-    }
 }
 
 /// Serializes a field for storage as raw JSON. Anything other than a non-empty object or array becomes an

@@ -58,7 +58,9 @@ pub(crate) fn to_refusal(error: &ProposeError) -> Refusal {
         ProposeError::Storage(text) => (RefusalKind::Storage, text.as_str(), Vec::new()),
         ProposeError::Refused(text) => (RefusalKind::Refused, text.as_str(), Vec::new()),
         ProposeError::ResultsTooLarge(bytes) => (RefusalKind::ResultsTooLarge, "", vec![*bytes as u64]),
-        ProposeError::ResultsUnavailable(text) => (RefusalKind::ResultsUnavailable, text.as_str(), Vec::new()),
+        ProposeError::ResultsUnavailable(text) => {
+            (RefusalKind::ResultsUnavailable, text.as_str(), Vec::new())
+        }
         ProposeError::TooLarge(bytes) => (RefusalKind::TooLarge, "", vec![*bytes as u64]),
         ProposeError::LockDelay(operations) => {
             let numbers = operations.iter().map(|&at| at as u64).collect();

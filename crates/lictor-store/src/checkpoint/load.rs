@@ -11,8 +11,8 @@ use lictor_state::{KvPartition, Loader, State, Table, ValueLoader};
 use prost::Message;
 use rocksdb::ReadOptions;
 
-use super::open::to_store_error;
 use super::Db;
+use super::open::to_store_error;
 use crate::{FORMAT, StoreError};
 
 const READAHEAD_BYTES: usize = 2 << 20;

@@ -1,8 +1,8 @@
 //! Handlers for `/v1/acl/auth-method`. An auth method configures an external identity provider for logins.
 
-use lictor_agent::json_decode::DecodeError;
 use lictor_auth::{AUTH_METHOD_TYPES, Authenticator, ConfigError, is_valid_role_name};
 use lictor_proto::go_compat;
+use lictor_proto::go_json::DecodeError;
 use lictor_proto::v1::{AclAuthMethodRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;

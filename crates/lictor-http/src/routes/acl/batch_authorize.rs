@@ -1,6 +1,7 @@
 //! Handlers for batch authorization checks and for the ACL replication status.
 
 use lictor_acl::{Access as Level, Resource as Kind};
+use lictor_proto::go_json;
 use serde::Serialize;
 use serde_json::json;
 
@@ -9,7 +10,6 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::json_decode;
 
 /// Maximum number of authorization checks in one request.
 const CHECKS_MAX: usize = 64;
@@ -31,9 +31,9 @@ pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError
     let decode_error = |cause: &dyn std::fmt::Display| {
         ApiError::bad_request(format!("Failed to decode request body: {cause}"))
     };
-    let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| decode_error(&cause))?;
-    let mut checks = lictor_agent::json_decode::Object::new(json!({ "Checks": value }), "")
-        .map_err(|cause| decode_error(&cause))?;
+    let value = go_json::parse(&body).map_err(|cause| decode_error(&cause))?;
+    let mut checks =
+        go_json::Object::new(json!({ "Checks": value }), "").map_err(|cause| decode_error(&cause))?;
     let checks = checks.objects("Checks").map_err(|cause| decode_error(&cause))?;
     if checks.len() > CHECKS_MAX {
         let text = format!("Refusing to process more than {CHECKS_MAX} authorizations at once");
@@ -42,9 +42,8 @@ pub(crate) async fn authorize(mut ctx: RequestContext) -> Result<Reply, ApiError
     ctx.check_datacenter()?;
     let mut responses = Vec::with_capacity(checks.len());
     for mut check in checks {
-        let text = |check: &mut lictor_agent::json_decode::Object, name| {
-            check.string(name).map_err(|cause| decode_error(&cause))
-        };
+        let text =
+            |check: &mut go_json::Object, name| check.string(name).map_err(|cause| decode_error(&cause));
         let (resource, access) = (text(&mut check, "Resource")?, text(&mut check, "Access")?);
         let segment = text(&mut check, "Segment")?;
         let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == resource);

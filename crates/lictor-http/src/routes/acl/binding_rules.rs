@@ -2,8 +2,8 @@
 //! permissions.
 
 use bytes::Bytes;
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::Authenticator;
+use lictor_proto::go_json::{DecodeError, Object};
 use lictor_proto::v1::{AclBindingRuleRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;

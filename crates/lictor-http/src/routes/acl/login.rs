@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::{Authenticator, Identity, is_expired};
 use lictor_node::Consistency;
+use lictor_proto::go_json::{self, DecodeError, Object};
 use lictor_proto::v1::acl_delete;
 use serde_json::json;
 
@@ -17,7 +17,6 @@ use crate::request::acl::Permit;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::json_decode;
 
 fn body_error(cause: &dyn std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("Failed to decode request body: {cause}"))
@@ -25,7 +24,7 @@ fn body_error(cause: &dyn std::fmt::Display) -> ApiError {
 
 async fn body(ctx: &mut RequestContext) -> Result<Object, ApiError> {
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let value = json_decode::value(&json_decode::text(&body)).map_err(|cause| body_error(&cause))?;
+    let value = go_json::parse(&body).map_err(|cause| body_error(&cause))?;
     Object::new(value, "Login").map_err(|cause| body_error(&cause))
 }
 

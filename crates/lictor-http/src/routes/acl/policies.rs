@@ -128,7 +128,7 @@ fn builtin_name(id: &[u8]) -> Option<&'static str> {
 
 async fn write(mut ctx: RequestContext, id: Option<Bytes>) -> Result<Reply, ApiError> {
     let mut object = body(&mut ctx, OBJECT_KIND).await?;
-    let bad_body = |cause: lictor_agent::json_decode::DecodeError| super::decode_error(OBJECT_KIND, &cause);
+    let bad_body = |cause: lictor_proto::go_json::DecodeError| super::decode_error(OBJECT_KIND, &cause);
     let body_id = object.string("ID").map_err(bad_body)?;
     let row = AclPolicyRow {
         id: id.clone().unwrap_or_else(new_id),

@@ -1,8 +1,8 @@
 //! Handlers for `/v1/acl/role`.
 
 use bytes::Bytes;
-use lictor_agent::json_decode::DecodeError;
 use lictor_auth::is_valid_role_name;
+use lictor_proto::go_json::DecodeError;
 use lictor_proto::v1::{AclRoleRow, acl_delete, acl_set};
 use lictor_state::{State, WatchScope};
 use serde::Serialize;

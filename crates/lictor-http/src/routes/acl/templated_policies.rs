@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use lictor_acl::Template;
-use lictor_agent::json_decode::DecodeError;
 use lictor_auth::is_valid_identity_name;
+use lictor_proto::go_json::DecodeError;
 use serde::Serialize;
 use serde_json::{Value, json};
 use uuid::Uuid;

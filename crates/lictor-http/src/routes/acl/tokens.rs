@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_auth::{DownPolicy, RuleSource, is_expired, now_ns};
 use lictor_proto::builtin_acl::{ANONYMOUS_ACCESSOR_ID, MANAGEMENT_POLICY_ID};
+use lictor_proto::go_json::{DecodeError, Object};
 use lictor_proto::v1::{AclBootstrap, AclTokenRow, acl_delete, acl_set};
 use lictor_proto::{Command, go_compat};
 use lictor_state::{State, WatchScope};

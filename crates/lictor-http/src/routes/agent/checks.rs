@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use lictor_agent::json_decode::Object;
 use lictor_agent::{CheckDefinition, Health, LocalError};
 use lictor_filter::{Filter, Validate, catalog};
+use lictor_proto::go_json::{self, Object};
 
 use super::{json_body, reply_when_synced, token};
 use crate::request::acl::{Permit, Resource};
@@ -86,7 +86,7 @@ pub(crate) async fn fail(ctx: RequestContext) -> Result<Reply, ApiError> {
 
 /// Handles `PUT /v1/agent/check/update/:id`.
 pub(crate) async fn update(mut ctx: RequestContext) -> Result<Reply, ApiError> {
-    let bad_body = |error: lictor_agent::json_decode::DecodeError| ApiError::decode(&error.to_string());
+    let bad_body = |error: go_json::DecodeError| ApiError::decode(&error.to_string());
     let mut body = Object::new(json_body(&mut ctx).await?, "update").map_err(bad_body)?;
     let status = body.string("Status").map_err(bad_body)?;
     let output = body.string("Output").map_err(bad_body)?;

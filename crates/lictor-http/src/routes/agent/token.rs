@@ -1,8 +1,8 @@
 //! Handler for `PUT /v1/agent/token/:kind`, which sets one of the agent's own ACL tokens.
 
 use hyper::StatusCode;
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_agent::{Secret, TokenKind};
+use lictor_proto::go_json::{DecodeError, Object};
 
 use super::json_body;
 use crate::request::acl::Resource;

@@ -2,15 +2,12 @@
 
 use lictor_node::ProposeError;
 use lictor_proto::Command;
+use lictor_proto::go_json::{self, flag, list, object, string_map, unknown_field};
 use lictor_proto::v1::{CheckRow, Deregister, NodeRow, Register, ServiceRow};
 use serde_json::{Map, Value};
 
 use crate::response::error::ApiError;
-use crate::wire::catalog_decode::{
-    InvalidService, check_row, flag, node_id_error, object, service_error, service_row, string_map,
-    unknown_field,
-};
-use crate::wire::json_decode;
+use crate::wire::catalog_decode::{InvalidService, check_row, node_id_error, service_error, service_row};
 
 /// Parses the body of `/v1/catalog/register`.
 ///
@@ -80,7 +77,7 @@ struct RegisterRequest {
 }
 
 fn fields(body: &[u8]) -> Result<Map<String, Value>, String> {
-    object(json_decode::value(&json_decode::text(body))?, "request")
+    Ok(object(go_json::parse(body)?, "request")?)
 }
 
 fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
@@ -91,10 +88,10 @@ fn decode_register(body: &[u8]) -> Result<RegisterRequest, String> {
     for (name, value) in fields(body)? {
         let node = &mut request.node;
         match name.to_ascii_lowercase().as_str() {
-            "id" => node.id = json_decode::string(value, &name)?,
-            "node" => node.node = json_decode::string(value, &name)?,
-            "address" => node.address = json_decode::string(value, &name)?,
-            "datacenter" => node.datacenter = json_decode::string(value, &name)?,
+            "id" => node.id = go_json::string(value, &name)?,
+            "node" => node.node = go_json::string(value, &name)?,
+            "address" => node.address = go_json::string(value, &name)?,
+            "datacenter" => node.datacenter = go_json::string(value, &name)?,
             "taggedaddresses" => {
                 (node.tagged_addresses, node.tagged_addresses_null) = string_map(value, &name)?;
             }
@@ -122,10 +119,10 @@ fn decode_deregister(body: &[u8]) -> Result<(Deregister, String), String> {
     let mut datacenter = String::new();
     for (name, value) in fields(body)? {
         match name.to_ascii_lowercase().as_str() {
-            "node" => request.node = json_decode::string(value, &name)?,
-            "serviceid" => request.service_id = json_decode::string(value, &name)?,
-            "checkid" => request.check_id = json_decode::string(value, &name)?,
-            "datacenter" => datacenter = json_decode::string(value, &name)?,
+            "node" => request.node = go_json::string(value, &name)?,
+            "serviceid" => request.service_id = go_json::string(value, &name)?,
+            "checkid" => request.check_id = go_json::string(value, &name)?,
+            "datacenter" => datacenter = go_json::string(value, &name)?,
             "address" | "peername" | "token" => {}
             _ => return Err(unknown(&name)),
         }
@@ -156,14 +153,6 @@ fn unknown(name: &str) -> String {
         _ => "",
     };
     unknown_field(name) + cause
-}
-
-fn list(value: Value, field: &str) -> Result<Vec<Value>, String> {
-    match value {
-        Value::Null => Ok(Vec::new()),
-        Value::Array(items) => Ok(items.into_iter().filter(|item| !item.is_null()).collect()),
-        other => Err(json_decode::type_error(&other, field, "[]object")),
-    }
 }
 
 fn check_node_id(id: &str) -> Result<(), ApiError> {

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use hyper::StatusCode;
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_node::{AutopilotConfig, DiskStatus, describe_promotion_blocker};
 use lictor_proto::go_compat;
+use lictor_proto::go_json::{self, DecodeError, Object};
 use lictor_telemetry::{MetricKind, MetricsEncoder};
 use serde_json::{Map, Value, json};
 
@@ -15,7 +15,6 @@ use crate::request::api_state::ApiState;
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::json_decode;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
 /// How long a scrape of the metrics waits for the leader's health report.
@@ -53,7 +52,7 @@ async fn set(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let permit = ctx.permit(Resource::Operator)?;
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let bad = |cause: String| ApiError::bad_request(format!("Error parsing autopilot config: {cause}"));
-    let value = json_decode::value(&json_decode::text(&body)).map_err(bad)?;
+    let value = go_json::parse(&body).map_err(bad)?;
     let autopilot = decode_config(value).map_err(|error| bad(error.to_string()))?;
     let cas = match ctx.query().get("cas") {
         None => None,
@@ -119,11 +118,7 @@ fn decode_config(value: Value) -> Result<AutopilotConfig, DecodeError> {
 }
 
 fn type_error(value: &Value, name: &str, expected: &'static str) -> DecodeError {
-    DecodeError::WrongType {
-        found: lictor_agent::json_decode::type_name(value),
-        field: format!("AutopilotConfiguration.{name}"),
-        wanted: expected,
-    }
+    go_json::type_error(value, &format!("AutopilotConfiguration.{name}"), expected)
 }
 
 /// Whether all servers are healthy, and how many more voters can fail without losing quorum.

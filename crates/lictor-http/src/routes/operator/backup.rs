@@ -1,6 +1,7 @@
 //! Handler for `/v1/operator/backup`, through which a snapshot agent identifies the cluster and reports its progress.
 
 use lictor_node::Consistency;
+use lictor_proto::go_json;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -8,7 +9,6 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::json_decode;
 
 const BODY_MAX_BYTES: usize = 4096;
 
@@ -38,8 +38,7 @@ pub(crate) async fn backup(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     }
     let body = ctx.body(BODY_MAX_BYTES).await?;
     let permit = ctx.permit(Resource::Acl)?;
-    let report: Report =
-        json_decode::first(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let report: Report = go_json::first(&go_json::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     ctx.api
         .node
         .report_backup(&permit, report.restorable_until_ms)

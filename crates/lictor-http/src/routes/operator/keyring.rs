@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use lictor_node::{KeyringChange, KeyringResponse};
 use lictor_proto::go_compat;
+use lictor_proto::go_json;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -17,8 +18,6 @@ use crate::request::context::{RequestContext, Verb};
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::parse_bool;
-use crate::wire::catalog_decode::unknown_field;
-use crate::wire::json_decode;
 
 const BODY_MAX_BYTES: usize = 64 * 1024;
 /// Consul's limit for `?relay-factor`. Lictor validates the parameter but does not use it.
@@ -59,7 +58,7 @@ pub(crate) async fn keyring(mut ctx: RequestContext) -> Result<Reply, ApiError> 
         ));
     }
     let body = ctx.body(BODY_MAX_BYTES).await?;
-    let key = key_from_body(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+    let key = key_from_body(&body).map_err(|cause| ApiError::decode(&cause))?;
     let key = key_bytes(&key).map_err(|offset| {
         let cause = format!("illegal base64 data at input byte {offset}");
         multi_error(&[
@@ -108,8 +107,8 @@ fn is_local_only(ctx: &RequestContext) -> Result<bool, ApiError> {
 }
 
 /// Returns the `Key` field of the request body, or an empty string if it is absent.
-fn key_from_body(body: &str) -> Result<String, String> {
-    match json_decode::value(body)? {
+fn key_from_body(body: &[u8]) -> Result<String, String> {
+    match go_json::parse(body)? {
         Value::Null => Ok(String::new()),
         Value::Object(fields) => {
             let is_known = |name: &&String| {
@@ -117,16 +116,19 @@ fn key_from_body(body: &str) -> Result<String, String> {
                 known.iter().any(|known| name.eq_ignore_ascii_case(known))
             };
             if let Some(name) = fields.keys().find(|name| !is_known(name)) {
-                return Err(unknown_field(name));
+                return Err(go_json::unknown_field(name));
             }
             let key = fields
                 .into_iter()
                 .rfind(|(name, _)| name.eq_ignore_ascii_case("key"));
-            json_decode::string(key.map_or(Value::Null, |(_, value)| value), "keyringArgs.Key")
+            Ok(go_json::string(
+                key.map_or(Value::Null, |(_, value)| value),
+                "keyringArgs.Key",
+            )?)
         }
         other => Err(format!(
             "json: cannot unmarshal {} into Go value of type agent.keyringArgs",
-            lictor_agent::json_decode::type_name(&other)
+            go_json::type_name(&other)
         )),
     }
 }
@@ -300,15 +302,15 @@ mod tests {
 
     #[test]
     fn key_is_decoded_like_go() {
-        assert_eq!(key_from_body("{\"key\":\"a\"}"), Ok("a".to_owned()));
-        assert_eq!(key_from_body("{}"), Ok(String::new()));
-        assert_eq!(key_from_body(""), Err("EOF".to_owned()));
+        assert_eq!(key_from_body(b"{\"key\":\"a\"}"), Ok("a".to_owned()));
+        assert_eq!(key_from_body(b"{}"), Ok(String::new()));
+        assert_eq!(key_from_body(b""), Err("EOF".to_owned()));
         assert_eq!(
-            key_from_body("{\"Key\":5}").unwrap_err(),
+            key_from_body(b"{\"Key\":5}").unwrap_err(),
             "json: cannot unmarshal number into Go struct field keyringArgs.Key of type string"
         );
         assert_eq!(
-            key_from_body("[]").unwrap_err(),
+            key_from_body(b"[]").unwrap_err(),
             "json: cannot unmarshal array into Go value of type agent.keyringArgs"
         );
     }

@@ -1,8 +1,8 @@
 //! The definition of a prepared query: decoding it from requests, storing it as JSON, and returning it to
 //! clients.
 
-use lictor_agent::json_decode::{DecodeError, Object};
 use lictor_proto::go_compat;
+use lictor_proto::go_json::{DecodeError, Object};
 use lictor_proto::v1::PreparedQueryRow;
 use lictor_query::{Definition, Dns, Failover, Service, Target, Template};
 use serde::Serialize;

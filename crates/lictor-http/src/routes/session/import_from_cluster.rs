@@ -1,6 +1,7 @@
 //! Handler for `/v1/operator/adopt`, which imports the sessions, locks and index of another cluster before
 //! its clients migrate to this one.
 
+use lictor_proto::go_json;
 use lictor_proto::v1::{Adopt, AdoptedLock, SessionRow};
 use lictor_proto::{Command, SessionId};
 use lictor_state::RESTORE_INDEX_MAX;
@@ -12,7 +13,6 @@ use crate::request::acl::Resource;
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
-use crate::wire::json_decode;
 
 /// Maximum body size, enough for a few thousand sessions. The whole request becomes one Raft log entry.
 const BODY_MAX_BYTES: usize = 1 << 20;
@@ -43,7 +43,7 @@ pub(crate) async fn adopt(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     // `acl:write`.
     let permit = ctx.permit(Resource::Acl)?;
     let body_fields: AdoptRequest =
-        json_decode::first(&json_decode::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
+        go_json::first(&go_json::text(&body)).map_err(|cause| ApiError::decode(&cause))?;
     if body_fields.index_above > RESTORE_INDEX_MAX {
         return Err(ApiError::bad_request(
             "IndexAbove is out of range: it exceeds the highest index that a session import accepts",

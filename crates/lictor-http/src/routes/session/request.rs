@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use lictor_proto::go_json;
 use lictor_proto::limits::LOCK_DELAY_DEFAULT;
 use lictor_proto::v1::{SessionBehavior, SessionRow, SessionServiceCheck, StringList};
 use serde_json::Value;
 
-use crate::wire::json_decode;
 use lictor_proto::go_compat;
 
 /// The default node check of a session.
@@ -48,10 +48,10 @@ pub(super) fn decode(body: &[u8], this_node: &str) -> Result<SessionRequest, Str
     if body.is_empty() {
         return Ok(request);
     }
-    let fields = match json_decode::value(&json_decode::text(body))? {
+    let fields = match go_json::parse(body)? {
         Value::Null => return Ok(request),
         Value::Object(fields) => fields,
-        other => return Err(json_decode::type_error(&other, "Session", "structs.Session")),
+        other => return Err(go_json::type_error(&other, "Session", "structs.Session").into()),
     };
     for (name, value) in fields {
         request.set(&name, value)?;
@@ -62,19 +62,19 @@ pub(super) fn decode(body: &[u8], this_node: &str) -> Result<SessionRequest, Str
 impl SessionRequest {
     fn set(&mut self, name: &str, value: Value) -> Result<(), String> {
         match name.to_ascii_lowercase().as_str() {
-            "checks" => self.checks = Some(json_decode::strings(value, name)?.unwrap_or_default()),
-            "nodechecks" => self.node_checks = json_decode::strings(value, name)?,
+            "checks" => self.checks = Some(go_json::strings(value, name)?.unwrap_or_default()),
+            "nodechecks" => self.node_checks = go_json::strings(value, name)?,
             // For all other fields, `null` keeps the default.
             _ if value.is_null() => {}
-            "name" => self.name = json_decode::string(value, name)?,
-            "node" => self.node = json_decode::string(value, name)?,
-            "behavior" => self.behavior = json_decode::string(value, name)?,
-            "ttl" => self.ttl = json_decode::string(value, name)?,
-            "ttlexact" => self.ttl_exact = boolean(&value, name)?,
+            "name" => self.name = go_json::string(value, name)?,
+            "node" => self.node = go_json::string(value, name)?,
+            "behavior" => self.behavior = go_json::string(value, name)?,
+            "ttl" => self.ttl = go_json::string(value, name)?,
+            "ttlexact" => self.ttl_exact = go_json::flag(&value, name)?,
             "lockdelay" => self.lock_delay_ns = lock_delay_ns(&value)?,
             "servicechecks" => self.service_checks = Some(service_checks(value, name)?),
             // Clients cannot choose the ID, but the field's type is still validated.
-            "id" => drop(json_decode::string(value, name)?),
+            "id" => drop(go_json::string(value, name)?),
             _ => {}
         }
         Ok(())
@@ -167,30 +167,19 @@ fn ttl_ms(ttl: &str) -> Result<u64, String> {
     Ok(u64::try_from(ttl_ns).unwrap_or(0).div_ceil(1_000_000))
 }
 
-fn boolean(value: &Value, field: &str) -> Result<bool, String> {
-    value
-        .as_bool()
-        .ok_or_else(|| json_decode::type_error(value, field, "bool"))
-}
-
 fn service_checks(value: Value, field: &str) -> Result<Vec<SessionServiceCheck>, String> {
     let Value::Array(items) = value else {
-        return Err(json_decode::type_error(&value, field, "[]ServiceCheck"));
+        return Err(go_json::type_error(&value, field, "[]ServiceCheck").into());
     };
     items.into_iter().map(|item| service_check(item, field)).collect()
 }
 
 fn service_check(value: Value, field: &str) -> Result<SessionServiceCheck, String> {
-    let fields = match value {
-        Value::Null => serde_json::Map::new(),
-        Value::Object(fields) => fields,
-        other => return Err(json_decode::type_error(&other, field, "ServiceCheck")),
-    };
     let mut check = SessionServiceCheck::default();
-    for (name, value) in fields {
+    for (name, value) in go_json::object(value, field)? {
         match name.to_ascii_lowercase().as_str() {
-            "id" => check.id = json_decode::string(value, &name)?,
-            "namespace" => check.namespace = json_decode::string(value, &name)?,
+            "id" => check.id = go_json::string(value, &name)?,
+            "namespace" => check.namespace = go_json::string(value, &name)?,
             _ => {}
         }
     }

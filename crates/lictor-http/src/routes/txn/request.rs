@@ -8,16 +8,14 @@ use std::fmt;
 
 use bytes::Bytes;
 use lictor_proto::go_compat;
+use lictor_proto::go_json::{self, Text, object, unknown_field};
 use lictor_proto::v1::txn_op::Op;
 use lictor_proto::v1::{self, CatalogVerb, KvVerb};
 use lictor_state::TxnError;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
-use crate::wire::catalog_decode::{
-    check_row, node_id_error, node_row, object, service_error, service_row, unknown_field,
-};
-use crate::wire::json_decode::{self, Text};
+use crate::wire::catalog_decode::{check_row, node_id_error, node_row, service_error, service_row};
 
 /// A decoded transaction.
 #[derive(Debug, Default)]
@@ -59,8 +57,8 @@ impl TxnRequest {
 ///
 /// Returns the text to report after `Failed to parse body: `.
 pub(super) fn decode(body: &[u8], datacenter: &str) -> Result<TxnRequest, String> {
-    let text = json_decode::text(body);
-    let members = json_decode::first::<Option<Vec<Option<OpMembers<'_>>>>>(&text)?.unwrap_or_default();
+    let text = go_json::text(body);
+    let members = go_json::first::<Option<Vec<Option<OpMembers<'_>>>>>(&text)?.unwrap_or_default();
     let mut request = TxnRequest {
         count: members.len(),
         ..TxnRequest::default()
@@ -264,7 +262,7 @@ fn node_op(member: Map<String, Value>, datacenter: &str) -> Result<CatalogOp, St
     let mut row = node_row(Map::new())?;
     for (name, value) in member {
         match name.to_ascii_lowercase().as_str() {
-            "verb" => verb = json_decode::string(value, &name)?,
+            "verb" => verb = go_json::string(value, &name)?,
             "node" => row = node_row(object(value, &name)?)?,
             _ => return Err(unknown_field(&name)),
         }
@@ -298,8 +296,8 @@ fn service_op(member: Map<String, Value>) -> Result<CatalogOp, String> {
     let mut row = service_row(Map::new())?;
     for (name, value) in member {
         match name.to_ascii_lowercase().as_str() {
-            "verb" => verb = json_decode::string(value, &name)?,
-            "node" => node = json_decode::string(value, &name)?,
+            "verb" => verb = go_json::string(value, &name)?,
+            "node" => node = go_json::string(value, &name)?,
             "service" => row = service_row(object(value, &name)?)?,
             _ => return Err(unknown_field(&name)),
         }
@@ -337,7 +335,7 @@ fn check_op(member: Map<String, Value>) -> Result<CatalogOp, String> {
     let mut row = v1::CheckRow::default();
     for (name, value) in member {
         match name.to_ascii_lowercase().as_str() {
-            "verb" => verb = json_decode::string(value, &name)?,
+            "verb" => verb = go_json::string(value, &name)?,
             "check" => row = check_row(object(value, &name)?)?,
             _ => return Err(unknown_field(&name)),
         }

@@ -93,7 +93,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
 mod tests {
     use serde_json::json;
 
-    use super::super::value;
+    use super::super::parse;
 
     /// The expected results were observed by sending registrations to Consul agents.
     #[test]
@@ -114,7 +114,7 @@ mod tests {
             ),
             (r#"{"a":["x","y"],"a":["z"]}"#, json!({"a": ["z"]})),
         ] {
-            assert_eq!(value(json), Ok(expected), "{json}");
+            assert_eq!(parse(json.as_bytes()), Ok(expected), "{json}");
         }
     }
 
@@ -122,6 +122,6 @@ mod tests {
     fn json_without_duplicates_is_unchanged() {
         let json = r#"[null,true,-1,18446744073709551615,1.5,"a\n",[],{"b":{}}]"#;
 
-        assert_eq!(value(json), Ok(serde_json::from_str(json).unwrap()));
+        assert_eq!(parse(json.as_bytes()), Ok(serde_json::from_str(json).unwrap()));
     }
 }

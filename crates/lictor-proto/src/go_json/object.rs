@@ -5,30 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use lictor_proto::go_compat::ParseDurationError;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-/// An error decoding a JSON object. The messages follow Go's `encoding/json`, because clients display them.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum DecodeError {
-    /// The object has a field that the target type does not define.
-    #[error("json: unknown field {}", lictor_proto::go_compat::quote(.0.as_bytes()))]
-    UnknownField(String),
-    /// A field has the wrong JSON type.
-    #[error("json: cannot unmarshal {found} into field {field} of type {wanted}")]
-    WrongType {
-        /// The JSON type that was found.
-        found: &'static str,
-        /// The name of the field.
-        field: String,
-        /// The expected type.
-        wanted: &'static str,
-    },
-    /// A string is not a valid duration.
-    #[error(transparent)]
-    Duration(ParseDurationError),
-}
+use super::{DecodeError, flag, list, number, object, string, strings, type_error};
+use crate::go_compat;
 
 /// A JSON object whose fields are consumed one at a time.
 #[derive(Debug)]
@@ -44,13 +24,8 @@ impl Object {
     ///
     /// Returns [`DecodeError::WrongType`] for any other value, with `field` as the field name.
     pub fn new(value: Value, field: &str) -> Result<Self, DecodeError> {
-        let map = match value {
-            Value::Null => Map::new(),
-            Value::Object(map) => map,
-            other => return Err(wrong_type(&other, field, "object")),
-        };
         Ok(Self {
-            fields: map
+            fields: object(value, field)?
                 .into_iter()
                 .map(|(name, value)| (normalize(&name), name, value))
                 .collect(),
@@ -77,11 +52,7 @@ impl Object {
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a string.
     pub fn string(&mut self, name: &str) -> Result<String, DecodeError> {
-        match self.take(name) {
-            None => Ok(String::new()),
-            Some(Value::String(text)) => Ok(text),
-            Some(other) => Err(wrong_type(&other, name, "string")),
-        }
+        string(self.take(name).unwrap_or_default(), name)
     }
 
     /// Takes a string field that has several alias names. Returns the first non-empty value.
@@ -106,11 +77,7 @@ impl Object {
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a boolean.
     pub fn flag(&mut self, name: &str) -> Result<bool, DecodeError> {
-        match self.take(name) {
-            None => Ok(false),
-            Some(Value::Bool(flag)) => Ok(flag),
-            Some(other) => Err(wrong_type(&other, name, "bool")),
-        }
+        flag(&self.take(name).unwrap_or_default(), name)
     }
 
     /// Takes an integer field. Returns 0 if it is absent.
@@ -118,12 +85,8 @@ impl Object {
     /// # Errors
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not an integer or is out of range for `N`.
-    pub fn number<N: TryFrom<i64> + Default>(&mut self, name: &str) -> Result<N, DecodeError> {
-        let Some(value) = self.take(name) else {
-            return Ok(N::default());
-        };
-        let number = value.as_i64().and_then(|number| N::try_from(number).ok());
-        number.ok_or_else(|| wrong_type(&value, name, "int"))
+    pub fn number<N: TryFrom<i128> + Default>(&mut self, name: &str) -> Result<N, DecodeError> {
+        number(&self.take(name).unwrap_or_default(), name)
     }
 
     /// Takes a duration field, given as a Go duration string or as a number of nanoseconds. Returns
@@ -137,9 +100,7 @@ impl Object {
         match self.take(name) {
             None => Ok(0),
             Some(Value::String(text)) if text.is_empty() => Ok(0),
-            Some(Value::String(text)) => {
-                lictor_proto::go_compat::parse_duration(&text).map_err(DecodeError::Duration)
-            }
+            Some(Value::String(text)) => go_compat::parse_duration(&text).map_err(DecodeError::Duration),
             #[expect(
                 clippy::cast_possible_truncation,
                 reason = "fractions of a nanosecond are truncated on purpose"
@@ -147,7 +108,7 @@ impl Object {
             Some(Value::Number(number)) => Ok(number
                 .as_i64()
                 .unwrap_or_else(|| number.as_f64().unwrap_or_default() as i64)),
-            Some(other) => Err(wrong_type(&other, name, "duration")),
+            Some(other) => Err(type_error(&other, name, "duration")),
         }
     }
 
@@ -157,7 +118,7 @@ impl Object {
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a list of strings.
     pub fn strings(&mut self, name: &str) -> Result<Option<Vec<String>>, DecodeError> {
-        self.take(name).map(|value| strings(value, name)).transpose()
+        strings(self.take(name).unwrap_or_default(), name)
     }
 
     /// Takes a map of strings. Returns `None` if the field is absent.
@@ -166,11 +127,7 @@ impl Object {
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a map of strings.
     pub fn string_map(&mut self, name: &str) -> Result<Option<BTreeMap<String, String>>, DecodeError> {
-        self.map(name, |value, field| match value {
-            Value::String(text) => Ok(text),
-            Value::Null => Ok(String::new()),
-            other => Err(wrong_type(&other, field, "string")),
-        })
+        self.map(name, string)
     }
 
     /// Takes a map and decodes its values with `decode_value`. Keys are not normalized. Returns `None` if the
@@ -185,15 +142,12 @@ impl Object {
         name: &str,
         decode_value: impl Fn(Value, &str) -> Result<T, DecodeError>,
     ) -> Result<Option<BTreeMap<String, T>>, DecodeError> {
-        match self.take(name) {
-            None => Ok(None),
-            Some(Value::Object(map)) => map
-                .into_iter()
-                .map(|(key, value)| Ok((key, decode_value(value, name)?)))
-                .collect::<Result<_, _>>()
-                .map(Some),
-            Some(other) => Err(wrong_type(&other, name, "map")),
-        }
+        let Some(value) = self.take(name) else {
+            return Ok(None);
+        };
+        let entries = object(value, name)?.into_iter();
+        let map = entries.map(|(key, value)| Ok((key, decode_value(value, name)?)));
+        map.collect::<Result<_, _>>().map(Some)
     }
 
     /// Takes a list of objects, skipping `null` entries. Returns an empty list if the field is absent.
@@ -202,15 +156,8 @@ impl Object {
     ///
     /// Returns [`DecodeError::WrongType`] if the value is not a list of objects.
     pub fn objects(&mut self, name: &str) -> Result<Vec<Self>, DecodeError> {
-        match self.take(name) {
-            None => Ok(Vec::new()),
-            Some(Value::Array(items)) => items
-                .into_iter()
-                .filter(|item| !item.is_null())
-                .map(|item| Self::new(item, name))
-                .collect(),
-            Some(other) => Err(wrong_type(&other, name, "list")),
-        }
+        let items = list(self.take(name).unwrap_or_default(), name)?;
+        items.into_iter().map(|item| Self::new(item, name)).collect()
     }
 
     /// Discards fields that are accepted for compatibility but ignored.
@@ -238,25 +185,6 @@ impl Object {
     }
 }
 
-/// Decodes a list of strings. `null` entries become empty strings.
-///
-/// # Errors
-///
-/// Returns [`DecodeError::WrongType`] if the value is not a list of strings.
-pub fn strings(value: Value, field: &str) -> Result<Vec<String>, DecodeError> {
-    let Value::Array(items) = value else {
-        return Err(wrong_type(&value, field, "list"));
-    };
-    items
-        .into_iter()
-        .map(|item| match item {
-            Value::String(text) => Ok(text),
-            Value::Null => Ok(String::new()),
-            other => Err(wrong_type(&other, field, "string")),
-        })
-        .collect()
-}
-
 fn normalize(name: &str) -> String {
     name.chars()
         .filter(|c| *c != '_')
@@ -271,26 +199,6 @@ fn matches_normalized(normalized: &str, name: &str) -> bool {
     normalized
         .bytes()
         .eq(wanted.map(|byte| byte.to_ascii_lowercase()))
-}
-
-/// Returns the name that Go's JSON decoder uses for the value's type.
-pub fn type_name(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "null",
-        Value::Bool(_) => "bool",
-        Value::Number(_) => "number",
-        Value::String(_) => "string",
-        Value::Array(_) => "array",
-        Value::Object(_) => "object",
-    }
-}
-
-fn wrong_type(found: &Value, field: &str, wanted: &'static str) -> DecodeError {
-    DecodeError::WrongType {
-        found: type_name(found),
-        field: field.to_owned(),
-        wanted,
-    }
 }
 
 #[cfg(test)]
