@@ -5,7 +5,6 @@ mod kubeconfig;
 mod kubernetes;
 #[cfg(test)]
 mod tests;
-mod yaml;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -11,9 +11,11 @@ use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
+use yaml_serde::Value as Yaml;
 
-use super::{Environment, Result, elements, fail, text, yaml};
+use super::{Environment, Result, elements, fail, text};
 
 pub(super) struct ApiServer {
     pub(super) url: String,
@@ -71,7 +73,7 @@ impl ApiServer {
     }
 
     async fn from_kubeconfig(path: &Path) -> Result<Self> {
-        let config = yaml::parse(&read_file(path).await?).failed_to(format!("parse {}", path.display()))?;
+        let config = parse_yaml(&read_file(path).await?).failed_to(format!("parse {}", path.display()))?;
         let context = named(&config["contexts"], &config["current-context"], "context");
         let cluster = named(&config["clusters"], &context["cluster"], "cluster");
         let user = named(&config["users"], &context["user"], "user");
@@ -144,6 +146,35 @@ impl Identity {
             (Ok(chain), Some(key)) => Ok(CertifiedKey::new(chain, key).into()),
             _ => fail("the client certificate or its key is invalid"),
         }
+    }
+}
+
+/// Parses the first document in `text`. An error contains a line number, but no content, which may be secret.
+pub(super) fn parse_yaml(text: &str) -> Result<Value> {
+    let parse = || {
+        let document = yaml_serde::Deserializer::from_str(text).next();
+        let mut document = document.map_or(Ok(Yaml::Null), Yaml::deserialize)?;
+        document.apply_merge().map(|()| to_json(document))
+    };
+    parse().map_err(|error| {
+        let line = error.location().map_or(1, |location| location.line());
+        LookupError(format!("invalid YAML near line {line}"))
+    })
+}
+
+/// Converts YAML to JSON. Numbers become strings, as kubectl reads them in tokens and arguments.
+fn to_json(yaml: Yaml) -> Value {
+    match yaml {
+        Yaml::Null => Value::Null,
+        Yaml::Bool(flag) => flag.into(),
+        Yaml::Number(number) => number.to_string().into(),
+        Yaml::String(text) => text.into(),
+        Yaml::Sequence(items) => items.into_iter().map(to_json).collect(),
+        Yaml::Mapping(entries) => {
+            let entry = |(key, value)| (text(&to_json(key)).to_owned(), to_json(value));
+            entries.into_iter().map(entry).collect()
+        }
+        Yaml::Tagged(tagged) => to_json(tagged.value),
     }
 }
 

@@ -120,31 +120,29 @@ fn settings_may_be_quoted_and_errors_do_not_repeat_them() {
 }
 
 #[test]
-fn kubeconfig_syntax_is_parsed() {
-    let text = "---\n# comment\nclusters:\n- cluster:\n    server: https://[::1]:6443 # comment\n    data: |\n      YQ\n      ==\n  \
-        name: arn:aws:eks:x\nusers:\n  -   name: 'it''s'\n      user: {}\n  -\n    \"name\": \"a#b\"\n    args:\n    - --x\n    \
-        - http://a:1\n    env: null\n    hint: one\n      two\n    flow: [a, {b: true, c: 'd,'}]\nlast:\n  value\n";
+fn kubeconfig_may_use_anchors_and_numbers_and_errors_do_not_repeat_it() {
+    let text = "\u{feff}---\nbase: &base\n  token: 123\nusers:\n- <<: *base\n  args: [--port, 8080]\n  skip: true\n---\nnext: 1\n";
     let expected = json!({
-        "clusters": [{"cluster": {"server": "https://[::1]:6443", "data": "YQ\n=="}, "name": "arn:aws:eks:x"}],
-        "users": [
-            {"name": "it's", "user": {}},
-            {"name": "a#b", "args": ["--x", "http://a:1"], "env": null, "hint": "one two", "flow": ["a", {"b": true, "c": "d,"}]},
-        ],
-        "last": "value",
+        "base": {"token": "123"},
+        "users": [{"token": "123", "args": ["--port", "8080"], "skip": true}],
     });
-    assert_eq!(yaml::parse(text).unwrap(), expected);
-    assert_eq!(yaml::parse(&expected.to_string()).unwrap(), expected);
+    assert_eq!(kubeconfig::parse_yaml(text).unwrap(), expected);
+    assert_eq!(kubeconfig::parse_yaml(&expected.to_string()).unwrap(), expected);
 
+    let too_deep = "[".repeat(200) + &"]".repeat(200);
     for invalid in [
-        "",
-        "a: *b",
-        "a: [b",
-        "a: 'b",
-        "a: b\n- c",
-        "  a: b\nc: d",
-        &"[".repeat(100_000),
+        "a: *s3cret",
+        "a: [s3cret",
+        "a: 's3cret",
+        "s3cret: 1\ns3cret: 2",
+        &too_deep,
     ] {
-        assert!(yaml::parse(invalid).is_err(), "{invalid}");
+        let error = kubeconfig::parse_yaml(invalid).unwrap_err().to_string();
+
+        assert!(
+            error.starts_with("invalid YAML near line ") && !error.contains("s3cret"),
+            "{error}"
+        );
     }
 }
 
