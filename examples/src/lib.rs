@@ -14,11 +14,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::{Method, Request, StatusCode, client::conn::http1};
-use hyper_util::rt::TokioIo;
+use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
 
 /// Timeout for a whole example, generous enough for a loaded machine.
 const EXAMPLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,10 +71,11 @@ pub struct ReadResult {
     pub index: u64,
 }
 
-/// HTTP client for one server. For simplicity it opens a new connection per request. Cloning is cheap.
+/// HTTP client for one server. Cloning is cheap.
 #[derive(Debug, Clone)]
 pub struct Client {
-    authority: String,
+    http: reqwest::Client,
+    base: String,
 }
 
 impl Client {
@@ -87,11 +85,15 @@ impl Client {
     ///
     /// Returns an error if `base` does not start with `http://`.
     pub fn new(base: &str) -> Result<Self> {
-        let authority = base
-            .strip_prefix("http://")
-            .context("the server address must start with http://")?;
+        ensure!(
+            base.starts_with("http://"),
+            "the server address must start with http://"
+        );
+        // reqwest needs a TLS provider even for plain HTTP. An error means that one is already installed.
+        let _ = rustls::crypto::ring::default_provider().install_default();
         Ok(Self {
-            authority: authority.trim_end_matches('/').to_owned(),
+            http: reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?,
+            base: base.trim_end_matches('/').to_owned(),
         })
     }
 
@@ -196,25 +198,14 @@ impl Client {
         target: &str,
         body: Bytes,
     ) -> Result<(StatusCode, Option<u64>, Bytes)> {
-        let stream = TcpStream::connect(&self.authority)
-            .await
-            .with_context(|| self.authority.clone())?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-        let connection = tokio::spawn(connection);
-        let request = Request::builder()
-            .method(method)
-            .uri(format!("/v1/{target}"))
-            .header("Host", &self.authority)
-            .body(Full::new(body))?;
-        let response = sender.send_request(request).await?;
+        let request = self.http.request(method, format!("{}/v1/{target}", self.base));
+        let response = request.body(body).send().await?;
         let status = response.status();
         let index = response
             .headers()
             .get("X-Consul-Index")
             .and_then(|index| index.to_str().ok()?.parse().ok());
-        let body = response.into_body().collect().await?.to_bytes();
-        connection.abort();
-        Ok((status, index, body))
+        Ok((status, index, response.bytes().await?))
     }
 }
 

@@ -1,4 +1,7 @@
 //! The API client and its requests and responses. A client reuses one connection over TCP, TLS or a Unix socket.
+//!
+//! It uses hyper directly. reqwest resolves `.` and `..` in a URL's path even if they are percent-encoded, so it cannot
+//! address every key, and it cannot forward a request unchanged.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -24,7 +27,7 @@ const REDIRECTS_MAX: usize = 3;
 
 /// The characters to percent-encode in path segments and query values: all except the unreserved characters
 /// of RFC 3986.
-pub(crate) const PERCENT_ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+const PERCENT_ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
