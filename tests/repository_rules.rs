@@ -506,6 +506,64 @@ fn exclusive_dependencies_are_used_by_one_crate() {
 }
 
 #[test]
+fn every_dependency_is_used() {
+    let (sources, mut manifests) = (sources(), Vec::new());
+    files(&root(), &|path| path.ends_with("Cargo.toml"), &mut manifests);
+    let read = |path: &Path| std::fs::read_to_string(path).expect("failed to read a Cargo.toml");
+    let names = |section: &str| -> Vec<String> {
+        let entries = section
+            .lines()
+            .filter(|line| line.contains('=') && !line.starts_with('#'));
+        entries
+            .filter_map(|line| Some(line.split(['.', ' ']).next()?.to_owned()))
+            .collect()
+    };
+    let (mut declared, mut unused) = (Vec::new(), Vec::new());
+    for manifest in &manifests {
+        let dir = manifest.with_file_name("");
+        // The black-box tests belong to the binary's package, and the fuzz targets include files of other crates.
+        let other_dir = match dir.file_name().and_then(|name| name.to_str()) {
+            Some("lictor") => root().join("tests"),
+            Some("fuzz") => root().join("crates"),
+            _ => dir.clone(),
+        };
+        let text = read(manifest);
+        let sections = text
+            .split("\n[")
+            .filter_map(|section| section.split_once("dependencies]\n"));
+        for name in sections
+            .filter(|(kind, _)| *kind != "workspace.")
+            .flat_map(|(_, entries)| names(entries))
+        {
+            let path = name
+                .replace("md-5", "md5")
+                .replace("rustls-webpki", "webpki")
+                .replace('-', "_")
+                + "::";
+            let is_own = |file: &str| {
+                [&dir, &other_dir]
+                    .iter()
+                    .any(|dir| root().join(file).starts_with(dir))
+            };
+            if !sources
+                .iter()
+                .any(|(file, text)| is_own(file) && text.contains(&path))
+            {
+                unused.push(format!("{name} in {}", manifest.display()));
+            }
+            declared.push(name);
+        }
+    }
+    let workspace = read(&root().join("Cargo.toml"));
+    let shared = workspace
+        .split("\n[")
+        .find_map(|section| section.strip_prefix("workspace.dependencies]"));
+    let shared = names(shared.expect("the workspace should declare the dependencies"));
+    unused.extend(shared.into_iter().filter(|name| !declared.contains(name)));
+    assert_eq!(unused, [""; 0]);
+}
+
+#[test]
 fn deterministic_crates_have_no_io_or_clock() {
     for (name, uses) in dependencies() {
         if PURE.contains(&name.as_str()) {
