@@ -71,7 +71,7 @@ CARGO_TEST := cargo test --no-fail-fast
 # Also runs the tests that need root or other programs. Each reports a skip if its prerequisite is missing.
 ALL := -- --include-ignored
 # The black-box test targets, except those with a stage of their own.
-SERVER_TESTS := $(filter-out cluster large_state,$(shell sed -n '/^\[\[test\]\]/{n;s/name = "\(.*\)"/\1/p}' crates/lictor/Cargo.toml))
+SERVER_TESTS := $(filter-out cluster large_state,$(shell sed -n '/^\[\[test\]\]/{n;s/name = "\(.*\)"/\1/p;}' crates/lictor/Cargo.toml))
 # The names of the integration test targets of the library crates.
 CRATE_TESTS := repository_rules $(sort $(basename $(notdir $(wildcard crates/*/tests/*.rs) \
     $(patsubst %/main.rs,%,$(wildcard crates/*/tests/*/main.rs)))))

@@ -410,11 +410,18 @@ fn node_name(configured: Option<&str>) -> Result<String> {
         }
         return Ok(name.to_owned());
     }
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    match host.trim() {
+    match host_name().as_str() {
         "" => invalid("node_name: failed to determine the host name; specify -node NAME"),
         name => Ok(name.to_owned()),
     }
+}
+
+pub(crate) fn host_name() -> String {
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .trim()
+        .to_owned()
 }
 
 fn node_id(text: &str) -> Result<String> {

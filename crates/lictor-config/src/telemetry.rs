@@ -84,12 +84,8 @@ pub(crate) fn resolve(merged: &MergedConfig, warnings: &mut Vec<String>) -> Resu
     ]
     .map(|name| merged.text(name).map(str::to_owned));
     let prometheus_retention = merged.duration("telemetry.prometheus_retention_time")?;
-    let hostname = (!merged.is_enabled("telemetry.disable_hostname")).then(|| {
-        std::fs::read_to_string("/proc/sys/kernel/hostname")
-            .unwrap_or_default()
-            .trim()
-            .to_owned()
-    });
+    let hostname =
+        (!merged.is_enabled("telemetry.disable_hostname")).then(crate::resolve_settings::host_name);
     let [statsd_address, statsite_address, dogstatsd_address] = addresses;
     let metrics_prefix = merged
         .value("telemetry.metrics_prefix")

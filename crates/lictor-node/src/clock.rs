@@ -63,7 +63,11 @@ pub(crate) fn now() -> Instant {
 
 /// Returns the time since boot, including time spent suspended.
 fn since_boot() -> Duration {
+    #[cfg(target_os = "linux")]
     let now = clock_gettime(ClockId::Boottime);
+    // On macOS, this clock includes the time spent asleep.
+    #[cfg(not(target_os = "linux"))]
+    let now = clock_gettime(ClockId::Monotonic);
     let now = Duration::new(
         now.tv_sec.unsigned_abs(),
         u32::try_from(now.tv_nsec).unwrap_or_default(),

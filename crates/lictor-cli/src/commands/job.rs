@@ -2,9 +2,10 @@
 //!
 //! The child stays in this process's group. A group of its own would be easier to signal, but could not read
 //! from the terminal, and would keep running when a supervisor stops or kills this group. Instead, this process
-//! finds the descendants in `/proc`. A daemon, which starts its own Unix session with `setsid`, is not part of
+//! finds the descendants in the process table. A daemon, which starts its own Unix session with `setsid`, is not part of
 //! the job.
 
+mod process_table;
 mod signals;
 mod spawn;
 
@@ -16,11 +17,10 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use lictor_client::subprocess;
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpgid, getpgrp, getpid, kill_process, set_child_subreaper, waitpid,
-};
+use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, getpid, kill_process, waitpid};
 use tokio::signal::unix::{self, SignalKind};
 
+use self::process_table::all_processes;
 use super::CommandError;
 pub(crate) use signals::{JobSignals, Received, Shutdown, block_all_signals};
 
@@ -33,7 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The treatment of a descendant whose parent has exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Orphans {
-    /// It remains part of the job, because this process becomes a child subreaper.
+    /// It remains part of the job, because this process becomes a child subreaper. Only Linux supports that.
+    /// Elsewhere, this is the same as [`Self::Release`].
     Adopt,
     /// It is no longer part of the job.
     Release,
@@ -62,10 +63,16 @@ impl Job {
             let reason = subprocess::start_error(&command.get_program().to_string_lossy(), &error);
             CommandError(format!("Error starting handler: {reason}"))
         };
+        let orphans = if cfg!(target_os = "linux") {
+            orphans
+        } else {
+            Orphans::Release
+        };
         let mut unrelated = BTreeSet::new();
         if orphans == Orphans::Adopt {
             // A sandbox may deny this. The job then loses only the descendants whose parent has exited.
-            let _ = set_child_subreaper(Some(getpid()));
+            #[cfg(target_os = "linux")]
+            let _ = rustix::process::set_child_subreaper(Some(getpid()));
             let (own_pid, all) = (getpid().as_raw_pid(), all_processes());
             let children = all.iter().filter(|process| process.parent == own_pid);
             unrelated.extend(children.map(|process| process.pid));
@@ -223,55 +230,5 @@ pub(super) fn resume_process_group() {
     for pid in others.filter_map(|process| Pid::from_raw(process.pid)) {
         // Ignore errors: the process may have just exited.
         let _ = kill_process(pid, Signal::CONT);
-    }
-}
-
-/// The IDs of a process, its parent, its group and its Unix session.
-#[derive(Debug, PartialEq, Eq)]
-struct Process {
-    pid: i32,
-    parent: i32,
-    group: i32,
-    session: i32,
-}
-
-fn all_processes() -> Vec<Process> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let read = |entry: std::fs::DirEntry| {
-        let pid = entry.file_name().to_str()?.parse().ok()?;
-        let stat = std::fs::read(entry.path().join("stat")).ok()?;
-        parse_stat(pid, &String::from_utf8_lossy(&stat))
-    };
-    entries.filter_map(read).collect()
-}
-
-/// Parses `/proc/PID/stat`, which starts with `pid (name) state parent group session`.
-fn parse_stat(pid: i32, stat: &str) -> Option<Process> {
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    Some(Process {
-        pid,
-        parent: fields.nth(1)?.parse().ok()?,
-        group: fields.next()?.parse().ok()?,
-        session: fields.next()?.parse().ok()?,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn process_name_may_contain_spaces_and_parentheses() {
-        let process = parse_stat(9, "9 (my (job) 2) S 7 8 5 0 -1 4194304");
-
-        assert_eq!(
-            process,
-            Some(Process {
-                pid: 9,
-                parent: 7,
-                group: 8,
-                session: 5
-            })
-        );
     }
 }

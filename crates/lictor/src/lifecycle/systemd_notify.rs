@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::io;
+#[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -14,6 +15,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// Returns an I/O error if the address is invalid or the datagram cannot be sent.
 pub(crate) fn ready(socket: &OsStr) -> io::Result<()> {
     let address = match socket.as_bytes().split_first() {
+        #[cfg(target_os = "linux")]
         Some((b'@', name)) => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };

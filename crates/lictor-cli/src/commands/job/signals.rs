@@ -1,17 +1,19 @@
 //! Receives the signals of a command that runs a job, so that none of them ends the command before the job.
 //!
-//! The signals are blocked and read from a `signalfd`. Handlers would not do: tokio refuses to install them for
-//! SIGILL, SIGFPE and SIGSEGV, and they do not report whether the terminal sent a signal. A real fault still
-//! kills the process, because the kernel unblocks the signal that reports it.
+//! The signals are blocked, and read from a `signalfd` on Linux or with `sigwait` elsewhere. Handlers would not do:
+//! tokio refuses to install them for SIGILL, SIGFPE and SIGSEGV, and they do not report whether the terminal sent a
+//! signal. A real fault still kills the process, because the kernel unblocks the signal that reports it.
+
+#[cfg_attr(target_os = "linux", path = "signals/signalfd.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "signals/sigwait.rs")]
+mod source;
 
 use std::io;
-use std::os::fd::AsFd as _;
 
-use nix::libc::SI_KERNEL;
 use nix::sys::signal::{SigSet, Signal as Name};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::process::Signal;
-use tokio::net::unix::pipe;
+
+use self::source::SignalSource;
 
 /// The signals that ask for a shutdown, and that the job receives unchanged.
 const FORWARDED: [Name; 3] = [Name::SIGHUP, Name::SIGINT, Name::SIGTERM];
@@ -19,13 +21,14 @@ const FORWARDED: [Name; 3] = [Name::SIGHUP, Name::SIGINT, Name::SIGTERM];
 /// SIGQUIT, so a script would lose its current command and go on with the next.
 ///
 /// Any other signal that ends a process by default, such as SIGUSR1, stays blocked and has no effect, as in Consul.
-const TERMINATING: [Name; 10] = [
+const TERMINATING: &[Name] = &[
     Name::SIGQUIT,
     Name::SIGABRT,
     Name::SIGBUS,
     Name::SIGFPE,
     Name::SIGILL,
     Name::SIGSEGV,
+    #[cfg(target_os = "linux")]
     Name::SIGSTKFLT,
     Name::SIGSYS,
     Name::SIGTRAP,
@@ -73,11 +76,7 @@ pub(crate) fn block_all_signals() {
 
 /// The signals of this process. Create it on the main thread. The signals stay blocked after it is dropped.
 #[derive(Debug)]
-pub(crate) struct JobSignals {
-    source: SignalFd,
-    /// A copy of `source` that reports when it is readable. Tokio's `AsyncFd` would need unsafe code.
-    readiness: pipe::Receiver,
-}
+pub(crate) struct JobSignals(SignalSource);
 
 impl JobSignals {
     /// Receives the signals that would end the process. It can still be suspended.
@@ -97,55 +96,32 @@ impl JobSignals {
             blocked.remove(*signal);
         }
         blocked.thread_block()?;
-        let handled = FORWARDED.into_iter().chain(TERMINATING).chain(SUSPENDING);
-        let mut handled: SigSet = handled.filter(|signal| blocked.contains(*signal)).collect();
-        if is_hangup_ignored() {
-            handled.remove(Name::SIGHUP);
-        }
-        let source = SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        let readiness = pipe::Receiver::from_owned_fd_unchecked(source.as_fd().try_clone_to_owned()?)?;
-        Ok(Self { source, readiness })
+        let handled = FORWARDED
+            .into_iter()
+            .chain(TERMINATING.iter().copied())
+            .chain(SUSPENDING);
+        let handled = handled.filter(|signal| blocked.contains(*signal));
+        SignalSource::new(handled.collect()).map(Self)
     }
 
     /// Waits for the next signal. Cancel safe.
     pub(crate) async fn next(&self) -> Received {
-        // Without its signals, the command could be ended only with SIGKILL.
-        self.read()
-            .await
-            .unwrap_or(Received::Shutdown(Shutdown::TERMINATE))
-    }
-
-    async fn read(&self) -> io::Result<Received> {
-        loop {
-            // Read before waiting, so that Ctrl-C is noticed before the exit of the job that it has ended.
-            if let Some(info) = self.source.read_signal()? {
-                return Ok(classify(info.ssi_signo.cast_signed(), info.ssi_code));
-            }
-            self.readiness.readable().await?;
-            // `WouldBlock` resets the readiness. The next read finds any signal that has arrived by then.
-            let _ = self
-                .readiness
-                .try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+        match self.0.read().await {
+            Ok((number, is_from_kernel)) => classify(number, is_from_kernel),
+            // Without its signals, the command could be ended only with SIGKILL.
+            Err(_) => Received::Shutdown(Shutdown::TERMINATE),
         }
     }
 }
 
-/// Returns whether this process inherited the setting of `nohup`. `sigaction` would need unsafe code.
-fn is_hangup_ignored() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (Name::SIGHUP as i32 - 1)) != 0)
-}
-
-fn classify(number: i32, code: i32) -> Received {
+fn classify(number: i32, is_from_kernel: bool) -> Received {
     let is_in = |names: &[Name]| Name::try_from(number).is_ok_and(|name| names.contains(&name));
     match Signal::from_named_raw(number) {
         Some(signal) if is_in(&SUSPENDING) => Received::Suspend(signal),
         Some(signal) if is_in(&FORWARDED) => Received::Shutdown(Shutdown {
             signal,
             // When a terminal closes, the kernel may send SIGHUP only to the leader of its session.
-            is_from_keyboard: code == SI_KERNEL && signal != Signal::HUP,
+            is_from_keyboard: is_from_kernel && signal != Signal::HUP,
         }),
         _ => Received::Shutdown(Shutdown::TERMINATE),
     }

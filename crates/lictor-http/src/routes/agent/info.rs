@@ -221,27 +221,23 @@ fn host_info() -> Value {
         .and_then(|seconds| seconds.parse::<u64>().ok())
         .unwrap_or_default();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let system = rustix::system::uname();
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     json!({
         "Memory": {"total": total, "available": available, "used": total.saturating_sub(available), "free": free},
         "CPU": (0..cpus).map(|cpu| json!({"cpu": cpu, "cores": 1})).collect::<Vec<_>>(),
         "Host": {
-            "hostname": hostname(),
+            "hostname": system.nodename().to_string_lossy(),
             "uptime": uptime,
             "bootTime": now.as_secs().saturating_sub(uptime),
             "os": std::env::consts::OS,
-            "kernelVersion": read("/proc/sys/kernel/osrelease").trim(),
+            "kernelVersion": system.release().to_string_lossy(),
             "kernelArch": std::env::consts::ARCH,
         },
         "Disk": null,
         "CollectionTime": u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
         "Errors": null,
     })
-}
-
-fn hostname() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.trim().to_owned()
 }
 
 /// Handles `GET /v1/agent/connect/ca/roots`: returns the root certificate of `auto_encrypt`, or else this server's own.
