@@ -37,6 +37,7 @@
 # make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
 #
 # make dist          build tarballs, Debian packages and container images, test them, and run all tests with their binary
+# make macos-check   check that the client commands and `agent -dev` compile for macOS; needs Python
 # make ui            rebuild ui/dist; needs Node
 # make proto         regenerate the Rust code for proto/
 #
@@ -51,6 +52,8 @@ ifneq ($(wildcard $(CACHE)/peers/consul),)
 export CONSUL_BIN ?= $(CACHE)/peers/consul
 endif
 BIN := $(TARGET_DIR)/release/lictor
+# The binary that the amd64 packages contain.
+DIST_BIN := $(TARGET_DIR)/x86_64-unknown-linux-gnu/release/lictor
 QUICK_BIN := $(TARGET_DIR)/quick/lictor
 # The binary that `make check` and `make test` start. By default it is the one that Cargo builds with the tests.
 TEST_BIN := $(abspath $(or $(LICTOR_BIN),$(TARGET_DIR)/debug/lictor))
@@ -81,7 +84,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades robustness large-state fuzz coverage openapi differential differential-fixed clients \
-    deployments hcl x509 sockaddr bench
+    deployments hcl x509 sockaddr bench macos-check
 .DEFAULT_GOAL := build
 
 deps:
@@ -235,11 +238,15 @@ bench: build
 	    $(if $(ETCD),--etcd $(ETCD)) $(if $(BASELINE),--baseline $(BASELINE)) $(ARGS)
 
 # The second stage runs even if a check of the first fails.
-dist: build
-	LICTOR_BIN=$(BIN) scripts/dist $(ARGS)
+dist:
+	scripts/dist $(ARGS)
 	@scripts/run-test-stages \
 	    "packages" "scripts/dist-test $(ARGS)" \
-	    "tests of the optimized binary" "make test LICTOR_BIN=$(BIN)"
+	    "tests of the packaged binary" "make test LICTOR_BIN=$(or $(LICTOR_BIN),$(DIST_BIN))"
+
+macos-check:
+	@scripts/install-deps quick
+	scripts/cargo-cross clippy --target aarch64-apple-darwin -p lictor --no-default-features -- -D warnings
 
 ui:
 	cd ui && npm ci && npm run build

@@ -47,3 +47,19 @@ jobs:
           restore-keys: tools-
       - name: Test and lint
         run: .ci/run
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install protoc and the pinned Rust
+        run: |
+          brew install protobuf
+          rustup toolchain install
+      - name: Build the development server
+        run: cargo build --locked --profile quick -p lictor --no-default-features
+      - name: Run the README's tour
+        run: |
+          make run &
+          PATH=$PWD/target/quick:$PATH scripts/tour

@@ -50,9 +50,11 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends debootstrap default-jdk-headless iproute2 maven python3-venv systemd
           scripts/install-deps services
+      - name: Build the binary that all suites test
+        run: ARCHITECTURES=amd64 scripts/dist
       - name: Run the suites
         # On SIGTERM the table is still printed, and there is time left to upload the logs.
-        run: timeout 330m make nightly NIGHTLY_MINUTES=60
+        run: timeout 310m make nightly LICTOR_BIN=target/x86_64-unknown-linux-gnu/release/lictor
         env:
           SUITES: ${{ inputs.suites }}
       - uses: actions/upload-artifact@v4
