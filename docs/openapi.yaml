@@ -10,6 +10,7 @@ info:
     The KV, session and transaction endpoints are compatible with Consul. Endpoints, parameters and fields marked
     *extension* exist only in Lictor. `docs/reference/compatibility.md` lists the Consul endpoints that are not described
     here, such as those of the catalog and the agent. Limits are given with their default values.
+    `docs/reference/stability.md` says which extensions are stable and which are experimental.
 
     ## Paths and methods
 
