@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_tests::{Cluster, Rng, Server, ServerOptions, run_binary, skip, wait_until};
+use lictor_tests::{Cluster, Rng, Server, run_binary, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 

@@ -86,6 +86,37 @@ fn rolling_upgrade_allows_rollback_until_the_cluster_version_rises() -> Result<(
 
 #[test]
 #[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
+fn client_agent_works_with_servers_of_the_other_build() -> Result<()> {
+    let Some(baseline) = baseline_binary() else {
+        return skip("needs the upgrade baseline; run `make upgrade-baseline`");
+    };
+    for (server_program, agent_program) in [(None, Some(&baseline)), (Some(&baseline), None)] {
+        Cluster::new(1, 1)?.run_test(|cluster| {
+            cluster.launch_with(0, |options| options.program = server_program.cloned())?;
+            cluster.await_ready()?;
+            let mut agent = cluster.start_client_agent("web-1")?;
+            agent.kill()?;
+            agent.relaunch_as(agent_program.cloned())?;
+            agent.await_ready()?;
+
+            let session = wait_until("the agent to create a session", TIMEOUT, || {
+                Ok(agent.create_session("{}").ok())
+            })?;
+            ensure!(agent.put(&format!("/v1/kv/k?acquire={session}"), "v")?.is_true());
+
+            assert_eq!(agent.get("/v1/kv/k")?.entry()?["Session"], session);
+            assert_eq!(
+                agent.put(&format!("/v1/session/renew/{session}"), "")?.status,
+                200
+            );
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the upgrade baseline; run `make upgrade-baseline`"]
 fn snapshot_of_the_baseline_can_be_restored() -> Result<()> {
     let Some(baseline) = baseline_binary() else {
         return skip("needs the upgrade baseline; run `make upgrade-baseline`");

@@ -1,8 +1,9 @@
 //! Data and peers in other formats. Snapshots of every earlier format can be restored. Data directories, backup logs
 //! and peer connections in an unsupported format are rejected with the reason.
 //!
-//! Each `tests/fixtures/snapshot-format-N.snap` was saved by a build that wrote snapshot format N, and the JSON
-//! file next to it holds that build's responses just before the save. Never regenerate the snapshots.
+//! Each `tests/fixtures/snapshot-format-N.snap` was saved by a build that wrote snapshot format N, and each
+//! `snapshot-VERSION.snap` by that release. The JSON file next to it holds that build's responses just before the save.
+//! Never regenerate the snapshots.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,14 +20,16 @@ use serde_json::{Value, json};
 use crate::data_dir::{populated_data_dir, startup_error};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const WITHOUT_ACLS: (&[u8], &str) = (
-    include_bytes!("../fixtures/snapshot-format-3.snap"),
-    include_str!("../fixtures/snapshot-format-3.json"),
-);
-const WITH_ACLS: (&[u8], &str) = (
-    include_bytes!("../fixtures/snapshot-format-4.snap"),
-    include_str!("../fixtures/snapshot-format-4.json"),
-);
+
+/// Returns a snapshot and its recorded responses.
+macro_rules! fixture {
+    ($name:literal) => {
+        (
+            include_bytes!(concat!("../fixtures/snapshot-", $name, ".snap")).as_slice(),
+            include_str!(concat!("../fixtures/snapshot-", $name, ".json")),
+        )
+    };
+}
 
 /// Returns whether `actual` equals `recorded`, apart from fields that have been added to objects since.
 fn includes(actual: &Value, recorded: &Value) -> bool {
@@ -149,11 +152,25 @@ fn snapshot_in_format_3_is_restored() -> Result<()> {
     if is_consul()? {
         return skip("Consul cannot restore Lictor's snapshots");
     }
-    restore_and_check(&Server::start()?, WITHOUT_ACLS)
+    restore_and_check(&Server::start()?, fixture!("format-3"))
 }
 
 #[test]
 fn snapshot_in_format_4_is_restored_with_its_acls() -> Result<()> {
+    restore_with_acls(fixture!("format-4"))
+}
+
+#[test]
+fn snapshot_in_format_6_is_restored_with_a_large_value() -> Result<()> {
+    restore_with_acls(fixture!("format-6"))
+}
+
+#[test]
+fn snapshot_of_release_0_1_0_is_restored_with_its_history() -> Result<()> {
+    restore_with_acls(fixture!("0.1.0"))
+}
+
+fn restore_with_acls(fixture: (&[u8], &str)) -> Result<()> {
     if is_consul()? {
         return skip("Consul cannot restore Lictor's snapshots");
     }
@@ -164,7 +181,7 @@ fn snapshot_in_format_4_is_restored_with_its_acls() -> Result<()> {
         ..ServerOptions::default()
     })?;
 
-    restore_and_check(&server, WITH_ACLS)?;
+    restore_and_check(&server, fixture)?;
 
     let as_reader = "/v1/kv/app/plain?token=5ec2e700-0000-4000-8000-000000000001";
     assert_eq!(server.get(as_reader)?.status, 200);
@@ -267,7 +284,7 @@ fn backup_log_in_another_format_is_rejected() -> Result<()> {
     ensure!(server.put("/v1/kv/k", "v")?.is_true());
     let backups = server.temp_dir().join("backups");
     fs::create_dir(&backups)?;
-    fs::write(backups.join("lictor-1.snap"), WITHOUT_ACLS.0)?;
+    fs::write(backups.join("lictor-1.snap"), fixture!("format-3").0)?;
     fs::write(backups.join("lictor-1.0.log"), "LICTOR-LOG 1\n")?;
     let http = format!("-http-addr={}", server.http_addr());
 

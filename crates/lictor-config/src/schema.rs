@@ -175,7 +175,7 @@ pub(crate) const ROOT: &[Key] = &[
     key("acl_token", Text, "deprecated alias of `acl.tokens.default`").reloadable(),
     key("acl_ttl", Duration, "deprecated alias of `acl.token_ttl`"),
     key("addr", Texts,
-        "additional addresses on which to serve the HTTP API, for example on etcd's port 4001")
+        "additional addresses on which to serve the HTTP API, for example on etcd's port 4001 (Lictor extension)")
         .flag("addr", "HOST:PORT"),
     key("addresses", Object(ADDRESSES), ""),
     key("advertise_addr", Text,
@@ -213,7 +213,7 @@ pub(crate) const ROOT: &[Key] = &[
         "space-separated IP addresses to bind for HTTP, HTTPS and DNS; use `unix://PATH` for a Unix socket")
         .flag("client", "ADDRESSES").default("127.0.0.1"),
     key("cors", Texts,
-        "comma-separated origins that may make [cross-origin (CORS) requests](#cross-origin-requests)")
+        "comma-separated origins that may make [cross-origin (CORS) requests](#cross-origin-requests) (Lictor extension)")
         .flag("cors", "ORIGINS").default_description("none").reloadable(),
     key("data_dir", Text,
         "directory for persistent data; created if missing; may contain other files; \

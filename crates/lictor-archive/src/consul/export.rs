@@ -1,4 +1,4 @@
-//! Exports the state as a snapshot for Consul 1.14, the last MPL-licensed release, and reports the data that
+//! Exports the state as a snapshot for Consul 1.14, and reports the data that
 //! this format cannot represent.
 
 use std::collections::BTreeMap;

@@ -97,7 +97,7 @@ pub(crate) struct SaveArgs {
     /// Values to append to the file name: version, dc, or both separated by a comma.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAMES")]
     pub(crate) append_filename: String,
-    /// Snapshot file format. Use `consul` for a file that Consul 1.14 can restore; data that Consul does not
+    /// Snapshot file format. Use `consul` for a file that Consul can restore; data that Consul does not
     /// support is reported.
     #[arg(long)]
     pub(crate) format: Option<SnapshotFormat>,
