@@ -25,8 +25,9 @@ ignores its exit code. The last containers fail if a token does not exist, and t
 */}}
 {{- $try := list "lock" "-shell=false" "-timeout=1m" "lictor-chart/acl" "lictor" "acl" }}
 {{- $rules := printf "-rules=agent_prefix \"%s-\" { policy = \"read\" }" $name }}
-{{- $policy := list "policy" "create" (printf "-name=%s-metrics" $name) $rules }}
-{{- $metrics := list "token" "create" "-description=Metrics" "-secret=$(METRICS_TOKEN)" (printf "-policy-name=%s-metrics" $name) }}
+{{- $policyName := printf "%s-metrics" $name }}
+{{- $policy := list "policy" "create" (print "-name=" $policyName) $rules }}
+{{- $metrics := list "token" "create" "-description=Metrics" "-secret=$(METRICS_TOKEN)" (print "-policy-name=" $policyName) }}
 {{- $dns := list "token" "create" "-description=DNS" "-secret=$(DNS_TOKEN)" "-templated-policy=builtin/dns" }}
 # Creates the tokens for DNS and metrics. The leader creates the management token, from acl.tokens.initial_management.
 apiVersion: batch/v1

@@ -3,7 +3,7 @@
 {{- fail "metrics.prometheusRule.enabled needs metrics.serviceMonitor.enabled, because the alerts select its job label" }}
 {{- end }}
 {{- $alerts := .Files.Get "files/alerts.yaml" | fromYaml }}
-{{- $groups := required "files/alerts.yaml must be a symbolic link to docs/operations/alerts.yaml, or a copy of it" $alerts.groups }}
+{{- $groups := required "files/alerts.yaml must link to docs/operations/alerts.yaml" $alerts.groups }}
 
 {{- /* Restricts every metric to this release. Otherwise each release would also raise the alerts of all others. */}}
 {{- $metric := `\b(up|(?:lictor|process)_\w+)\b(?:\{([^}]*)\})?` }}
@@ -20,7 +20,8 @@ kind: PrometheusRule
 metadata:
   name: {{ include "lictor.fullname" . }}
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "lictor.labels" . | fromYaml) (.Values.metrics.prometheusRule.labels | default dict) | toYaml | nindent 4 }}
+  {{- $labels := .Values.metrics.prometheusRule.labels | default dict }}
+  labels: {{- merge (include "lictor.labels" . | fromYaml) $labels | toYaml | nindent 4 }}
 spec:
   groups: {{- toYaml $groups | nindent 4 }}
 {{- end }}

@@ -4,7 +4,8 @@ kind: ServiceMonitor
 metadata:
   name: {{ include "lictor.fullname" . }}
   namespace: {{ .Release.Namespace | quote }}
-  labels: {{- merge (include "lictor.labels" . | fromYaml) (.Values.metrics.serviceMonitor.labels | default dict) | toYaml | nindent 4 }}
+  {{- $labels := .Values.metrics.serviceMonitor.labels | default dict }}
+  labels: {{- merge (include "lictor.labels" . | fromYaml) $labels | toYaml | nindent 4 }}
 spec:
   # Only the headless Service has these labels, so each server is scraped once.
   selector:

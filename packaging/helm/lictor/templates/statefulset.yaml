@@ -5,7 +5,7 @@
 {{- $replicas := int .Values.replicas }}
 {{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
 {{- if le (mul 2 $replicas) $current }}
-{{- fail (printf "scaling from %d servers to %d would lose the quorum; remove two at a time, and keep three" $current $replicas) }}
+{{- fail (printf "scaling from %d servers to %d would lose the quorum; remove two at a time, down to 3" $current $replicas) }}
 {{- end }}
 
 {{- $secretConfig := dict "encrypt" "$(CLUSTER_KEY)" }}
