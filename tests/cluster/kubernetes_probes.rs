@@ -1,4 +1,4 @@
-//! The probes of the Kubernetes example, the container image and Consul's Helm chart, under default deny.
+//! The probes of Lictor's Helm chart, the container image and Consul's Helm chart, under default deny.
 
 use std::process::Command;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use lictor_tests::{Cluster, Server, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const MANIFEST: &str = include_str!("../../examples/deploy/kubernetes.yaml");
+const MANIFEST: &str = include_str!("../../packaging/helm/lictor/templates/statefulset.yaml");
 const IMAGE_BUILDER: &str = include_str!("../../packaging/oci_image.py");
 const TOKEN: &str = "5f0c2f5e-6a51-4c53-9a0c-3f1d6f0b7e11";
 
@@ -24,7 +24,7 @@ fn passes(server: &Server, probe: &str) -> Result<bool> {
     Ok((200..400).contains(&response.status))
 }
 
-/// Returns whether the readiness probe of the Helm chart, which is the same for servers and client agents, succeeds.
+/// Returns whether the readiness probe of Consul's chart, which is the same for servers and client agents, succeeds.
 fn passes_helm_probe(server: &Server) -> Result<bool> {
     let script = format!(
         "curl -s --noproxy '*' http://{}/v1/status/leader | grep -E '\".+\"'",
