@@ -1,10 +1,11 @@
 //! Prints the changes that `kv rollback -dry-run` would make, as a line diff for each key.
 
 use std::io::Write;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lictor_client::KvEntry;
-use similar::TextDiff;
+use similar::algorithms::{Capture, Compact, Replace, myers};
+use similar::group_diff_ops;
 
 use super::comparison::Difference;
 use crate::commands::kv::{count, printable};
@@ -42,15 +43,17 @@ fn print_values(old: &[u8], new: &[u8], out: &mut impl Write) -> CommandResult {
         let (old, new) = (count(old.len(), "byte"), count(new.len(), "byte"));
         return Ok(writeln!(out, "  binary value: {old} -> {new}")?);
     };
-    let (old_lines, new_lines) = (lines(old_text), lines(new_text));
-    let diff = TextDiff::configure()
-        .timeout(DIFF_TIMEOUT)
-        .diff_slices(&old_lines, &new_lines);
-    for (position, hunk) in diff.grouped_ops(CONTEXT_LINES).iter().enumerate() {
+    let (old, new) = (&lines(old_text)[..], &lines(new_text)[..]);
+    // `TextDiff` would link every algorithm of the crate into the binary.
+    let mut diff = Compact::new(Replace::new(Capture::new()), old, new);
+    let deadline = Some(Instant::now() + DIFF_TIMEOUT);
+    let Ok(()) = myers::diff_deadline(&mut diff, old, 0..old.len(), new, 0..new.len(), deadline);
+    let operations = diff.into_inner().into_inner().into_ops();
+    for (position, hunk) in group_diff_ops(operations, CONTEXT_LINES).iter().enumerate() {
         if position > 0 {
             writeln!(out, "  ...")?;
         }
-        for change in hunk.iter().flat_map(|operation| diff.iter_changes(operation)) {
+        for change in hunk.iter().flat_map(|operation| operation.iter_changes(old, new)) {
             let line = change.value();
             // Tabs are common in configuration files, and harmless on a terminal.
             let parts: Vec<_> = line.split('\t').map(printable).collect();
