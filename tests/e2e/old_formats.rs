@@ -166,7 +166,7 @@ fn snapshot_in_format_6_is_restored_with_a_large_value() -> Result<()> {
 }
 
 #[test]
-fn snapshot_of_release_0_1_0_is_restored_with_its_history() -> Result<()> {
+fn snapshot_of_release_0_1_0_is_restored_with_its_retention_rule() -> Result<()> {
     restore_with_acls(fixture!("0.1.0"))
 }
 

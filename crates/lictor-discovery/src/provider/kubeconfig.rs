@@ -152,7 +152,7 @@ impl Identity {
 /// Parses the first document in `text`. An error contains a line number, but no content, which may be secret.
 pub(super) fn parse_yaml(text: &str) -> Result<Value> {
     let parse = || {
-        let document = yaml_serde::Deserializer::from_str(text).next();
+        let document = yaml_serde::Deserializer::from_str(text.trim_start_matches('\u{feff}')).next();
         let mut document = document.map_or(Ok(Yaml::Null), Yaml::deserialize)?;
         document.apply_merge().map(|()| to_json(document))
     };
