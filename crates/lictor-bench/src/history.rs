@@ -21,12 +21,7 @@ impl Bench {
         };
         let server = Server::start(&binary, ServerMode::Durable, &self.dir)?;
         let rule = format!("/v1/kv-retention/{}", SMALL.prefix);
-        if !create_rule(&server, &rule)? {
-            self.note(format!(
-                "{SCENARIO}: skipped, because the server has no /v1/kv-retention"
-            ));
-            return Ok(());
-        }
+        create_rule(&server, &rule)?;
         let control = Server::start(&binary, ServerMode::Durable, &self.dir)?;
         self.load(&server, SMALL)?;
         self.load(&control, SMALL)?;
@@ -43,15 +38,14 @@ impl Bench {
     }
 }
 
-/// Creates the retention rule at the URL path `rule`. Returns `false` if the server lacks the endpoint.
-fn create_rule(server: &Server, rule: &str) -> Result<bool> {
+/// Creates the retention rule at the URL path `rule`.
+fn create_rule(server: &Server, rule: &str) -> Result<()> {
     let mut connection = BlockingConnection::open(server.http())?;
     let (create, started) = (request("PUT", rule, br#"{"MaxAge":"1h"}"#), Instant::now());
     loop {
         let response = connection.round_trip(&create)?;
         match response.status {
-            200 => return Ok(true),
-            404 => return Ok(false),
+            200 => return Ok(()),
             status => ensure!(
                 started.elapsed() < RULE_DEADLINE,
                 "failed to create a retention rule: HTTP status {status}: {}",

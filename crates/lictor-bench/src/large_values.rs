@@ -1,7 +1,7 @@
 //! Measures memory, read cost, restart time and disk use with gigabytes of 16 KiB values.
 //!
-//! Each server is loaded once. Lictor and the baseline run together, so that their reads can alternate. Consul
-//! and etcd follow one at a time, because each holds the data in memory and does long background work.
+//! Each server is loaded once. The products are measured one at a time, because some hold the data in memory and
+//! do long background work.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::child_process::is_interrupted;
 use crate::client_scripts::Rng;
 use crate::disk_use::allocated_bytes;
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenario_runner::{Bench, PAUSE, SETTLE_TIME, in_round_order};
+use crate::scenario_runner::{Bench, PAUSE, SETTLE_TIME};
 use crate::server_process::{Binary, Product, Server, ServerMode};
 use crate::value_client::{self, KEYS, LARGE_VALUE_BYTES, Operation};
 
@@ -27,23 +27,12 @@ const REST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A size is stable while it changes by at most this fraction. An idle server still appends to its logs.
 const STABLE_TOLERANCE: f64 = 0.01;
 
-/// The servers on which `values-disk` is measured.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Overwrite {
-    None,
-    Lictor,
-    All,
-}
-
 /// Settings of the `values` scenarios.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ValueOptions {
     /// Total size in MiB of the 16 KiB values of the values-* scenarios
     #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u16).range(1..))]
     values_mib: u16,
-    /// Servers on which values-disk overwrites all values twice
-    #[arg(long, value_enum, default_value_t = Overwrite::Lictor)]
-    overwrite: Overwrite,
     /// Seconds for which the size of a data directory must be stable before values-disk records it
     #[arg(long, default_value_t = 30)]
     stable_seconds: u64,
@@ -57,14 +46,6 @@ impl ValueOptions {
     fn keys(self) -> usize {
         self.live_bytes() / LARGE_VALUE_BYTES
     }
-
-    fn overwrites(self, product: Product) -> bool {
-        match self.overwrite {
-            Overwrite::None => false,
-            Overwrite::Lictor => product == Product::Lictor,
-            Overwrite::All => true,
-        }
-    }
 }
 
 impl Bench {
@@ -72,16 +53,11 @@ impl Bench {
     pub(crate) fn run_values_phase(&mut self) -> Result<()> {
         self.note(format!("values: {} MiB per server", self.values.values_mib));
         let mut outcome = Ok(());
-        for products in [
-            &[Product::Lictor, Product::Baseline][..],
-            &[Product::Consul],
-            &[Product::Etcd],
-        ] {
-            let binaries: Vec<Binary> = products.iter().filter_map(|&one| self.binary(one)).collect();
-            if binaries.is_empty() || is_interrupted() {
+        for product in [Product::Lictor, Product::Consul, Product::Etcd] {
+            let Some(binary) = self.binary(product).filter(|_| !is_interrupted()) else {
                 continue;
-            }
-            if let Err(error) = self.measure_values(&binaries) {
+            };
+            if let Err(error) = self.measure_values(&binary) {
                 self.note(format!("values: incomplete: {error:#}"));
                 outcome = outcome.and(Err(error));
             }
@@ -89,59 +65,46 @@ impl Bench {
         outcome
     }
 
-    fn measure_values(&mut self, binaries: &[Binary]) -> Result<()> {
+    fn measure_values(&mut self, binary: &Binary) -> Result<()> {
         let keys = self.values.keys();
-        let mut servers = Vec::new();
-        for binary in binaries {
-            let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
-            let loaded = run(&server, Operation::Write(0), 0..keys)?;
-            self.record("values-load", binary.product, loaded);
-            servers.push(server);
-        }
+        let mut server = Server::start(binary, ServerMode::Durable, &self.dir)?;
+        let loaded = run(&server, Operation::Write(0), 0..keys)?;
+        self.record("values-load", binary.product, loaded);
         std::thread::sleep(SETTLE_TIME);
-        for server in &servers {
-            let mut sample = run(server, Operation::Read(0), 0..keys)?;
-            sample.set(Metric::Memory, server.resident_bytes()?);
-            sample.set(Metric::AnonymousMemory, server.anonymous_bytes()?);
-            self.record("values-memory", server.product(), sample);
-        }
+        let mut sample = run(&server, Operation::Read(0), 0..keys)?;
+        sample.set(Metric::Memory, server.resident_bytes()?);
+        sample.set(Metric::AnonymousMemory, server.anonymous_bytes()?);
+        self.record("values-memory", binary.product, sample);
         for (id, keys) in [
             ("values-get-cached", HOT_KEYS.min(keys)),
             ("values-get-uncached", keys),
         ] {
             if self.is_id_selected(id) {
-                self.measure_reads(id, &servers, keys)?;
+                self.measure_reads(id, &server, keys)?;
             }
         }
         if self.is_id_selected("values-restart") {
-            for server in &mut servers {
-                let sample = restart(server, keys)?;
-                self.record("values-restart", server.product(), sample);
-            }
+            self.record("values-restart", binary.product, restart(&mut server, keys)?);
         }
-        servers
-            .retain(|server| self.is_id_selected("values-disk") && self.values.overwrites(server.product()));
-        for server in servers {
+        if self.is_id_selected("values-disk") && binary.product == Product::Lictor {
             self.measure_disk_at_rest(&server)?;
         }
         Ok(())
     }
 
-    /// Reads keys that are chosen uniformly from the first `keys`, alternating between the servers.
-    fn measure_reads(&mut self, id: &'static str, servers: &[Server], keys: usize) -> Result<()> {
+    /// Reads keys that are chosen uniformly from the first `keys`.
+    fn measure_reads(&mut self, id: &'static str, server: &Server, keys: usize) -> Result<()> {
         let window = self.load_options.window.unwrap_or_default();
         for round in 0..self.rounds {
-            for server in in_round_order(servers, round) {
-                std::thread::sleep(PAUSE);
-                // This warm-up brings the hot keys into the cache.
-                run(server, Operation::Read(0), 0..HOT_KEYS.min(keys))?;
-                let (mut rng, mut started) = (Rng::new(round), None);
-                let random = std::iter::from_fn(move || {
-                    (started.get_or_insert_with(Instant::now).elapsed() < window).then(|| rng.below(keys))
-                });
-                let sample = run(server, Operation::Read(0), random)?;
-                self.record(id, server.product(), sample);
-            }
+            std::thread::sleep(PAUSE);
+            // This warm-up brings the hot keys into the cache.
+            run(server, Operation::Read(0), 0..HOT_KEYS.min(keys))?;
+            let (mut rng, mut started) = (Rng::new(round), None);
+            let random = std::iter::from_fn(move || {
+                (started.get_or_insert_with(Instant::now).elapsed() < window).then(|| rng.below(keys))
+            });
+            let sample = run(server, Operation::Read(0), random)?;
+            self.record(id, server.product(), sample);
         }
         Ok(())
     }

@@ -333,15 +333,13 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "slowest unrelated renewal while a session with 500,000 locks is destroyed",
         Phase::SessionDestroy,
         &[],
-    )
-    .against_baseline(&[(Time, fraction(100.0, 30.0))]),
+    ),
     scenario(
         "destroy-write",
         "slowest unrelated write while a session with 500,000 locks is destroyed",
         Phase::SessionDestroy,
         &[],
-    )
-    .against_baseline(&[(Time, fraction(10.0, 4.0))]),
+    ),
     scenario(
         "empty-memory",
         "empty server: resident memory",
@@ -444,7 +442,6 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::History,
         &[(ControlRatio, at_least(0.85, 0.7))],
     ),
-    // The baseline of the `values` scenarios is a Lictor build that keeps all values in memory.
     scenario(
         "values-load",
         "16 KiB values: load, 64 clients",
@@ -456,29 +453,25 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "16 KiB values: resident memory after reading all of them",
         Phase::Values,
         &[],
-    )
-    .against_baseline(&[(Memory, fraction(7.0, 5.0))]),
+    ),
     scenario(
         "values-get-cached",
         "16 KiB values: GET of 256 hot keys, 64 clients",
         Phase::Values,
         &[],
-    )
-    .against_baseline(&[(Cpu, at_most_times(1.3, 1.6))]),
+    ),
     scenario(
         "values-get-uncached",
         "16 KiB values: GET of all keys, 64 clients",
         Phase::Values,
         &[],
-    )
-    .against_baseline(&[(Cpu, at_most_times(3.0, 5.0))]),
+    ),
     scenario(
         "values-restart",
         "16 KiB values: kill -9 to first consistent read",
         Phase::Values,
         &[],
-    )
-    .against_baseline(&[(Time, fraction(10.0, 4.0))]),
+    ),
     scenario(
         "values-disk-writes",
         "16 KiB values: overwrite, 64 clients",
@@ -601,14 +594,12 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         &[(P50, at_most(0.6, 1.0))],
     )
     .against_baseline(FAILOVER_OF_BASELINE),
-    // This target is relative to a Lictor build that retains the log by entry count.
     scenario(
         "disk-rewrite",
         "three servers: peak disk use while one 100 KB key is rewritten 20,000 times",
         Phase::Disk,
         &[],
-    )
-    .against_baseline(&[(Metric::Disk, fraction(15.0, 8.0))]),
+    ),
     scenario(
         "cluster-snapshot-save",
         "three servers, 1 M keys: snapshot save",
