@@ -4,13 +4,13 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
+use crate::bench::Bench;
 use crate::client_scripts::{Get, List, Put, Register};
 use crate::http_client::{BlockingConnection, add_token, request};
 use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenario_runner::{
-    Bench, CLIENTS, LIST, SETTLE_TIME, SMALL, Scripts, clients, in_round_order, percentiles,
-};
+use crate::scenario_runner::{CLIENTS, LIST, SETTLE_TIME, SMALL, Scripts, clients, percentiles};
+use crate::scenarios::Phase;
 use crate::server_process::{Binary, Product, Server, ServerMode};
 
 const POLICIES: usize = 1_000;
@@ -34,36 +34,25 @@ struct AclServer {
 }
 
 impl Bench {
-    pub(crate) fn run_acl_phase(&mut self) -> Result<()> {
-        let binaries = [Product::Lictor, Product::Consul].map(|product| self.binary(product));
-        let servers = binaries
-            .iter()
-            .flatten()
-            .map(|binary| self.start_with_acls(binary));
-        let mut servers: Vec<AclServer> = servers.collect::<Result<_>>()?;
-        for round in 0..self.rounds {
-            for id in ["access-get", "access-put", "access-recurse"] {
-                if !self.is_id_selected(id) {
-                    continue;
-                }
-                for AclServer { server, control, .. } in in_round_order(&servers, round) {
-                    // The list scenario has no control: a server without ACLs filters out no keys and
-                    // returns twice as many, so the results would not be comparable.
-                    let control = control.as_ref().filter(|_| id != "access-recurse");
-                    let sample =
-                        self.measure_against_control(server, control, round, || worker_scripts(id))?;
-                    self.record(id, server.product(), sample);
-                }
-            }
-        }
+    pub(crate) fn run_acl_phase(&mut self) {
         // Only Lictor is measured with `TOKENS_MANY` tokens, because Consul takes minutes to create them.
-        servers.retain(|acl| acl.server.product() == Product::Lictor);
-        if let Some(lictor) = servers.first()
-            && (self.is_id_selected("access-memory") || self.is_id_selected("access-change"))
-        {
-            self.measure_many_tokens(&lictor.server, &lictor.policy)?;
+        let scenarios = self.selected(Phase::Acl).into_iter();
+        let (shared, many_tokens): (Vec<_>, Vec<_>) =
+            scenarios.partition(|one| one.includes(Product::Consul));
+        let mut servers = self.alternate(&shared, Self::start_with_acls, |bench, id, acl, round| {
+            // The list scenario has no control: a server without ACLs filters out no keys and
+            // returns twice as many, so the results would not be comparable.
+            let control = acl.control.as_ref().filter(|_| id != "access-recurse");
+            bench.measure_against_control(&acl.server, control, round, || worker_scripts(id))
+        });
+        servers.retain(|&product, _| product == Product::Lictor);
+        for binary in self.participants(&many_tokens) {
+            self.attempt(&many_tokens, binary.product, |bench| {
+                let running = servers.remove(&binary.product);
+                let acl = running.map_or_else(|| bench.start_with_acls(&binary), Ok)?;
+                bench.measure_many_tokens(&acl.server, &acl.policy)
+            });
         }
-        Ok(())
     }
 
     fn start_with_acls(&self, binary: &Binary) -> Result<AclServer> {

@@ -1,13 +1,16 @@
 //! Holds thousands of blocking queries open, one per client connection (a *watcher*). The watchers use plain
-//! sockets without their own tasks or buffers, so that the measured cost is the server's.
+//! sockets without their own tasks or buffers, so that the measured cost is the server's. An etcd watcher has one
+//! watch stream on its own connection.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::client_scripts::KeyRange;
-use crate::http_client::{BlockingConnection, Buffer, request};
+use crate::etcd;
+use crate::http_client::{BlockingConnection, Buffer, Protocol, request};
+use crate::server_process::Server;
+use crate::workloads::write_request;
 
 /// The `wait` parameter of the blocking queries, longer than any measurement.
 const WAIT: &str = "10m";
@@ -18,6 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A set of client connections (watchers) numbered `0..n`, each with a blocking query on an existing key.
 pub(crate) struct Watchers {
     connections: Vec<BlockingConnection>,
+    protocol: Protocol,
     keys: KeyRange,
     /// Whether all watchers watch key 0. Otherwise watcher `n` watches key `n`.
     same_key: bool,
@@ -28,22 +32,28 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    /// Connects the watchers to `addrs` round-robin and sends their blocking queries.
-    pub(crate) fn open(addrs: &[SocketAddr], keys: KeyRange, same_key: bool) -> Result<Self> {
-        let first = addrs.first().context("no server addresses to connect to")?;
+    /// Connects the watchers to `servers` round-robin and sends their blocking queries.
+    pub(crate) fn open(servers: &[Server], keys: KeyRange, same_key: bool) -> Result<Self> {
+        let first = servers.first().context("no server to connect to")?;
         let mut watchers = Self {
             connections: Vec::new(),
+            protocol: first.protocol(),
             keys,
             same_key,
-            writer: BlockingConnection::open(*first)?,
+            writer: first.connect()?,
             buffer: Buffer::default(),
             writes: 0,
         };
         let index = watchers.newest_index()?;
-        for (n, addr) in (0..keys.count).zip(addrs.iter().cycle()) {
-            let mut connection =
-                BlockingConnection::open(*addr).with_context(|| format!("failed to connect watcher {n}"))?;
+        for (n, server) in (0..keys.count).zip(servers.iter().cycle()) {
+            let mut connection = server
+                .connect()
+                .with_context(|| format!("failed to connect watcher {n}"))?;
             connection.send(&watchers.query(n, index))?;
+            if watchers.protocol == Protocol::Grpc {
+                // etcd confirms the creation of a watch.
+                connection.receive_with(&mut watchers.buffer)?;
+            }
             watchers.connections.push(connection);
         }
         Ok(watchers)
@@ -54,8 +64,11 @@ impl Watchers {
     }
 
     /// Returns an index on which a query for any watched key blocks. It is the modify index of a new write to
-    /// an unwatched key, so no watched key has a higher one.
+    /// an unwatched key, so no watched key has a higher one. An etcd watch needs no index.
     fn newest_index(&mut self) -> Result<u64> {
+        if self.protocol == Protocol::Grpc {
+            return Ok(0);
+        }
         let target = format!("/v1/kv/{}-newest", self.keys.prefix);
         self.writes += 1;
         self.writer
@@ -66,7 +79,10 @@ impl Watchers {
 
     fn query(&self, n: usize, index: u64) -> Vec<u8> {
         let key = self.keys.name(if self.same_key { 0 } else { n });
-        request("GET", &format!("/v1/kv/{key}?index={index}&wait={WAIT}"), b"")
+        match self.protocol {
+            Protocol::Http => request("GET", &format!("/v1/kv/{key}?index={index}&wait={WAIT}"), b""),
+            Protocol::Grpc => etcd::watch(key),
+        }
     }
 
     /// Receives the response of watcher `n`, by polling if `poll_interval` is set and with a blocking read
@@ -78,8 +94,9 @@ impl Watchers {
             Some(interval) => connection.poll_with(&mut self.buffer, interval)?,
         };
         ensure!(
-            response.status == 200,
-            "blocking query of watcher {n} failed with HTTP status {}: {}",
+            response.status == 200
+                && memchr::memmem::find(response.body, self.keys.prefix.as_bytes()).is_some(),
+            "watcher {n} did not receive its key: HTTP status {}: {}",
             response.status,
             response.excerpt()
         );
@@ -87,6 +104,10 @@ impl Watchers {
     }
 
     fn wait_again(&mut self, n: usize, index: u64) -> Result<()> {
+        // An etcd watch stays open after an event.
+        if self.protocol == Protocol::Grpc {
+            return Ok(());
+        }
         let query = self.query(n, index);
         Ok(self.connections[n].send(&query)?)
     }
@@ -125,11 +146,8 @@ impl Watchers {
 
     fn write_request(&mut self, n: usize) -> Vec<u8> {
         self.writes += 1;
-        request(
-            "PUT",
-            &format!("/v1/kv/{}", self.keys.name(n)),
-            format!("change {}", self.writes).as_bytes(),
-        )
+        let value = format!("change {}", self.writes);
+        write_request(self.protocol, &self.keys.name(n), value.as_bytes())
     }
 
     fn receive_write_response(&mut self) -> Result<()> {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::http_client::{Response, request};
+use crate::http_client::{Protocol, Response, request};
 
 /// The state of the current operation after a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +22,10 @@ pub(crate) enum OperationStatus {
 /// The behaviour of one benchmark client: a sequence of requests, each sent after the response to the
 /// previous one.
 pub(crate) trait Script: Send {
+    fn protocol(&self) -> Protocol {
+        Protocol::Http
+    }
+
     /// Returns the next request to send, or `None` if the script has finished.
     fn next(&mut self) -> Option<&[u8]>;
 
@@ -40,7 +44,7 @@ impl Rng {
 
     /// Returns a random number generator with a seed that no other client uses. Written values must not
     /// repeat, because the server treats rewriting an identical value as a no-op.
-    fn unique() -> Self {
+    pub(crate) fn unique() -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(1 << 24);
         Self::new(NEXT.fetch_add(1, Ordering::Relaxed))
     }

@@ -6,19 +6,27 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::process::Signal;
+use tokio::task::JoinSet;
 
-use crate::http_client::{BlockingConnection, request};
+use crate::child_process::is_interrupted;
+use crate::client_scripts::{Rng, VALUE_BYTES};
+use crate::etcd;
+use crate::http_client::{BlockingConnection, Connection, Protocol, request};
 use crate::load_generator::Endpoints;
 use crate::server_process::{Binary, Ports, Server, ServerMode};
+use crate::workloads::{read_request, write_request};
 
 /// Maximum time to wait for a leader, or for a successful write after a fault.
-const DEADLINE: Duration = Duration::from_secs(300);
+const DEADLINE: Duration = Duration::from_secs(120);
 /// Interval at which the servers are polled for the current leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Timeout of a single request after a fault. The client retries on a new connection when it expires.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time to let the cluster recover after a leader failure, so that the next failure is injected into a
-/// healthy cluster.
+/// Timeout of a request for the current leader.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(250);
+/// Interval at which the client starts writes after a fault. It bounds the error of the failover time.
+pub(crate) const ATTEMPT_INTERVAL: Duration = Duration::from_millis(5);
+/// Time after which the client abandons one of those writes. It bounds the number of open connections.
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time to let the cluster recover before the next fault or restart.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Time for which the client writes before and after a leadership transfer.
 const TRANSFER_MARGIN: Duration = Duration::from_secs(1);
@@ -40,10 +48,15 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts three servers and waits until each accepts writes.
     pub(crate) fn start(binary: &Binary, parent: &Path) -> Result<Self> {
+        Self::start_in(ServerMode::InitialMember, binary, parent)
+    }
+
+    /// Like [`Self::start`], for servers in `mode`.
+    pub(crate) fn start_in(mode: ServerMode, binary: &Binary, parent: &Path) -> Result<Self> {
         let ports = [Ports::free()?, Ports::free()?, Ports::free()?];
         let servers = ports
             .iter()
-            .map(|own| Server::launch_at(binary, ServerMode::InitialMember, parent, *own, &ports));
+            .map(|own| Server::launch_at(binary, mode, parent, *own, &ports));
         let mut cluster = Self {
             servers: servers.collect::<Result<_>>()?,
         };
@@ -57,26 +70,8 @@ impl Cluster {
 
     /// Waits for a leader and returns its index in `servers`.
     pub(crate) fn leader(&self) -> Result<usize> {
-        let started = Instant::now();
-        loop {
-            let leader_port = self
-                .servers
-                .iter()
-                .find_map(|server| reported_leader_port(server).ok());
-            let leader = |port| {
-                self.servers
-                    .iter()
-                    .position(|server| server.ports().server == port)
-            };
-            if let Some(leader) = leader_port.and_then(leader) {
-                return Ok(leader);
-            }
-            ensure!(
-                started.elapsed() < DEADLINE,
-                "timed out waiting for the cluster to elect a leader"
-            );
-            std::thread::sleep(POLL_INTERVAL);
-        }
+        let is_leader = |server| is_leader(server).unwrap_or(false);
+        wait_for("a leader", || self.servers.iter().position(is_leader))
     }
 
     pub(crate) fn followers(&self) -> Result<Vec<&Server>> {
@@ -95,11 +90,12 @@ impl Cluster {
 
     /// Injects `fault` into the leader and returns the time until another server acknowledges a write.
     pub(crate) fn fail_leader(&mut self, fault: Fault) -> Result<Duration> {
+        self.wait_for_all_voters()?;
         let leader = self.leader()?;
         let started = Instant::now();
         match fault {
             Fault::Kill => self.servers[leader].kill()?,
-            Fault::Pause => self.servers[leader].signal(Signal::STOP)?,
+            Fault::Pause => self.servers[leader].pause()?,
         }
         let survivors = self.servers.iter().enumerate().filter(|(at, _)| *at != leader);
         let survivors: Vec<&Server> = survivors.map(|(_, server)| server).collect();
@@ -151,18 +147,35 @@ impl Cluster {
         })
     }
 
-    /// Starts an empty fourth server. Returns the time until it can serve the URL path `target` from its
+    /// Starts an empty fourth server. Returns the time until it can serve `key` from its
     /// local state and has caught up with all later writes.
-    pub(crate) fn add_server(&mut self, binary: &Binary, parent: &Path, target: &str) -> Result<Duration> {
+    pub(crate) fn add_server(&mut self, binary: &Binary, parent: &Path, key: &str) -> Result<Duration> {
         let known: Vec<Ports> = self.servers.iter().map(Server::ports).collect();
         let mut new_server = Server::launch_at(binary, ServerMode::Joining, parent, Ports::free()?, &known)?;
-        let elapsed = new_server.wait_for_success("GET", target, b"").and_then(|_| {
+        let stale_read = |key| read_request(Protocol::Http, key, "?stale");
+        let elapsed = new_server.wait_for_success(&stale_read(key)).and_then(|_| {
             let mut leader = BlockingConnection::open(self.servers[self.leader()?].http())?;
             leader.round_trip(&request("PUT", "/v1/kv/bench-latest", b"x"))?;
-            new_server.wait_for_success("GET", "/v1/kv/bench-latest?stale", b"")
+            new_server.wait_for_success(&stale_read("bench-latest"))
         });
         self.servers.push(new_server);
         elapsed
+    }
+
+    /// Waits until every server is a voter. Autopilot can remove a failed server, and promotes it only some time after
+    /// its return. Until then, the cluster would not survive another fault. etcd never removes a member by itself.
+    fn wait_for_all_voters(&self) -> Result<()> {
+        let server = &self.servers[0];
+        if server.protocol() == Protocol::Grpc {
+            return Ok(());
+        }
+        let configuration = request("GET", "/v1/operator/raft/configuration", b"");
+        wait_for("all servers to become voters", || {
+            let mut connection = server.connect().ok()?;
+            let response = connection.round_trip(&configuration).ok()?;
+            let voters = memchr::memmem::find_iter(response.body, b"\"Voter\":true").count();
+            (voters == self.servers.len()).then_some(())
+        })
     }
 
     /// Waits until every server has acknowledged a write.
@@ -186,44 +199,65 @@ fn transfer_leadership(leader: &Server) -> Result<()> {
     Ok(())
 }
 
-/// Returns the server RPC port of the leader that `server` reports.
-fn reported_leader_port(server: &Server) -> Result<u16> {
-    let mut connection = BlockingConnection::open_with_timeout(server.http(), REQUEST_TIMEOUT)?;
-    let response = connection.round_trip(&request("GET", "/v1/status/leader", b""))?;
-    let text = std::str::from_utf8(response.body)?.trim().trim_matches('"');
-    Ok(text
-        .rsplit_once(':')
-        .context("server reports no leader")?
-        .1
-        .parse()?)
+fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        if let Some(found) = poll() {
+            return Ok(found);
+        }
+        ensure!(
+            started.elapsed() < DEADLINE && !is_interrupted(),
+            "timed out waiting for {what}"
+        );
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
+/// Returns whether `server` reports itself as the leader.
+fn is_leader(server: &Server) -> Result<bool> {
+    let connection = BlockingConnection::open_with_timeout(server.http(), STATUS_TIMEOUT)?;
+    let mut connection = connection.with_protocol(server.protocol());
+    if server.protocol() == Protocol::Grpc {
+        return etcd::is_leader(connection.round_trip(&etcd::status())?.body);
+    }
+    let response = connection.round_trip(&request("GET", "/v1/status/leader", b""))?;
+    let own_port = format!(":{}\"", server.ports().server);
+    Ok(response.body.trim_ascii().ends_with(own_port.as_bytes()))
+}
+
+/// Returns the time from `started` until one of `survivors` acknowledges a write.
+///
+/// The client starts writes at a fixed rate, each on a new connection, without waiting for the earlier ones. A client
+/// that waited would measure its own timeout on etcd, which drops a write that it has forwarded to the failed leader.
+/// On Consul, it would measure the server's retry interval.
 fn first_write(survivors: &[&Server], started: Instant) -> Result<Duration> {
-    let done = AtomicBool::new(false);
-    let attempts = |server: &Server| {
-        while !done.load(Ordering::Relaxed) && started.elapsed() < DEADLINE {
-            let written = BlockingConnection::open_with_timeout(server.http(), REQUEST_TIMEOUT)
-                .and_then(|mut connection| {
-                    let write = request("PUT", "/v1/kv/bench-ready", b"x");
-                    Ok(connection.round_trip(&write)?.status == 200)
-                })
-                .unwrap_or(false);
-            if written {
-                done.store(true, Ordering::Relaxed);
-                return Some(started.elapsed());
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async {
+        let (mut attempts, mut ticks) = (JoinSet::new(), tokio::time::interval(ATTEMPT_INTERVAL));
+        let (mut servers, mut rng, mut value) = (survivors.iter().cycle(), Rng::unique(), [0; VALUE_BYTES]);
+        while started.elapsed() < DEADLINE && !is_interrupted() {
+            tokio::select! {
+                Some(outcome) = attempts.join_next() => {
+                    if matches!(outcome?, Ok(Ok(200))) {
+                        return Ok(started.elapsed());
+                    }
+                }
+                _ = ticks.tick() => {
+                    let server = servers.next().context("no server remains")?;
+                    let (addr, protocol) = (server.http(), server.protocol());
+                    rng.fill(&mut value);
+                    let write = write_request(protocol, "bench-failover", &value);
+                    attempts.spawn(tokio::time::timeout(ATTEMPT_TIMEOUT, async move {
+                        let mut connection = Connection::open(addr).await?.with_protocol(protocol);
+                        connection.round_trip(&write).await.map(|response| response.status)
+                    }));
+                }
             }
         }
-        None
-    };
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = survivors
-            .iter()
-            .map(|server| scope.spawn(|| attempts(server)))
-            .collect();
-        let elapsed = threads
-            .into_iter()
-            .filter_map(|thread| thread.join().ok().flatten())
-            .min();
-        elapsed.context("no remaining server accepted a write after the leader failed")
+        Err(anyhow!(
+            "no remaining server accepted a write after the leader failed"
+        ))
     })
 }

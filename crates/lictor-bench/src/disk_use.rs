@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 
+use crate::bench::Bench;
 use crate::client_scripts::Rng;
 use crate::cluster::Cluster;
 use crate::http_client::{BlockingConnection, request};
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenario_runner::Bench;
 use crate::server_process::Binary;
 
 const WRITES: usize = 20_000;

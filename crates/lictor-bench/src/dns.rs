@@ -1,16 +1,16 @@
 //! Measures DNS queries for a service with three instances, at a server and through a client agent. Every response
 //! is compared with the addresses of the healthy instances.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
+use crate::bench::Bench;
 use crate::http_client::{BlockingConnection, request};
 use crate::load_generator::{Endpoints, MeasurementWindow, sample};
 use crate::metrics::{Metric, Sample};
-use crate::scenario_runner::{Bench, CLIENTS, PAUSE, in_round_order, percentiles};
+use crate::scenario_runner::{CLIENTS, percentiles};
 use crate::scenarios::Phase;
 use crate::server_process::{Binary, Server, ServerMode};
 
@@ -32,38 +32,22 @@ const CHANGES: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 impl Bench {
-    pub(crate) fn run_dns_phase(&mut self) -> Result<()> {
+    pub(crate) fn run_dns_phase(&mut self) {
         let scenarios = self.selected(Phase::Dns);
-        let binaries = self.participants(&scenarios);
-        let mut agents = BTreeMap::new();
-        for binary in &binaries {
-            agents.insert(binary.product, self.start_with_service(binary)?);
-        }
-        for round in 0..self.rounds {
-            for scenario in &scenarios {
-                for binary in in_round_order(&binaries, round) {
-                    std::thread::sleep(PAUSE);
-                    let (server, agent) = &agents[&binary.product];
-                    let mut servers = vec![server];
-                    servers.extend(scenario.id.contains("agent").then_some(agent));
-                    let resolver = Resolver::connect(servers[servers.len() - 1])?;
-                    let sample = if scenario.id.ends_with("change") {
-                        resolver.measure_changes(server)
-                    } else {
-                        resolver.measure_rate(servers, self.load_options.window.unwrap_or_default())
-                    };
-                    let context = || {
-                        format!(
-                            "failed to run scenario {} on {}",
-                            scenario.id,
-                            binary.product.name()
-                        )
-                    };
-                    self.record(scenario.id, binary.product, sample.with_context(context)?);
+        self.alternate(
+            &scenarios,
+            Self::start_with_service,
+            |bench, id, (server, agent), _| {
+                let mut servers = vec![server];
+                servers.extend(id.contains("agent").then_some(agent));
+                let resolver = Resolver::connect(servers[servers.len() - 1])?;
+                if id.ends_with("change") {
+                    resolver.measure_changes(server)
+                } else {
+                    resolver.measure_rate(servers, bench.load_options.window.unwrap_or_default())
                 }
-            }
-        }
-        Ok(())
+            },
+        );
     }
 
     /// Starts a server and a client agent, and registers the service.

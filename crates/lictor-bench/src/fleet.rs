@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, bail, ensure};
 use tokio::task::JoinSet;
 
+use crate::bench::Bench;
 use crate::cluster::{Cluster, Fault};
 use crate::http_client::{BlockingConnection, Connection, request};
 use crate::light_agents::LightAgents;
 use crate::list_watchers::idle_cpu;
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenario_runner::{Bench, CLIENTS, SETTLE_TIME, percentiles};
-use crate::server_process::{Binary, Ports, Product, Server, ServerMode};
+use crate::scenario_runner::{CLIENTS, SETTLE_TIME, percentiles};
+use crate::server_process::{Binary, Ports, Server, ServerMode};
 
 const HEALTHY_NODES: usize = 20_000;
 const IDLE_AGENTS: usize = 100;
@@ -21,23 +22,15 @@ const IDLE_WINDOW: Duration = Duration::from_secs(60);
 const FAILURE_WINDOW: Duration = Duration::from_secs(20);
 
 impl Bench {
-    pub(crate) fn run_fleet_phase(&mut self, binary: &Binary) -> Result<()> {
-        for (id, measure) in [
-            (
-                "fleet-critical",
-                Self::critical_checks as fn(&Self, &Binary) -> Result<Sample>,
-            ),
-            ("fleet-connect", Self::new_connections),
-            ("fleet-idle", Self::idle_agents),
-            ("fleet-sessions", Self::sessions_through_restarts),
-        ] {
-            // The lightweight agents speak the protocol of this build only.
-            if self.is_id_selected(id) && (id != "fleet-sessions" || binary.product == Product::Lictor) {
-                let sample = measure(self, binary).with_context(|| format!("failed to run scenario {id}"))?;
-                self.record(id, binary.product, sample);
-            }
+    pub(crate) fn measure_fleet(&self, id: &str, binary: &Binary) -> Result<Sample> {
+        match id {
+            "fleet-flap-tokens" => self.watchers_with_tokens(binary),
+            "fleet-critical" => self.critical_checks(binary),
+            "fleet-connect" => self.new_connections(binary),
+            "fleet-idle" => self.idle_agents(binary),
+            "fleet-sessions" => self.sessions_through_restarts(binary),
+            other => bail!("no measurement defined for scenario {other}"),
         }
-        Ok(())
     }
 
     /// Lists the critical checks of a healthy catalog. A check changes before each request, so no cache helps.

@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use crate::bench::Bench;
 use crate::client_scripts::Put;
 use crate::http_client::{BlockingConnection, request};
-use crate::scenario_runner::{Bench, CLIENTS, PAUSE, SMALL, clients};
-use crate::server_process::{Product, Server, ServerMode};
+use crate::scenario_runner::{CLIENTS, PAUSE, SMALL, clients};
+use crate::server_process::{Binary, Product, Server, ServerMode};
 
 const SCENARIO: &str = "history-put";
 /// Time for which a rejected rule is retried. A new leader accepts rules only after it has raised the cluster
@@ -15,14 +16,11 @@ const SCENARIO: &str = "history-put";
 const RULE_DEADLINE: Duration = Duration::from_secs(15);
 
 impl Bench {
-    pub(crate) fn run_history_phase(&mut self) -> Result<()> {
-        let Some(binary) = self.binary(Product::Lictor) else {
-            return Ok(());
-        };
-        let server = Server::start(&binary, ServerMode::Durable, &self.dir)?;
+    pub(crate) fn run_history_phase(&mut self, binary: &Binary) -> Result<()> {
+        let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
         let rule = format!("/v1/kv-retention/{}", SMALL.prefix);
         create_rule(&server, &rule)?;
-        let control = Server::start(&binary, ServerMode::Durable, &self.dir)?;
+        let control = Server::start(binary, ServerMode::Durable, &self.dir)?;
         self.load(&server, SMALL)?;
         self.load(&control, SMALL)?;
         for round in 0..self.rounds {

@@ -1,4 +1,4 @@
-//! A minimal HTTP/1.1 client for the load generator.
+//! A minimal HTTP/1.1 client for the load generator. Its connections can carry gRPC instead, for etcd.
 //!
 //! Requests are built once and patched in place, and [`parse`] locates responses without copying. Client and
 //! server share the machine's cores, so CPU time saved here is available to the server.
@@ -12,9 +12,19 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
+use crate::grpc_codec::GrpcCodec;
+
 /// Maximum response size. A larger response fails the measurement.
 const RESPONSE_MAX_BYTES: usize = 256 * 1024 * 1024;
 const READ_CHUNK_BYTES: usize = 16 * 1024;
+
+/// The protocol of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Http,
+    /// Requests come from [`crate::grpc_codec::request`]. A response has status 200 and a protobuf message as its body.
+    Grpc,
+}
 
 /// An HTTP response, borrowed from the connection's buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +37,15 @@ pub(crate) struct Response<'a> {
     pub(crate) body: &'a [u8],
 }
 
-impl Response<'_> {
+impl<'a> Response<'a> {
+    fn from_grpc(codec: &'a GrpcCodec) -> Self {
+        Self {
+            status: 200,
+            index: None,
+            body: codec.message(),
+        }
+    }
+
     /// Returns the first 200 bytes of the body as text, for error messages.
     pub(crate) fn excerpt(&self) -> String {
         String::from_utf8_lossy(&self.body[..self.body.len().min(200)])
@@ -200,6 +218,7 @@ pub(crate) fn add_token(request: &mut Vec<u8>, token: &str) {
 pub(crate) struct Connection {
     stream: tokio::net::TcpStream,
     buf: Buffer,
+    grpc: Option<GrpcCodec>,
 }
 
 impl Connection {
@@ -209,13 +228,30 @@ impl Connection {
         Ok(Self {
             stream,
             buf: Buffer::default(),
+            grpc: None,
         })
+    }
+
+    /// Selects the protocol of a new connection.
+    pub(crate) fn with_protocol(mut self, protocol: Protocol) -> Self {
+        self.grpc = (protocol == Protocol::Grpc).then(GrpcCodec::default);
+        self
     }
 
     /// Sends one request and waits for its response.
     pub(crate) async fn round_trip(&mut self, request: &[u8]) -> io::Result<Response<'_>> {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+        if let Some(codec) = &mut self.grpc {
+            self.stream.write_all(&codec.encode(request)?).await?;
+            codec.clear_message();
+            self.buf.clear();
+            while !codec.decode(self.buf.take())? {
+                let bytes_read = self.stream.read(self.buf.free_space()?).await?;
+                self.buf.filled(bytes_read)?;
+            }
+            return Ok(Response::from_grpc(codec));
+        }
         self.stream.write_all(request).await?;
         self.buf.clear();
         while !self.buf.is_complete()? {
@@ -233,6 +269,7 @@ pub(crate) struct BlockingConnection {
     stream: TcpStream,
     timeout: Duration,
     buf: Buffer,
+    grpc: Option<GrpcCodec>,
 }
 
 impl BlockingConnection {
@@ -249,7 +286,14 @@ impl BlockingConnection {
             stream,
             timeout,
             buf: Buffer::default(),
+            grpc: None,
         })
+    }
+
+    /// Selects the protocol of a new connection.
+    pub(crate) fn with_protocol(mut self, protocol: Protocol) -> Self {
+        self.grpc = (protocol == Protocol::Grpc).then(GrpcCodec::default);
+        self
     }
 
     pub(crate) fn round_trip(&mut self, request: &[u8]) -> io::Result<Response<'_>> {
@@ -258,30 +302,32 @@ impl BlockingConnection {
     }
 
     pub(crate) fn send(&mut self, request: &[u8]) -> io::Result<()> {
-        self.stream.write_all(request)
+        match &mut self.grpc {
+            Some(codec) => self.stream.write_all(&codec.encode(request)?),
+            None => self.stream.write_all(request),
+        }
     }
 
     /// Waits for the response to the oldest outstanding request.
     pub(crate) fn receive(&mut self) -> io::Result<Response<'_>> {
-        self.buf.receive(|free_space| self.stream.read(free_space))?;
-        self.buf.response()
+        self.buf
+            .receive(self.grpc.as_mut(), |free_space| self.stream.read(free_space))
     }
 
     /// Waits for the next response and reads it into a buffer shared by many connections.
-    pub(crate) fn receive_with<'a>(&mut self, buffer: &'a mut Buffer) -> io::Result<Response<'a>> {
-        buffer.receive(|free_space| self.stream.read(free_space))?;
-        buffer.response()
+    pub(crate) fn receive_with<'a>(&'a mut self, buffer: &'a mut Buffer) -> io::Result<Response<'a>> {
+        buffer.receive(self.grpc.as_mut(), |free_space| self.stream.read(free_space))
     }
 
     /// Polls for the next response every `interval` until the read timeout expires. A blocking read would
     /// instead make the server spend CPU time on waking this thread.
     pub(crate) fn poll_with<'a>(
-        &mut self,
+        &'a mut self,
         buffer: &'a mut Buffer,
         interval: Duration,
     ) -> io::Result<Response<'a>> {
         let mut left = self.timeout;
-        buffer.receive(|free_space| {
+        buffer.receive(self.grpc.as_mut(), |free_space| {
             loop {
                 match recv(&self.stream, &mut *free_space, RecvFlags::DONTWAIT) {
                     Err(Errno::AGAIN) if !left.is_zero() => std::thread::sleep(interval),
@@ -289,8 +335,7 @@ impl BlockingConnection {
                 }
                 left = left.saturating_sub(interval);
             }
-        })?;
-        buffer.response()
+        })
     }
 }
 
@@ -305,13 +350,34 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     /// Reads one complete response by calling `read` with the buffer's free space.
-    fn receive(&mut self, mut read: impl FnMut(&mut [u8]) -> io::Result<usize>) -> io::Result<()> {
+    fn receive<'a>(
+        &'a mut self,
+        grpc: Option<&'a mut GrpcCodec>,
+        mut read: impl FnMut(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<Response<'a>> {
         self.clear();
+        if let Some(codec) = grpc {
+            codec.clear_message();
+            while !codec.decode(self.take())? {
+                let bytes_read = read(self.free_space()?)?;
+                self.filled(bytes_read)?;
+            }
+            return Ok(Response::from_grpc(codec));
+        }
         while !self.is_complete()? {
             let bytes_read = read(self.free_space()?)?;
             self.filled(bytes_read)?;
         }
-        Ok(())
+        self.response()
+    }
+
+    /// Removes the received bytes from the buffer, and returns them. If they filled it, the buffer grows, so that a
+    /// large response needs as few reads as it does over HTTP/1.1.
+    fn take(&mut self) -> &[u8] {
+        if self.used == self.bytes.len() {
+            self.bytes.resize((self.used * 2).min(RESPONSE_MAX_BYTES), 0);
+        }
+        &self.bytes[..std::mem::take(&mut self.used)]
     }
 
     fn clear(&mut self) {

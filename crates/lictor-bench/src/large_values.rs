@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::bench::Bench;
 use crate::child_process::is_interrupted;
 use crate::client_scripts::Rng;
 use crate::disk_use::allocated_bytes;
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenario_runner::{Bench, PAUSE, SETTLE_TIME};
+use crate::scenario_runner::{PAUSE, SETTLE_TIME};
 use crate::server_process::{Binary, Product, Server, ServerMode};
 use crate::value_client::{self, KEYS, LARGE_VALUE_BYTES, Operation};
 
@@ -32,7 +33,7 @@ const STABLE_TOLERANCE: f64 = 0.01;
 pub(crate) struct ValueOptions {
     /// Total size in MiB of the 16 KiB values of the values-* scenarios
     #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u16).range(1..))]
-    values_mib: u16,
+    pub(crate) values_mib: u16,
     /// Seconds for which the size of a data directory must be stable before values-disk records it
     #[arg(long, default_value_t = 30)]
     stable_seconds: u64,
@@ -49,23 +50,7 @@ impl ValueOptions {
 }
 
 impl Bench {
-    /// Measures all products. A failure of one group of servers does not skip the following groups.
-    pub(crate) fn run_values_phase(&mut self) -> Result<()> {
-        self.note(format!("values: {} MiB per server", self.values.values_mib));
-        let mut outcome = Ok(());
-        for product in [Product::Lictor, Product::Consul, Product::Etcd] {
-            let Some(binary) = self.binary(product).filter(|_| !is_interrupted()) else {
-                continue;
-            };
-            if let Err(error) = self.measure_values(&binary) {
-                self.note(format!("values: incomplete: {error:#}"));
-                outcome = outcome.and(Err(error));
-            }
-        }
-        outcome
-    }
-
-    fn measure_values(&mut self, binary: &Binary) -> Result<()> {
+    pub(crate) fn run_values_phase(&mut self, binary: &Binary) -> Result<()> {
         let keys = self.values.keys();
         let mut server = Server::start(binary, ServerMode::Durable, &self.dir)?;
         let loaded = run(&server, Operation::Write(0), 0..keys)?;
@@ -152,15 +137,7 @@ fn run(server: &Server, operation: Operation, keys: impl Iterator<Item = usize> 
 /// Kills the server with SIGKILL, restarts it, and measures the time until it serves a consistent read of the
 /// last key.
 fn restart(server: &mut Server, keys: usize) -> Result<Sample> {
-    let last = KEYS.name(keys - 1);
-    server.kill_and_relaunch()?;
-    let elapsed = if server.product() == Product::Etcd {
-        // A range request is linearizable by default.
-        let range = format!(r#"{{"key":"{}"}}"#, base64_simd::STANDARD.encode_to_string(last));
-        server.wait_for_success("POST", "/v3/kv/range", range.as_bytes())?
-    } else {
-        server.wait_for_success("GET", &format!("/v1/kv/{last}?consistent"), b"")?
-    };
+    let elapsed = server.crash_and_read(&KEYS.name(keys - 1))?;
     run(
         server,
         Operation::Read(0),

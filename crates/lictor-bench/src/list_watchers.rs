@@ -7,12 +7,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
+use crate::bench::Bench;
 use crate::client_scripts::{KeyRange, Register};
 use crate::http_client::{BlockingConnection, Response, request};
 use crate::load_generator::{LoadOptions, run_load};
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenario_runner::{Bench, CLIENTS, SETTLE_TIME, clients};
-use crate::server_process::{Binary, Product, Server, ServerMode};
+use crate::scenario_runner::{CLIENTS, SETTLE_TIME, clients};
+use crate::scenarios::Phase;
+use crate::server_process::{Binary, Server, ServerMode};
 
 const AGENTS: usize = 10;
 /// Number of instances or keys in a list.
@@ -306,42 +308,30 @@ fn sent_bytes(server: &Server) -> Result<HashMap<String, f64>> {
 
 impl Bench {
     pub(crate) fn run_list_watchers_phase(&mut self, binary: &Binary) -> Result<()> {
-        let scenarios = [
-            ("fleet-flap-agents", List::Instances, 100, Mode::FixedRate),
-            ("fleet-flap-server", List::Instances, 100, Mode::AtServer),
-            ("fleet-prefix", List::Keys, 1000, Mode::AtAgents),
-        ];
-        let selected: Vec<_> = scenarios
-            .into_iter()
-            .filter(|(id, ..)| self.is_id_selected(id))
-            .collect();
-        if !selected.is_empty() {
-            let mut site = self.start_site(binary, ServerMode::Durable)?;
-            for (id, list, watchers, mode) in selected {
-                let sample = site.measure(list, &vec![String::new(); watchers], mode);
-                self.record(
-                    id,
-                    binary.product,
-                    sample.with_context(|| format!("failed to run scenario {id}"))?,
-                );
-            }
-        }
-        if self.is_id_selected("fleet-flap-tokens") && binary.product != Product::Consul {
-            let mut site = self.start_site(binary, ServerMode::WithAcls)?;
-            let tokens = site.create_host_tokens(100)?;
-            let control = site.measure(
-                List::Instances,
-                &vec![tokens[0].clone(); tokens.len()],
-                Mode::AtAgents,
-            )?;
-            let mut sample = site.measure(List::Instances, &tokens, Mode::AtAgents)?;
-            if let (Some(cpu), Some(control)) = (sample.get(Metric::Cpu), control.get(Metric::Cpu)) {
-                sample.set(Metric::ControlCpu, control);
-                sample.set(Metric::CpuRatio, cpu / control);
-            }
-            self.record("fleet-flap-tokens", binary.product, sample);
-        }
+        let mut site = self.start_site(binary, ServerMode::Durable)?;
+        self.measure_each(Phase::ListWatchers, binary.product, |_, id| {
+            let (list, watchers, mode) = match id {
+                "fleet-flap-agents" => (List::Instances, 100, Mode::FixedRate),
+                "fleet-flap-server" => (List::Instances, 100, Mode::AtServer),
+                _ => (List::Keys, 1000, Mode::AtAgents),
+            };
+            site.measure(list, &vec![String::new(); watchers], mode)
+        });
         Ok(())
+    }
+
+    /// Compares watchers that have one token each with watchers that share a token.
+    pub(crate) fn watchers_with_tokens(&self, binary: &Binary) -> Result<Sample> {
+        let mut site = self.start_site(binary, ServerMode::WithAcls)?;
+        let tokens = site.create_host_tokens(100)?;
+        let shared = vec![tokens[0].clone(); tokens.len()];
+        let control = site.measure(List::Instances, &shared, Mode::AtAgents)?;
+        let mut sample = site.measure(List::Instances, &tokens, Mode::AtAgents)?;
+        if let (Some(cpu), Some(control)) = (sample.get(Metric::Cpu), control.get(Metric::Cpu)) {
+            sample.set(Metric::ControlCpu, control);
+            sample.set(Metric::CpuRatio, cpu / control);
+        }
+        Ok(sample)
     }
 
     fn start_site(&self, binary: &Binary, mode: ServerMode) -> Result<Site> {

@@ -198,9 +198,9 @@ fn run_thread(share: Scripts, shared: &Arc<SharedState>) -> Result<Vec<Operation
 async fn run_share(share: Scripts, shared: &Arc<SharedState>) -> Result<Vec<OperationRecord>> {
     let mut connections = Vec::with_capacity(share.len());
     let mut failed = None;
-    for (_, &addr) in share.iter().zip(shared.addrs.iter().cycle()) {
+    for (script, &addr) in share.iter().zip(shared.addrs.iter().cycle()) {
         match Connection::open(addr).await {
-            Ok(connection) => connections.push(connection),
+            Ok(connection) => connections.push(connection.with_protocol(script.protocol())),
             Err(error) => failed = Some(error),
         }
     }

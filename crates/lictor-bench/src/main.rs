@@ -1,19 +1,20 @@
 //! Benchmarks Lictor's throughput, latency and use of CPU, disk and memory, optionally alternating with
-//! Consul on the same machine.
+//! Consul and etcd on the same machine.
 //!
 //! The tool starts each server with an empty data directory on loopback ports, sends load over plain
-//! HTTP/1.1 or DNS, reads the kernel's counters for the server processes, and prints Markdown tables. It validates
-//! responses only as far as correct results require: every write must be acknowledged, every list must be
+//! HTTP/1.1, gRPC or DNS, reads the kernel's counters for the server processes, and prints Markdown tables. It
+//! validates responses only as far as correct results require: every write must be acknowledged, every list must be
 //! complete, and every large value must be the one that was written.
 //!
 //! ```text
 //! scenarios (workloads and targets) ──> phases (start servers, load data, run rounds)
 //!                                            │
-//! client_scripts (requests, no I/O) ──> load_generator (connections, timing) ──> metrics ──> report
+//! client_scripts (requests, no I/O) ──> load_generator (connections, timing) ──> metrics ──> report, results_file
 //! blocking_queries, lock_handoff, cluster, fleet and others (own timing) ───────────┘
 //! ```
 
 mod acl;
+mod bench;
 mod blocking_queries;
 mod child_process;
 mod client_scripts;
@@ -22,6 +23,7 @@ mod disk_use;
 mod dns;
 mod etcd;
 mod fleet;
+mod grpc_codec;
 mod history;
 mod http_client;
 mod large_values;
@@ -31,33 +33,34 @@ mod load_generator;
 mod lock_handoff;
 mod metrics;
 mod report;
+mod results_file;
 mod scenario_runner;
 mod scenarios;
 mod server_process;
 mod session_destroy;
 mod value_client;
+mod workloads;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs;
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::bench::Bench;
 use crate::large_values::ValueOptions;
 use crate::load_generator::LoadOptions;
-use crate::scenario_runner::Bench;
 use crate::server_process::{Binary, Product};
 
 /// Number of file descriptors that the load generator and each server need for 10,000 watchers.
 const REQUIRED_DESCRIPTORS: u64 = 16_000;
 
-/// Benchmark a Lictor binary and optionally compare it with Consul.
+/// Benchmark a Lictor binary and optionally compare it with Consul and etcd.
 #[derive(Debug, Parser)]
 struct Options {
     /// Path of the Lictor binary to benchmark
@@ -69,18 +72,24 @@ struct Options {
     /// Path of a Consul binary to benchmark for comparison
     #[arg(long, env = "CONSUL_BIN")]
     consul: Option<PathBuf>,
-    /// Path of an etcd binary, which is measured in the handoff-queue and values-* scenarios
+    /// Path of an etcd binary to benchmark for comparison
     #[arg(long, env = "ETCD_BIN")]
     etcd: Option<PathBuf>,
     /// Directory on the disk to measure, in which temporary data directories are created and removed
     #[arg(long, default_value = "bench-data")]
     dir: PathBuf,
-    /// Number of times each scenario is measured; the report shows medians
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
-    /// Duration of one measurement in seconds
-    #[arg(long, default_value_t = 5.0)]
-    seconds: f64,
+    /// File to which the results are written as JSON, for scripts/performance-page
+    #[arg(long)]
+    results: Option<PathBuf>,
+    /// Number of times each scenario is measured; the report shows medians [default: 3, or 1 for slow scenarios]
+    #[arg(long)]
+    rounds: Option<usize>,
+    /// Duration of one measurement in seconds [default: 2, or 8 for the fleet-* scenarios]
+    #[arg(long)]
+    seconds: Option<f64>,
+    /// Number of leader failures in each failover scenario
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u16).range(1..))]
+    trials: u16,
     /// Number of load generator threads
     #[arg(long, default_value_t = 1)]
     threads: usize,
@@ -98,6 +107,36 @@ struct Options {
     /// List all scenarios with their IDs and exit
     #[arg(long)]
     list: bool,
+}
+
+impl Options {
+    fn into_bench(self) -> Result<Bench> {
+        let window = self.seconds.map(Duration::try_from_secs_f64).transpose();
+        let window = window.context("invalid value for --seconds")?;
+        ensure!(
+            window != Some(Duration::ZERO) && self.rounds != Some(0),
+            "--seconds and --rounds must be greater than 0"
+        );
+        Ok(Bench {
+            binaries: Vec::new(),
+            dir: self.dir,
+            chosen_rounds: self.rounds,
+            chosen_window: window,
+            rounds: 0,
+            load_options: LoadOptions {
+                threads: self.threads,
+                window,
+            },
+            trials: self.trials,
+            locks: self.locks,
+            agents: self.agents,
+            values: self.values,
+            only: self.only,
+            results: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            notes: Vec::new(),
+        })
+    }
 }
 
 fn main() -> ExitCode {
@@ -119,11 +158,6 @@ fn run(options: Options) -> Result<()> {
         }
         return Ok(());
     }
-    let window = Duration::try_from_secs_f64(options.seconds).context("invalid value for --seconds")?;
-    ensure!(
-        !window.is_zero() && options.rounds > 0,
-        "--seconds and --rounds must be greater than 0"
-    );
     ensure!(
         options.lictor.is_some() || options.consul.is_some() || options.etcd.is_some(),
         "no binary to benchmark: specify --lictor PATH, --consul PATH or --etcd PATH"
@@ -131,42 +165,39 @@ fn run(options: Options) -> Result<()> {
     raise_descriptor_limit();
     child_process::kill_all_on_signal()?;
     let paths = [
-        (Product::Lictor, options.lictor),
-        (Product::Baseline, options.baseline),
-        (Product::Consul, options.consul),
-        (Product::Etcd, options.etcd),
+        (Product::Lictor, options.lictor.clone()),
+        (Product::Baseline, options.baseline.clone()),
+        (Product::Consul, options.consul.clone()),
+        (Product::Etcd, options.etcd.clone()),
     ];
-    let binaries: Vec<Binary> = paths
-        .into_iter()
-        .filter_map(|(product, path)| Some((product, path?)))
-        .map(|(product, path)| Binary::copy(product, &path, &options.dir))
-        .collect::<Result<_>>()?;
-    let mut phases = Bench {
-        binaries,
-        dir: options.dir,
-        rounds: options.rounds,
-        load_options: LoadOptions {
-            threads: options.threads,
-            window: Some(window),
-        },
-        locks: options.locks,
-        agents: options.agents,
-        values: options.values,
-        only: options.only,
-        results: BTreeMap::new(),
-        notes: Vec::new(),
+    let results_path = options.results.clone();
+    let mut bench = options.into_bench()?;
+    for (product, path) in paths {
+        if let Some(path) = path {
+            bench.binaries.push(Binary::copy(product, &path, &bench.dir)?);
+        }
+    }
+    let environment = bench.describe_environment()?;
+    let save = |bench: &Bench, is_finished| match &results_path {
+        Some(path) => bench.write_results(path, &environment, is_finished),
+        None => Ok(()),
     };
-    let outcome = phases.run();
-    // Print the partial results even if the run failed.
-    let printed = writeln!(out, "{}\n{}", describe_environment(&phases), phases.report());
-    for binary in &phases.binaries {
+    let outcome = bench.run(|bench| save(bench, false));
+    // Keep the partial results even if the run failed.
+    let saved = save(&bench, outcome.is_ok());
+    let printed = writeln!(out, "```json\n{environment:#}\n```\n\n{}", bench.report());
+    for binary in &bench.binaries {
         // Ignore a failure to delete the temporary copy of the binary: it then remains in the directory that
         // the user chose with `--dir`.
         let _ = fs::remove_file(&binary.path);
     }
-    ensure!(!child_process::is_interrupted(), "interrupted by a signal");
+    outcome.and(saved)?;
     printed?;
-    outcome
+    ensure!(
+        bench.failures.is_empty(),
+        "some measurements failed; the end of the report lists them"
+    );
+    Ok(())
 }
 
 /// Raises the file descriptor limit, which the servers inherit. A failure is ignored here; the blocking-query
@@ -185,49 +216,4 @@ fn raise_descriptor_limit() {
             },
         );
     }
-}
-
-/// Describes the machine, the binary versions and the benchmark settings.
-fn describe_environment(phases: &Bench) -> String {
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let (cpus, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
-    let field = |text: &str, name: &str| -> String {
-        let line = text
-            .lines()
-            .find(|line| line.starts_with(name))
-            .unwrap_or_default();
-        line.split_once(':')
-            .map_or("unknown", |(_, value)| value.trim())
-            .to_owned()
-    };
-    let cores = cpus.lines().filter(|line| line.starts_with("processor")).count();
-    let mut lines = format!(
-        "Machine: {cores} x {}, {} memory, Linux {}\n",
-        field(&cpus, "model name"),
-        field(&memory, "MemTotal"),
-        read("/proc/sys/kernel/osrelease").trim(),
-    );
-    for binary in &phases.binaries {
-        // Writing to a String cannot fail.
-        let _ = writeln!(lines, "{}: {}", binary.product.name(), version(binary));
-    }
-    let seconds = phases.load_options.window.unwrap_or_default().as_secs_f64();
-    lines
-        + &format!(
-            "{} rounds of {seconds} s, {} load thread(s)\n",
-            phases.rounds, phases.load_options.threads
-        )
-}
-
-fn version(binary: &Binary) -> String {
-    let argument = if binary.product == Product::Etcd {
-        "--version"
-    } else {
-        "version"
-    };
-    let output = Command::new(&binary.path).arg(argument).output();
-    let text = output
-        .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
-        .unwrap_or_default();
-    text.lines().next().unwrap_or("unknown version").to_owned()
 }

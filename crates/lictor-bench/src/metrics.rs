@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// A measured quantity. Values are stored in base units: seconds, bytes and operations per second.
+/// A measured quantity. Values are stored in base units: seconds, bytes and operations per second. The results file
+/// and `scripts/performance-page` use the names of the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Metric {
     /// Operations per second.
@@ -11,6 +12,8 @@ pub(crate) enum Metric {
     P50,
     /// 99th percentile latency in seconds.
     P99,
+    /// Duration of the slowest trial in seconds.
+    Worst,
     /// CPU seconds used by the server per operation.
     Cpu,
     /// CPU seconds per operation of the control: the same server without the feature under test.
@@ -57,6 +60,7 @@ impl Metric {
             Self::Rate => "rate",
             Self::P50 => "p50",
             Self::P99 => "p99",
+            Self::Worst => "worst",
             Self::Cpu => "server CPU",
             Self::ControlCpu => "server CPU of control",
             Self::CpuRatio => "server CPU relative to control",
@@ -82,9 +86,13 @@ impl Metric {
     pub(crate) fn format(self, value: f64) -> String {
         match self {
             Self::Rate | Self::Flushes => format!("{}/s", with_separators(value)),
-            Self::P50 | Self::P99 | Self::Cpu | Self::ControlCpu | Self::LoadCpu | Self::Time => {
-                format_seconds(value)
-            }
+            Self::P50
+            | Self::P99
+            | Self::Worst
+            | Self::Cpu
+            | Self::ControlCpu
+            | Self::LoadCpu
+            | Self::Time => format_seconds(value),
             Self::Written | Self::Device | Self::Memory | Self::AnonymousMemory | Self::Disk | Self::Sent => {
                 format_bytes(value)
             }

@@ -2,13 +2,13 @@
 
 use std::fmt::Write as _;
 
+use crate::bench::Bench;
 use crate::metrics::{Metric, Sample, Verdict};
-use crate::scenario_runner::Bench;
 use crate::scenarios::SCENARIOS;
 use crate::server_process::Product;
 
 impl Bench {
-    fn sample(&self, id: &'static str, product: Product) -> Option<Sample> {
+    pub(crate) fn sample(&self, id: &'static str, product: Product) -> Option<Sample> {
         self.results
             .get(&(id, product))
             .map(|samples| Sample::median(samples))
@@ -37,10 +37,7 @@ impl Bench {
             let Some(lictor) = self.sample(scenario.id, Product::Lictor) else {
                 continue;
             };
-            let peer = [Product::Consul, Product::Etcd]
-                .into_iter()
-                .find(|&product| self.results.contains_key(&(scenario.id, product)))
-                .unwrap_or(Product::Consul);
+            let peer = scenario.reference();
             let against_peer = scenario.targets.iter().map(|target| (peer, target));
             let against_baseline = scenario
                 .baseline_targets
@@ -76,7 +73,7 @@ impl Bench {
             "\n| scenario | server | runs | metrics (medians) |\n|---|---|---|---|"
         )?;
         for scenario in SCENARIOS {
-            for product in [Product::Lictor, Product::Baseline, Product::Consul, Product::Etcd] {
+            for product in Product::ALL {
                 let Some(sample) = self.sample(scenario.id, product) else {
                     continue;
                 };

@@ -1,27 +1,22 @@
 //! Runs the benchmark phases: starts servers, loads data into them and measures each scenario.
 
-use std::collections::BTreeMap;
-use std::io::Write as _;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
+use crate::bench::{Bench, in_round_order};
 use crate::blocking_queries::Watchers;
-use crate::child_process::is_interrupted;
-use crate::client_scripts::{
-    Get, KeyRange, List, LockCycle, Mixed, Put, Register, Rng, Script, SessionCycle, TXN_OPS, Txn, session_id,
-};
+use crate::client_scripts::{KeyRange, List, Put, Register, Rng, Script, TXN_OPS};
 use crate::cluster::{Cluster, Fault};
 use crate::etcd::EtcdLock;
 use crate::http_client::{BlockingConnection, request};
-use crate::large_values::ValueOptions;
 use crate::load_generator::{Endpoints, LoadOptions, run_load};
 use crate::lock_handoff::{self, KvQueuedLock};
 use crate::metrics::{Metric, Sample, count_to_f64};
-use crate::scenarios::{Phase, SCENARIOS, Scenario};
+use crate::scenarios::Phase;
 use crate::server_process::{Binary, Product, Server, ServerMode};
+use crate::workloads::{Workload, create_sessions};
 
 pub(crate) const SMALL: KeyRange = KeyRange::flat("bench/small/", 10_000);
 pub(crate) const LIST: KeyRange = KeyRange::flat("bench/list/", 1_000);
@@ -45,210 +40,117 @@ const CHECKS: usize = 2;
 const IDLE_WINDOW: Duration = Duration::from_secs(10);
 const WAKE_ONE_TIMES: usize = 300;
 const WAKE_ALL_TIMES: usize = 5;
-/// Number of leader failures injected for each kind of fault.
-const FAULTS: usize = 10;
 
 pub(crate) type Scripts = Vec<Box<dyn Script>>;
 
-/// The settings and results of a benchmark run.
-pub(crate) struct Bench {
-    pub(crate) binaries: Vec<Binary>,
-    /// Parent of the servers' data directories. It determines which disk is measured.
-    pub(crate) dir: PathBuf,
-    pub(crate) rounds: usize,
-    pub(crate) load_options: LoadOptions,
-    /// Number of locks held by the session that [`Phase::SessionDestroy`] destroys.
-    pub(crate) locks: usize,
-    /// Number of lightweight client agents in [`Phase::Fleet`].
-    pub(crate) agents: usize,
-    pub(crate) values: ValueOptions,
-    /// ID prefixes of the scenarios to measure. If empty, all scenarios are measured.
-    pub(crate) only: Vec<String>,
-    pub(crate) results: BTreeMap<(&'static str, Product), Vec<Sample>>,
-    /// Remarks for the report, such as the reason why a scenario was skipped.
-    pub(crate) notes: Vec<String>,
-}
-
 impl Bench {
-    /// Measures all selected scenarios.
-    pub(crate) fn run(&mut self) -> Result<()> {
-        ensure!(
-            SCENARIOS.iter().any(|scenario| self.is_selected(scenario)),
-            "--only matches no scenario; use --list to print the scenario IDs"
-        );
-        for phase in [Phase::Small, Phase::Tree, Phase::ClientAgent] {
-            self.run_alternating(phase)?;
-        }
-        for (phase, run) in [
-            (
-                Phase::History,
-                Self::run_history_phase as fn(&mut Self) -> Result<()>,
-            ),
-            (Phase::Acl, Self::run_acl_phase),
-            (Phase::Dns, Self::run_dns_phase),
-            (Phase::Values, Self::run_values_phase),
-        ] {
-            if !self.selected(phase).is_empty() {
-                run(self)?;
-            }
-        }
-        for (phase, measure) in [
-            (
-                Phase::Watch,
-                Self::run_watch_phase as fn(&mut Self, &Binary) -> Result<()>,
-            ),
-            (Phase::LockQueue, Self::run_lock_queue_phase),
-            (Phase::Million, Self::run_million_phase),
-            (Phase::SessionDestroy, Self::run_session_destroy_phase),
-            (Phase::Startup, Self::run_startup_phase),
-            (Phase::Services, Self::run_services_phase),
-            (Phase::ListWatchers, Self::run_list_watchers_phase),
-            (Phase::Fleet, Self::run_fleet_phase),
-            (Phase::Cluster, Self::run_cluster_phase),
-            (Phase::Disk, Self::run_disk_phase),
-            (Phase::ClusterMillion, Self::run_cluster_million_phase),
-            (Phase::Large, Self::run_large_phase),
-            (Phase::ClusterLarge, Self::run_cluster_large_phase),
-        ] {
-            let binaries = self.participants(&self.selected(phase));
-            for round in 0..self.rounds {
-                for binary in in_round_order(&binaries, round) {
-                    measure(self, binary)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn is_selected(&self, scenario: &Scenario) -> bool {
-        self.is_id_selected(scenario.id)
-    }
-
-    pub(crate) fn is_id_selected(&self, id: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|prefix| id.starts_with(prefix.as_str()))
-    }
-
-    pub(crate) fn selected(&self, phase: Phase) -> Vec<&'static Scenario> {
-        SCENARIOS
-            .iter()
-            .filter(|scenario| scenario.phase == phase && self.is_selected(scenario))
-            .collect()
-    }
-
-    pub(crate) fn binary(&self, product: Product) -> Option<Binary> {
-        self.binaries
-            .iter()
-            .find(|binary| binary.product == product)
-            .cloned()
-    }
-
-    /// Returns the binaries with Consul's API on which at least one of `scenarios` is measured.
-    pub(crate) fn participants(&self, scenarios: &[&Scenario]) -> Vec<Binary> {
-        let takes_part = |binary: &&Binary| {
-            scenarios.iter().any(|scenario| match binary.product {
-                Product::Lictor | Product::Consul => true,
-                Product::Baseline => !scenario.baseline_targets.is_empty(),
-                Product::Etcd => false,
-            })
+    pub(crate) fn run_phase(&mut self, phase: Phase) {
+        let measure: fn(&mut Self, &Binary) -> Result<()> = match phase {
+            Phase::Small | Phase::Tree | Phase::ClientAgent => return self.run_alternating(phase),
+            Phase::Acl => return self.run_acl_phase(),
+            Phase::Dns => return self.run_dns_phase(),
+            Phase::History => Self::run_history_phase,
+            Phase::Values => Self::run_values_phase,
+            Phase::Watch => Self::run_watch_phase,
+            Phase::Million => Self::run_million_phase,
+            Phase::SessionDestroy => Self::run_session_destroy_phase,
+            Phase::Startup => Self::run_startup_phase,
+            Phase::Services => Self::run_services_phase,
+            Phase::ListWatchers => Self::run_list_watchers_phase,
+            Phase::Fleet => |bench, binary| {
+                bench.measure_each(Phase::Fleet, binary.product, |bench, id| {
+                    bench.measure_fleet(id, binary)
+                });
+                Ok(())
+            },
+            Phase::Cluster => Self::run_cluster_phase,
+            Phase::Failover => |bench, binary| {
+                bench.measure_each(Phase::Failover, binary.product, |bench, id| {
+                    bench.failover(id, binary)
+                });
+                Ok(())
+            },
+            Phase::Disk => Self::run_disk_phase,
+            Phase::ClusterMillion => Self::run_cluster_million_phase,
+            Phase::Large => Self::run_large_phase,
+            Phase::ClusterLarge => Self::run_cluster_large_phase,
         };
-        self.binaries.iter().filter(takes_part).cloned().collect()
-    }
-
-    /// Prints a remark at once, and keeps it for the report.
-    pub(crate) fn note(&mut self, note: String) {
-        // This is only progress output, so a closed stderr must not abort the run.
-        let _ = writeln!(std::io::stderr(), "{note}");
-        self.notes.push(note);
-    }
-
-    /// Prints a sample at once, and keeps it for the report.
-    pub(crate) fn record(&mut self, id: &'static str, product: Product, sample: Sample) {
-        // The server may have been killed during this measurement.
-        if is_interrupted() {
-            return;
+        let scenarios = self.selected(phase);
+        let binaries = self.participants(&scenarios);
+        // These phases run all their rounds on the same servers.
+        let starts = if matches!(phase, Phase::History | Phase::Values) {
+            1
+        } else {
+            self.rounds
+        };
+        for round in 0..starts {
+            for binary in in_round_order(&binaries, round) {
+                self.attempt(&scenarios, binary.product, |bench| measure(bench, binary));
+            }
         }
-        let metrics: Vec<String> = sample
-            .metrics()
-            .map(|(metric, value)| format!("{} {}", metric.name(), metric.format(value)))
-            .collect();
-        // This is only progress output, so a closed stderr must not abort the run.
-        let _ = writeln!(
-            std::io::stderr(),
-            "{id:19} {:8} {}",
-            product.name(),
-            metrics.join(", ")
-        );
-        self.results.entry((id, product)).or_default().push(sample);
     }
 
     /// Starts one server per binary and measures each scenario of `phase` on the servers alternately.
-    fn run_alternating(&mut self, phase: Phase) -> Result<()> {
-        let scenarios = self.selected(phase);
-        let mut servers = BTreeMap::new();
-        for binary in &self.participants(&scenarios) {
-            let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
-            for keys in if phase == Phase::Tree {
-                &[TREE][..]
+    fn run_alternating(&mut self, phase: Phase) {
+        let start = |bench: &Self, binary: &Binary| {
+            let server = Server::start(binary, ServerMode::Durable, &bench.dir)?;
+            let ranges: &[KeyRange] = if phase == Phase::Tree {
+                &[TREE]
             } else {
                 &[SMALL, LIST]
-            } {
-                self.load(&server, *keys)?;
+            };
+            for keys in ranges {
+                bench.load(&server, *keys)?;
             }
-            let agent = (phase == Phase::ClientAgent).then(|| server.start_client_agent(&self.dir));
-            servers.insert(binary.product, (server, agent.transpose()?));
-        }
-        for round in 0..self.rounds {
-            for scenario in &scenarios {
-                for binary in in_round_order(&self.participants(&[scenario]), round) {
-                    std::thread::sleep(PAUSE);
-                    let (server, agent) = &servers[&binary.product];
-                    let sample = self
-                        .measure(scenario.id, server, agent.as_ref())
-                        .with_context(|| {
-                            format!(
-                                "failed to run scenario {} on {}",
-                                scenario.id,
-                                binary.product.name()
-                            )
-                        })?;
-                    self.record(scenario.id, binary.product, sample);
-                }
-            }
-        }
-        Ok(())
+            let agent = (phase == Phase::ClientAgent).then(|| server.start_client_agent(&bench.dir));
+            Ok((server, agent.transpose()?))
+        };
+        self.alternate(&self.selected(phase), start, |bench, id, (server, agent), _| {
+            bench.measure(id, server, agent.as_ref())
+        });
     }
 
     /// Measures a scenario on `server`, or through its `agent`. The resource usage covers both processes.
     fn measure(&self, id: &str, server: &Server, agent: Option<&Server>) -> Result<Sample> {
         let servers = agent.into_iter().chain([server]).collect();
         let (id, server) = (id.trim_start_matches("agent-"), agent.unwrap_or(server));
-        let contenders = match id {
-            "handoff-2" => 2,
-            "handoff-100" => 100,
-            "renew-beside-plain" => return self.renew_during_lists(server, 6, ""),
-            "renew-beside-6" => return self.renew_during_lists(server, 6, GZIP),
-            "renew-beside-30" => return self.renew_during_lists(server, 30, GZIP),
+        match id {
+            "handoff-2" => self.handoff(server, 2, false),
+            "handoff-100" => self.handoff(server, 100, false),
+            "handoff-queue" => self.handoff(server, 100, true),
+            "renew-beside-plain" => self.renew_during_lists(server, 6, ""),
+            "renew-beside-6" => self.renew_during_lists(server, 6, GZIP),
+            "renew-beside-30" => self.renew_during_lists(server, 30, GZIP),
             _ => {
-                let units = if id == "txn-64" {
-                    count_to_f64(TXN_OPS)
-                } else {
-                    1.0
-                };
+                let units = count_to_f64(if id == "txn-64" { TXN_OPS } else { 1 });
                 let addrs = vec![server.http()];
-                return run_load(
+                run_load(
                     Endpoints { addrs, servers },
                     scripts(id, server)?,
                     self.load_options,
                     units,
-                );
+                )
             }
+        }
+    }
+
+    /// Measures the handoff of a contended lock. etcd's lock service always queues its waiters.
+    fn handoff(&self, server: &Server, contenders: usize, is_queued: bool) -> Result<Sample> {
+        let (addr, sessions) = (server.http(), create_sessions(server, contenders)?);
+        let window = self.load_options.window.unwrap_or_default();
+        let latencies = if server.product() == Product::Etcd {
+            lock_handoff::measure_queued(contenders, window, |n, key| {
+                EtcdLock::connect(addr, key, sessions[n].clone())
+            })
+        } else if is_queued {
+            lock_handoff::measure_queued(contenders, window, |n, key| {
+                let session = sessions[n].clone();
+                async move { KvQueuedLock::connect(addr, &key, &session).await }
+            })
+        } else {
+            lock_handoff::measure(addr, &sessions, window)
         };
-        let sessions = create_sessions(server, contenders)?;
-        Ok(percentiles(lock_handoff::measure(
-            server.http(),
-            &sessions,
-            self.load_options.window.unwrap_or_default(),
-        )?))
+        Ok(percentiles(latencies?))
     }
 
     /// Measures `scripts` on `server` and on its `control`, which lacks the feature under test, and adds the
@@ -323,7 +225,8 @@ impl Bench {
     /// Populates the server by writing each of `keys` once, in transactions. The returned sample's rate is in
     /// keys per second.
     pub(crate) fn load<'a>(&self, endpoints: impl Into<Endpoints<'a>>, keys: KeyRange) -> Result<Sample> {
-        let scripts = clients(CLIENTS, |n| Txn::load(keys, n, CLIENTS));
+        let endpoints = endpoints.into();
+        let scripts = Workload::Load(keys).scripts(CLIENTS, endpoints.servers[0])?;
         let mut sample = run_load(
             endpoints,
             scripts,
@@ -345,7 +248,7 @@ impl Bench {
         std::thread::sleep(SETTLE_TIME);
         run_load(
             server,
-            clients(CLIENTS, |_| Put::new(SMALL)),
+            Workload::Put(SMALL).scripts(CLIENTS, server)?,
             self.load_options,
             1.0,
         )
@@ -358,7 +261,7 @@ impl Bench {
         std::thread::sleep(SETTLE_TIME);
         let resident = server.resident_bytes()?;
 
-        let mut watchers = Watchers::open(&[server.http()], WATCHED, false)?;
+        let mut watchers = Watchers::open(std::slice::from_ref(&server), WATCHED, false)?;
         std::thread::sleep(SETTLE_TIME);
         let bytes_per_watcher = (server.resident_bytes()? - resident) / count_to_f64(watchers.count());
         self.record(
@@ -379,7 +282,7 @@ impl Bench {
         drop(watchers);
         server.wait_for_descriptors_below(WATCHED.count / 2)?;
         let without = self.measure_puts(&server)?;
-        let mut watchers = Watchers::open(&[server.http()], WATCHED, true)?;
+        let mut watchers = Watchers::open(std::slice::from_ref(&server), WATCHED, true)?;
         let again = self.measure_puts(&server)?;
         if let (Some(first), Some(without), Some(again)) = (
             with.get(Metric::Rate),
@@ -401,59 +304,23 @@ impl Bench {
         Ok(())
     }
 
-    /// Measures Lictor and then etcd. Consul has no lock queue.
-    fn run_lock_queue_phase(&mut self, binary: &Binary) -> Result<()> {
-        const CONTENDERS: usize = 100;
-        if binary.product != Product::Lictor {
-            return Ok(());
-        }
-        let window = self.load_options.window.unwrap_or_default();
-        let server = Server::start(binary, ServerMode::Durable, &self.dir)?;
-        let (addr, sessions) = (server.http(), create_sessions(&server, CONTENDERS)?);
-        let latencies = lock_handoff::measure_queued(CONTENDERS, window, |n, key| {
-            let session = sessions[n].clone();
-            async move { KvQueuedLock::connect(addr, &key, &session).await }
-        })?;
-        self.record("handoff-queue", Product::Lictor, percentiles(latencies));
-        drop(server);
-        let Some(binary) = self.binary(Product::Etcd) else {
-            return Ok(());
-        };
-        let etcd = Server::start(&binary, ServerMode::Durable, &self.dir)?;
-        let addr = etcd.http();
-        let connect = |_, name: String| async move { EtcdLock::connect(addr, &name).await };
-        let latencies = lock_handoff::measure_queued(CONTENDERS, window, connect)?;
-        self.record("handoff-queue", Product::Etcd, percentiles(latencies));
-        Ok(())
-    }
-
     fn run_million_phase(&mut self, binary: &Binary) -> Result<()> {
         let mut server = Server::start(binary, ServerMode::Durable, &self.dir)?;
         let sample = self.load(&server, MILLION)?;
         self.record("million-load", binary.product, sample);
         std::thread::sleep(SETTLE_TIME);
-        let resident = server.resident_bytes()?;
-        self.record(
-            "million-memory",
-            binary.product,
-            Sample::of(Metric::Memory, resident),
-        );
-        let sample = run_load(
-            &server,
-            clients(CLIENTS, |n| Get::new(MILLION, "", n)),
-            self.load_options,
-            1.0,
-        )?;
+        let mut memory = Sample::of(Metric::Memory, server.resident_bytes()?);
+        memory.set(Metric::AnonymousMemory, server.anonymous_bytes()?);
+        self.record("million-memory", binary.product, memory);
+        let gets = Workload::Get(MILLION, "").scripts(CLIENTS, &server)?;
+        let sample = run_load(&server, gets, self.load_options, 1.0)?;
         self.record("million-get", binary.product, sample);
         self.record("million-restart", binary.product, restart(&mut server, MILLION)?);
         Ok(())
     }
 
-    /// Runs the phase with ten million keys. Skips Consul, which needs about 20 GB of memory for them.
+    /// Runs the phase with ten million keys. Consul would need about 20 GB of memory for them.
     fn run_large_phase(&mut self, binary: &Binary) -> Result<()> {
-        if binary.product == Product::Consul {
-            return Ok(());
-        }
         let mut server = Server::start(binary, ServerMode::Durable, &self.dir)?;
         self.load(&server, LARGE)?;
         std::thread::sleep(SETTLE_TIME);
@@ -501,33 +368,39 @@ impl Bench {
     }
 
     fn run_cluster_phase(&mut self, binary: &Binary) -> Result<()> {
-        let mut cluster = Cluster::start(binary, &self.dir)?;
+        let cluster = Cluster::start(binary, &self.dir)?;
         let leader = cluster.leader()?;
         self.load(cluster.endpoints(&[&cluster.servers()[leader]]), SMALL)?;
-        for scenario in self.selected(Phase::Cluster) {
-            std::thread::sleep(PAUSE);
-            let sample = self.measure_cluster(scenario.id, &mut cluster).with_context(|| {
-                format!(
-                    "failed to run scenario {} on {}",
-                    scenario.id,
-                    binary.product.name()
-                )
-            })?;
-            self.record(scenario.id, binary.product, sample);
-        }
+        self.measure_each(Phase::Cluster, binary.product, |bench, id| {
+            bench.measure_cluster(id, &cluster)
+        });
         Ok(())
     }
 
-    fn measure_cluster(&self, id: &str, cluster: &mut Cluster) -> Result<Sample> {
-        let fault = match id {
-            "cluster-kill" => Some(Fault::Kill),
-            "cluster-pause" => Some(Fault::Pause),
-            _ => None,
+    /// Injects the fault of scenario `id` into the leader of a new cluster, once per trial.
+    fn failover(&self, id: &str, binary: &Binary) -> Result<Sample> {
+        let fault = if id.contains("kill") {
+            Fault::Kill
+        } else {
+            Fault::Pause
         };
-        if let Some(fault) = fault {
-            let elapsed = (0..FAULTS).map(|_| cluster.fail_leader(fault));
-            return Ok(percentiles(elapsed.collect::<Result<_>>()?));
-        }
+        let mode = if id.ends_with("tuned") {
+            ServerMode::TunedMember
+        } else {
+            ServerMode::InitialMember
+        };
+        let mut cluster = Cluster::start_in(mode, binary, &self.dir)?;
+        std::thread::sleep(SETTLE_TIME);
+        let trials =
+            (0..self.trials).map(|_| Ok(Sample::of(Metric::P50, cluster.fail_leader(fault)?.as_secs_f64())));
+        let trials: Vec<Sample> = trials.collect::<Result<_>>()?;
+        let times = trials.iter().filter_map(|trial| trial.get(Metric::P50));
+        let mut sample = Sample::median(&trials);
+        sample.set(Metric::Worst, times.fold(0.0, f64::max));
+        Ok(sample)
+    }
+
+    fn measure_cluster(&self, id: &str, cluster: &Cluster) -> Result<Sample> {
         if id == "cluster-transfer" {
             let (longest, failed) = cluster.measure_leadership_transfer()?;
             let mut sample = Sample::of(Metric::Time, longest.as_secs_f64());
@@ -538,18 +411,16 @@ impl Bench {
             return self.watch_cluster(cluster);
         }
         let (leader, followers) = (&cluster.servers()[cluster.leader()?], cluster.followers()?);
-        let (servers, scripts) = match id {
-            "cluster-put-64" => (vec![leader], clients(64, |_| Put::new(SMALL))),
-            "cluster-put-1" => (vec![leader], clients(1, |_| Put::new(SMALL))),
-            "cluster-put-followers" => (followers, clients(64, |_| Put::new(SMALL))),
-            "cluster-get-default" => (vec![followers[0]], clients(64, |n| Get::new(SMALL, "", n))),
-            "cluster-get-stale" => (vec![followers[0]], clients(64, |n| Get::new(SMALL, "?stale", n))),
-            "cluster-get-consistent" => (
-                vec![followers[0]],
-                clients(64, |n| Get::new(SMALL, "?consistent", n)),
-            ),
+        let (servers, count, workload) = match id {
+            "cluster-put-64" => (vec![leader], 64, Workload::Put(SMALL)),
+            "cluster-put-1" => (vec![leader], 1, Workload::Put(SMALL)),
+            "cluster-put-followers" => (followers, 64, Workload::Put(SMALL)),
+            "cluster-get-default" => (vec![followers[0]], 64, Workload::Get(SMALL, "")),
+            "cluster-get-stale" => (vec![followers[0]], 64, Workload::Get(SMALL, "?stale")),
+            "cluster-get-consistent" => (vec![followers[0]], 64, Workload::Get(SMALL, "?consistent")),
             other => bail!("no client scripts defined for scenario {other}"),
         };
+        let scripts = workload.scripts(count, leader)?;
         run_load(cluster.endpoints(&servers), scripts, self.load_options, 1.0)
     }
 
@@ -559,8 +430,7 @@ impl Bench {
         std::thread::sleep(SETTLE_TIME);
         let resident = || -> Result<f64> { cluster.servers().iter().map(Server::resident_bytes).sum() };
         let before = resident()?;
-        let addrs: Vec<_> = cluster.servers().iter().map(Server::http).collect();
-        let watchers = Watchers::open(&addrs, WATCHED, false)?;
+        let watchers = Watchers::open(cluster.servers(), WATCHED, false)?;
         std::thread::sleep(SETTLE_TIME);
         let bytes_per_watcher = (resident()? - before) / count_to_f64(watchers.count());
         // Consul keeps a blocking query running until it times out, even after the client disconnects. End
@@ -589,10 +459,8 @@ impl Bench {
     }
 
     fn run_cluster_large_phase(&mut self, binary: &Binary) -> Result<()> {
-        if binary.product == Product::Lictor {
-            let caught_up = self.catch_up(binary, &mut self.cluster_with(binary, LARGE)?, LARGE)?;
-            self.record("large-catch-up", binary.product, caught_up);
-        }
+        let caught_up = self.catch_up(binary, &mut self.cluster_with(binary, LARGE)?, LARGE)?;
+        self.record("large-catch-up", binary.product, caught_up);
         Ok(())
     }
 
@@ -605,7 +473,7 @@ impl Bench {
             self.load_options,
             1.0,
         )?;
-        let last = format!("/v1/kv/{}?stale", keys.name(keys.count - 1));
+        let last = keys.name(keys.count - 1);
         let addrs = vec![cluster.servers()[leader].http()];
         let (load_options, dir) = (self.load_options, self.dir.clone());
         let caught_up = AtomicBool::new(false);
@@ -647,12 +515,15 @@ impl Bench {
     }
 
     fn run_startup_phase(&mut self, binary: &Binary) -> Result<()> {
-        let elapsed = Server::launch(binary, ServerMode::Dev, &self.dir)?.wait_for_first_write()?;
-        self.record(
-            "start-dev",
-            binary.product,
-            Sample::of(Metric::Time, elapsed.as_secs_f64()),
-        );
+        // etcd has no mode without persistence.
+        if binary.product != Product::Etcd {
+            let elapsed = Server::launch(binary, ServerMode::Dev, &self.dir)?.wait_for_first_write()?;
+            self.record(
+                "start-dev",
+                binary.product,
+                Sample::of(Metric::Time, elapsed.as_secs_f64()),
+            );
+        }
         let mut server = Server::launch(binary, ServerMode::Durable, &self.dir)?;
         let elapsed = server.wait_for_first_write()?;
         self.record(
@@ -671,22 +542,10 @@ impl Bench {
     }
 }
 
-/// Returns `items` in the order in which a round measures them. Odd rounds reverse the order, so that no server
-/// always runs first.
-pub(crate) fn in_round_order<T>(items: &[T], round: usize) -> Vec<&T> {
-    let mut order: Vec<&T> = items.iter().collect();
-    if round % 2 == 1 {
-        order.reverse();
-    }
-    order
-}
-
 /// Kills the server with SIGKILL, restarts it, and measures the time until it serves a consistent read of the
 /// last of `keys`.
 fn restart(server: &mut Server, keys: KeyRange) -> Result<Sample> {
-    server.kill_and_relaunch()?;
-    let last = format!("/v1/kv/{}?consistent", keys.name(keys.count - 1));
-    let elapsed = server.wait_for_success("GET", &last, b"")?;
+    let elapsed = server.crash_and_read(&keys.name(keys.count - 1))?;
     Ok(Sample::of(Metric::Time, elapsed.as_secs_f64()))
 }
 
@@ -764,33 +623,24 @@ pub(crate) fn clients<S: Script + 'static>(count: usize, script: impl Fn(usize) 
 /// Returns the client scripts (request loops) for a single-server scenario of [`Phase::Small`] or
 /// [`Phase::Tree`].
 fn scripts(id: &str, server: &Server) -> Result<Scripts> {
-    Ok(match id {
-        "put-1" => clients(1, |_| Put::new(SMALL)),
-        "put-8" => clients(8, |_| Put::new(SMALL)),
-        "put-64" => clients(64, |_| Put::new(SMALL)),
-        "put-256" => clients(256, |_| Put::new(SMALL)),
-        "get-1" => clients(1, |n| Get::new(SMALL, "", n)),
-        "get-64" => clients(64, |n| Get::new(SMALL, "", n)),
-        "get-consistent" => clients(64, |n| Get::new(SMALL, "?consistent", n)),
-        "recurse" => clients(8, |_| List::new("/v1/kv/bench/list/?recurse", LIST.count)),
-        "keys-separator" => clients(1, |_| {
-            List::new("/v1/kv/bench/tree/?keys&separator=/", TREE.count / 100)
-        }),
-        "session-cycle" => clients(64, |_| SessionCycle::default()),
-        "lock-cycle" => {
-            let sessions = create_sessions(server, 64)?;
-            clients(64, |n| LockCycle::new(&sessions[n]))
+    let (count, workload) = match id {
+        "put-1" => (1, Workload::Put(SMALL)),
+        "put-8" => (8, Workload::Put(SMALL)),
+        "put-64" => (64, Workload::Put(SMALL)),
+        "put-256" => (256, Workload::Put(SMALL)),
+        "get-1" => (1, Workload::Get(SMALL, "")),
+        "get-64" => (64, Workload::Get(SMALL, "")),
+        "get-consistent" => (64, Workload::Get(SMALL, "?consistent")),
+        "recurse" => (8, Workload::List(LIST)),
+        "keys-separator" => {
+            let target = "/v1/kv/bench/tree/?keys&separator=/";
+            return Ok(clients(1, |_| List::new(target, TREE.count / 100)));
         }
-        "txn-64" => clients(CLIENTS, |n| Txn::endless(SMALL, n, CLIENTS)),
-        "mixed" => clients(64, |n| Mixed::new(SMALL, n)),
+        "session-cycle" => (64, Workload::SessionCycle),
+        "lock-cycle" => (64, Workload::LockCycle),
+        "txn-64" => (64, Workload::Txn(SMALL)),
+        "mixed" => (64, Workload::Mixed(SMALL)),
         other => bail!("no client scripts defined for scenario {other}"),
-    })
-}
-
-fn create_sessions(server: &Server, count: usize) -> Result<Vec<String>> {
-    let mut connection = BlockingConnection::open(server.http())?;
-    let create = request("PUT", "/v1/session/create", b"{\"LockDelay\":\"0s\"}");
-    (0..count)
-        .map(|_| session_id(connection.round_trip(&create)?.body))
-        .collect()
+    };
+    workload.scripts(count, server)
 }

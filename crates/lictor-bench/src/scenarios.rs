@@ -1,16 +1,19 @@
 //! The benchmark scenarios and their performance targets, most of them relative to Consul on the same
 //! machine.
 
+use std::time::Duration;
+
 use crate::metrics::Metric::{
     self, ControlRatio, Cpu, CpuRatio, DiskPerByte, IdleCpu, Memory, P50, P99, Rate, Sent, Sessions, Time,
     Written,
 };
 use crate::metrics::Target::{self, AtLeast, AtMost, AtMostMultiple, Fraction, Multiple, Unchanged};
+use crate::server_process::Product;
 
 /// A group of scenarios that share servers and data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Scenarios on 10,000 keys. One Lictor and one Consul server keep running and are measured alternately,
+    /// Scenarios on 10,000 keys. One server of each product keeps running. They are measured alternately,
     /// scenario by scenario.
     Small,
     /// Scenarios on 100,000 keys under 1,000 prefixes. One Lictor and one Consul server keep running and are
@@ -18,8 +21,6 @@ pub(crate) enum Phase {
     Tree,
     /// Like [`Self::Small`], with all requests sent to a client agent of each server.
     ClientAgent,
-    /// Scenarios on one server that queues the waiters of a lock. The reference is etcd instead of Consul.
-    LockQueue,
     /// Scenarios with 10,000 open blocking queries (watchers). Each measurement round starts new servers.
     Watch,
     /// Scenarios on one million keys. Each measurement round starts new servers.
@@ -47,6 +48,8 @@ pub(crate) enum Phase {
     Values,
     /// Scenarios on a three-server cluster with 10,000 keys. Each measurement round starts a new cluster.
     Cluster,
+    /// Faults of the leader of three servers. Each scenario starts a new cluster, and repeats its fault.
+    Failover,
     /// A three-server cluster with one large key. Each measurement round starts a new cluster.
     Disk,
     /// Scenarios on a three-server cluster with one million keys. Each measurement round starts a new
@@ -58,6 +61,42 @@ pub(crate) enum Phase {
     ClusterLarge,
 }
 
+impl Phase {
+    /// Returns the default number of rounds. Slow phases have one, which limits the duration of a full run.
+    pub(crate) fn rounds(self) -> usize {
+        match self {
+            Self::Small
+            | Self::Tree
+            | Self::ClientAgent
+            | Self::Million
+            | Self::Startup
+            | Self::Acl
+            | Self::Dns
+            | Self::History
+            | Self::Values
+            | Self::Cluster => 3,
+            Self::Watch
+            | Self::SessionDestroy
+            | Self::Services
+            | Self::ListWatchers
+            | Self::Fleet
+            | Self::Failover
+            | Self::Disk
+            | Self::ClusterMillion
+            | Self::Large
+            | Self::ClusterLarge => 1,
+        }
+    }
+
+    /// Returns the default duration of a measurement. Phases with few operations per second need a longer one.
+    pub(crate) fn window(self) -> Duration {
+        match self {
+            Self::ListWatchers | Self::Fleet => Duration::from_secs(8),
+            _ => Duration::from_secs(2),
+        }
+    }
+}
+
 /// A workload and its performance targets.
 #[derive(Debug)]
 pub(crate) struct Scenario {
@@ -65,13 +104,32 @@ pub(crate) struct Scenario {
     pub(crate) id: &'static str,
     pub(crate) title: &'static str,
     pub(crate) phase: Phase,
-    /// Targets that are absolute or relative to Consul, or to etcd where Consul lacks the feature.
+    /// The other products that are measured. The default is Consul.
+    peers: &'static [Product],
+    /// Targets that are absolute or relative to [`Self::reference`].
     pub(crate) targets: &'static [(Metric, Target)],
     /// Targets that are relative to an earlier build of Lictor.
     pub(crate) baseline_targets: &'static [(Metric, Target)],
 }
 
 impl Scenario {
+    pub(crate) fn includes(&self, product: Product) -> bool {
+        match product {
+            Product::Lictor => true,
+            Product::Baseline => !self.baseline_targets.is_empty(),
+            Product::Consul | Product::Etcd => self.peers.contains(&product),
+        }
+    }
+
+    /// Returns the product to which the targets refer: Consul, or etcd where Consul lacks the feature.
+    pub(crate) fn reference(&self) -> Product {
+        self.peers.first().copied().unwrap_or(Product::Consul)
+    }
+
+    const fn against(self, peers: &'static [Product]) -> Self {
+        Self { peers, ..self }
+    }
+
     const fn against_baseline(self, baseline_targets: &'static [(Metric, Target)]) -> Self {
         Self {
             baseline_targets,
@@ -90,6 +148,7 @@ const fn scenario(
         id,
         title,
         phase,
+        peers: &[Product::Consul],
         targets,
         baseline_targets: &[],
     }
@@ -118,6 +177,9 @@ const fn fraction(goal: f64, floor: f64) -> Target {
 /// The `floor` (worst acceptable value) of a performance target for which any result is acceptable.
 const NO_FLOOR: f64 = 0.0;
 
+const BOTH: &[Product] = &[Product::Consul, Product::Etcd];
+const NEITHER: &[Product] = &[];
+
 const PUT_MANY: &[(Metric, Target)] = &[
     (Rate, times(6.0, 3.6)),
     (Cpu, fraction(8.0, 5.0)),
@@ -137,6 +199,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Small,
         &[(Rate, times(2.0, 1.5))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "put-8",
@@ -144,8 +207,10 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Small,
         &[(Rate, times(4.5, 2.7))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario("put-64", "durable PUT 100 B, 64 clients", Phase::Small, PUT_MANY)
+        .against(BOTH)
         .against_baseline(CPU_OF_BASELINE),
     scenario(
         "put-256",
@@ -153,20 +218,23 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Small,
         PUT_MANY,
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "get-1",
-        "GET, 1 client, 10 k keys",
+        "GET, 1 client, 10,000 keys",
         Phase::Small,
         &[(Rate, times(2.6, 2.0))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "get-64",
-        "GET, 64 clients, 10 k keys",
+        "GET, 64 clients, 10,000 keys",
         Phase::Small,
         &[(Rate, times(3.8, 2.5)), (Cpu, fraction(6.0, NO_FLOOR))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "get-consistent",
@@ -174,6 +242,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Small,
         &[(Rate, times(4.5, 2.7))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "recurse",
@@ -181,6 +250,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         Phase::Small,
         &[(Rate, times(2.4, 1.8)), (Cpu, fraction(4.0, NO_FLOOR))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "keys-separator",
@@ -211,31 +281,36 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "session create + renew + destroy, 64 clients",
         Phase::Small,
         &[(Rate, times(6.0, 3.6))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "lock-cycle",
         "lock acquire + release, 64 clients",
         Phase::Small,
         &[(Rate, times(6.0, 3.6))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "handoff-2",
         "lock handoff, 2 contenders",
         Phase::Small,
         &[(P50, fraction(3.0, 2.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "handoff-100",
         "lock handoff, 100 contenders",
         Phase::Small,
         &[(P50, fraction(3.0, 2.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "handoff-queue",
-        "lock handoff, 100 contenders with ?queue, against etcd's lock service",
-        Phase::LockQueue,
+        "lock handoff, 100 contenders with ?queue",
+        Phase::Small,
         &[(P50, fraction(2.0, 1.0))],
-    ),
+    )
+    .against(&[Product::Etcd]),
     scenario(
         "agent-put-64",
         "through a client agent: durable PUT 100 B, 64 clients",
@@ -244,7 +319,7 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "agent-get-64",
-        "through a client agent: GET, 64 clients, 10 k keys",
+        "through a client agent: GET, 64 clients, 10,000 keys",
         Phase::ClientAgent,
         &[(Rate, times(5.0, 4.0))],
     ),
@@ -256,17 +331,19 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "txn-64",
-        "txn of 64 sets, 64 clients (CPU per key)",
+        "transaction of 64 writes, 64 clients (CPU per key)",
         Phase::Small,
         &[(Rate, times(6.0, 3.6))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "mixed",
-        "90 % GET 10 % PUT, 64 clients",
+        "90% GET and 10% PUT, 64 clients",
         Phase::Small,
         &[(Rate, times(4.0, 2.5))],
     )
+    .against(BOTH)
     .against_baseline(CPU_OF_BASELINE),
     scenario(
         "watch-memory",
@@ -279,7 +356,8 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
                 floor: 16_384.0,
             },
         )],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "watch-put",
         "PUT to unwatched keys with 10,000 idle watchers, 64 clients",
@@ -291,43 +369,50 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
                 floor: 0.15,
             },
         )],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "watch-wake-one",
         "wake-up latency of one watcher among 10,000",
         Phase::Watch,
         &[(P50, fraction(3.5, 2.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "watch-wake-all",
         "one PUT wakes 10,000 watchers of one key, time to the last response",
         Phase::Watch,
         &[(Time, fraction(5.0, 3.5))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "million-load",
-        "1 M keys of 100 B: load in txns of 64 (rate in keys)",
+        "1 million keys of 100 B: load in transactions of 64 (rate in keys)",
         Phase::Million,
         &[(Rate, times(5.5, 3.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "million-memory",
-        "1 M keys: resident memory",
+        "1 million keys: resident memory",
         Phase::Million,
         &[(Memory, fraction(6.0, 4.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "million-get",
-        "GET, 64 clients, 1 M keys",
+        "GET, 64 clients, 1 million keys",
         Phase::Million,
         &[(Rate, times(5.0, 3.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "million-restart",
-        "1 M keys: kill -9 to first consistent read",
+        "1 million keys: kill -9 to first consistent read",
         Phase::Million,
         &[(Time, fraction(17.0, 10.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "destroy-renew",
         "slowest unrelated renewal while a session with 500,000 locks is destroyed",
@@ -345,7 +430,8 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "empty server: resident memory",
         Phase::Startup,
         &[(Memory, fraction(5.0, 3.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "start-dev",
         "-dev start to first acknowledged write",
@@ -369,7 +455,8 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
                 floor: 0.6,
             },
         )],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "services-health",
         "10,000 services: /v1/health/service/NAME of 100 instances with 2 checks each, 8 clients",
@@ -381,7 +468,8 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "idle CPU with 10,000 services and 20,000 TTL checks registered with the server's agent",
         Phase::Services,
         &[(IdleCpu, at_most(0.05, 0.05))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "dns-server",
         "DNS: A records of 3 instances over UDP, 64 queries in flight",
@@ -429,61 +517,71 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "ACLs: memory per token, 100,000 tokens",
         Phase::Acl,
         &[(Memory, at_most(500.0, 1_000.0))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "access-change",
         "ACLs: first request after a policy update, 100,000 tokens",
         Phase::Acl,
         &[(P50, at_most(0.001, 0.005))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "history-put",
         "durable PUT 100 B with history, 64 clients (control: rate without history)",
         Phase::History,
         &[(ControlRatio, at_least(0.85, 0.7))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "values-load",
         "16 KiB values: load, 64 clients",
         Phase::Values,
         &[],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "values-memory",
-        "16 KiB values: resident memory after reading all of them",
+        "16 KiB values: GET of each key once, and memory afterwards",
         Phase::Values,
         &[],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "values-get-cached",
         "16 KiB values: GET of 256 hot keys, 64 clients",
         Phase::Values,
         &[],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "values-get-uncached",
         "16 KiB values: GET of all keys, 64 clients",
         Phase::Values,
         &[],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "values-restart",
         "16 KiB values: kill -9 to first consistent read",
         Phase::Values,
         &[],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "values-disk-writes",
         "16 KiB values: overwrite, 64 clients",
         Phase::Values,
         &[],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "values-disk",
         "16 KiB values: disk use at rest after overwriting all of them twice",
         Phase::Values,
         &[(DiskPerByte, at_most(1.5, 2.0))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "fleet-flap-agents",
         "one of 1,000 instances flaps, 100 watchers through 10 agents (per change)",
@@ -493,9 +591,10 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
     scenario(
         "fleet-flap-tokens",
         "one of 1,000 instances flaps, 100 watchers through 10 agents, 100 tokens against one",
-        Phase::ListWatchers,
+        Phase::Fleet,
         &[(CpuRatio, at_most(1.2, 2.0))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "fleet-flap-server",
         "one of 1,000 instances flaps, 100 watchers at the server (per change)",
@@ -531,69 +630,94 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
         "three servers: lightweight agents through a leader kill and a rolling restart",
         Phase::Fleet,
         &[(Sessions, at_least(10_000.0, 5_000.0))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "cluster-put-64",
         "three servers: durable PUT through the leader, 64 clients (CPU of all servers)",
         Phase::Cluster,
         &[(Rate, times(7.0, 5.5)), (Cpu, fraction(7.0, NO_FLOOR))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "cluster-put-followers",
         "three servers: durable PUT through the followers, 64 clients",
         Phase::Cluster,
         &[(Rate, times(6.0, 4.5))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "cluster-put-1",
         "three servers: durable PUT through the leader, 1 client",
         Phase::Cluster,
         &[(Rate, times(2.5, 1.7))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "cluster-get-default",
         "three servers: GET on a follower, 64 clients",
         Phase::Cluster,
         &[(Rate, times(5.0, 3.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "cluster-get-stale",
         "three servers: GET ?stale on a follower, 64 clients",
         Phase::Cluster,
         &[(Rate, times(5.0, 3.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "cluster-get-consistent",
         "three servers: GET ?consistent on a follower, 64 clients",
         Phase::Cluster,
         &[(Rate, times(9.0, 5.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "cluster-watch-memory",
         "three servers: memory per idle watcher, 10,000 watchers across all servers",
         Phase::Cluster,
         &[(Memory, at_most(10_240.0, 16_384.0))],
-    ),
+    )
+    .against(BOTH),
     scenario(
         "cluster-transfer",
         "three servers: longest write stall during a leadership transfer",
         Phase::Cluster,
         &[(Time, at_most(0.2, 0.5))],
-    ),
-    scenario(
-        "cluster-pause",
-        "three servers: leader paused, time to the first write through another server",
-        Phase::Cluster,
-        &[(P50, at_most(1.0, 1.5))],
     )
-    .against_baseline(FAILOVER_OF_BASELINE),
+    .against(NEITHER),
     scenario(
         "cluster-kill",
-        "three servers: leader killed, time to the first write through another server",
-        Phase::Cluster,
+        "failover: leader killed, default settings",
+        Phase::Failover,
         &[(P50, at_most(0.6, 1.0))],
     )
+    .against(BOTH)
     .against_baseline(FAILOVER_OF_BASELINE),
+    scenario(
+        "cluster-pause",
+        "failover: leader paused, default settings",
+        Phase::Failover,
+        &[(P50, at_most(1.0, 1.5))],
+    )
+    .against(BOTH)
+    .against_baseline(FAILOVER_OF_BASELINE),
+    scenario(
+        "cluster-kill-tuned",
+        "failover: leader killed, fastest settings",
+        Phase::Failover,
+        &[(P50, at_most(0.6, 1.0))],
+    )
+    .against(BOTH),
+    scenario(
+        "cluster-pause-tuned",
+        "failover: leader paused, fastest settings",
+        Phase::Failover,
+        &[(P50, at_most(1.0, 1.5))],
+    )
+    .against(BOTH),
     scenario(
         "disk-rewrite",
         "three servers: peak disk use while one 100 KB key is rewritten 20,000 times",
@@ -602,44 +726,48 @@ pub(crate) static SCENARIOS: &[Scenario] = &[
     ),
     scenario(
         "cluster-snapshot-save",
-        "three servers, 1 M keys: snapshot save",
+        "three servers, 1 million keys: snapshot save",
         Phase::ClusterMillion,
         &[(Time, at_most(0.5, 1.0))],
     ),
     scenario(
         "cluster-catch-up",
-        "three servers, 1 M keys: a new fourth server catches up while 64 clients write",
+        "three servers, 1 million keys: a new fourth server catches up while 64 clients write",
         Phase::ClusterMillion,
         &[(Time, at_most(10.0, 20.0))],
     ),
     scenario(
         "cluster-snapshot-restore",
-        "three servers, 1 M keys: snapshot restore",
+        "three servers, 1 million keys: snapshot restore",
         Phase::ClusterMillion,
         &[(Time, at_most(4.0, 8.0))],
     ),
     scenario(
         "large-restart",
-        "10 M keys: kill -9 to first consistent read",
+        "10 million keys: kill -9 to first consistent read",
         Phase::Large,
         &[(Time, at_most(2.5, 4.0))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "large-memory",
-        "10 M keys: resident memory after a restart",
+        "10 million keys: resident memory after a restart",
         Phase::Large,
         &[(Memory, at_most(1.5e9, 1.8e9))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "large-save",
-        "10 M keys: snapshot save",
+        "10 million keys: snapshot save",
         Phase::Large,
         &[(Time, at_most(5.0, 10.0))],
-    ),
+    )
+    .against(NEITHER),
     scenario(
         "large-catch-up",
-        "three servers, 10 M keys: a new fourth server catches up while 64 clients write",
+        "three servers, 10 million keys: a new fourth server catches up while 64 clients write",
         Phase::ClusterLarge,
         &[(Time, at_most(60.0, 120.0))],
-    ),
+    )
+    .against(NEITHER),
 ];

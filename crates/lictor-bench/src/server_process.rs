@@ -14,7 +14,8 @@ use rustix::process::Signal;
 
 use crate::child_process::ChildProcess;
 use crate::etcd;
-use crate::http_client::{BlockingConnection, request};
+use crate::http_client::{BlockingConnection, Protocol, request};
+use crate::workloads::{read_request, write_request};
 
 /// Maximum startup time, including the time to load a large data directory.
 const START_DEADLINE: Duration = Duration::from_secs(300);
@@ -26,6 +27,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The `http_max_conns_per_client` setting of the servers, higher than any scenario needs. Consul refuses to
 /// start if its file descriptor limit is below this value.
 const CONNECTIONS_MAX: u32 = 15_000;
+/// Time after which a request to a starting etcd is sent again. etcd drops a proposal while it changes leaders, and
+/// would respond only after its own timeout.
+const ETCD_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The lowest Raft timeouts that Consul and Lictor document. They are Lictor's default.
+pub(crate) const TUNED_CONFIG: &str = "performance { raft_multiplier = 1 }";
 const ACL_CONFIG: &str = r#"acl {
  enabled = true
  default_policy = "deny"
@@ -44,11 +50,12 @@ pub(crate) enum Product {
     /// An earlier build of Lictor. It is measured only where a target is relative to it.
     Baseline,
     Consul,
-    /// Measured only in [`crate::scenarios::Phase::LockQueue`] and [`crate::scenarios::Phase::Values`].
     Etcd,
 }
 
 impl Product {
+    pub(crate) const ALL: [Self; 4] = [Self::Lictor, Self::Baseline, Self::Consul, Self::Etcd];
+
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Lictor => "Lictor",
@@ -91,6 +98,8 @@ pub(crate) enum ServerMode {
     WithAcls,
     /// One of the three initial members of a cluster.
     InitialMember,
+    /// Like [`Self::InitialMember`], with the documented settings for the fastest failover.
+    TunedMember,
     /// A durable server that joins an existing cluster.
     Joining,
     /// A client agent, which forwards requests to a server.
@@ -155,17 +164,27 @@ impl Server {
 
     /// Waits until the process accepts writes and creates sessions.
     pub(crate) fn ready(mut self) -> Result<Self> {
-        if self.product() == Product::Etcd {
-            self.wait_for_success("GET", "/health", b"")?;
-            return Ok(self);
-        }
         self.wait_for_first_write()?;
-        self.wait_for_success("PUT", "/v1/session/create", b"{\"TTL\":\"10s\"}")?;
+        if self.protocol() == Protocol::Http {
+            self.wait_for_success(&request("PUT", "/v1/session/create", b"{\"TTL\":\"10s\"}"))?;
+        }
         Ok(self)
     }
 
     pub(crate) fn product(&self) -> Product {
         self.binary.product
+    }
+
+    pub(crate) fn protocol(&self) -> Protocol {
+        match self.product() {
+            Product::Etcd => Protocol::Grpc,
+            _ => Protocol::Http,
+        }
+    }
+
+    /// Opens a connection in the server's protocol.
+    pub(crate) fn connect(&self) -> io::Result<BlockingConnection> {
+        Ok(BlockingConnection::open(self.http())?.with_protocol(self.protocol()))
     }
 
     pub(crate) fn http(&self) -> SocketAddr {
@@ -198,16 +217,20 @@ impl Server {
 
     /// Waits for the first successful write and returns the time since the process was launched.
     pub(crate) fn wait_for_first_write(&mut self) -> Result<Duration> {
-        self.wait_for_success("PUT", "/v1/kv/bench-ready", b"x")
+        self.wait_for_success(&write_request(self.protocol(), "bench-ready", b"x"))
     }
 
     /// Retries a request until it succeeds with status 200, and returns the time since the process was
     /// launched.
-    pub(crate) fn wait_for_success(&mut self, method: &str, target: &str, body: &[u8]) -> Result<Duration> {
-        let bytes = request(method, target, body);
+    pub(crate) fn wait_for_success(&mut self, request: &[u8]) -> Result<Duration> {
+        let started = Instant::now();
         loop {
-            if let Ok(mut connection) = BlockingConnection::open(self.http())
-                && let Ok(response) = connection.round_trip(&bytes)
+            let connection = match self.protocol() {
+                Protocol::Http => BlockingConnection::open(self.http()),
+                Protocol::Grpc => BlockingConnection::open_with_timeout(self.http(), ETCD_PROBE_TIMEOUT),
+            };
+            if let Ok(connection) = connection
+                && let Ok(response) = connection.with_protocol(self.protocol()).round_trip(request)
                 && response.status == 200
             {
                 return Ok(self.launched.elapsed());
@@ -221,7 +244,7 @@ impl Server {
                 );
             }
             ensure!(
-                self.launched.elapsed() < START_DEADLINE,
+                started.elapsed() < START_DEADLINE,
                 "timed out waiting for {} to start",
                 self.product().name()
             );
@@ -229,13 +252,14 @@ impl Server {
         }
     }
 
-    /// Kills the process with SIGKILL and restarts it with the same data and ports.
-    pub(crate) fn kill_and_relaunch(&mut self) -> Result<()> {
+    /// Kills the process with SIGKILL and restarts it with the same data and ports. Returns the time from the kill until
+    /// the server serves a consistent read of `key`.
+    pub(crate) fn crash_and_read(&mut self, key: &str) -> Result<Duration> {
         let killed = Instant::now();
         self.kill()?;
         self.relaunch()?;
         self.launched = killed;
-        Ok(())
+        self.wait_for_success(&read_request(self.protocol(), key, "?consistent"))
     }
 
     /// Restarts a killed server with the same data and ports.
@@ -245,9 +269,14 @@ impl Server {
         Ok(())
     }
 
-    /// Sends a signal to the process, such as SIGSTOP or SIGCONT.
+    /// Sends a signal to the process, such as SIGCONT.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         self.child.get().signal(signal)
+    }
+
+    /// Sends SIGSTOP, and waits until every thread has stopped.
+    pub(crate) fn pause(&self) -> Result<()> {
+        self.child.get().pause()
     }
 
     /// Kills the process with SIGKILL and waits for it to exit.
@@ -453,10 +482,10 @@ impl Ports {
 /// limit above the benchmark's load.
 fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[Ports]) -> ServerOptions {
     let data_dir = dir.join("data");
-    let acl = if matches!(mode, ServerMode::WithAcls | ServerMode::ClientAgentWithAcls) {
-        ACL_CONFIG
-    } else {
-        ""
+    let extra = match mode {
+        ServerMode::WithAcls | ServerMode::ClientAgentWithAcls => ACL_CONFIG,
+        ServerMode::TunedMember => TUNED_CONFIG,
+        _ => "",
     };
     let join_address = |ports: &Ports| format!("127.0.0.1:{}", ports.serf_lan);
     ServerOptions {
@@ -468,7 +497,7 @@ fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[
             serf_lan_port: own.serf_lan,
             bootstrap_expect: match mode {
                 ServerMode::Durable | ServerMode::WithAcls => 1,
-                ServerMode::InitialMember => 3,
+                ServerMode::InitialMember | ServerMode::TunedMember => 3,
                 ServerMode::Dev
                 | ServerMode::Joining
                 | ServerMode::ClientAgent
@@ -479,11 +508,11 @@ fn options(binary: &Binary, mode: ServerMode, dir: &Path, own: Ports, others: &[
         }),
         program: Some(binary.path.clone()),
         hcl: format!(
-            "ports {{\n dns = {}\n}}\nlimits {{\n http_max_conns_per_client = {CONNECTIONS_MAX}\n}}\n{acl}",
+            "ports {{\n dns = {}\n}}\nlimits {{\n http_max_conns_per_client = {CONNECTIONS_MAX}\n}}\n{extra}",
             own.dns
         ),
         command_line: (binary.product == Product::Etcd)
-            .then(|| etcd::command_line(own.http, own.server, &data_dir)),
+            .then(|| etcd::command_line(own, others, &data_dir, mode == ServerMode::TunedMember)),
         data_dir: Some(data_dir),
         dev: mode == ServerMode::Dev,
         client: matches!(mode, ServerMode::ClientAgent | ServerMode::ClientAgentWithAcls),

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 
+use crate::bench::Bench;
 use crate::client_scripts::{TXN_OPS, session_id};
 use crate::http_client::{BlockingConnection, request};
 use crate::metrics::{Metric, Sample};
-use crate::scenario_runner::{Bench, SETTLE_TIME, percentiles};
+use crate::scenario_runner::{SETTLE_TIME, percentiles};
 use crate::server_process::{Binary, Server, ServerMode};
 
 /// Lock-delay of the destroyed session. The measurement continues for [`SETTLE_TIME`] after the destruction,

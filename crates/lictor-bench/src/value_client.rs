@@ -10,12 +10,13 @@ use anyhow::{Context, Result, ensure};
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::client_scripts::{KeyRange, Rng, expect_ok, expect_true};
-use crate::etcd::EtcdKv;
-use crate::http_client::{Connection, request};
+use crate::etcd;
+use crate::http_client::{Connection, Protocol};
 use crate::load_generator::{MeasurementWindow, sample};
 use crate::metrics::Sample;
 use crate::scenario_runner::CLIENTS;
-use crate::server_process::{Product, Server};
+use crate::server_process::Server;
+use crate::workloads::{read_request, write_request};
 
 pub(crate) const LARGE_VALUE_BYTES: usize = 16 * 1024;
 /// The names of the keys. Their number is an option of the benchmark, up to this count.
@@ -65,17 +66,16 @@ pub(crate) fn run(
     })
 }
 
-enum Client {
-    Http(Connection),
-    Etcd(EtcdKv),
+struct Client {
+    connection: Connection,
+    protocol: Protocol,
 }
 
 impl Client {
     async fn connect(server: &Server) -> Result<Self> {
-        Ok(match server.product() {
-            Product::Etcd => Self::Etcd(EtcdKv::connect(server.http()).await?),
-            _ => Self::Http(Connection::open(server.http()).await?),
-        })
+        let protocol = server.protocol();
+        let connection = Connection::open(server.http()).await?.with_protocol(protocol);
+        Ok(Self { connection, protocol })
     }
 
     /// Takes key numbers from `next` until none is left, and returns the latency of each request.
@@ -101,24 +101,21 @@ impl Client {
     }
 
     async fn write(&mut self, key: &str, value: &[u8]) -> Result<()> {
-        match self {
-            Self::Etcd(etcd) => etcd.put(key, value).await,
-            Self::Http(connection) => {
-                let put = request("PUT", &format!("/v1/kv/{key}"), value);
-                expect_true(&connection.round_trip(&put).await?)
-            }
+        let put = write_request(self.protocol, key, value);
+        let response = self.connection.round_trip(&put).await?;
+        match self.protocol {
+            Protocol::Http => expect_true(&response),
+            Protocol::Grpc => Ok(()),
         }
     }
 
     async fn verify(&mut self, key: &str, expected: &[u8]) -> Result<()> {
-        let is_equal = match self {
-            Self::Etcd(etcd) => etcd.get(key).await? == expected,
-            Self::Http(connection) => {
-                let get = request("GET", &format!("/v1/kv/{key}"), b"");
-                let response = connection.round_trip(&get).await?;
-                expect_ok(&response)?;
-                has_value(response.body, expected)
-            }
+        let get = read_request(self.protocol, key, "");
+        let response = self.connection.round_trip(&get).await?;
+        expect_ok(&response)?;
+        let is_equal = match self.protocol {
+            Protocol::Http => has_value(response.body, expected),
+            Protocol::Grpc => etcd::value(response.body)? == expected,
         };
         ensure!(is_equal, "the value differs from the one that was written");
         Ok(())
