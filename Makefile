@@ -35,6 +35,9 @@
 # make x509          compare the verification of certificates with Go's on generated chains; needs Go
 # make sockaddr      compare address templates with the Go library on generated input; needs Go and root
 # make bench         run the benchmark; CONSUL, ETCD and BASELINE (an earlier Lictor) are binaries to measure in the same run
+# make performance-page
+#                    run the whole benchmark with Consul and etcd, and regenerate the performance page and the README's
+#                    chart; needs Go, Python and an idle machine
 #
 # make dist          build tarballs, Debian packages and container images, test them, and run all tests with their binary
 # make macos-check   check that the client commands and `agent -dev` compile for macOS; needs Python
@@ -84,7 +87,7 @@ TESTS_WITH_ACLS := kv:: kv_lists:: txn:: blocking_queries:: sessions:: session_c
 
 .PHONY: run check test build install lint doc deps ui proto dist consul upgrade-baseline nightly upgrade sim mutations soak \
     mixed-load rolling-upgrades robustness large-state fuzz coverage openapi differential differential-fixed clients \
-    deployments hcl x509 sockaddr bench macos-check
+    deployments hcl x509 sockaddr bench performance-page macos-check
 .DEFAULT_GOAL := build
 
 deps:
@@ -232,10 +235,16 @@ sockaddr:
 	SOCKADDR_RECORDS=$(TARGET_DIR)/sockaddr.jsonl cargo test --test matches_go_sockaddr \
 	    --config 'target."cfg(unix)".runner="$(abspath $(SOCKADDR))/with-interfaces.sh"'
 
-bench: build
+bench: $(if $(LICTOR_BIN),,build)
 	cargo build --release -p lictor-bench
-	$(TARGET_DIR)/release/lictor-bench --lictor $(BIN) $(if $(CONSUL),--consul $(CONSUL)) \
+	$(TARGET_DIR)/release/lictor-bench --lictor $(SUITE_BIN) $(if $(CONSUL),--consul $(CONSUL)) \
 	    $(if $(ETCD),--etcd $(ETCD)) $(if $(BASELINE),--baseline $(BASELINE)) $(ARGS)
+
+performance-page: consul
+	tests/peers/install.sh etcd $(CACHE)/peers
+	$(MAKE) bench CONSUL=$(CACHE)/peers/consul ETCD=$(CACHE)/peers/etcd \
+	    ARGS='--results docs/reference/performance.json $(ARGS)'
+	scripts/performance-page
 
 # The second stage runs even if a check of the first fails.
 dist:
