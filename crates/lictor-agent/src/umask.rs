@@ -6,7 +6,7 @@
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use rustix::fs::Mode;
+use rustix::fs::{Mode, RawMode};
 use rustix::process::umask;
 
 const OWNER_ONLY: Mode = Mode::RWXG.union(Mode::RWXO);
@@ -23,7 +23,9 @@ pub fn restrict_to_owner() {
 pub fn with_mode<T>(mode: Option<u32>, create: impl FnOnce() -> T) -> T {
     static UMASK_LOCK: Mutex<()> = Mutex::new(());
     let _guard = UMASK_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    let mask = mode.map(|mode| Mode::from_raw_mode(!mode & 0o777));
+    // The raw mode has 16 bits on macOS, and 32 on Linux.
+    let bits = mode.and_then(|mode| u16::try_from(!mode & 0o777).ok());
+    let mask = bits.map(|bits| Mode::from_raw_mode(RawMode::from(bits)));
     let Some(mask) = mask.or(INHERITED.get().copied()) else {
         return create();
     };

@@ -19,6 +19,7 @@ use crate::wire::WriteBuf;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long sent data may remain unacknowledged before the kernel closes the connection (`TCP_USER_TIMEOUT`).
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]

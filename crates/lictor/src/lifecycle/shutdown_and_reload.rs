@@ -173,6 +173,7 @@ pub(crate) fn catch_signals() -> std::io::Result<Signal> {
         Number::XCPU,
         Number::XFSZ,
         Number::IO,
+        #[cfg(target_os = "linux")]
         Number::POWER,
     ];
     for number in named.map(Number::as_raw).into_iter().chain(REAL_TIME) {
