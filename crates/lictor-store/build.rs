@@ -29,7 +29,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={lib_dir}/librocksdb.a");
     println!("cargo::rustc-link-search=native={lib_dir}");
     // Both libraries exist only as static archives. GNU ld needs LZ4 after RocksDB, which calls it.
-    println!("cargo::rustc-link-lib=rocksdb");
-    println!("cargo::rustc-link-lib=lz4");
+    println!("cargo::rustc-link-lib=static:-bundle=rocksdb");
+    println!("cargo::rustc-link-lib=static:-bundle=lz4");
     Ok(())
 }

@@ -57,6 +57,7 @@ impl Backend {
         not(feature = "durable"),
         expect(
             unused_variables,
+            clippy::unnecessary_wraps,
             reason = "the in-memory backend does not use the data directory"
         )
     )]
