@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use lictor_tests::{Cluster, Load, Server, free_port, join_address, skip, wait_until};
+use lictor_tests::{Cluster, Load, Server, free_port, join_address, run_binary, skip, wait_until};
 use rustix::process::Signal;
 
 use crate::{FAST_PROMOTION_HCL, TIMEOUT, ensure_no_failed_writes, verify_histories, with_cluster};
@@ -321,6 +321,36 @@ fn server_without_join_addresses_reports_no_leader() -> Result<()> {
             "{} {}",
             response.status,
             response.text()
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn servers_that_ran_alone_report_that_they_are_separate_clusters() -> Result<()> {
+    Cluster::new(2, 2)?.run_test(|cluster| {
+        let configs = [0, 1].map(|number| cluster.node_config_mut(number).clone());
+        for (number, config) in configs.into_iter().enumerate() {
+            let alone = cluster.node_config_mut(number);
+            (alone.bootstrap_expect, alone.retry_join) = (1, Vec::new());
+            cluster.launch(number)?;
+            let server = cluster.server_mut(number);
+            server.await_ready()?;
+            server.signal(Signal::TERM)?;
+            server.await_exit()?;
+
+            server.relaunch_with_config(config)?;
+            server.await_ready()?;
+        }
+
+        let server = cluster.server(0);
+        await_log_line(server, &["WARN", "holds a cluster of this server alone"])?;
+        await_log_line(server, &["different clusters", "move its data directory aside"])?;
+        let doctor = run_binary(&["doctor", &format!("-http-addr={}", server.http_addr())])?;
+        let report = String::from_utf8(doctor.stdout)?;
+        ensure!(
+            !doctor.status.success() && report.contains("expects 2 servers"),
+            "{report}"
         );
         Ok(())
     })

@@ -330,7 +330,8 @@ fn authorize(local: &LocalPeer, remote: &RemotePeer, stream_kind: StreamKind) ->
     match (*local.cluster.read(), remote.cluster) {
         (Some(ours), Some(theirs)) if ours != theirs => {
             return Err(format!(
-                "different clusters: {} belongs to cluster {ours}, but {} belongs to cluster {theirs}",
+                "different clusters: {} belongs to cluster {ours}, but {} belongs to cluster {theirs}; if they should \
+                 be in one cluster, stop the one that is to join, and move its data directory aside",
                 local_identity.name, remote_identity.name
             ));
         }

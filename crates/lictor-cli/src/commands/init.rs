@@ -31,11 +31,12 @@ const CA_VALIDITY_DAYS: u32 = 3650;
 /// A systemd drop-in that grants the `lictor` group access to the configuration. Files copied to the host are
 /// owned by root, but the server runs as its own user.
 const SYSTEMD_DROP_IN: &str = "\
-# Makes /etc/lictor readable only by root and the lictor group. Copy this directory to /etc/systemd/system.
+# Makes /etc/lictor readable only by root and the lictor group. Install it in /etc/systemd/system/lictor.service.d.
 [Service]
 ExecStartPre=+/bin/sh -c 'chown -R root:lictor /etc/lictor && chmod -R u=rwX,g=rX,o= /etc/lictor'
 ExecReload=
 ExecReload=+/bin/sh -c 'chown -R root:lictor /etc/lictor && chmod -R u=rwX,g=rX,o= /etc/lictor'
+ExecReload=/usr/bin/lictor validate -quiet /etc/lictor
 ExecReload=/bin/kill -HUP $MAINPID
 # Disable core dumps, because they would contain keys and values.
 LimitCORE=0
@@ -255,20 +256,27 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
         for (number, address) in servers {
             let host = host(*address);
             ui.line(format_args!(
-                "   scp -r {out}/server-{number}/. root@{host}:{CONFIG_DIR}/"
+                "   scp -r {out}/server-{number}/. {host}:lictor-config"
             ))?;
         }
         ui.line(format_args!(
-            "\n   Then start Lictor on each host. {DATA_DIR} must be empty, so remove any data from \
-             an earlier start:\n\n   cp -r {CONFIG_DIR}/lictor.service.d /etc/systemd/system/\n   \
-             systemctl daemon-reload && systemctl restart lictor"
+            "\n   Then run these commands on each host. A server that keeps the data of an earlier start stays a \
+             cluster of its own.\n\n   \
+             sudo systemctl stop lictor\n   \
+             sudo mv {DATA_DIR} {DATA_DIR}.old\n   \
+             sudo cp -r lictor-config/. {CONFIG_DIR}/ && rm -r lictor-config\n   \
+             sudo install -D -m 644 -t /etc/systemd/system/lictor.service.d {CONFIG_DIR}/lictor.service.d/init.conf\n   \
+             sudo systemctl daemon-reload && sudo systemctl start lictor"
         ))?;
     }
     let first = args.bind.first().copied().map(host).unwrap_or_default();
+    let ca = std::path::absolute(args.out.join("ca.pem"))?;
+    let ca = ca.display();
     ui.line(format_args!(
-        "\n2. Connect to the cluster. This management token has full access:\n\n   \
-         export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={out}/ca.pem\n   \
+        "\n2. Connect to the cluster once all servers are running. This management token has full access:\n\n   \
+         export CONSUL_HTTP_ADDR=https://{first}:{HTTPS_PORT}\n   export CONSUL_CACERT={ca}\n   \
          export CONSUL_HTTP_TOKEN={}\n   lictor members\n   lictor doctor\n\n\
+         The web UI is at https://{first}:{HTTPS_PORT}/ui/. Import {out}/ca.pem into the browser first.\n\
          The token is also stored in {out}/server-*/lictor.hcl, as acl.tokens.initial_management.\n\
          To revoke it, remove that setting on every server, run `lictor reload` on each, and delete the token.",
         cluster.token
@@ -335,6 +343,17 @@ mod tests {
             .mode();
         assert_eq!(mode & 0o777, 0o700);
         assert!(result.out.contains("scp -r "), "{}", result.out);
+        let guide = include_str!("../../../../docs/getting-started/install.md");
+        let commands = result
+            .out
+            .lines()
+            .map(str::trim)
+            .filter(|line| line.starts_with("sudo "));
+        let commands = commands.collect::<Vec<_>>().join("\n");
+        assert!(
+            commands.contains("mv /var/lib/lictor") && guide.contains(&commands),
+            "{commands}"
+        );
 
         let error = run(&line, "", &[]).failure.expect("a second run should fail");
         assert!(error.ends_with("cluster: file exists"), "{error}");

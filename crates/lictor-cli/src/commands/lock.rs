@@ -101,7 +101,8 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     let mut client = ui.client(&options.args.client)?;
     let deadline = options.timeout.map(|timeout| Instant::now() + timeout);
     let last_deadline = deadline.map(|deadline| deadline + ATTEMPT_TIMEOUT);
-    until(last_deadline, client.send(ApiRequest::get("agent/self")))
+    // Consul reads `agent/self` here, which needs agent:read.
+    until(last_deadline, client.send(ApiRequest::get("status/leader")))
         .await
         .ok_or_else(not_acquired)?
         .map_err(query_failed)?;
@@ -271,7 +272,7 @@ async fn run_child(
     if end.was_lost {
         let reason = explain_ending(client, session).await.unwrap_or_else(|| {
             let id = session.id();
-            format!("its key was released or deleted, or no leader responded; its session was {id}")
+            format!("its key was released or deleted, or the agent or the leader did not respond; its session was {id}")
         });
         let _ = ui.warn(format_args!("Lost the lock: {reason}"));
     }

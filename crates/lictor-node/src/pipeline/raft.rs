@@ -221,7 +221,11 @@ impl<R: LogReader, W: LogWriter> RaftThread<R, W> {
             Action::DropTimers(timers) => self.drop_in_background(timers),
             Action::LogHealthChanges(nodes) => subsystems.transport.spawn(async move {
                 for (node, status) in nodes {
-                    tracing::warn!(node, status, "updating the node's serfHealth check");
+                    if status == "passing" {
+                        tracing::info!(node, status, "updating the node's serfHealth check");
+                    } else {
+                        tracing::warn!(node, status, "updating the node's serfHealth check");
+                    }
                 }
             }),
             Action::ReportHealth(callback, health) => callback.0(*health),

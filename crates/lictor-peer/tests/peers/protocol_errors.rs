@@ -33,7 +33,7 @@ async fn send_raw(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
 /// Opens a socket and completes the handshake as a member of the cluster.
 async fn connect_as_peer(server: &TestServer, stream_kind: u8) -> TcpStream {
     let mut socket = TcpStream::connect(server.address).await.unwrap();
-    let preamble = [3, 3, stream_kind, 0];
+    let preamble = [1, 1, stream_kind, 0];
     socket.write_all(b"LCTR").await.unwrap();
     socket.write_all(&preamble).await.unwrap();
     let hello = v1::PeerHello {

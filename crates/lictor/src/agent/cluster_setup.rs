@@ -60,8 +60,9 @@ impl PendingServer {
                 dir.path().join("CLUSTER").display()
             )
         };
-        if backend.members().is_some() {
+        if let Some(members) = backend.members() {
             check_cluster_can_be_found(config, dir)?;
+            warn_if_alone(config, members);
         }
         let store = dir.bootstrap_file();
         let has_cluster = store
@@ -158,6 +159,19 @@ fn check_cluster_can_be_found(config: &RuntimeConfig, dir: &DataDir) -> anyhow::
         path.display()
     );
     Ok(())
+}
+
+/// Warns if a server that used to run alone is now configured for a new cluster. That is also how a single server grows
+/// into a cluster, so it is not an error.
+fn warn_if_alone(config: &RuntimeConfig, members: &[u8]) {
+    let is_alone = ClusterMembership::decode(members).is_some_and(|members| members.servers().count() == 1);
+    if is_alone && config.bootstrap_expect > 1 {
+        tracing::warn!(
+            bootstrap_expect = config.bootstrap_expect,
+            "the data directory holds a cluster of this server alone, so bootstrap_expect has no effect; only servers with \
+             empty data directories can join it. To form a new cluster, stop this server and move its data directory aside"
+        );
+    }
 }
 
 /// Creates the [`Node`] of a client agent. It has no Raft state, and registers the catalog node `me` through

@@ -69,6 +69,7 @@ pub(super) fn debug_config(config: &RuntimeConfig) -> serde_json::Map<String, se
         .flat_map(|scheme| dns.iter().map(move |address| format!("{scheme}://{address}")));
     let fields = [
         ("BindAddr", json!(config.bind_addr)),
+        ("BootstrapExpect", json!(config.bootstrap_expect)),
         ("DNSAddrs", dns_urls.collect()),
         (
             "DNSDomain",

@@ -54,6 +54,7 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
         client,
         findings: Findings::default(),
         skipped: Vec::new(),
+        has_single_server: false,
     };
     // This endpoint requires no token. It fails at a client agent that has no upstream server.
     let leader: Result<String, _> = checker.client.fetch(ApiRequest::get("status/leader")).await;
@@ -85,7 +86,7 @@ pub(super) async fn run_checks(client: Client, now: i64) -> Result<Findings, Com
     let is_short_of_space = checker.check_server_health().await?;
     let has_large_values = checker.check_sizes(is_short_of_space).await?;
     checker.check_versions().await?;
-    checker.check_rpc_authentication().await?;
+    checker.check_agent_settings().await?;
     checker.check_sessions().await?;
     checker.check_members(now).await?;
     checker.check_values().await?;
@@ -106,6 +107,8 @@ struct ClusterChecker {
     findings: Findings,
     /// Checks that were skipped because the token lacks a permission.
     skipped: Vec<&'static str>,
+    /// Whether the cluster is known to have only one server.
+    has_single_server: bool,
 }
 
 #[derive(Deserialize)]
@@ -341,7 +344,8 @@ impl ClusterChecker {
             };
             self.findings.add(Critical, text);
         }
-        if health.servers.len() == 1 {
+        self.has_single_server = health.servers.len() == 1;
+        if self.has_single_server {
             let text = "The cluster has a single server and no fault tolerance. Run three servers to tolerate \
              one failure.";
             self.findings.add(Note, text);
@@ -413,14 +417,25 @@ impl ClusterChecker {
         Ok(())
     }
 
-    /// Checks whether the server RPC port accepts unauthenticated servers.
-    async fn check_rpc_authentication(&mut self) -> Result<(), CommandError> {
+    /// Checks whether the server RPC port accepts unauthenticated servers, and whether the server expects others.
+    async fn check_agent_settings(&mut self) -> Result<(), CommandError> {
         let Some(agent_info) = self
             .fetch_if_permitted::<Value>("agent configuration (agent:read)", "agent/self")
             .await?
         else {
             return Ok(());
         };
+        let expected = agent_info["DebugConfig"]["BootstrapExpect"]
+            .as_u64()
+            .unwrap_or_default();
+        if self.has_single_server && expected > 1 {
+            let text = format!(
+                "This server expects {expected} servers (bootstrap_expect), but is its cluster's only member. If the others \
+                 also ran alone before, each is a separate cluster that grants the same locks. Stop all but one, move \
+                 their data directories aside, and start them again."
+            );
+            self.findings.add(Critical, text);
+        }
         let bind_addr = agent_info["DebugConfig"]["BindAddr"].as_str().unwrap_or_default();
         if agent_info["Stats"]["serf_lan"]["encrypted"] == "false" && !is_loopback(bind_addr) {
             let text = "The server RPC port is unauthenticated: anyone who can reach it can join as a server \

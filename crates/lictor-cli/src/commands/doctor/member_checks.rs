@@ -175,7 +175,7 @@ mod tests {
     fn findings(agents: usize, setting: &str, value: &Value) -> Vec<String> {
         let secure = json!({
             "ACLsEnabled": true, "ACLDefaultPolicy": "deny", "DefaultTokenPermissions": [], "ScriptChecks": true,
-            "PlaintextAddress": "", "CertificatesExpireAt": 365 * DAY,
+            "PlaintextAddress": "", "PeerWeakness": "", "CertificatesExpireAt": 365 * DAY,
         });
         let mut changed = secure.clone();
         changed[setting] = value.clone();

@@ -26,7 +26,7 @@ fn session_creation_failure_is_reported() {
     let responses = &[(200, "{}"), (500, "No cluster leader")];
     let result = run("lictor lock -name=n p echo -n x", "", responses);
 
-    assert_eq!(result.requests[0], "GET /v1/agent/self");
+    assert_eq!(result.requests[0], "GET /v1/status/leader");
     assert_eq!(
         result.requests[1],
         r#"PUT /v1/session/create {"Name":"n","TTL":"15s"}"#
