@@ -3,7 +3,8 @@ import { createContext } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
 import { ApiError, FORBIDDEN_EVENT, parseJson, request, sleep, TOKEN_SELF_PATH } from "./api";
 import type { AclObject } from "./acl-objects";
-import { useHasLeader } from "./leader";
+import { STATUS_TIMEOUT_MS } from "./cluster-status";
+import { hasLeader, useHasLeader } from "./leader";
 
 /** `token` is set if the server resolved the token that the UI sends. */
 export type AclStatus = { isEnabled: boolean; token?: AclObject };
@@ -52,6 +53,16 @@ async function fetchAclStatus(signal: AbortSignal): Promise<AclStatus> {
     if (status === 403) return { isEnabled: true };
     if ([401, 404, 501].includes(status)) return { isEnabled: false };
     throw error;
+  }
+}
+
+/** Returns whether `token` is known not to exist. Without a leader the result is false, because the server may lack a recent token. */
+export async function isTokenUnknown(token: string): Promise<boolean> {
+  try {
+    await request(TOKEN_SELF_PATH, { token, timeoutMs: STATUS_TIMEOUT_MS });
+    return false;
+  } catch (error) {
+    return hasLeader() && error instanceof ApiError && error.status === 403 && error.message.includes("ACL not found");
   }
 }
 

@@ -28,6 +28,8 @@ type Options = {
   query?: Record<string, string | number | undefined>;
   body?: Uint8Array<ArrayBuffer> | string;
   signal?: AbortSignal;
+  /** The ACL token to send instead of the stored one. */
+  token?: string;
   /** Fails the request if it takes longer. Without it, a server that hangs causes no error. */
   timeoutMs?: number;
   /** An error status that is returned, not thrown, if it has a JSON body. A rate limit or a proxy responds with text. */
@@ -81,7 +83,8 @@ export async function request(path: string, options: Options = {}): Promise<ApiR
 
 async function send(path: string, options: Options): Promise<ApiResponse> {
   const headers: Record<string, string> = {};
-  if (currentToken()) headers["X-Consul-Token"] = currentToken();
+  const token = options.token ?? currentToken();
+  if (token) headers["X-Consul-Token"] = token;
   const timeout = options.timeoutMs ? AbortSignal.timeout(options.timeoutMs) : undefined;
   let response: Response;
   let text: string;

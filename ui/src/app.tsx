@@ -139,7 +139,7 @@ function ConnectionStatus({ onConnect, onAgentReadDenied }: { onConnect: () => v
         <span class="hidden">Connection {label}: </span>
         <span class="dot" aria-hidden="true" />
         <span class="server-name">{agent ? `${agent.Config.NodeName} · ${agent.Config.Datacenter}` : server || location.host}</span>
-        {index > 1 && <span class="index" title="Highest index seen in a response">{index.toLocaleString("en")}</span>}
+        {index > 1 && <span class="index" title="Highest index seen in a response">index {index.toLocaleString("en")}</span>}
       </button>
       {tone !== "good" && <Notice tone={tone}>{failure ?? warning}</Notice>}
     </>

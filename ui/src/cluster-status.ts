@@ -27,14 +27,19 @@ export async function fetchPeers(signal: AbortSignal): Promise<Peer[]> {
 }
 
 /**
- * Returns the health of the servers, or null if the token lacks `operator:read` or the endpoint is not available.
+ * Returns the health of the servers, sorted by name. Returns null if the endpoint is not available or the token lacks
+ * `operator:read`, and calls `onDenied` in the second case.
  * @throws {ApiError} on any other failure, for example without a leader
  */
-export async function fetchHealth(signal: AbortSignal): Promise<Health | null> {
+export async function fetchHealth(signal: AbortSignal, onDenied?: () => void): Promise<Health | null> {
   try {
     // The status is 429 if a server is unhealthy.
-    return parseJson<Health>(await request("/v1/operator/autopilot/health", { signal, timeoutMs: STATUS_TIMEOUT_MS, resultStatus: 429 }));
+    const health = parseJson<Health>(await request("/v1/operator/autopilot/health", { signal, timeoutMs: STATUS_TIMEOUT_MS, resultStatus: 429 }));
+    health.Servers.sort((a, b) => a.Name.localeCompare(b.Name));
+    return health;
   } catch (error) {
+    // A blocked endpoint also responds with 403.
+    if (error instanceof ApiError && error.status === 403 && /permission denied/i.test(error.message)) onDenied?.();
     if (error instanceof ApiError && [401, 403, 404, 501].includes(error.status)) return null;
     throw error;
   }

@@ -63,6 +63,38 @@ test("the UI prompts for a token and stores it for the current tab only", async 
   await other.getByText("ACLs are enabled. Log in with a token.").waitFor();
 });
 
+test("the login bar rejects a token that the server does not know", async () => {
+  await page.goto(viewUrl("keys"));
+
+  await logIn("11111111-2222-4333-8444-555555555555");
+
+  await waitForText("ACL token not found.");
+  assert.equal(await button("Log out").count(), 0);
+  assert.doesNotMatch(await page.evaluate("JSON.stringify(sessionStorage)"), /11111111/);
+  assert.doesNotMatch(await page.locator("body").innerText(), /New key|may have expired/);
+  await page.getByRole("alert").getByText("Check that you entered its SecretID correctly.").waitFor();
+  assert.deepEqual(await appearanceProblems(page, "login-rejected"), []);
+});
+
+test("the login bar accepts a token that cannot be checked", async () => {
+  await page.goto(viewUrl("keys"));
+  await page.getByPlaceholder("ACL token").waitFor();
+  await page.route("**/v1/acl/token/self", (route) => route.fulfill({ status: 500, body: "No cluster leader" }));
+
+  await logIn(MANAGEMENT_TOKEN);
+
+  await button("Log out").waitFor();
+});
+
+test("the Cluster view names the permission that server health requires", async () => {
+  await page.goto(viewUrl("cluster"));
+
+  await logIn(await createToken("agent-reader", 'agent_prefix "" { policy = "read" }'));
+
+  await waitForText("server health is unavailable");
+  assert.equal(await page.getByText("Server health requires a token with operator:read.").count(), 1);
+});
+
 test("the UI prompts again when its token is deleted", async () => {
   const secret = await createToken("revoked", 'key_prefix "revoked/" { policy = "write" }');
   await server.put("revoked/a", "1");

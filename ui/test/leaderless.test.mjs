@@ -139,6 +139,17 @@ test("the connection settings accept a token without a leader", async () => {
   await waitForText("new value");
 });
 
+test("without a leader, the login bar accepts a token that the server may not have received yet", async () => {
+  await loseQuorum();
+  await open("keys");
+  await banner().waitFor();
+
+  await page.getByPlaceholder("ACL token").fill("11111111-2222-4333-8444-555555555555");
+  await button("Log in").click();
+
+  await button("Log out").waitFor();
+});
+
 test("the Cluster view names the servers that are down, with a leader and without one", async () => {
   const status = (name) => page.getByRole("row", { name }).locator(".chip");
   await logIn("cluster");

@@ -53,6 +53,21 @@ test("a lock lists its holder and its waiters in order, and follows a handover",
   await link("third", queue().nth(1)).waitFor();
 });
 
+test("the list shows the fencing token and the number of waiters beside a long session name", async () => {
+  await server.put("listed", "", `?acquire=${await server.session({ Name: "a long name ".repeat(20) })}`);
+  server.put("listed", "", `?acquire=${await server.session({})}&queue&wait=600s`).catch(() => {});
+  const [{ FencingToken }] = JSON.parse(await server.request("GET", "/v1/locks?prefix=listed"));
+
+  await open({});
+
+  const waiters = row("listed").getByText("1 waiting");
+  await waiters.waitFor();
+  const isClipped = await waiters.evaluate((chip) => chip.getBoundingClientRect().right > chip.closest("[role=cell]").getBoundingClientRect().right);
+  assert.equal(isClipped, false);
+  const column = (await page.getByRole("columnheader").allTextContents()).indexOf("Fencing token");
+  assert.equal((await row("listed").getByRole("cell").allTextContents())[column], String(FencingToken));
+});
+
 test("a fair lock lists its holder's fencing token and its waiters", async () => {
   await server.request("POST", "/mod/v2/lock/deploys?ttl=600&value=first");
   server.request("POST", "/mod/v2/lock/deploys?ttl=600&value=second").catch(() => {});

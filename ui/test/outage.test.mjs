@@ -61,6 +61,33 @@ test("the Cluster view and the indicator show which of three servers is down, an
   assert.deepEqual(errors, []);
 });
 
+test("the Cluster view shows no log position for a server that the new leader has never reached", async () => {
+  servers = await Server.startCluster(["alpha", "beta", "gamma"]);
+  const health = async (server) => JSON.parse(await server.request("GET", "/v1/operator/autopilot/health"));
+  await waitUntil(async () => (await health(servers[0])).FailureTolerance === 1);
+  const { Name } = (await health(servers[0])).Servers.find(({ Leader }) => Leader);
+  const leader = servers.find(({ name }) => name === Name);
+
+  await leader.crash();
+  await page.goto(`${servers.find((server) => server !== leader).base}/ui/cluster`);
+
+  await row(leader).getByText("failed").waitFor();
+  const [, , , lag, , lastIndex, stableSince] = await row(leader).getByRole("cell").allTextContents();
+  assert.deepEqual({ lag, lastIndex, stableSince }, { lag: "–", lastIndex: "–", stableSince: "–" });
+});
+
+test("the Cluster view sorts the servers by name", async () => {
+  servers = [await Server.start("alpha")];
+  const health = JSON.parse(await servers[0].request("GET", "/v1/operator/autopilot/health"));
+  health.Servers = ["gamma", "alpha", "beta"].map((Name) => ({ ...health.Servers[0], ID: Name, Name }));
+  await page.route("**/v1/operator/autopilot/health", (route) => route.fulfill({ json: health }));
+
+  await page.goto(`${servers[0].base}/ui/cluster`);
+
+  await row(servers[0]).waitFor();
+  assert.deepEqual(await page.locator(".servers td b").allTextContents(), ["alpha", "beta", "gamma"]);
+});
+
 test("nothing stays green after the server that the UI uses is killed", async () => {
   servers = [await Server.start("alpha")];
   const services = await page.context().newPage();
@@ -100,6 +127,7 @@ test("a 429 from a rate limit is an error, and not a list of servers", async () 
 
   await waitForText("Request failed: rate limit exceeded");
   await waitForText("server health is unavailable");
+  assert.equal(await page.getByText("operator:read").count(), 0);
   await waitForIndicator("bad");
 });
 

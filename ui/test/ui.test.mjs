@@ -188,6 +188,13 @@ test("the Locks view shows new locks and can invalidate their session", async ()
   await waitForText("This session ended because a client destroyed the session.", pane());
 });
 
+test("the header labels the highest index seen", async () => {
+  await server.put("labelled", "");
+  await page.goto(viewUrl("keys"));
+
+  assert.match(await page.locator(".connection .index").textContent(), /^index [\d,]+$/);
+});
+
 test("the Locks view shows the number of waiters", async () => {
   const [first, next] = [await server.session({ LockDelay: "0s" }), await server.session({ LockDelay: "0s" })];
   await server.put("queued/lock", "", `?acquire=${first}`);

@@ -16,6 +16,7 @@ type Metrics = { Gauges: { Name: string; Value: number }[] };
 /** The results of one poll. `health` is read while there is a leader, and `peers` while there is none. */
 type Sample = {
   time: number; health: Health | null; peers: Peer[] | null; versions: Versions | null; agent: AgentSelf; gauges: Record<string, number>; leader: string;
+  isHealthDenied: boolean;
 };
 
 const GAUGES = ["raft.term", "kv.entries", "state.sessions", "runtime.alloc_bytes"];
@@ -29,9 +30,10 @@ export function ClusterView(): JSX.Element {
   const error = usePoll(async (signal) => {
     const get = <T,>(path: string) => request(path, { signal, timeoutMs: STATUS_TIMEOUT_MS }).then((response) => parseJson<T>(response));
     const leader = await fetchLeader(signal);
+    let isHealthDenied = false;
     const [health, versions, peers, agent, metrics] = await Promise.all([
       // These two requests would wait for a leader. The rest of the view is still useful without one.
-      leader ? fetchHealth(signal).catch(() => null) : null,
+      leader ? fetchHealth(signal, () => (isHealthDenied = true)).catch(() => null) : null,
       leader ? get<Versions>("/v1/operator/version").catch(() => null) : null,
       leader ? null : fetchPeers(signal).catch(() => null),
       get<AgentSelf>("/v1/agent/self"),
@@ -41,7 +43,7 @@ export function ClusterView(): JSX.Element {
     // Match by suffix, because gauge names start with a prefix and the host name: `consul.HOST.raft.term`.
     const found = GAUGES.map((suffix) => [suffix, metrics.Gauges.find(({ Name }) => Name.endsWith(`.${suffix}`))?.Value] as const);
     const gauges = Object.fromEntries(found.filter(([, value]) => value !== undefined)) as Record<string, number>;
-    samples.current = [...samples.current.slice(1 - SAMPLES_MAX), { time: performance.now(), health, peers, versions, agent, gauges, leader }];
+    samples.current = [...samples.current.slice(1 - SAMPLES_MAX), { time: performance.now(), health, peers, versions, agent, gauges, leader, isHealthDenied }];
     rerender((count) => count + 1);
   }, POLL_MS, [hasLeader]);
   const sample = samples.current.at(-1);
@@ -68,6 +70,7 @@ function Overview({ sample, samples }: { sample: Sample; samples: Sample[] }): J
         <p class="muted">Reported by <b>{agent.Config.NodeName}</b> in datacenter <b>{agent.Config.Datacenter}</b></p>
       </header>
       {down.length > 0 && <Notice tone="bad">Down or unreachable: <b>{down.join(", ")}</b>.</Notice>}
+      {sample.isHealthDenied && <Notice>Server health requires a token with <code>operator:read</code>.</Notice>}
       {!leader && !peers && <Notice>Failed to list the servers. That requires <code>operator:read</code>, and a server that responds.</Notice>}
       <dl class="stats">
         <Stat name="Leader" value={leaderServer?.Name ?? (leader || "none")} tone={leader ? undefined : "bad"} />
@@ -125,10 +128,13 @@ function parseDurationMs(duration: string): number | null {
   return parts.length ? parts.reduce((sum, [, value, unit]) => sum + Number(value) * units[unit!]!, 0) : null;
 }
 
-/** Returns the number of log entries by which a server trails the leader, or null if there is no leader. */
+/**
+ * Returns the number of log entries by which a server trails the leader, or null if that is unknown. `LastIndex` is 0 until
+ * the server has responded to the current leader.
+ */
 function lag(server: Server, health: Health): number | null {
   const leader = health.Servers.find((other) => other.Leader);
-  return leader ? Math.max(0, leader.LastIndex - server.LastIndex) : null;
+  return leader && server.LastIndex > 0 ? Math.max(0, leader.LastIndex - server.LastIndex) : null;
 }
 
 function Servers({ health, versions }: { health: Health; versions: Versions | null }): JSX.Element {
@@ -146,10 +152,10 @@ function Servers({ health, versions }: { health: Health; versions: Versions | nu
                 <td><b>{server.Name}</b> <span class="muted mono">{server.Address}</span></td>
                 <td>{server.Leader ? <Chip tone="accent">Leader</Chip> : server.Voter ? "Follower" : "Learner (non-voter)"}</td>
                 <td><Chip tone={server.Healthy ? "good" : "bad"}>{server.Healthy ? "healthy" : server.SerfStatus === "alive" ? "unhealthy" : server.SerfStatus}</Chip></td>
-                <td class="number">{server.Leader ? "–" : entriesBehind === null ? "?" : entriesBehind === 0 ? "up to date" : `${formatNumber(entriesBehind)} ${entriesBehind === 1 ? "entry" : "entries"}`}</td>
+                <td class="number">{server.Leader || entriesBehind === null ? "–" : entriesBehind === 0 ? "up to date" : `${formatNumber(entriesBehind)} ${entriesBehind === 1 ? "entry" : "entries"}`}</td>
                 <td class="number">{server.Leader ? "–" : server.LastContact}</td>
-                <td class="number">{formatNumber(server.LastIndex)}</td>
-                <td class="muted">{formatTime(server.StableSince)}</td>
+                <td class="number">{server.LastIndex > 0 ? formatNumber(server.LastIndex) : "–"}</td>
+                <td class="muted">{server.Healthy ? formatTime(server.StableSince) : "–"}</td>
                 <td class="muted">{versions?.Servers.find(({ ID }) => ID === server.ID)?.Version ?? ""}</td>
               </tr>
             );

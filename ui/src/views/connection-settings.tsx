@@ -1,6 +1,7 @@
 // Forms that select the server and the ACL token.
 import type { JSX } from "preact";
 import { useState } from "preact/hooks";
+import { isTokenUnknown } from "../acl";
 import { Field, formatCount, Notice } from "../components/primitives";
 import { ConfirmDialog, Dialog, showToast } from "../components/dialog";
 import { connect, currentToken, getSettings, updateSettings } from "../settings";
@@ -94,15 +95,23 @@ export function LogoutButton(): JSX.Element {
 export function LoginBar(): JSX.Element {
   const [secret, setSecret] = useState("");
   const isUnknown = currentToken() !== "";
-  const submit = (event: Event) => {
+  const [isBusy, setBusy] = useState(false);
+  const [isRejected, setRejected] = useState(false);
+  const submit = async (event: Event) => {
     event.preventDefault();
-    connect(getSettings().server, secret);
+    const { server } = getSettings();
+    setRejected(false);
+    setBusy(true);
+    if (secret && (await isTokenUnknown(secret))) setRejected(true);
+    else if (server === getSettings().server) connect(server, secret);
+    setBusy(false);
   };
   return (
     <form class="login" onSubmit={submit}>
       <label for="token">{isUnknown ? "ACL token not found. It may have expired or been deleted." : "ACLs are enabled. Log in with a token."}</label>
       <input id="token" type="password" placeholder="ACL token" value={secret} autocomplete="off" onInput={(event) => setSecret(event.currentTarget.value.trim())} />
-      <button class="primary" disabled={!secret && !isUnknown}>{secret || !isUnknown ? "Log in" : "Continue without a token"}</button>
+      <button class="primary" disabled={isBusy || (!secret && !isUnknown)}>{secret || !isUnknown ? "Log in" : "Continue without a token"}</button>
+      {isRejected && <Notice tone="bad">ACL token not found. Check that you entered its SecretID correctly.</Notice>}
     </form>
   );
 }

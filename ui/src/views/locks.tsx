@@ -19,7 +19,10 @@ import { type Deadlines, type Targets, useDeadlines } from "../expiry-times";
 import { EndingDetails, EndingRow } from "./session-endings";
 
 const column = (name: string, className: string) => ({ name, class: `col-${className}` });
-const LOCK_COLUMNS = [column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Acquired", "acquired"), column("ModifyIndex", "modifyindex")];
+const LOCK_COLUMNS = [
+  column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Fencing token", "fencing"), column("Waiters", "count"),
+  column("Acquired", "acquired"), column("ModifyIndex", "modifyindex"),
+];
 const FAIR_LOCK_COLUMNS = [column("Lock", "key"), column("Holder", "holder"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Waiters", "count")];
 const SESSION_COLUMNS = [
   column("Session", "holder"), column("Node", "node"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Lock-delay", "delay"),
@@ -179,10 +182,11 @@ function LockRow({ lock, session, cause, deadlines }: { lock: Lock; session?: Se
       <span role="cell" class="col-holder">
         {session && <SessionLink session={session} />}
         {lock.Session === "" && <LockDelay key={lock.ModifyIndex} lock={lock} deadlines={deadlines} />}
-        {lock.Waiting && lock.Waiting.length > 0 && <>{" "}<Chip tone="accent">{lock.Waiting.length} waiting</Chip></>}
         {cause && <>{" "}<a href={viewUrl("locks", { session: cause.ID })} title={cause.Detail}>{displayName(cause)}: {cause.Reason}</a></>}
       </span>
       <span role="cell" class="col-node">{session?.Node}</span>
+      <span role="cell" class="col-fencing">{lock.FencingToken}</span>
+      <WaitersCell count={lock.Waiting?.length ?? 0} />
       <span role="cell" class="col-acquired">{lock.LockIndex}×</span>
       <span role="cell" class="col-modifyindex">{lock.ModifyIndex}</span>
     </>
@@ -212,9 +216,13 @@ function FairLockRow({ fairLock: { name, queue }, deadlines }: { fairLock: FairL
       <span role="cell" class="col-holder"><EntryValue entry={first!} /></span>
       <span role="cell" class="col-ttl">{first!.TTL} s</span>
       {deadlines !== null && <span role="cell" class="col-remaining"><Countdown deadline={deadlines?.fairLocks.get(name)} /></span>}
-      <span role="cell" class="col-count">{waiting ? <Chip tone="accent">{waiting} waiting</Chip> : <span class="muted">none</span>}</span>
+      <WaitersCell count={waiting} />
     </>
   );
+}
+
+function WaitersCell({ count }: { count: number }): JSX.Element {
+  return <span role="cell" class="col-count">{count ? <Chip tone="accent">{count} waiting</Chip> : <span class="muted">none</span>}</span>;
 }
 
 function EntryValue({ entry }: { entry: FairLockEntry }): JSX.Element {
