@@ -20,7 +20,7 @@ import { EndingDetails, EndingRow } from "./session-endings";
 
 const column = (name: string, className: string) => ({ name, class: `col-${className}` });
 const LOCK_COLUMNS = [
-  column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Fencing token", "fencing"), column("Waiters", "count"),
+  column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Fencing token", "fencing"), column("Queued", "count"),
   column("Acquired", "acquired"), column("ModifyIndex", "modifyindex"),
 ];
 const FAIR_LOCK_COLUMNS = [column("Lock", "key"), column("Holder", "holder"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Waiters", "count")];

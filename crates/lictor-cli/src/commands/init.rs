@@ -263,7 +263,7 @@ fn print_next_steps(cluster: &ClusterPlan<'_>, ui: &mut Ui<'_>) -> std::io::Resu
             "\n   Then run these commands on each host. A server that keeps the data of an earlier start stays a \
              cluster of its own.\n\n   \
              sudo systemctl stop lictor\n   \
-             sudo mv {DATA_DIR} {DATA_DIR}.old\n   \
+             sudo mv -T --backup=numbered {DATA_DIR} {DATA_DIR}.old\n   \
              sudo cp -r lictor-config/. {CONFIG_DIR}/ && rm -r lictor-config\n   \
              sudo install -D -m 644 -t /etc/systemd/system/lictor.service.d {CONFIG_DIR}/lictor.service.d/init.conf\n   \
              sudo systemctl daemon-reload && sudo systemctl start lictor"
@@ -351,7 +351,7 @@ mod tests {
             .filter(|line| line.starts_with("sudo "));
         let commands = commands.collect::<Vec<_>>().join("\n");
         assert!(
-            commands.contains("mv /var/lib/lictor") && guide.contains(&commands),
+            commands.contains("/var/lib/lictor.old") && guide.contains(&commands),
             "{commands}"
         );
 

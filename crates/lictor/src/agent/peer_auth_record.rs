@@ -32,7 +32,7 @@ pub(super) fn check_and_update(config: &RuntimeConfig, dir: &DataDir, has_key: b
     if !lost.is_empty() {
         bail!(
             "refusing to start with weaker authentication of peers, because these settings are no longer in force: {}; \
-             restore them and their TLS files; to turn them off instead, set these keys to false, or delete {}",
+             restore them and their TLS files; only if the whole cluster is to run without them, set these keys to false, or delete {}",
             lost.join(", "),
             path.display()
         );
