@@ -143,7 +143,7 @@ fn timeout_ends_an_attempt_that_gets_no_response() -> Result<()> {
         return skip("Consul's lock command waits for the response without a limit");
     }
     let server = Server::start()?;
-    let locks = ["agent/self", "session/create", "wait="].map(|request| {
+    let locks = ["status/leader", "session/create", "wait="].map(|request| {
         let address = stalling_proxy(server.http_addr(), request, 0)?;
         Terminal::spawn(Cli::lictor(&server)?.command(&["lock", "-timeout=1ms", &address, "job", "true"]))
     });
