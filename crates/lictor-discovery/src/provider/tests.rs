@@ -129,7 +129,7 @@ fn kubeconfig_may_use_anchors_and_numbers_and_errors_do_not_repeat_it() {
     assert_eq!(kubeconfig::parse_yaml(text).unwrap(), expected);
     assert_eq!(kubeconfig::parse_yaml(&expected.to_string()).unwrap(), expected);
 
-    let too_deep = "[".repeat(200) + &"]".repeat(200);
+    let too_deep = "[".repeat(100_000);
     for invalid in [
         "a: *s3cret",
         "a: [s3cret",
