@@ -142,7 +142,14 @@ fn rollback_without_recurse_affects_one_key() -> Result<()> {
         put(&server, key, "new")?;
     }
 
-    cli.output(&["kv", "rollback", &to, "app/a"])?;
+    for (key, is_prefix) in [("app/", true), ("app/a", false)] {
+        let output = cli.run(&["kv", "rollback", &to, key])?;
+        assert!(output.status.success());
+        assert_eq!(
+            String::from_utf8(output.stderr)?.contains("use -recurse"),
+            is_prefix
+        );
+    }
     assert_eq!(
         cli.output(&["kv", "get", "-recurse", "app/"])?,
         "app/a:old\napp/ab:new\n"

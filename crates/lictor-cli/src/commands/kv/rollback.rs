@@ -34,6 +34,13 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
     } else {
         Comparison::of_key(&mut client, key, args.to).await?
     };
+    if comparison.is_empty() {
+        ui.warn(format_args!(
+            "Warning: The key {} exists neither now nor at index {}. To roll back a prefix, use -recurse.",
+            printable(key),
+            args.to
+        ))?;
+    }
     let mut plan = Plan::new(is_dry_run);
     let is_complete = fill_plan(&mut plan, &mut comparison, &mut client, is_dry_run, ui).await?;
     if !is_complete && args.partial != Some(true) {

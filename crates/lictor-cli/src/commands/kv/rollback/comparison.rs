@@ -105,6 +105,13 @@ impl Comparison {
         })
     }
 
+    /// Returns whether no key is left to compare. A prefix has none only after [`Self::next`] has read its lists.
+    pub(super) fn is_empty(&self) -> bool {
+        [&self.target, &self.current]
+            .iter()
+            .all(|listing| listing.is_last_page && listing.entries.is_empty())
+    }
+
     /// Returns the next difference, in the order of the keys.
     pub(super) async fn next(&mut self, client: &mut Client) -> Result<Option<Difference>, CommandError> {
         loop {
