@@ -153,7 +153,7 @@ function Servers({ health, versions }: { health: Health; versions: Versions | nu
                 <td>{server.Leader ? <Chip tone="accent">Leader</Chip> : server.Voter ? "Follower" : "Learner (non-voter)"}</td>
                 <td><Chip tone={server.Healthy ? "good" : "bad"}>{server.Healthy ? "healthy" : server.SerfStatus === "alive" ? "unhealthy" : server.SerfStatus}</Chip></td>
                 <td class="number">{server.Leader || entriesBehind === null ? "–" : entriesBehind === 0 ? "up to date" : `${formatNumber(entriesBehind)} ${entriesBehind === 1 ? "entry" : "entries"}`}</td>
-                <td class="number">{server.Leader ? "–" : server.LastContact}</td>
+                <td class="number">{server.Leader || server.LastContact === "never" ? "–" : server.LastContact}</td>
                 <td class="number">{server.LastIndex > 0 ? formatNumber(server.LastIndex) : "–"}</td>
                 <td class="muted">{server.Healthy ? formatTime(server.StableSince) : "–"}</td>
                 <td class="muted">{versions?.Servers.find(({ ID }) => ID === server.ID)?.Version ?? ""}</td>
