@@ -32,7 +32,7 @@ pub(super) fn check_and_update(config: &RuntimeConfig, dir: &DataDir, has_key: b
     if !lost.is_empty() {
         bail!(
             "refusing to start with weaker authentication of peers, because these settings are no longer in force: {}; \
-             restore them and their TLS files; only if the whole cluster is to run without them, set these keys to false, or delete {}",
+             restore them, their TLS files and any lost ACL settings; only if the whole cluster is to run without them, set these keys to false, or delete {}",
             lost.join(", "),
             path.display()
         );
@@ -44,7 +44,7 @@ pub(super) fn check_and_update(config: &RuntimeConfig, dir: &DataDir, has_key: b
     if let Some((_, file)) = evidence.filter(|_| !has_key && requires_key) {
         bail!(
             "refusing to start with weaker authentication of peers, because this agent has used a cluster key; restore \
-             encrypt, or set {key_setting} = false or delete {} to turn authentication off",
+             encrypt and any lost ACL settings, or set {key_setting} = false or delete {} to turn authentication off",
             file.display()
         );
     }
