@@ -42,17 +42,19 @@ mod tests {
 
     #[test]
     fn prints_logs_until_the_agent_closes_the_stream() {
-        let result = run(
-            "lictor monitor -log-level=debug -log-json",
-            "",
-            &[(200, "one\ntwo\n")],
-        );
+        for json in ["-log-json", "-format=json"] {
+            let result = run(
+                &format!("lictor monitor -log-level=debug {json}"),
+                "",
+                &[(200, "one\ntwo\n")],
+            );
 
-        assert_eq!(
-            result.requests,
-            ["GET /v1/agent/monitor?logjson=true&loglevel=debug"]
-        );
-        assert_eq!((result.out.as_str(), result.code), ("one\ntwo\n", 1));
+            assert_eq!(
+                result.requests,
+                ["GET /v1/agent/monitor?logjson=true&loglevel=debug"]
+            );
+            assert_eq!((result.out.as_str(), result.code), ("one\ntwo\n", 1));
+        }
     }
 
     #[test]

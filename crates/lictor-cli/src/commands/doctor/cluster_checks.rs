@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hyper::StatusCode;
 use lictor_client::Address;
-use lictor_client::{ApiRequest, Client, ClientError};
+use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -188,8 +188,19 @@ impl ClusterChecker {
         check_name: &'static str,
         path: &str,
     ) -> Result<Option<T>, CommandError> {
-        match self.client.fetch(ApiRequest::get(path)).await {
-            Ok(value) => Ok(Some(value)),
+        let response = self.send_if_permitted(check_name, ApiRequest::get(path)).await?;
+        let value = response.map(|response| response.require_found()?.json());
+        value.transpose().map_err(query_failed)
+    }
+
+    /// Like [`Self::fetch_if_permitted`], but returns the whole response.
+    async fn send_if_permitted(
+        &mut self,
+        check_name: &'static str,
+        request: ApiRequest<'_>,
+    ) -> Result<Option<ApiResponse>, CommandError> {
+        match self.client.send(request).await {
+            Ok(response) => Ok(Some(response)),
             Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
                 self.skipped.push(check_name);
                 Ok(None)
@@ -447,56 +458,46 @@ impl ClusterChecker {
     }
 
     async fn check_members(&mut self, now: i64) -> Result<(), CommandError> {
-        match self.client.send(ApiRequest::get("operator/security")).await {
-            Ok(response) => {
-                let members: Vec<_> = response.json().map_err(query_failed)?;
-                member_checks::run_checks(&members, now, &mut self.findings);
-                if response.is_filtered {
-                    self.skipped.push("settings of some client agents (node:read)");
-                }
+        let (name, request) = (
+            "settings of each member (operator:read)",
+            ApiRequest::get("operator/security"),
+        );
+        if let Some(response) = self.send_if_permitted(name, request).await? {
+            let members: Vec<_> = response.json().map_err(query_failed)?;
+            member_checks::run_checks(&members, now, &mut self.findings);
+            if response.is_filtered {
+                self.skipped.push("settings of some client agents (node:read)");
             }
-            Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
-                self.skipped.push("settings of each member (operator:read)");
-            }
-            Err(error) => return Err(query_failed(error)),
         }
         Ok(())
     }
 
     async fn check_values(&mut self) -> Result<(), CommandError> {
-        match self
-            .client
-            .send(ApiRequest::get("agent/metrics").with("format", "prometheus"))
-            .await
+        let request = ApiRequest::get("agent/metrics").with("format", "prometheus");
+        if let Some(response) = self
+            .send_if_permitted("values on disk (agent:read)", request)
+            .await?
         {
-            Ok(response) => {
-                let (server, metrics) = (
-                    self.client.address().to_string(),
-                    String::from_utf8_lossy(&response.body),
-                );
-                value_checks::run_checks(&server, &metrics, &mut self.findings);
-            }
-            Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
-                self.skipped.push("values on disk (agent:read)");
-            }
-            Err(error) => return Err(query_failed(error)),
+            let (server, metrics) = (
+                self.client.address().to_string(),
+                String::from_utf8_lossy(&response.body),
+            );
+            value_checks::run_checks(&server, &metrics, &mut self.findings);
         }
         Ok(())
     }
 
     async fn check_repairs(&mut self, has_large_values: bool) -> Result<(), CommandError> {
-        match self.client.send(ApiRequest::get("operator/values")).await {
-            Ok(response) => {
-                let servers: Vec<_> = response.json().map_err(query_failed)?;
-                repair_checks::run_checks(&servers, has_large_values, &mut self.findings);
-                if response.is_filtered {
-                    self.skipped.push("names of some corrupt keys (key:read)");
-                }
+        let (name, request) = (
+            "corrupt values (operator:read)",
+            ApiRequest::get("operator/values"),
+        );
+        if let Some(response) = self.send_if_permitted(name, request).await? {
+            let servers: Vec<_> = response.json().map_err(query_failed)?;
+            repair_checks::run_checks(&servers, has_large_values, &mut self.findings);
+            if response.is_filtered {
+                self.skipped.push("names of some corrupt keys (key:read)");
             }
-            Err(ClientError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
-                self.skipped.push("corrupt values (operator:read)");
-            }
-            Err(error) => return Err(query_failed(error)),
         }
         Ok(())
     }
