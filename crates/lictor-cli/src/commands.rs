@@ -32,6 +32,7 @@ pub(crate) mod signals;
 pub(crate) mod snapshot;
 mod table_output;
 pub(crate) mod tls;
+mod unusable_certificates;
 pub(crate) mod validate;
 pub(crate) mod version;
 pub(crate) mod watch;

@@ -113,6 +113,9 @@ pub(crate) struct ValidateArgs {
     /// Parse all configuration files in this format, regardless of their extensions.
     #[arg(long, value_enum)]
     pub(crate) config_format: Option<ConfigFormat>,
+    /// Also read the TLS certificates and keys, and fail if the agent could not use them.
+    #[arg(long)]
+    pub(crate) certificates: Option<bool>,
     /// Print nothing if the configuration is valid.
     #[arg(long)]
     pub(crate) quiet: Option<bool>,

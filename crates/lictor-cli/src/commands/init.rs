@@ -38,6 +38,8 @@ ExecReload=
 ExecReload=+/bin/sh -c 'chown -R root:lictor /etc/lictor && chmod -R u=rwX,g=rX,o= /etc/lictor'
 ExecReload=/usr/bin/lictor validate -quiet /etc/lictor
 ExecReload=/bin/kill -HUP $MAINPID
+# A signal has no result, so this command reports the certificates that make the reload fail.
+ExecReload=/usr/bin/lictor validate -quiet -certificates /etc/lictor
 # Disable core dumps, because they would contain keys and values.
 LimitCORE=0
 ";

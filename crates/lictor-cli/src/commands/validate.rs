@@ -3,7 +3,7 @@
 use lictor_config::ConfigSources;
 use serde_json::json;
 
-use super::{CommandError, CommandResult, Ui, print_json};
+use super::{CommandError, CommandResult, Ui, print_json, unusable_certificates};
 use crate::args::OutputFormat;
 use crate::args::agent_admin::ValidateArgs;
 
@@ -22,6 +22,14 @@ pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let config = sources
         .load()
         .map_err(|error| CommandError(format!("Config validation failed: {error}")))?;
+    if args.certificates == Some(true)
+        && let Some(unusable) = unusable_certificates::find(&config).first()
+    {
+        return Err(CommandError(format!(
+            "Config validation failed: {}",
+            unusable.text
+        )));
+    }
     if args.quiet == Some(true) {
         return Ok(());
     }

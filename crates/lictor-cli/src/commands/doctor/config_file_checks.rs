@@ -8,14 +8,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use lictor_client::os_error;
-use lictor_config::{
-    ConfigSources, DataDir, DefinitionValidators, KeyPairFiles, ListenAddr, RuntimeConfig, read_pem,
-};
+use lictor_config::{ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, read_pem};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use super::Findings;
 use super::Severity::{self, Critical, Note, Warning};
+use crate::commands::unusable_certificates;
 
 /// Free disk space is reported as low if it is below this size and also below 10% of the disk.
 const LOW_DISK_SPACE_BYTES: u64 = 2 << 30;
@@ -178,27 +177,9 @@ fn describe_host(address: IpAddr) -> String {
 
 /// Checks that the configured certificates are usable and do not expire soon.
 fn check_certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings) {
-    let https = config.tls.iter().filter(|_| !config.https.is_empty());
-    if let Some(Err(reason)) = https.flat_map(|tls| &tls.identity).next().map(verify_key_pair) {
-        findings.add(
-            Critical,
-            format!("The HTTPS certificate or key is unusable: {reason}."),
-        );
-    }
-    let tls = &config.peer_tls;
-    match (tls.load().map(|loaded| loaded.check_server_name()), &tls.identity) {
-        (Err(error), _) => findings.add(Critical, format!("The agent will not start: {error}.")),
-        (Ok(Err(error)), Some(files)) => {
-            let file = files.cert_file.display();
-            findings.add(
-                Critical,
-                format!("Servers will reject the certificate {file}: {error}."),
-            );
-        }
-        (Ok(_), _) => {}
-    }
+    let mut reported = BTreeSet::new();
     for file in config.files_with_certificates().collect::<BTreeSet<_>>() {
-        let name = file.display().to_string();
+        let (name, earlier) = (file.display().to_string(), findings.0.len());
         match read_certificates(file) {
             Ok(certificates) => {
                 for certificate in &certificates {
@@ -206,6 +187,14 @@ fn check_certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings)
                 }
             }
             Err(reason) => findings.add(Critical, format!("{reason}.")),
+        }
+        if (findings.0[earlier..].iter()).any(|finding| finding.severity == Critical) {
+            reported.insert(AsRef::<Path>::as_ref(file));
+        }
+    }
+    for unusable in unusable_certificates::find(config) {
+        if unusable.file.is_none_or(|file| !reported.contains(file)) {
+            findings.add(Critical, unusable.text);
         }
     }
 }
@@ -216,17 +205,6 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     let pem = read_pem(file).map_err(|error| unreadable(&error))?;
     let read = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
     read.map_err(|error| unreadable(&error))
-}
-
-/// Verifies that the private key matches the certificate.
-fn verify_key_pair(files: &KeyPairFiles) -> Result<(), String> {
-    let read =
-        |file: &Path| read_pem(file).map_err(|error| format!("failed to read {}: {error}", file.display()));
-    let key_pair = lictor_peer::tls::key_pair(&read(&files.cert_file)?, &read(&files.key_file)?);
-    key_pair.map(drop).map_err(|error| {
-        let (certificate, key) = (files.cert_file.display(), files.key_file.display());
-        format!("certificate {certificate} does not match private key {key} ({error})")
-    })
 }
 
 /// Reports a sensitive file that is world-readable or world-writable, or a sensitive directory that is

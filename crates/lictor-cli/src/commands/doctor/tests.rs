@@ -2,6 +2,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use lictor_peer::certs::{CaParams, CertKeyPair, CertRequest, CertUsage, create_ca, issue};
+
 use crate::testing::{CommandRun, run};
 
 /// Writes a configuration file into `dir`, makes the directory accessible to all users, and runs `doctor` on
@@ -76,17 +78,24 @@ fn secure_config_passes_unless_it_is_world_readable() {
     assert_eq!(result.code, 1);
 }
 
+fn write_private_files(dir: &Path, files: [(&str, &str); 3]) {
+    for (name, text) in files {
+        let file = dir.join(name);
+        fs::write(&file, text).expect("failed to write PEM file");
+        fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("failed to set permissions");
+    }
+}
+
 #[test]
-fn expiring_and_mismatched_certificates_are_reported() {
-    use lictor_peer::certs::{CaParams, CertRequest, CertUsage, create_ca, issue};
+fn doctor_and_validate_report_unusable_certificates() {
     let dir = tempfile::tempdir().expect("failed to create temporary directory");
     let ca = CaParams {
         common_name: "a",
         days: 3650,
         permitted_domains: &[],
     };
-    let ca = create_ca(&ca).expect("failed to create CA");
-    let issue = |name: &str, days| {
+    let [ca, other_ca] = [(); 2].map(|()| create_ca(&ca).expect("failed to create CA"));
+    let issue_by = |ca, name: &str, days| {
         let names = [name.to_owned()];
         let request = CertRequest {
             usage: CertUsage::Server,
@@ -94,18 +103,14 @@ fn expiring_and_mismatched_certificates_are_reported() {
             addresses: &[],
             days,
         };
-        issue(&ca, &request).expect("failed to issue certificate")
+        issue(ca, &request).expect("failed to issue certificate")
     };
-    let files = |pair: &lictor_peer::certs::CertKeyPair, key: &str| {
-        for (name, text) in [
-            ("ca", &ca.certificate[..]),
-            ("own", &pair.certificate),
-            ("key", key),
-        ] {
-            let file = dir.path().join(name);
-            fs::write(&file, text).expect("failed to write PEM file");
-            fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("failed to set permissions");
-        }
+    let issue = |name, days| issue_by(&ca, name, days);
+    let files = |pair: &CertKeyPair, key: &str| {
+        write_private_files(
+            dir.path(),
+            [("ca", &ca.certificate), ("own", &pair.certificate), ("key", key)],
+        );
     };
     let path_of = |name: &str| dir.path().join(name).display().to_string();
     let configuration = format!(
@@ -115,8 +120,9 @@ fn expiring_and_mismatched_certificates_are_reported() {
         path_of("own"),
         path_of("key")
     );
-    let cert_path = path_of("own");
-    let good = issue("server.dc1.consul", 365);
+    let (cert_path, good) = (path_of("own"), issue("server.dc1.consul", 365));
+    let unusable = format!("CRITICAL  The certificate {cert_path} is unusable: ");
+    let validate = |flag| run(&format!("lictor validate{flag} {}", path_of("a.hcl")), "", &[]).failure;
 
     for (pair, expected) in [
         (&good, "No problems found.".to_owned()),
@@ -124,30 +130,36 @@ fn expiring_and_mismatched_certificates_are_reported() {
             &issue("server.dc1.consul", 10),
             format!("WARNING   {cert_path} expires in "),
         ),
+        (&issue("server.dc2.consul", 365), unusable.clone()),
+        (
+            &issue_by(&other_ca, "server.dc1.consul", 365),
+            unusable + "other agents would reject",
+        ),
         (
             &issue("server.dc1.consul", 0),
             format!("CRITICAL  {cert_path} has expired. Renew it"),
         ),
-        (
-            &issue("server.dc2.consul", 365),
-            format!("CRITICAL  Servers will reject the certificate {cert_path}: "),
-        ),
     ] {
         files(pair, &pair.key);
-        let result = doctor(dir.path(), &configuration);
-        assert!(
-            result.out.starts_with(&expected) && result.out.lines().count() == 1,
-            "{}",
-            result.out
-        );
+        let out = doctor(dir.path(), &configuration).out;
+        assert!(out.starts_with(&expected) && out.lines().count() == 1, "{out}");
+        assert_eq!(validate(""), None);
+        // A certificate for 0 days is still valid during the second in which it was issued.
+        if !out.contains("has expired") {
+            assert_eq!(
+                validate(" -certificates").is_some(),
+                out.starts_with("CRITICAL"),
+                "{out}"
+            );
+        }
     }
     files(&good, &issue("server.dc1.consul", 365).key);
-    let result = doctor(dir.path(), &configuration);
-    assert!(
-        result.out.contains("does not match private key"),
-        "{}",
-        result.out
-    );
+    for text in [
+        doctor(dir.path(), &configuration).out,
+        validate(" -certificates").unwrap_or_default(),
+    ] {
+        assert!(text.contains("does not match private key"), "{text}");
+    }
 }
 
 const HEALTHY_STATE: &str = r#"{"Healthy":true,"FailureTolerance":1,"Leader":"i","Servers":{
