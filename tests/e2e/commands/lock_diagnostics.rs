@@ -140,11 +140,17 @@ fn lock_delay_is_explained_by_every_command_that_meets_it() -> Result<()> {
 fn lock_says_why_it_lost_its_lock() -> Result<()> {
     let server = Server::start()?;
     let cli = Cli::lictor(&server)?;
-    for (prefix, expected) in [
-        ("a", "was destroyed by 127.0.0.1"),
-        ("b", "its key was released or deleted"),
+    let (killed, obedient) = (
+        "echo held; exec sleep 120",
+        "trap 'exit 0' TERM; echo held; sleep 120 & wait",
+    );
+    for (prefix, reports_failure, script, expected) in [
+        ("a", false, killed, "was destroyed by 127.0.0.1"),
+        ("b", true, killed, "its key was released or deleted"),
+        ("c", true, obedient, "its key was released or deleted"),
     ] {
-        let command = cli.start(&["lock", prefix, "echo held; exec sleep 120"])?;
+        let flag = format!("-child-exit-code={reports_failure}");
+        let command = cli.start(&["lock", &flag, prefix, script])?;
         wait_until("the job to start", TIMEOUT, || {
             Ok(command.has_printed()?.then_some(()))
         })?;
@@ -153,10 +159,11 @@ fn lock_says_why_it_lost_its_lock() -> Result<()> {
 
         match prefix {
             "a" => server.put(&format!("/v1/session/destroy/{session}"), "")?,
-            _ => server.delete("/v1/kv/b/.lock")?,
+            _ => server.delete(&format!("/v1/kv/{prefix}/.lock"))?,
         };
 
-        let (_, _, errors) = command.wait()?;
+        let (code, _, errors) = command.wait()?;
+        assert_eq!(code, Some(if reports_failure { 2 } else { 0 }), "{errors}");
         assert!(
             errors.starts_with("Lost the lock: ") && errors.contains(expected),
             "{errors}"

@@ -14,7 +14,8 @@ pub(crate) struct LockArgs {
     /// both.
     #[arg(value_name = "PREFIX COMMAND", trailing_var_arg = true)]
     pub(crate) prefix_and_child: Vec<String>,
-    /// Exit with code 2 if the child command fails. By default, the failure is only printed.
+    /// Exit with code 2 if the child command fails, or if the lock is lost while it runs. By default, the
+    /// failure is only printed.
     #[arg(long)]
     pub(crate) child_exit_code: Option<bool>,
     /// Maximum number of concurrent lock holders. A value above 1 uses a semaphore.

@@ -37,7 +37,7 @@ pub(super) use mutex::explain_refusal;
 use session::Session;
 use supervisor::{MESSAGES_MAX, Message, SUSPEND_REFUSED, supervise};
 
-/// Exit code when `-child-exit-code` is set and the child process failed.
+/// Exit code when `-child-exit-code` is set, and the child process failed or the lock was lost.
 const CHILD_FAILED: u8 = 2;
 /// The environment variable that passes the lock's fencing token to the child process.
 const FENCING_TOKEN_VARIABLE: &str = "LICTOR_FENCING_TOKEN";
@@ -240,7 +240,8 @@ impl LockOptions {
     }
 }
 
-/// Runs the child process and its descendants under the lock. Returns whether the child failed by itself.
+/// Runs the child process and its descendants under the lock. Returns whether the child failed by itself, or was
+/// stopped because the lock was lost.
 async fn run_child(
     options: &LockOptions,
     contender: &Contender,
@@ -277,10 +278,10 @@ async fn run_child(
         let _ = ui.warn(format_args!("Lost the lock: {reason}"));
     }
     let Some(reason) = subprocess::exit_error(end.status) else {
-        return Ok(false);
+        return Ok(end.was_lost);
     };
     let _ = ui.warn(format_args!("Error running handler: {reason}"));
-    Ok(!end.was_terminated)
+    Ok(end.was_lost || !end.was_terminated)
 }
 
 fn start_job(options: &LockOptions, contender: &Contender, ui: &Ui<'_>) -> Result<Job, CommandError> {
