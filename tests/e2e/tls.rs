@@ -1,6 +1,7 @@
 //! The HTTPS listener, with and without client certificates.
 
 use std::fs;
+use std::io::Write as _;
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
@@ -355,8 +356,11 @@ fn plain_http_on_https_port_is_rejected() -> Result<()> {
 
     let mut socket = TcpStream::connect(("127.0.0.1", secure.port))?;
     socket.set_read_timeout(Some(Duration::from_secs(10)))?;
-    let reply = exchange(&mut socket, b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n");
+    socket.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n")?;
 
-    assert!(reply.is_err() || reply.is_ok_and(|response| response.status == 400));
+    assert_eq!(
+        std::io::read_to_string(socket)?,
+        "HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
+    );
     Ok(())
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_node::{ConnectionBudget, ConnectionClass, Tunnel};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
@@ -192,7 +193,7 @@ impl<S: Service> AcceptLoop<S> {
                 let Some(stream) = registered(TcpStream::from_std(stream)) else {
                     return;
                 };
-                let handshake = acceptor.accept(stream);
+                let handshake = async { acceptor.accept(reject_plain_http(stream).await?).await };
                 match tokio::time::timeout(server.limits.handshake_timeout, handshake).await {
                     Ok(Ok(stream)) => {
                         let session = stream.get_ref().1;
@@ -301,6 +302,23 @@ impl<S: Service> AcceptLoop<S> {
             drop(token);
         });
     }
+}
+
+/// Responds as Consul does if a client of the HTTPS port begins with an HTTP method instead of a TLS record.
+async fn reject_plain_http(mut stream: TcpStream) -> io::Result<TcpStream> {
+    const RESPONSE: &[u8] =
+        b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+    const DISCARD_MAX_BYTES: u64 = 1 << 20;
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if !first[0].is_ascii_uppercase() {
+        return Ok(stream);
+    }
+    stream.write_all(RESPONSE).await?;
+    stream.shutdown().await?;
+    // Closing a socket with unread data resets the connection, and the client could lose the response.
+    tokio::io::copy(&mut stream.take(DISCARD_MAX_BYTES), &mut tokio::io::sink()).await?;
+    Err(io::Error::other("the client sent an HTTP request without TLS"))
 }
 
 /// Unwraps a socket that was re-registered with its worker's runtime, logging any failure.
