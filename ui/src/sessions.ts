@@ -84,6 +84,19 @@ export function useFairLocks(): WatchResult<FairLockEntry[] | null> {
   return useWatch("/v1/fair-locks", "", parseExtension<FairLockEntry>);
 }
 
+/** Groups the sessions of `lock` commands by the key that their default names refer to. Such a command waits outside the queue. */
+export function lockCommandSessions(sessions: Session[]): Map<string, string[]> {
+  const byKey = new Map<string, string[]>();
+  for (const { ID, Name } of sessions) {
+    if (!Name.startsWith("Consul lock for '") || !Name.includes("' at '")) continue;
+    const prefix = Name.split("' at '").at(-1)!.slice(0, -1);
+    const key = [...prefix.split("/").filter((segment) => segment !== "" && segment !== "."), ".lock"].join("/");
+    if (!byKey.has(key)) byKey.set(key, []);
+    byKey.get(key)!.push(ID);
+  }
+  return byKey;
+}
+
 /** Returns the name of a session, or the start of its ID if it is unnamed. */
 export function displayName({ ID, Name }: Pick<Session, "ID" | "Name">): string {
   return Name || ID.slice(0, 8);

@@ -53,6 +53,21 @@ test("a lock lists its holder and its waiters in order, and follows a handover",
   await link("third", queue().nth(1)).waitFor();
 });
 
+test("a waiting lock command counts as a waiter", async () => {
+  const command = (job, prefix) => server.session({ Name: `Consul lock for '${job}' at '${prefix}'` });
+  await server.put("cron/job/.lock", "", `?acquire=${await command("holder.sh", "cron/job")}`);
+  await command("waiter.sh", "cron//job/");
+  await command("unrelated.sh", "cron/job2");
+
+  await open({ key: "cron/job/.lock" });
+
+  await queue().nth(1).filter({ hasText: "waiter.sh" }).waitFor();
+  assert.equal(await queue().count(), 2);
+  assert.deepEqual(await appearanceProblems(page, "lock-command"), []);
+  await open({});
+  await row("cron/job/.lock").getByText("1 waiting").waitFor();
+});
+
 test("the list shows the fencing token and the number of waiters beside a long session name", async () => {
   await server.put("listed", "", `?acquire=${await server.session({ Name: "a long name ".repeat(20) })}`);
   server.put("listed", "", `?acquire=${await server.session({})}&queue&wait=600s`).catch(() => {});

@@ -12,15 +12,15 @@ import { SidePane } from "../components/side-pane";
 import { VirtualTable } from "../components/virtual-table";
 import { viewUrl } from "../router";
 import {
-  destroySession, displayName, type FairLockEntry, findDelayCause, formatLockDelay, type Lock, type Session, type SessionEnding, useFairLocks, useLocks,
-  useSessionEndings, useSessions,
+  destroySession, displayName, type FairLockEntry, findDelayCause, formatLockDelay, type Lock, lockCommandSessions, type Session, type SessionEnding,
+  useFairLocks, useLocks, useSessionEndings, useSessions,
 } from "../sessions";
 import { type Deadlines, type Targets, useDeadlines } from "../expiry-times";
 import { EndingDetails, EndingRow } from "./session-endings";
 
 const column = (name: string, className: string) => ({ name, class: `col-${className}` });
 const LOCK_COLUMNS = [
-  column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Fencing token", "fencing"), column("Queued", "count"),
+  column("Key", "key"), column("Holder", "holder"), column("Node", "node"), column("Fencing token", "fencing"), column("Waiters", "count"),
   column("Acquired", "acquired"), column("ModifyIndex", "modifyindex"),
 ];
 const FAIR_LOCK_COLUMNS = [column("Lock", "key"), column("Holder", "holder"), column("TTL", "ttl"), column("Expires in", "remaining"), column("Waiters", "count")];
@@ -57,6 +57,8 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
   const needle = filter.toLowerCase();
   const kind = query.kind ?? "held";
   const byId = useMemo(() => new Map((sessions.data ?? []).map((session) => [session.ID, session])), [sessions.data]);
+  const commands = useMemo(() => lockCommandSessions(sessions.data ?? []), [sessions.data]);
+  const commandsWaitingFor = (lock?: Lock) => (lock && commands.get(lock.Key)?.filter((id) => id !== lock.Session && !lock.Waiting?.includes(id))) ?? [];
   const isSessionGone = query.session !== undefined && sessions.data !== undefined && !byId.has(query.session);
   // The list of endings is long and takes one of the browser's few connections, so it is watched only while it is needed.
   const endings = useSessionEndings(kind === "ended" || isSessionGone || (locks.data ?? []).some(({ Session }) => Session === ""));
@@ -116,7 +118,7 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
         {error && <Notice tone="bad">{error}</Notice>}
         {isLoaded && kind === "held" && (held.length > 0
           ? <VirtualTable label="Locks" columns={LOCK_COLUMNS} items={held} idOf={({ Key }) => Key} selected={query.key} onView={(locks) => setVisibleRows({ locks })}
-              row={(lock) => <LockRow lock={lock} session={byId.get(lock.Session)} cause={causeOf(lock)} deadlines={deadlines} />} />
+              row={(lock) => <LockRow lock={lock} commands={commandsWaitingFor(lock)} session={byId.get(lock.Session)} cause={causeOf(lock)} deadlines={deadlines} />} />
           : <NoLocks locks={locks} hasSessions={byId.size > 0} filter={filter} />)}
         {isLoaded && kind === "fair" && (fairLocks.length > 0
           ? <VirtualTable label="Fair locks" columns={availableColumns(FAIR_LOCK_COLUMNS, deadlines)} items={fairLocks} idOf={({ name }) => name} selected={query.lock} onView={(fairLocks) => setVisibleRows({ fairLocks })}
@@ -135,7 +137,7 @@ export function LocksView({ query }: { query: Record<string, string> }): JSX.Ele
         <SessionPane key={query.session} id={query.session} session={byId.get(query.session)} endings={endings} heldLocks={heldLocks(query.session)}
           deadlines={deadlines} back={viewUrl("locks", { kind })} />
       )}
-      {query.key && isLoaded && <LockPane name={query.key} lock={lock} isFiltered={locks.isFiltered} sessions={byId} cause={causeOf(lock)} deadlines={deadlines} />}
+      {query.key && isLoaded && <LockPane name={query.key} lock={lock} commands={commandsWaitingFor(lock)} isFiltered={locks.isFiltered} sessions={byId} cause={causeOf(lock)} deadlines={deadlines} />}
       {query.lock && isLoaded && <FairLockPane name={query.lock} fairLock={fairLock} isFiltered={fairLockEntries.isFiltered} deadlines={deadlines} />}
     </div>
   );
@@ -174,8 +176,8 @@ function SessionLink({ session }: { session: Pick<Session, "ID" | "Name"> }): JS
   return <a href={viewUrl("locks", { session: session.ID })} title={session.ID}>{displayName(session)}</a>;
 }
 
-/** `cause` is the ending that started the lock-delay. */
-function LockRow({ lock, session, cause, deadlines }: { lock: Lock; session?: Session; cause?: SessionEnding } & DeadlineProps): JSX.Element {
+/** `commands` has the sessions of the waiting `lock` commands. `cause` is the ending that started the lock-delay. */
+function LockRow({ lock, commands, session, cause, deadlines }: { lock: Lock; commands: string[]; session?: Session; cause?: SessionEnding } & DeadlineProps): JSX.Element {
   return (
     <>
       <span role="cell" class="col-key"><Icon name="lock" /><a href={viewUrl("locks", { key: lock.Key })} title={lock.Key}>{lock.Key}</a></span>
@@ -186,7 +188,7 @@ function LockRow({ lock, session, cause, deadlines }: { lock: Lock; session?: Se
       </span>
       <span role="cell" class="col-node">{session?.Node}</span>
       <span role="cell" class="col-fencing">{lock.FencingToken}</span>
-      <WaitersCell count={lock.Waiting?.length ?? 0} />
+      <WaitersCell count={(lock.Waiting?.length ?? 0) + commands.length} />
       <span role="cell" class="col-acquired">{lock.LockIndex}×</span>
       <span role="cell" class="col-modifyindex">{lock.ModifyIndex}</span>
     </>
@@ -246,9 +248,9 @@ function SessionRow({ session, heldLocks, deadlines }: { session: Session; heldL
   );
 }
 
-type LockPaneProps = { name: string; lock?: Lock; isFiltered?: boolean; sessions: Map<string, Session>; cause?: SessionEnding } & DeadlineProps;
+type LockPaneProps = { name: string; lock?: Lock; commands: string[]; isFiltered?: boolean; sessions: Map<string, Session>; cause?: SessionEnding } & DeadlineProps;
 
-function LockPane({ name, lock, isFiltered, sessions, cause, deadlines }: LockPaneProps): JSX.Element {
+function LockPane({ name, lock, commands, isFiltered, sessions, cause, deadlines }: LockPaneProps): JSX.Element {
   const waiters = lock?.Waiting ?? [];
   // A token that may read the key may be unable to read the sessions.
   const describe = (ID: string) => <span><SessionLink session={sessions.get(ID) ?? { ID, Name: "" }} />{sessions.has(ID) && ` on ${sessions.get(ID)!.Node}`}</span>;
@@ -265,10 +267,11 @@ function LockPane({ name, lock, isFiltered, sessions, cause, deadlines }: LockPa
           {waiters.map((id, i) => (
             <li><span class="position">{i + 1}</span>{describe(id)}<span class="muted">{i === 0 ? "next waiter" : "waiter"}</span></li>
           ))}
+          {commands.map((id) => <li><span class="position">–</span>{describe(id)}<span class="muted">lock command, in no order</span></li>)}
         </ol>
       )}
       {cause && <p>The lock-delay started when session <SessionLink session={cause} /> ended, because {cause.Detail}.</p>}
-      {lock && waiters.length === 0 && <p class="muted">No session is in the queue. Clients that retry or watch the key are not listed.</p>}
+      {lock && waiters.length + commands.length === 0 && <p class="muted">No session is in the queue. Clients that retry or watch the key are not listed.</p>}
     </SidePane>
   );
 }
