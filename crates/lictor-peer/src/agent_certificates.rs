@@ -158,7 +158,7 @@ impl Certificates {
                 }
                 Err(Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
-                )) => "no CA in ca_file has issued it; add its CA to ca_file on all agents first".to_owned(),
+                )) => "no CA in ca_file has issued it; use the cluster's CA, or add its CA to ca_file on all agents first".to_owned(),
                 Err(Error::InvalidCertificate(CertificateError::InvalidPurpose)) => {
                     "its extended key usage must include serverAuth, and with verify_incoming also clientAuth"
                         .to_owned()

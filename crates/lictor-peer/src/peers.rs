@@ -110,8 +110,8 @@ impl Peers {
             warn!("{weakness}");
         } else if !security.is_enabled() {
             warn!(
-                "the server RPC port is unauthenticated and unencrypted: any host that can reach it \
-                 can join the cluster and modify all data; set a cluster key (encrypt) to secure it"
+                "the server RPC port is unauthenticated and unencrypted: anyone who can reach it, including \
+                 local users, can join the cluster and modify all data; set a cluster key (encrypt) to secure it"
             );
         }
         Self::from_local(LocalPeer {

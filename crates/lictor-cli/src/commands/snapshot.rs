@@ -287,10 +287,12 @@ fn file_argument(files: &[String]) -> Result<&str, CommandError> {
 async fn open(files: &[String], store: StoreArgs, ui: &Ui<'_>) -> Result<File, CommandError> {
     let name = file_argument(files)?;
     if !name.starts_with(S3_SCHEME) {
-        return File::open(name).map_err(|error| {
-            let reason = os_error(&error);
-            CommandError(format!("Error opening snapshot file: open {name}: {reason}"))
-        });
+        let failed =
+            |reason: &str| CommandError(format!("Error opening snapshot file: open {name}: {reason}"));
+        if std::path::Path::new(name).is_dir() {
+            return Err(failed("is a directory; name one of the snapshot files in it"));
+        }
+        return File::open(name).map_err(|error| failed(&os_error(&error)));
     }
     match name.rsplit_once('/') {
         Some((dir, file)) if dir.len() > S3_SCHEME.len() && !file.is_empty() => {
@@ -358,6 +360,10 @@ mod tests {
             (
                 "lictor snapshot inspect /no/such/file",
                 "Error opening snapshot file: open /no/such/file: no such file or directory",
+            ),
+            (
+                "lictor snapshot restore /",
+                "Error opening snapshot file: open /: is a directory; name one of the snapshot files in it",
             ),
             (
                 "lictor snapshot restore s3://bucket",

@@ -31,7 +31,7 @@ fn check_https(files: &KeyPairFiles) -> Result<(), String> {
         |file: &Path| read_pem(file).map_err(|error| format!("failed to read {}: {error}", file.display()));
     let (certificate, key) = (files.cert_file.display(), files.key_file.display());
     let pair = key_pair(&read(&files.cert_file)?, &read(&files.key_file)?)
-        .map_err(|error| format!("certificate {certificate} does not match private key {key} ({error})"))?;
+        .map_err(|error| format!("{certificate} with {key}: {error}"))?;
     check_not_expired(&pair).map_err(|error| format!("{certificate}: {error}"))
 }
 

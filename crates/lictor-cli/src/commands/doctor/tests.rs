@@ -158,7 +158,7 @@ fn doctor_and_validate_report_unusable_certificates() {
         doctor(dir.path(), &configuration).out,
         validate(" -certificates").unwrap_or_default(),
     ] {
-        assert!(text.contains("does not match private key"), "{text}");
+        assert!(text.contains("does not match the private key"), "{text}");
     }
 }
 

@@ -51,7 +51,10 @@ impl KvView<'_> {
     ) -> Reply {
         let Some(history) = self.visible_history(state) else {
             let key = go_compat::quote(self.key);
-            let text = format!("No retention rule covers {key}; add one with PUT /v1/kv-retention/PREFIX\n");
+            let text = format!(
+                "No retention rule covers {key}; to retain its future versions, add one with `lictor kv retention set` \
+                 or PUT /v1/kv-retention/PREFIX\n"
+            );
             return Reply::text(StatusCode::BAD_REQUEST, text);
         };
         let (floor, applied) = (history.rule().floor(), state.consul_index(state.applied().0).0);
