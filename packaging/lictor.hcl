@@ -1,4 +1,5 @@
-# Lictor configuration. Check it with `sudo lictor validate /etc/lictor` and reload it with `sudo systemctl reload lictor`.
+# Lictor configuration. Check it with `sudo lictor validate -certificates /etc/lictor`.
+# Reload it with `sudo systemctl reload lictor`.
 # The keys are the same as Consul's. See /usr/share/doc/lictor/docs/reference/configuration.md.
 
 # A single server with persistent storage, reachable only from this host.
