@@ -174,6 +174,29 @@ fn lock_says_why_it_lost_its_lock() -> Result<()> {
 }
 
 #[test]
+fn child_exit_code_reports_a_lock_that_is_lost_with_its_agent() -> Result<()> {
+    let server = Server::start()?;
+    let arguments = [
+        "lock",
+        "-child-exit-code",
+        "-monitor-retry=0",
+        "a",
+        "echo held; exec sleep 120",
+    ];
+    let command = Cli::lictor(&server)?.start(&arguments)?;
+    wait_until("the job to start", TIMEOUT, || {
+        Ok(command.has_printed()?.then_some(()))
+    })?;
+
+    drop(server);
+
+    let (code, _, errors) = command.wait()?;
+    assert_eq!(code, Some(2), "{errors}");
+    assert!(errors.contains("Lock release failed"), "{errors}");
+    Ok(())
+}
+
+#[test]
 fn full_semaphore_names_its_holders() -> Result<()> {
     let server = Server::start()?;
     let holders = [

@@ -151,9 +151,15 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     }
 
     let has_failed = run_child(&options, &contender, &session, signals, &client, ui).await?;
-    release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
-    let report_failure = has_failed && options.args.child_exit_code == Some(true);
-    Ok(if report_failure { CHILD_FAILED } else { 0 })
+    let released = release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await;
+    if !has_failed || options.args.child_exit_code != Some(true) {
+        return released.map(|()| 0);
+    }
+    // The release usually fails if the agent is down. Exit code 1 would suggest that the child never ran.
+    if let Err(error) = released {
+        let _ = ui.warn(error.0);
+    }
+    Ok(CHILD_FAILED)
 }
 
 /// Waits for a shutdown signal before the job has started.
