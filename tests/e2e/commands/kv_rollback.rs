@@ -137,12 +137,13 @@ fn rollback_is_one_transaction_that_leaves_equal_keys_alone() -> Result<()> {
 #[test]
 fn rollback_without_recurse_affects_one_key() -> Result<()> {
     let (server, cli) = start("")?;
+    put(&server, "app/", "")?;
     let to = format!("-to={}", put(&server, "app/a", "old")?);
     for key in ["app/a", "app/ab"] {
         put(&server, key, "new")?;
     }
 
-    for (key, is_prefix) in [("app/", true), ("app/a", false)] {
+    for (key, is_prefix) in [("app/", true), ("app/x", true), ("app/a", false)] {
         let output = cli.run(&["kv", "rollback", &to, key])?;
         assert!(output.status.success());
         assert_eq!(
@@ -152,12 +153,15 @@ fn rollback_without_recurse_affects_one_key() -> Result<()> {
     }
     assert_eq!(
         cli.output(&["kv", "get", "-recurse", "app/"])?,
-        "app/a:old\napp/ab:new\n"
+        "app/:\napp/a:old\napp/ab:new\n"
     );
     server.delete("/v1/kv/app/a")?;
     cli.output(&["kv", "rollback", &to, "app/a"])?;
     cli.output(&["kv", "rollback", &to, "app/ab"])?;
-    assert_eq!(cli.output(&["kv", "get", "-recurse", "app/"])?, "app/a:old\n");
+    assert_eq!(
+        cli.output(&["kv", "get", "-recurse", "app/"])?,
+        "app/:\napp/a:old\n"
+    );
     Ok(())
 }
 

@@ -290,7 +290,9 @@ async fn open(files: &[String], store: StoreArgs, ui: &Ui<'_>) -> Result<File, C
         let failed =
             |reason: &str| CommandError(format!("Error opening snapshot file: open {name}: {reason}"));
         if std::path::Path::new(name).is_dir() {
-            return Err(failed("is a directory; name one of the snapshot files in it"));
+            return Err(failed(
+                "is a directory; name a snapshot file in it, or restore with -at",
+            ));
         }
         return File::open(name).map_err(|error| failed(&os_error(&error)));
     }
@@ -363,7 +365,7 @@ mod tests {
             ),
             (
                 "lictor snapshot restore /",
-                "Error opening snapshot file: open /: is a directory; name one of the snapshot files in it",
+                "Error opening snapshot file: open /: is a directory; name a snapshot file in it, or restore with -at",
             ),
             (
                 "lictor snapshot restore s3://bucket",

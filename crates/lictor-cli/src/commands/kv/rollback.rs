@@ -40,6 +40,10 @@ pub(super) async fn run(mut args: RollbackArgs, ui: &mut Ui<'_>) -> CommandResul
             printable(key),
             args.to
         ))?;
+    } else if !is_recursive && key.ends_with('/') {
+        ui.warn(
+            "Warning: This rolls back only the folder's own key. To include the keys under it, use -recurse.",
+        )?;
     }
     let mut plan = Plan::new(is_dry_run);
     let is_complete = fill_plan(&mut plan, &mut comparison, &mut client, is_dry_run, ui).await?;
