@@ -22,8 +22,9 @@ pub(crate) fn run(args: ValidateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let config = sources
         .load()
         .map_err(|error| CommandError(format!("Config validation failed: {error}")))?;
+    // A server that bootstraps alone starts and reloads without the servers' name in its certificate.
     if args.certificates == Some(true)
-        && let Some(unusable) = unusable_certificates::find(&config).first()
+        && let Some(unusable) = unusable_certificates::find(&config, !config.bootstrap).first()
     {
         return Err(CommandError(format!(
             "Config validation failed: {}",

@@ -8,12 +8,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use lictor_client::os_error;
-use lictor_config::{ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, read_pem};
+use lictor_config::{
+    ConfigError, ConfigSources, DataDir, DefinitionValidators, ListenAddr, RuntimeConfig, read_pem,
+};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
-use super::Findings;
 use super::Severity::{self, Critical, Note, Warning};
+use super::{Findings, expiry_problem};
 use crate::commands::unusable_certificates;
 
 /// Free disk space is reported as low if it is below this size and also below 10% of the disk.
@@ -37,6 +39,13 @@ pub(super) fn run_checks(
     };
     let config = match sources.load() {
         Ok(config) => config,
+        Err(error @ ConfigError::Read { .. }) => {
+            findings.add(
+                Critical,
+                format!("The configuration is unreadable: {error}. Check the path, and run this command as the agent's user or as root."),
+            );
+            return findings;
+        }
         Err(error) => {
             findings.add(
                 Critical,
@@ -177,10 +186,15 @@ fn describe_host(address: IpAddr) -> String {
 
 /// Checks that the configured certificates are usable and do not expire soon.
 fn check_certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings) {
+    let https = config.tls.iter().flat_map(|tls| &tls.ca_file);
+    let ca_files: Vec<_> = https.chain(&config.peer_tls.ca_file).collect();
     let mut reported = BTreeSet::new();
     for file in config.files_with_certificates().collect::<BTreeSet<_>>() {
         let (name, earlier) = (file.display().to_string(), findings.0.len());
         match read_certificates(file) {
+            Ok(certificates) if ca_files.contains(&file) => {
+                check_ca_expiry(&name, &certificates, now, findings);
+            }
             Ok(certificates) => {
                 for certificate in &certificates {
                     findings.check_certificate(&name, certificate, now);
@@ -189,13 +203,29 @@ fn check_certificates(config: &RuntimeConfig, now: i64, findings: &mut Findings)
             Err(reason) => findings.add(Critical, format!("{reason}.")),
         }
         if (findings.0[earlier..].iter()).any(|finding| finding.severity == Critical) {
-            reported.insert(AsRef::<Path>::as_ref(file));
+            reported.insert(file.as_path());
         }
     }
-    for unusable in unusable_certificates::find(config) {
+    for unusable in unusable_certificates::find(config, true) {
         if unusable.file.is_none_or(|file| !reported.contains(file)) {
             findings.add(Critical, unusable.text);
         }
+    }
+}
+
+/// Reports the CA that expires first. That is critical only if no valid CA remains, because a bundle can have unused ones.
+fn check_ca_expiry(name: &str, cas: &[CertificateDer<'_>], now: i64, findings: &mut Findings) {
+    let expiries = || cas.iter().filter_map(|ca| lictor_peer::certs::expires_at(ca));
+    if let Some((severity, problem)) = expiries().min().and_then(|first| expiry_problem(first, now)) {
+        let severity = if expiries().any(|at| at > now) {
+            Warning
+        } else {
+            severity
+        };
+        let text = format!(
+            "A CA certificate in {name} {problem}. Replace it, or remove it if no certificate needs it."
+        );
+        findings.add(severity, text);
     }
 }
 

@@ -146,9 +146,10 @@ fn doctor_and_validate_report_unusable_certificates() {
         assert_eq!(validate(""), None);
         // A certificate for 0 days is still valid during the second in which it was issued.
         if !out.contains("has expired") {
+            // This server bootstraps alone, so it runs without the servers' name.
             assert_eq!(
                 validate(" -certificates").is_some(),
-                out.starts_with("CRITICAL"),
+                out.contains("would reject"),
                 "{out}"
             );
         }
@@ -160,6 +161,69 @@ fn doctor_and_validate_report_unusable_certificates() {
     ] {
         assert!(text.contains("does not match the private key"), "{text}");
     }
+}
+
+#[test]
+fn cas_for_https_clients_are_checked() {
+    let dir = tempfile::tempdir().expect("failed to create temporary directory");
+    let [valid, expired] = [3650, 0].map(|days| {
+        let params = CaParams {
+            common_name: "a",
+            days,
+            permitted_domains: &[],
+        };
+        create_ca(&params).expect("failed to create CA")
+    });
+    let request = CertRequest {
+        usage: CertUsage::Server,
+        names: &["a".to_owned()],
+        addresses: &[],
+        days: 365,
+    };
+    let own = issue(&valid, &request).expect("failed to issue certificate");
+    let [ca_file, cert_file, key_file, config_file] =
+        ["ca", "own", "key", "a.hcl"].map(|name| dir.path().join(name));
+    let configuration = format!(
+        "bind_addr = \"127.0.0.1\"\nports {{\n https = 8501\n}}\ntls {{\n https {{\n verify_incoming = true\n \
+         ca_file = {ca_file:?}\n cert_file = {cert_file:?}\n key_file = {key_file:?}\n}}\n}}\n{ACL_DENY_CONFIG}"
+    );
+    let bundle = [&expired, &valid, &expired]
+        .map(|ca| ca.certificate.as_str())
+        .concat();
+
+    for (cas, expected, is_usable) in [
+        (valid.certificate.as_str(), "No problems found.", true),
+        (&bundle, "WARNING   A CA certificate in ", true),
+        (&expired.certificate, "CRITICAL  A CA certificate in ", true),
+        (
+            "not PEM",
+            "CRITICAL  The CA certificates for HTTPS clients are unusable",
+            false,
+        ),
+    ] {
+        write_private_files(
+            dir.path(),
+            [("ca", cas), ("own", &own.certificate), ("key", &own.key)],
+        );
+        let out = doctor(dir.path(), &configuration).out;
+        assert!(out.starts_with(expected) && out.lines().count() == 1, "{out}");
+        let validated = run(
+            &format!("lictor validate -certificates {}", config_file.display()),
+            "",
+            &[],
+        );
+        assert_eq!(validated.failure.is_none(), is_usable, "{out}");
+    }
+}
+
+#[test]
+fn unreadable_configuration_is_not_called_invalid() {
+    let out = run("lictor doctor /no/such/directory", "", &[]).out;
+
+    assert!(
+        out.starts_with("CRITICAL  The configuration is unreadable: "),
+        "{out}"
+    );
 }
 
 const HEALTHY_STATE: &str = r#"{"Healthy":true,"FailureTolerance":1,"Leader":"i","Servers":{
