@@ -12,20 +12,25 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use tokio::task::{JoinSet, LocalSet};
+use tokio::time::timeout_at;
 
 use crate::http_client::{Connection, Response, request};
 
 /// Interval at which the lock holder checks whether all other contenders have sent a blocking query for the
 /// lock's key. Once they have, the holder waits one more interval for the queries to reach the server.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Time for the contenders to finish their last turn after a measurement.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Measurement state shared by the clients that contend for the lock. It has no influence on which client
 /// acquires the lock.
 struct Contention {
     key: String,
     contenders: usize,
+    /// The end of the measurement.
+    end: Instant,
     watching: Cell<usize>,
     released: Cell<Option<Instant>>,
     latencies: RefCell<Vec<Duration>>,
@@ -74,12 +79,16 @@ impl QueuedLock for KvQueuedLock {
 /// latency of each handoff.
 pub(crate) fn measure(addr: SocketAddr, sessions: &[String], window: Duration) -> Result<Vec<Duration>> {
     run(sessions.len(), window, |n, contention| {
-        contend(addr, sessions[n].clone(), contention)
+        let (session, end) = (sessions[n].clone(), contention.end);
+        async move {
+            let contending = contend(addr, session, contention);
+            timeout_at(end.into(), contending).await.unwrap_or(Ok(()))
+        }
     })
 }
 
 /// Like [`measure`], for clients that wait in the server's queue. `connect` receives a client's number and the
-/// name of the lock.
+/// name of the lock. Every client finishes its turn, so the queue is empty when this returns.
 pub(crate) fn measure_queued<L: QueuedLock, F: Future<Output = Result<L>> + 'static>(
     contenders: usize,
     window: Duration,
@@ -89,13 +98,14 @@ pub(crate) fn measure_queued<L: QueuedLock, F: Future<Output = Result<L>> + 'sta
         let lock = connect(n, contention.key.clone());
         async move {
             let mut lock = lock.await?;
-            loop {
+            while !contention.has_ended() {
                 contention.watching.set(contention.watching.get() + 1);
                 lock.acquire().await?;
                 contention.watching.set(contention.watching.get() - 1);
                 contention.hold().await;
                 lock.release().await?;
             }
+            Ok(())
         }
     })
 }
@@ -110,6 +120,7 @@ fn run<F: Future<Output = Result<()>> + 'static>(
     let contention = Rc::new(Contention {
         key: format!("bench/handoff/{}", MEASUREMENTS.fetch_add(1, Ordering::Relaxed)),
         contenders,
+        end: Instant::now() + window,
         watching: Cell::new(0),
         released: Cell::new(None),
         latencies: RefCell::default(),
@@ -122,10 +133,14 @@ fn run<F: Future<Output = Result<()>> + 'static>(
         for n in 0..contenders {
             tasks.spawn_local(contender(n, Rc::clone(&contention)));
         }
-        tokio::select! {
-            Some(ended) = tasks.join_next() => ended?.and_then(|()| bail!("lock contender exited unexpectedly")),
-            () = tokio::time::sleep(window) => Ok(()),
+        let deadline = (contention.end + FINISH_TIMEOUT).into();
+        while let Some(ended) = timeout_at(deadline, tasks.join_next())
+            .await
+            .context("a contender still waits for the lock")?
+        {
+            ended??;
         }
+        anyhow::Ok(())
     })?;
     let latencies = contention.latencies.take();
     ensure!(
@@ -208,8 +223,15 @@ fn is_true(response: &Response<'_>) -> Result<bool> {
 }
 
 impl Contention {
+    fn has_ended(&self) -> bool {
+        Instant::now() >= self.end
+    }
+
     /// Records the handoff that just ended, and returns when the holder should release the lock.
     async fn hold(&self) {
+        if self.has_ended() {
+            return;
+        }
         if let Some(released) = self.released.take() {
             self.latencies.borrow_mut().push(released.elapsed());
         }
@@ -218,7 +240,7 @@ impl Contention {
     }
 
     async fn wait_for_watchers(&self) {
-        loop {
+        while !self.has_ended() {
             tokio::time::sleep(POLL_INTERVAL).await;
             if self.watching.get() == self.contenders - 1 {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -227,5 +249,51 @@ impl Contention {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::sync::{Mutex, OwnedMutexGuard};
+
+    use super::*;
+
+    /// A fair lock in memory, which counts the clients that wait for it or hold it.
+    struct LocalLock {
+        mutex: Arc<Mutex<()>>,
+        guard: Option<OwnedMutexGuard<()>>,
+        queued: Rc<Cell<usize>>,
+    }
+
+    impl QueuedLock for LocalLock {
+        async fn acquire(&mut self) -> Result<()> {
+            self.queued.set(self.queued.get() + 1);
+            self.guard = Some(Arc::clone(&self.mutex).lock_owned().await);
+            Ok(())
+        }
+
+        async fn release(&mut self) -> Result<()> {
+            self.guard = None;
+            self.queued.set(self.queued.get() - 1);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn measurement_leaves_no_client_in_the_queue() {
+        let (mutex, queued) = (Arc::new(Mutex::new(())), Rc::new(Cell::new(0)));
+
+        let latencies = measure_queued(10, Duration::from_secs(2), |_, _| {
+            std::future::ready(Ok(LocalLock {
+                mutex: Arc::clone(&mutex),
+                guard: None,
+                queued: Rc::clone(&queued),
+            }))
+        });
+
+        latencies.unwrap();
+        assert_eq!(queued.get(), 0);
     }
 }
