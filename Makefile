@@ -121,6 +121,7 @@ test:
 	@RUST_TEST_THREADS=$(TEST_THREADS) scripts/run-test-stages \
 	    "&doc tests" "$(CARGO_TEST) --doc" \
 	    "conformance tests" "scripts/conformance $(TEST_BIN)" \
+	    "performance page" "scripts/performance-page --check" \
 	    "&cluster tests" "$(CARGO_TEST) --test cluster $(ALL)" \
 	    "&end-to-end, manual and load tests" "$(CARGO_TEST) $(addprefix --test ,$(SERVER_TESTS)) $(ALL)" \
 	    "unit and integration tests" "$(CARGO_TEST) --lib --bins $(addprefix --test ,$(CRATE_TESTS)) $(ALL)" \
