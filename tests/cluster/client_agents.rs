@@ -293,16 +293,14 @@ fn user_events_reach_client_agents() -> Result<()> {
         let index = agents[0].get("/v1/event/list")?.index()?;
         let query = agents[0].spawn_get(format!("/v1/event/list?index={index}&wait=60s"));
 
-        for (server, event) in [
-            (cluster.server(0), "for-all"),
-            (&agents[1], "for-web-1?node=web-1"),
-            (cluster.server(2), "for-v2?service=web&tag=v2"),
-            (&agents[0], "last"),
-        ] {
+        let fire = |server: &Server, event: &str| {
             let fired = server.put(&format!("/v1/event/fire/{event}"), "x")?;
             ensure!(fired.status == 200, "{} {}", fired.status, fired.text());
-        }
+            Ok(())
+        };
 
+        // Firing does not wait for delivery, so a second event could overtake this one and end the query.
+        fire(cluster.server(0), "for-all")?;
         let response = query
             .join()
             .map_err(|_| anyhow::anyhow!("a watcher thread panicked"))??;
@@ -311,6 +309,10 @@ fn user_events_reach_client_agents() -> Result<()> {
             "{}",
             response.text()
         );
+
+        fire(&agents[1], "for-web-1?node=web-1")?;
+        fire(cluster.server(2), "for-v2?service=web&tag=v2")?;
+        fire(&agents[0], "last")?;
         let expected: [&[&str]; 3] = [
             &["for-all", "for-web-1", "last"],
             &["for-all", "for-v2", "last"],
