@@ -13,6 +13,7 @@ pub mod go_json;
 mod ids;
 mod json_splitter;
 pub mod limits;
+pub mod lock_session_name;
 mod sha256;
 
 /// Protobuf messages that `make proto` generates from `proto/lictor/v1/`, where they are documented.

@@ -1,6 +1,7 @@
 //! Describes why a session ended. The descriptions are effects of commands, and no part of the state.
 
 use bytes::Bytes;
+use lictor_proto::lock_session_name;
 use lictor_proto::v1::{CheckRow, SessionEndReason, SessionEnding, SessionRow};
 
 use crate::State;
@@ -65,7 +66,7 @@ impl State {
         }
         SessionEnding {
             id: Bytes::copy_from_slice(&row.id),
-            name: truncated(&row.name),
+            name: truncated(&lock_session_name::shorten(&row.name)),
             node: row.node.clone(),
             ttl: truncated(&row.ttl),
             index,

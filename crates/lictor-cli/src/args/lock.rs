@@ -21,7 +21,7 @@ pub(crate) struct LockArgs {
     /// Maximum number of concurrent lock holders. A value above 1 uses a semaphore.
     #[arg(long, default_value_t = 1, value_name = "COUNT")]
     pub(crate) n: i64,
-    /// Name of the lock's session. Default: a name derived from the command.
+    /// Name of the lock's session. Default: a name with the prefix and the program, without its arguments.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
     /// Number of retries, one second apart, after a server error while monitoring the lock. The lock is then

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use lictor_client::subprocess;
 use lictor_client::{ApiRequest, Client, ClientError};
+use lictor_proto::lock_session_name;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -48,15 +49,9 @@ const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for releasing the lock. If the release times out, the session's TTL frees the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The start of the session's default name, which is Consul's.
-const SESSION_NAME_START: &str = "Consul lock for '";
-
 /// Returns the key that a `lock` command contends for, if `session_name` is the default name of its session.
 pub(super) fn contended_key(session_name: &str) -> Option<String> {
-    let (_, prefix) = session_name
-        .strip_prefix(SESSION_NAME_START)?
-        .rsplit_once("' at '")?;
-    Some(super::kv::normalize_prefix(prefix.strip_suffix('\'')?) + ".lock")
+    Some(super::kv::normalize_prefix(lock_session_name::prefix(session_name)?) + ".lock")
 }
 
 /// A failure to acquire or release the lock.
@@ -229,11 +224,7 @@ impl LockOptions {
 
     fn session_name(&self) -> String {
         if self.args.name.is_empty() {
-            format!(
-                "{SESSION_NAME_START}{}' at '{}'",
-                self.child.join(" "),
-                self.prefix
-            )
+            lock_session_name::for_command(&self.child.join(" "), &self.prefix)
         } else {
             self.args.name.clone()
         }

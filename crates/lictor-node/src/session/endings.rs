@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use lictor_proto::v1::{SessionEndReason, SessionEnding, SessionEndingList, SilenceStart};
-use lictor_proto::{RaftId, SessionId, go_compat};
+use lictor_proto::{RaftId, SessionId, go_compat, lock_session_name};
 use lictor_telemetry::LogLimiter;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -152,7 +152,11 @@ impl SessionEndings {
         let response = peers.call(server, rpc_kind::SESSION_ENDINGS, Bytes::new(), deadline);
         // Decoding a slice copies each field, so that no ending keeps the whole response in memory.
         let list = SessionEndingList::decode(&response.await.ok()?[..]).ok()?;
-        list.endings.into_iter().for_each(|ending| self.insert(ending));
+        for mut ending in list.endings {
+            // During an upgrade, the records of a server of release 0.1.0 still contain whole command lines.
+            ending.name = lock_session_name::shorten(&ending.name).into_owned();
+            self.insert(ending);
+        }
         Some(())
     }
 }

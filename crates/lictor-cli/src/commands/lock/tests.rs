@@ -43,6 +43,7 @@ fn semaphore_session_uses_delete_behavior() {
         &[(200, "{}"), (500, "No cluster leader")],
     );
 
-    let expected_request = r#"PUT /v1/session/create {"Name":"Consul lock for 'echo x' at 'p'","TTL":"15s","Behavior":"delete"}"#;
+    let expected_request =
+        r#"PUT /v1/session/create {"Name":"Consul lock for 'echo' at 'p'","TTL":"15s","Behavior":"delete"}"#;
     assert_eq!(result.requests[1], expected_request);
 }
