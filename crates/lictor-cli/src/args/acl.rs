@@ -384,7 +384,8 @@ pub(crate) struct TokenCreateArgs {
     /// Accessor ID of the new token, as a UUID. Default: a generated UUID.
     #[arg(long, value_name = "ID")]
     pub(crate) accessor: Option<String>,
-    /// Secret ID of the new token, as a UUID. Default: a generated UUID.
+    /// Secret ID of the new token, as a UUID. Use `@FILE` to read it from a file, or `-` for stdin; the output then hides
+    /// it. Default: a generated UUID.
     #[arg(long)]
     pub(crate) secret: Option<String>,
     /// Description of the token.

@@ -6,15 +6,13 @@
   args: {{- last . | toYaml | nindent 4 }}
   env:
     {{- include "lictor.clientEnv" (list $root (include "lictor.host" $root) (index . 2)) | nindent 4 }}
-    - name: DNS_TOKEN
-      valueFrom: {{ include "lictor.tokenSource" (list $root "dns") }}
-    - name: METRICS_TOKEN
-      valueFrom: {{ include "lictor.tokenSource" (list $root "metrics") }}
   resources: {{- toYaml $root.Values.jobResources | nindent 4 }}
-  {{- if $root.Values.tls.enabled }}
   volumeMounts:
+    - {name: dns-token, mountPath: /etc/lictor/dns, readOnly: true}
+    - {name: metrics-token, mountPath: /etc/lictor/metrics, readOnly: true}
+    {{- if $root.Values.tls.enabled }}
     - {name: tls, mountPath: /etc/lictor/tls, readOnly: true}
-  {{- end }}
+    {{- end }}
 {{- end }}
 
 {{- if .Values.acl.enabled }}
@@ -22,13 +20,14 @@
 {{- /*
 A `create` command fails if its object exists, and the image has no shell to ignore that. `lictor lock` runs a command and
 ignores its exit code. The last containers fail if a token does not exist, and the job then starts again in a new pod.
+The secrets are read from files, because every user of the node can read the arguments of a process.
 */}}
 {{- $try := list "lock" "-shell=false" "-timeout=1m" "lictor-chart/acl" "lictor" "acl" }}
 {{- $rules := printf "-rules=agent_prefix \"%s-\" { policy = \"read\" }" $name }}
 {{- $policyName := printf "%s-metrics" $name }}
 {{- $policy := list "policy" "create" (print "-name=" $policyName) $rules }}
-{{- $metrics := list "token" "create" "-description=Metrics" "-secret=$(METRICS_TOKEN)" (print "-policy-name=" $policyName) }}
-{{- $dns := list "token" "create" "-description=DNS" "-secret=$(DNS_TOKEN)" "-templated-policy=builtin/dns" }}
+{{- $metrics := list "token" "create" "-description=Metrics" "-secret=@/etc/lictor/metrics/token" (print "-policy-name=" $policyName) }}
+{{- $dns := list "token" "create" "-description=DNS" "-secret=@/etc/lictor/dns/token" "-templated-policy=builtin/dns" }}
 # Creates the tokens for DNS and metrics. The leader creates the management token, from acl.tokens.initial_management.
 apiVersion: batch/v1
 kind: Job
@@ -55,7 +54,14 @@ spec:
       containers:
         {{- include "lictor.aclStep" (list . "check-dns-token" "dns" (list "acl" "explain")) | nindent 8 }}
         {{- include "lictor.aclStep" (list . "check-metrics-token" "metrics" (list "acl" "explain")) | nindent 8 }}
-      {{- if .Values.tls.enabled }}
-      volumes: {{- include "lictor.caVolume" . | nindent 8 }}
-      {{- end }}
+      volumes:
+        {{- range $kind := list "dns" "metrics" }}
+        - name: {{ $kind }}-token
+          secret:
+            secretName: {{ include "lictor.tokenSecret" (list $ $kind) | quote }}
+            items: [{key: token, path: token}]
+        {{- end }}
+        {{- if .Values.tls.enabled }}
+        {{- include "lictor.caVolume" . | nindent 8 }}
+        {{- end }}
 {{- end }}

@@ -4,7 +4,9 @@ use lictor_client::{ApiRequest, Client};
 use serde_json::{Map, Value};
 
 use super::templated_policy_flags::{self, TemplateUpdate};
-use super::{AclObjectKind, CommandError, CommandResult, Ui, fields, output, policy_and_role_flags};
+use super::{
+    AclObjectKind, CommandError, CommandResult, Ui, fields, output, policy_and_role_flags, read_text_arg,
+};
 use crate::args::acl::{
     TokenCloneArgs, TokenCommand, TokenCreateArgs, TokenIdArgs, TokenReadArgs, TokenUpdateArgs,
 };
@@ -104,9 +106,20 @@ async fn clone(args: TokenCloneArgs, ui: &mut Ui<'_>) -> CommandResult {
 
 async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let mut client = ui.client(&args.output.client)?;
+    let secret = args
+        .secret
+        .as_deref()
+        .map(|text| read_text_arg(text, ui))
+        .transpose()?;
+    let is_secret_hidden = secret != args.secret;
+    let secret = secret.map(|secret| secret.trim().to_owned());
+    // The server would generate a secret, and nobody would see it.
+    if is_secret_hidden && secret.as_deref() == Some("") {
+        return Err(CommandError::error("The file or input of -secret is empty"));
+    }
     let mut row = fields([
         ("AccessorID", args.accessor),
-        ("SecretID", args.secret),
+        ("SecretID", secret),
         ("Description", args.description),
         ("ExpirationTTL", args.expires_ttl),
     ]);
@@ -116,7 +129,11 @@ async fn create(args: TokenCreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     let grants = policy_and_role_flags::from_args(&args.grants, &args.roles, &mut client).await?;
     let templates = templated_policy_flags::from_args(&args.templates)?;
     policy_and_role_flags::attach_to_new(&KIND, &mut row, grants, templates)?;
-    let written = KIND.create(row, &mut client).await?;
+    let mut written = KIND.create(row, &mut client).await?;
+    // A job that reads the secret from a file would otherwise write it to its log.
+    if let Some(secret) = written.get_mut("SecretID").filter(|_| is_secret_hidden) {
+        *secret = "<hidden>".into();
+    }
     output::print_object(&KIND, &written, &args.output, ui)
 }
 
