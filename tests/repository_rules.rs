@@ -21,6 +21,7 @@ const SKIPPED_DIRS: &[&str] = &["target", "generated", "node_modules", "corpus",
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("lictor-proto", &[]),
     ("lictor-fs", &[]),
+    ("lictor-net", &[]),
     ("lictor-hcl", &[]),
     ("lictor-acl", &["lictor-hcl"]),
     ("lictor-filter", &["lictor-proto"]),
@@ -35,8 +36,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "lictor-core",
         &["lictor-proto", "lictor-state", "lictor-raft", "lictor-session"],
     ),
-    ("lictor-peer", &["lictor-proto"]),
-    ("lictor-outbound", &["lictor-peer"]),
+    ("lictor-peer", &["lictor-net", "lictor-proto"]),
+    ("lictor-outbound", &["lictor-net", "lictor-peer"]),
     ("lictor-discovery", &["lictor-outbound"]),
     ("lictor-archive", &["lictor-acl", "lictor-proto", "lictor-state"]),
     ("lictor-watch", &["lictor-state"]),
@@ -80,6 +81,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "lictor-agent",
         &[
+            "lictor-net",
             "lictor-fs",
             "lictor-proto",
             "lictor-state",
@@ -102,6 +104,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "lictor-dns",
         &[
+            "lictor-net",
             "lictor-acl",
             "lictor-agent",
             "lictor-auth",
@@ -112,7 +115,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-telemetry",
         ],
     ),
-    ("lictor-http-transport", &["lictor-node", "lictor-telemetry"]),
+    (
+        "lictor-http-transport",
+        &["lictor-net", "lictor-node", "lictor-telemetry"],
+    ),
     (
         "lictor-proxy",
         &[
@@ -124,7 +130,13 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "lictor-metrics",
-        &["lictor-node", "lictor-proto", "lictor-state", "lictor-telemetry"],
+        &[
+            "lictor-net",
+            "lictor-node",
+            "lictor-proto",
+            "lictor-state",
+            "lictor-telemetry",
+        ],
     ),
     (
         "lictor-http",
@@ -145,7 +157,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "lictor-client",
-        &["lictor-proto", "lictor-peer", "lictor-outbound"],
+        &["lictor-net", "lictor-proto", "lictor-peer", "lictor-outbound"],
     ),
     (
         "lictor-config",
@@ -157,10 +169,14 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "lictor-discovery",
         ],
     ),
-    ("lictor-mirror", &["lictor-acl", "lictor-proto", "lictor-client"]),
+    (
+        "lictor-mirror",
+        &["lictor-net", "lictor-acl", "lictor-proto", "lictor-client"],
+    ),
     (
         "lictor-cli",
         &[
+            "lictor-net",
             "lictor-fs",
             "lictor-hcl",
             "lictor-proto",

@@ -141,7 +141,7 @@ async fn udp(address: &str, timeout: Duration) -> CheckResult {
 ///
 /// Returns a message in the format of Go's `net` package, as Consul reports it.
 async fn dial(address: &str) -> Result<TcpStream, String> {
-    TcpStream::connect(address)
+    lictor_net::connect(address, lictor_net::Keepalive::DIALED)
         .await
         .map_err(|error| lictor_outbound::dial_error(address, &error))
 }

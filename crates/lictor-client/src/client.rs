@@ -17,7 +17,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encod
 use rustls::pki_types::CertificateDer;
 
 use crate::connection_settings::{Address, Endpoint};
-use crate::error::{ClientError, TransportError};
+use crate::error::{ClientError, TransportError, http_error};
 use crate::request_body::RequestBody;
 use crate::{dial, tls};
 
@@ -204,7 +204,7 @@ impl ResponseStream {
     /// Returns [`ClientError::InvalidResponse`] if the connection fails before the body ends.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         while let Some(frame) = self.body.frame().await {
-            let frame = frame.map_err(|error| ClientError::InvalidResponse(error.to_string()))?;
+            let frame = frame.map_err(|error| ClientError::InvalidResponse(http_error(&error)))?;
             if let Ok(data) = frame.into_data() {
                 return Ok(Some(data));
             }
@@ -313,7 +313,7 @@ impl Client {
         let refusal = text("X-Lictor-Refused");
         let body = response.into_body().collect().await;
         let body = body
-            .map_err(|error| self.transport_error(&api_request, &target, &error))?
+            .map_err(|error| self.transport_error(&api_request, &target, &http_error(&error)))?
             .to_bytes();
         // Reuse the connection only now: it cannot take another request until the response has been read
         // completely.
@@ -376,7 +376,7 @@ impl Client {
         let status = response.status();
         let body = response.into_body().collect().await;
         let body = body
-            .map_err(|error| self.transport_error(&api_request, &target, &error))?
+            .map_err(|error| self.transport_error(&api_request, &target, &http_error(&error)))?
             .to_bytes();
         Err(ClientError::from_status(status, &body))
     }

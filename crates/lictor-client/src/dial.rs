@@ -7,10 +7,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use lictor_net::{Connection, Keepalive};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, InvalidMessage};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -109,22 +110,23 @@ async fn with_connect_timeout<T>(
         .unwrap_or(Err(TransportError::ConnectTimeout))
 }
 
-async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, TransportError> {
+async fn connect_tcp(host: &str, port: u16) -> Result<Connection, TransportError> {
     let connect_error = |cause| TransportError::ConnectTcp {
         host: host.to_owned(),
         port,
         cause,
     };
-    let stream = TcpStream::connect((host, port)).await.map_err(connect_error)?;
-    stream.set_nodelay(true).map_err(connect_error)?;
-    Ok(stream)
+    let stream = lictor_net::connect((host, port), Keepalive::DIALED).await;
+    stream
+        .and_then(|stream| Connection::new(stream, Keepalive::DIALED))
+        .map_err(connect_error)
 }
 
 async fn connect_tls(
-    stream: TcpStream,
+    stream: Connection,
     tls: &Arc<ClientConfig>,
     name: &str,
-) -> Result<TlsStream<TcpStream>, TransportError> {
+) -> Result<TlsStream<Connection>, TransportError> {
     let name = ServerName::try_from(name.to_owned()).map_err(|cause| TransportError::InvalidServerName {
         name: name.to_owned(),
         cause,
@@ -173,7 +175,9 @@ mod tests {
     #[tokio::test]
     async fn plain_response_to_a_tls_handshake_is_explained() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let client = connect_tcp("127.0.0.1", listener.local_addr().unwrap().port())
+            .await
+            .unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
         server.write_all(REJECTION).await.unwrap();
         let config = ClientConfig::builder().with_root_certificates(rustls::RootCertStore::empty());

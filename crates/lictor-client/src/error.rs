@@ -112,8 +112,16 @@ pub enum TransportError {
         cause: InvalidHeaderValue,
     },
     /// The HTTP exchange failed. The request may have reached the server.
-    #[error("{0}")]
+    #[error("{}", http_error(.0))]
     Http(hyper::Error),
+}
+
+/// Describes a failed exchange. hyper's own text for a timeout or a reset is only `connection error`.
+pub(crate) fn http_error(error: &hyper::Error) -> String {
+    match std::error::Error::source(error).and_then(|cause| cause.downcast_ref()) {
+        Some(cause) => format!("{error}: {}", os_error(cause)),
+        None => error.to_string(),
+    }
 }
 
 /// Formats an OS error as Go does: starting in lower case and without the error number.

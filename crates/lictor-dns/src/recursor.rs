@@ -13,7 +13,7 @@ use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder};
 use lictor_telemetry::LogLimiter;
 use rand::seq::SliceRandom as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 
 use crate::metrics::Refusals;
@@ -138,7 +138,7 @@ async fn exchange(recursor: SocketAddr, query: Forwarded<'_>) -> io::Result<(Res
             }
         }
         Transport::Tcp => {
-            let mut stream = TcpStream::connect(recursor).await?;
+            let mut stream = lictor_net::connect(recursor, lictor_net::Keepalive::DIALED).await?;
             stream.write_all(&tcp::frame(&packet)).await?;
             response.resize(stream.read_u16().await?.into(), 0);
             stream.read_exact(&mut response).await?;

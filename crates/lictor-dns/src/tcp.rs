@@ -61,7 +61,7 @@ pub(crate) async fn serve(listener: TcpListener, handler: Arc<Handler>) {
 }
 
 async fn serve_connection(mut stream: TcpStream, client: Client, handler: &Handler) -> io::Result<()> {
-    stream.set_nodelay(true)?;
+    lictor_net::configure(&stream, lictor_net::Keepalive::ACCEPTED)?;
     let (mut received, mut chunk) = (Vec::new(), vec![0; 1024]);
     let mut pending = FuturesUnordered::new();
     let (mut is_open, mut idle_until) = (true, Instant::now() + IDLE_TIMEOUT);

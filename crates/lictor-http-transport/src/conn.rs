@@ -11,6 +11,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use lictor_net::Connection;
 use lictor_node::Tunnel;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -323,9 +324,10 @@ fn poll_batched<S: Service>(
 
 /// Returns the size of the task of one plaintext HTTP/1 connection, in bytes. Each blocking query holds one.
 pub fn connection_task_bytes<S: Service>() -> usize {
-    type Serve<S, F> = fn(TcpStream, Arc<Shared<S>>, watch::Receiver<ShutdownStage>, Option<ConnPermit>) -> F;
+    type Serve<S, F> =
+        fn(Connection, Arc<Shared<S>>, watch::Receiver<ShutdownStage>, Option<ConnPermit>) -> F;
     fn size_of_result<S, F>(_: Serve<S, F>) -> usize {
         size_of::<F>()
     }
-    size_of_result(serve_h1::<S, TcpStream>)
+    size_of_result(serve_h1::<S, Connection>)
 }

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_net::{Connection, Keepalive};
 use lictor_node::{ConnectionBudget, ConnectionClass, Tunnel};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -177,7 +178,7 @@ impl<S: Service> AcceptLoop<S> {
         while let Some((stream, permit)) = self.next_tcp(&listener).await {
             let (server, stage) = (Arc::clone(&self.server), self.stage.clone());
             self.spawn(move || async move {
-                if let Some(stream) = registered(TcpStream::from_std(stream)) {
+                if let Some(stream) = connection(stream) {
                     conn::serve_h1(stream, server, stage, Some(permit)).await;
                 }
             });
@@ -190,7 +191,7 @@ impl<S: Service> AcceptLoop<S> {
             let mut config = config.clone();
             let acceptor = TlsAcceptor::from(Arc::clone(&config.borrow_and_update().server));
             self.spawn(move || async move {
-                let Some(stream) = registered(TcpStream::from_std(stream)) else {
+                let Some(stream) = connection(stream) else {
                     return;
                 };
                 let handshake = async { acceptor.accept(reject_plain_http(stream).await?).await };
@@ -256,10 +257,6 @@ impl<S: Service> AcceptLoop<S> {
                     continue;
                 }
             };
-            // Responses are small and latency-sensitive, so disable Nagle's algorithm.
-            if let Err(error) = stream.set_nodelay(true) {
-                tracing::debug!(%error, "failed to set TCP_NODELAY on HTTP connection");
-            }
             let metrics = &self.server.metrics;
             let configured = u64::from(self.server.limits.connections_max);
             let slot = (configured == 0 || metrics.connections() < configured)
@@ -305,12 +302,12 @@ impl<S: Service> AcceptLoop<S> {
 }
 
 /// Responds as Consul does if a client of the HTTPS port begins with an HTTP method instead of a TLS record.
-async fn reject_plain_http(mut stream: TcpStream) -> io::Result<TcpStream> {
+async fn reject_plain_http(mut stream: Connection) -> io::Result<Connection> {
     const RESPONSE: &[u8] =
         b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
     const DISCARD_MAX_BYTES: u64 = 1 << 20;
     let mut first = [0];
-    stream.peek(&mut first).await?;
+    stream.get_ref().peek(&mut first).await?;
     if !first[0].is_ascii_uppercase() {
         return Ok(stream);
     }
@@ -319,6 +316,15 @@ async fn reject_plain_http(mut stream: TcpStream) -> io::Result<TcpStream> {
     // Closing a socket with unread data resets the connection, and the client could lose the response.
     tokio::io::copy(&mut stream.take(DISCARD_MAX_BYTES), &mut tokio::io::sink()).await?;
     Err(io::Error::other("the client sent an HTTP request without TLS"))
+}
+
+/// Registers an accepted socket with its worker's runtime, and enables the detection of a dead client.
+fn connection(stream: std::net::TcpStream) -> Option<Connection> {
+    Connection::new(registered(TcpStream::from_std(stream))?, Keepalive::ACCEPTED)
+        .inspect_err(
+            |error| tracing::debug!(%error, "failed to enable TCP keepalive; dropping the HTTP connection"),
+        )
+        .ok()
 }
 
 /// Unwraps a socket that was re-registered with its worker's runtime, logging any failure.

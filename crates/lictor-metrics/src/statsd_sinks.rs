@@ -114,7 +114,9 @@ impl Socket {
         let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
         let address = format!("{host}{address}");
         if protocol == Protocol::Statsite {
-            return TcpStream::connect(address).await.map(Self::Tcp);
+            return lictor_net::connect(address, lictor_net::Keepalive::DIALED)
+                .await
+                .map(Self::Tcp);
         }
         // Prefer IPv4, because UDP does not reveal that a server on `localhost` is not listening on `::1`.
         let server = tokio::net::lookup_host(address)

@@ -9,7 +9,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Response, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpStream;
+use lictor_net::Connection;
 
 /// An atomic counter or gauge.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ pub(crate) struct MirrorMetrics {
 
 impl MirrorMetrics {
     /// Serves one connection, responding to every request with the metrics in Prometheus text format.
-    pub(crate) async fn serve(self: Arc<Self>, stream: TcpStream) {
+    pub(crate) async fn serve(self: Arc<Self>, stream: Connection) {
         let service = service_fn(|_| {
             let response = Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
             std::future::ready(response.body(Full::<Bytes>::from(self.encode())))

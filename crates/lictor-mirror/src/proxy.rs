@@ -25,7 +25,8 @@ use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lictor_client::{Client, RequestBody};
-use tokio::net::{TcpListener, TcpStream};
+use lictor_net::{Connection, Keepalive};
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, watch};
 use tokio::time::timeout;
 
@@ -141,9 +142,7 @@ impl Proxy {
         listen(address, move |stream| Arc::clone(&proxy).serve(stream)).await
     }
 
-    async fn serve(self: Arc<Self>, stream: TcpStream) {
-        // Ignore errors: `TCP_NODELAY` affects only latency.
-        let _ = stream.set_nodelay(true);
+    async fn serve(self: Arc<Self>, stream: Connection) {
         let service = service_fn(async |request| {
             Ok::<_, std::convert::Infallible>(Arc::clone(&self).handle(request).await)
         });
@@ -214,7 +213,7 @@ impl Proxy {
 /// Listens on `address` and spawns `serve` for each connection. Returns the bound address.
 pub(crate) async fn listen<F: Future<Output = ()> + Send + 'static>(
     address: &str,
-    serve: impl Fn(TcpStream) -> F + Send + 'static,
+    serve: impl Fn(Connection) -> F + Send + 'static,
 ) -> Result<SocketAddr, MirrorError> {
     let failed = |cause| MirrorError::Listen {
         address: address.to_owned(),
@@ -224,8 +223,9 @@ pub(crate) async fn listen<F: Future<Output = ()> + Send + 'static>(
     let local_addr = listener.local_addr().map_err(failed)?;
     tokio::spawn(async move {
         loop {
-            match listener.accept().await {
-                Ok((stream, _)) => drop(tokio::spawn(serve(stream))),
+            let accepted = listener.accept().await;
+            match accepted.and_then(|(stream, _)| Connection::new(stream, Keepalive::ACCEPTED)) {
+                Ok(stream) => drop(tokio::spawn(serve(stream))),
                 Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
             }
         }

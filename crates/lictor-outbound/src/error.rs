@@ -44,7 +44,11 @@ impl OutboundError {
         if !error.is_connect() {
             return error.into();
         }
-        let cause = root_cause(&error);
+        Self::from_dial(root_cause(&error), url)
+    }
+
+    /// Describes the failure to connect for a request to `url`.
+    pub(crate) fn from_dial(cause: &(dyn Error + 'static), url: &Url) -> Self {
         if cause.is::<rustls::Error>() {
             return Self::Tls(cause.to_string());
         }

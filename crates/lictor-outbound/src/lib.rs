@@ -6,6 +6,7 @@
 //!
 //! Start reading at [`Request::send`].
 
+mod address_race;
 pub mod aws;
 mod cloud_request;
 mod environment;

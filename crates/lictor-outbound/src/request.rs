@@ -6,10 +6,11 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use lictor_net::Keepalive;
 use reqwest::header::{self, HeaderMap, HeaderValue};
 use reqwest::{ClientBuilder, Method, Proxy, Response, Url, redirect};
 
+use crate::address_race;
 use crate::error::OutboundError;
 use crate::proxy::{self, is_subdomain};
 use crate::tls::{self, TlsOptions};
@@ -89,7 +90,6 @@ impl Request<'_> {
     }
 
     async fn send_to(&self, url: &Url) -> Result<Response, OutboundError> {
-        let mut client = client_builder(url, self.tls).await?.pool_max_idle_per_host(0);
         let (mut target, mut headers) = (url.clone(), self.headers.clone());
         // reqwest takes the name for SNI from the URL. Put the server name there, and resolve it to the real
         // host. A proxy would resolve the name itself, so a proxied request keeps its URL.
@@ -103,16 +103,18 @@ impl Request<'_> {
             let authority = HeaderValue::try_from(authority);
             let authority = authority.map_err(|error| OutboundError::InvalidUrl(error.to_string()))?;
             headers.entry(header::HOST).or_insert(authority);
-            client = client.dns_resolver(FixedHostResolver(host.trim_matches(['[', ']']).to_owned()));
             target = renamed;
         }
         // Some servers reject these methods without a length.
         if self.body.is_empty() && [Method::POST, Method::PUT, Method::PATCH].contains(&self.method) {
             headers.insert(header::CONTENT_LENGTH, HeaderValue::from(0));
         }
-        let request = client.build()?.request(self.method.clone(), target);
-        let response = request.headers(headers).body(self.body.clone()).send().await;
-        response.map_err(|error| OutboundError::from_request(error, url))
+        // reqwest's builder turns a user and password in the URL into a header.
+        let build = |client: &reqwest::Client| {
+            let request = client.request(self.method.clone(), target.clone());
+            request.headers(headers.clone()).body(self.body.clone())
+        };
+        address_race::send(url, self.tls, &build).await
     }
 }
 
@@ -133,20 +135,6 @@ fn with_server_name(url: &Url, name: &str) -> Option<Url> {
     let mut renamed = url.clone();
     renamed.set_host(Some(name)).ok()?;
     renamed.domain().is_some().then_some(renamed)
-}
-
-/// Resolves every name to the addresses of one host.
-struct FixedHostResolver(String);
-
-impl Resolve for FixedHostResolver {
-    fn resolve(&self, _: Name) -> Resolving {
-        let host = self.0.clone();
-        Box::pin(async move {
-            // reqwest replaces port 0 with the URL's port.
-            let addresses: Addrs = Box::new(tokio::net::lookup_host((host, 0)).await?);
-            Ok(addresses)
-        })
-    }
 }
 
 /// Returns the builder of an HTTP/1.1 client for the host of `url`. The client does not follow redirects.
@@ -171,6 +159,9 @@ pub async fn client_builder(url: &Url, tls: TlsOptions<'_>) -> Result<ClientBuil
     };
     let builder = reqwest::Client::builder()
         .tls_backend_preconfigured(config)
+        .tcp_keepalive(Keepalive::DIALED.idle)
+        .tcp_keepalive_interval(Keepalive::DIALED.interval)
+        .tcp_keepalive_retries(Keepalive::DIALED.probes)
         .http1_only()
         .http1_allow_obsolete_multiline_headers_in_responses(true)
         .redirect(redirect::Policy::none())

@@ -16,6 +16,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use lictor_net::Keepalive;
 use lictor_proto::{CLUSTER_VERSION_MAX, RaftId, v1};
 use parking_lot::RwLock;
 use prost::Message as _;
@@ -30,7 +31,7 @@ use crate::config::{ClusterId, Identity, Limits, RemotePeer, Role};
 use crate::error::HandshakeError;
 use crate::handler::Handler;
 use crate::security::{Security, SecurityMode};
-use crate::tcp_tls_stream::{Stream, configure_socket};
+use crate::tcp_tls_stream::Stream;
 use crate::wire::length_prefix;
 
 const MAGIC: [u8; 4] = *b"LCTR";
@@ -42,8 +43,6 @@ const HELLO_MAX_BYTES: usize = 4096;
 pub const IDENTITY_TEXT_MAX_BYTES: usize = 512;
 /// Maximum length of a rejection reason.
 const REJECTION_MAX_CHARS: usize = 512;
-/// Maximum number of resolved addresses to try for one host name.
-const ADDRESSES_MAX: usize = 4;
 
 /// The kind of traffic that a connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -132,37 +131,23 @@ async fn dial_in_mode(
     expected: Option<RaftId>,
     responded: &Notify,
 ) -> Result<(Stream, RemotePeer), HandshakeError> {
-    let socket = timeout(local.limits.connect_timeout, connect(address))
-        .await
-        .map_err(|_| {
-            std::io::Error::new(
-                std::io::ErrorKind::TimedOut,
-                "timeout while establishing the TCP connection",
-            )
-        })??;
-    configure_socket(&socket)?;
+    let socket = timeout(
+        local.limits.connect_timeout,
+        lictor_net::connect(address, Keepalive::PEER),
+    )
+    .await
+    .map_err(|_| {
+        std::io::Error::new(
+            std::io::ErrorKind::TimedOut,
+            "timeout while establishing the TCP connection",
+        )
+    })??;
     timeout(
         local.limits.handshake_timeout,
         client_handshake(local, socket, stream_kind, mode, expected, responded),
     )
     .await
     .map_err(|_| HandshakeError::Timeout)?
-}
-
-async fn connect(address: &str) -> std::io::Result<TcpStream> {
-    let mut last_error = None;
-    for resolved in tokio::net::lookup_host(address).await?.take(ADDRESSES_MAX) {
-        match TcpStream::connect(resolved).await {
-            Ok(socket) => return Ok(socket),
-            Err(error) => last_error = Some(error),
-        }
-    }
-    Err(last_error.unwrap_or_else(|| {
-        std::io::Error::new(
-            std::io::ErrorKind::NotFound,
-            "failed to connect to peer: its host name did not resolve to any address",
-        )
-    }))
 }
 
 /// Sends the preamble, and checks the server's response.
@@ -247,7 +232,7 @@ pub(crate) async fn accept(
     mut socket: TcpStream,
     from: SocketAddr,
 ) -> Result<(Stream, StreamKind, RemotePeer), HandshakeError> {
-    configure_socket(&socket)?;
+    lictor_net::configure(&socket, Keepalive::PEER)?;
     let mut preamble = [0; 8];
     socket.read_exact(&mut preamble).await.map_err(map_read_error)?;
     let [magic @ .., low, high, stream_kind, peer_mode] = preamble;

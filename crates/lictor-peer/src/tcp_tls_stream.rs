@@ -4,23 +4,14 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Buf as _;
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::wire::WriteBuf;
-
-/// Idle time after which the kernel starts sending TCP keepalive probes.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How long sent data may remain unacknowledged before the kernel closes the connection (`TCP_USER_TIMEOUT`).
-#[cfg(target_os = "linux")]
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(crate) enum Stream {
@@ -148,21 +139,6 @@ impl Writer {
         self.unflushed = false;
         Ok(0)
     }
-}
-
-/// Disables Nagle's algorithm, so that small messages are sent immediately, and enables TCP keepalive to
-/// detect dead peers.
-pub(crate) fn configure_socket(socket: &TcpStream) -> io::Result<()> {
-    socket.set_nodelay(true)?;
-    let socket = SockRef::from(socket);
-    let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_IDLE)
-        .with_interval(KEEPALIVE_INTERVAL)
-        .with_retries(3);
-    socket.set_tcp_keepalive(&keepalive)?;
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
-    Ok(())
 }
 
 impl AsyncRead for Stream {

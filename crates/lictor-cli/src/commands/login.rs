@@ -128,6 +128,8 @@ async fn login_with_oidc(
 
     let (mut browser, params) = loop {
         let (mut browser, _) = listener.accept().await.map_err(failed)?;
+        // If the browser has already reset the connection, the read below fails too.
+        let _ = lictor_net::configure(&browser, lictor_net::Keepalive::ACCEPTED);
         let callback = timeout(CALLBACK_READ_TIMEOUT, read_callback(&mut browser)).await;
         match callback.ok().flatten() {
             Some(params) => break (browser, params),
