@@ -4,8 +4,11 @@ use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, BufWriter, Cursor, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use crate::commands::Ui;
+
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The observed behaviour of one command.
 #[derive(Debug, PartialEq, Eq)]
@@ -34,13 +37,19 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
         .map(|(status, body)| (*status, (*body).to_owned()))
         .collect();
     let (requests_tx, requests) = mpsc::channel();
-    let (accepted_tx, accepted) = mpsc::channel();
-    let expects_connection = !responses.is_empty();
+    let (running_tx, running) = mpsc::channel::<()>();
+    listener
+        .set_nonblocking(true)
+        .expect("failed to configure the listener");
+    // The server handles one connection at a time, until it has no response left or the command has ended.
     let server = std::thread::spawn(move || {
-        if expects_connection {
-            let (stream, _) = listener.accept().expect("failed to accept a connection");
-            accepted_tx.send(()).expect("the test should still be running");
-            serve(stream, &responses, &requests_tx);
+        let mut responses = &responses[..];
+        while !responses.is_empty() {
+            if let Ok((stream, _)) = listener.accept() {
+                responses = &responses[serve(stream, responses, &requests_tx)..];
+            } else if running.recv_timeout(ACCEPT_INTERVAL) == Err(mpsc::RecvTimeoutError::Disconnected) {
+                return;
+            }
         }
     });
 
@@ -65,11 +74,7 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
     ui.out.flush().expect("writing to a Vec cannot fail");
     drop(ui);
 
-    // Unblock the server's `accept` if the command sent no request. Otherwise the listener may be closed
-    // already, and its port may belong to another test's server.
-    if expects_connection && accepted.try_recv().is_err() {
-        let _ = TcpStream::connect(&address);
-    }
+    drop(running_tx);
     server.join().expect("mock server thread panicked");
     CommandRun {
         requests: requests.into_iter().collect(),
@@ -80,17 +85,21 @@ pub(crate) fn run(line: &str, stdin: &str, responses: &[(u16, &str)]) -> Command
     }
 }
 
-fn serve(stream: TcpStream, responses: &[(u16, String)], requests_tx: &mpsc::Sender<String>) {
+/// Serves one connection, and returns the number of responses that it has used.
+fn serve(stream: TcpStream, responses: &[(u16, String)], requests_tx: &mpsc::Sender<String>) -> usize {
+    stream
+        .set_nonblocking(false)
+        .expect("failed to configure the stream");
     let mut reader = BufReader::new(stream.try_clone().expect("failed to clone the stream"));
     let mut writer = stream;
-    for (status, response_body) in responses {
+    for (used, (status, response_body)) in responses.iter().enumerate() {
         let mut first = String::new();
         if reader
             .read_line(&mut first)
             .expect("failed to read the request line")
             == 0
         {
-            return;
+            return used;
         }
         let mut length = 0;
         loop {
@@ -126,4 +135,5 @@ fn serve(stream: TcpStream, responses: &[(u16, String)], requests_tx: &mpsc::Sen
             .write_all(format!("{head}{response_body}").as_bytes())
             .expect("failed to write the response");
     }
+    responses.len()
 }

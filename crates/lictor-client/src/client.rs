@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -89,7 +90,7 @@ impl ApiResponse {
 }
 
 /// A builder for an API request.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ApiRequest<'a> {
     /// The HTTP method.
     pub method: Method,
@@ -269,6 +270,11 @@ impl Client {
         }
     }
 
+    /// Closes the idle connection, so that the next request opens a new one.
+    pub fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
     /// Returns the agent's TLS certificate in DER form, or `None` if TLS is not used or the handshake fails.
     pub async fn certificate(&self) -> Option<CertificateDer<'static>> {
         let Address::Tcp { host, port, .. } = &self.endpoint.address else {
@@ -336,6 +342,36 @@ impl Client {
             needs_restart,
             body,
         })
+    }
+
+    /// Like [`Self::send`], for an urgent request that is safe to execute twice. Keepalive needs 15 seconds to detect a
+    /// connection that has vanished. If the response takes longer than `late_after`, the request is therefore repeated
+    /// on a new connection, and the earlier response counts.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Self::send`]. A transient failure of a repetition only causes another one.
+    pub async fn send_hedged(
+        &mut self,
+        api_request: ApiRequest<'_>,
+        late_after: Duration,
+    ) -> Result<ApiResponse, ClientError> {
+        let mut other = self.with_new_connection();
+        let repeated = async {
+            loop {
+                tokio::time::sleep(late_after).await;
+                let result = Box::pin(other.send(api_request.clone())).await;
+                if !result.as_ref().is_err_and(ClientError::is_transient) {
+                    return result;
+                }
+            }
+        };
+        let result = tokio::select! {
+            result = self.send(api_request.clone()) => return result,
+            result = repeated => result,
+        };
+        *self = other;
+        result
     }
 
     /// Sends a request and returns the response body as a stream, for large or unbounded responses.

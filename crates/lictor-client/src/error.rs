@@ -53,6 +53,12 @@ impl ClientError {
             Self::Setup(_) | Self::InvalidResponse(_) => false,
         }
     }
+
+    /// Returns whether the error [is retryable](Self::is_retryable), or the server is at a limit (status 429).
+    pub fn is_transient(&self) -> bool {
+        self.is_retryable()
+            || matches!(self, Self::Status { status, .. } if *status == StatusCode::TOO_MANY_REQUESTS)
+    }
 }
 
 /// A failure to connect to a server or to exchange a request with it. Each message includes its cause.

@@ -5,7 +5,8 @@
 //!                                                      └─> watch::RunningWatch ─> command or webhook
 //! ```
 //!
-//! A request that may have reached the server is never resent. Error messages follow those of Consul's
+//! A request that may have reached the server is never resent, except by [`Client::send_hedged`].
+//! Error messages follow those of Consul's
 //! client, because scripts match on them. [`s3`] and [`request_join`] are the other outgoing HTTP requests of
 //! the binary: snapshot transfers and the join request of a Raft-KV-Demo node.
 //!

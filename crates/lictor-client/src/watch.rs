@@ -18,6 +18,8 @@ pub use webhook::{Webhook, WebhookError};
 /// Retry delay after the first failure. It grows with the square of the number of consecutive failures.
 const RETRY_BASE_DELAY: Duration = Duration::from_secs(5);
 const RETRY_MAX_DELAY: Duration = Duration::from_secs(180);
+/// Maximum retry delay while the agent is unreachable or has no leader, so that the watch resumes soon after a long outage.
+const OUTAGE_RETRY_MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// A running watch, which yields each new result of its query.
 #[derive(Debug)]
@@ -58,7 +60,8 @@ impl RunningWatch {
                 Err(error) => {
                     self.failures = self.failures.saturating_add(1);
                     self.last.index = 0;
-                    return Err((error, retry_delay(self.failures)));
+                    let delay = retry_delay(self.failures, error.is_retryable());
+                    return Err((error, delay));
                 }
             }
         }
@@ -150,10 +153,14 @@ fn format_kv_entry(mut fields: Map<String, Value>) -> Value {
     Value::Object(ordered)
 }
 
-fn retry_delay(failures: u32) -> Duration {
+fn retry_delay(failures: u32, is_outage: bool) -> Duration {
     RETRY_BASE_DELAY
         .saturating_mul(failures.saturating_mul(failures))
-        .min(RETRY_MAX_DELAY)
+        .min(if is_outage {
+            OUTAGE_RETRY_MAX_DELAY
+        } else {
+            RETRY_MAX_DELAY
+        })
 }
 
 #[cfg(test)]
@@ -228,8 +235,9 @@ mod tests {
 
     #[test]
     fn retry_delay_grows_up_to_a_maximum() {
-        assert_eq!(retry_delay(1), Duration::from_secs(5));
-        assert_eq!(retry_delay(3), Duration::from_secs(45));
-        assert_eq!(retry_delay(u32::MAX), RETRY_MAX_DELAY);
+        assert_eq!(retry_delay(1, false), Duration::from_secs(5));
+        assert_eq!(retry_delay(3, false), Duration::from_secs(45));
+        assert_eq!(retry_delay(u32::MAX, false), RETRY_MAX_DELAY);
+        assert_eq!(retry_delay(3, true), Duration::from_secs(10));
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct LockArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) name: String,
     /// Number of retries, one second apart, after a server error while monitoring the lock. The lock is then
-    /// considered lost.
+    /// considered lost. So is a lock that no server has confirmed for 8.5 seconds, plus one for each retry above 3.
     #[arg(long, default_value_t = 3, value_name = "COUNT")]
     pub(crate) monitor_retry: i64,
     /// Pass stdin to the child command.

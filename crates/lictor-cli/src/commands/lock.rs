@@ -12,10 +12,12 @@
 //! from releasing the lock. The terminal may be closed.
 
 mod contender;
+mod monitor;
 mod mutex;
 mod semaphore;
 mod session;
 mod supervisor;
+mod waiter;
 
 use std::fmt;
 use std::fs::File;
@@ -37,6 +39,7 @@ use mutex::Mutex;
 pub(super) use mutex::explain_refusal;
 use session::Session;
 use supervisor::{MESSAGES_MAX, Message, SUSPEND_REFUSED, supervise};
+use waiter::{Wait, Waiter};
 
 /// Exit code when `-child-exit-code` is set, and the child process failed or the lock was lost.
 const CHILD_FAILED: u8 = 2;
@@ -48,6 +51,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for releasing the lock. If the release times out, the session's TTL frees the lock.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay before retrying a request after a transient error.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay of a response after which a renewal or a monitor's query is repeated on a new connection.
+const LATE_AFTER: Duration = Duration::from_millis(1500);
 
 /// Returns the key that a `lock` command contends for, if `session_name` is the default name of its session.
 pub(super) fn contended_key(session_name: &str) -> Option<String> {
@@ -79,6 +86,10 @@ impl LockError {
     fn context(operation: &'static str) -> impl FnOnce(ClientError) -> Self {
         move |source| Self::Client { operation, source }
     }
+
+    fn is_transient(&self) -> bool {
+        matches!(self, Self::Client { source, .. } if source.is_transient())
+    }
 }
 
 /// Validated options of the `lock` command.
@@ -101,6 +112,7 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
         .await
         .ok_or_else(not_acquired)?
         .map_err(query_failed)?;
+    client.disconnect();
     let signals = JobSignals::unsuspendable()?;
     let description = if options.limit == 1 {
         format!("lock at path: {}", options.key())
@@ -112,41 +124,42 @@ pub(crate) async fn run(args: LockArgs, ui: &mut Ui<'_>) -> ExitCodeResult {
     };
     options.print_verbose(ui, format_args!("Setting up {description}"));
     options.print_verbose(ui, "Attempting lock acquisition");
-    let session_name = options.session_name();
-    let session = tokio::select! {
-        session = until(last_deadline, Session::create(&mut client, &session_name, options.limit > 1)) => session,
+    let waiter = tokio::select! {
+        waiter = until(last_deadline, Waiter::new(&options, &client)) => waiter,
         () = wait_for_shutdown(&signals, ui) => return Err(not_acquired()),
     };
-    let session = session.ok_or_else(not_acquired)?.map_err(acquisition_failed)?;
-    let mut contender = Contender::new(&options, client.with_new_connection(), session.id());
-
-    let mut reason = None;
-    let acquired = tokio::select! {
-        acquired = until(last_deadline, contender.acquire(deadline)) => acquired.unwrap_or(Ok(false)),
-        () = session.lost() => {
-            let ending = explain_ending(&client, &session).await;
-            reason = Some(ending.unwrap_or_else(|| "the lock's session could not be renewed".to_owned()));
-            Ok(false)
-        }
-        () = wait_for_shutdown(&signals, ui) => Ok(false),
-    };
-    match acquired {
-        Ok(true) => {}
-        Ok(false) => {
-            // Release the lock even though acquisition was cancelled, because the cancelled request may
-            // already have succeeded on the server.
-            release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await?;
-            return Err(not_acquired().because(reason.or_else(|| contender.obstacle())));
-        }
-        Err(error) => {
-            // Destroy the session now, so that other contenders need not wait for its TTL to expire.
-            let _ = tokio::time::timeout(RELEASE_TIMEOUT, session.destroy(&mut client)).await;
-            return Err(acquisition_failed(error));
+    let mut waiter = waiter.ok_or_else(not_acquired)?.map_err(acquisition_failed)?;
+    let mut last_warning = None;
+    loop {
+        let wait = tokio::select! {
+            wait = until(last_deadline, waiter.wait(&options, &client, deadline)) => wait,
+            () = wait_for_shutdown(&signals, ui) => None,
+        };
+        match wait.unwrap_or(Ok(Wait::Abandoned)) {
+            Ok(Wait::Acquired) => break,
+            Ok(Wait::Interrupted(reason)) => {
+                if last_warning.replace(reason.clone()).as_ref() != Some(&reason) {
+                    let _ = ui.warn(format_args!(
+                        "Still waiting for the lock, and retrying after an error: {reason}"
+                    ));
+                }
+            }
+            Ok(Wait::Abandoned) => {
+                // Release the lock even though acquisition was cancelled, because the cancelled request may
+                // already have succeeded on the server.
+                release_and_clean_up(&options, &mut waiter, &client, ui).await?;
+                return Err(not_acquired().because(waiter.obstacle()));
+            }
+            Err(error) => {
+                // Destroy the session now, so that other contenders need not wait for its TTL to expire.
+                let _ = tokio::time::timeout(RELEASE_TIMEOUT, waiter.session.destroy(&client)).await;
+                return Err(acquisition_failed(error));
+            }
         }
     }
 
-    let has_failed = run_child(&options, &contender, &session, signals, &client, ui).await?;
-    let released = release_and_clean_up(&options, &mut contender, &session, &mut client, ui).await;
+    let has_failed = run_child(&options, &waiter.contender, &waiter.session, signals, &client, ui).await?;
+    let released = release_and_clean_up(&options, &mut waiter, &client, ui).await;
     if !has_failed || options.args.child_exit_code != Some(true) {
         return released.map(|()| 0);
     }
@@ -165,11 +178,11 @@ async fn wait_for_shutdown(signals: &JobSignals, ui: &mut Ui<'_>) {
     }
 }
 
-/// Returns why the session has ended, if the server knows that and responds in time.
-async fn explain_ending(client: &Client, session: &Session) -> Option<String> {
+/// Returns the record of the session's ending, if the server has one and responds in time.
+async fn find_ending(client: &Client, session: &Session) -> Option<serde_json::Value> {
     let (mut client, id) = (client.with_new_connection(), session.id());
-    let reason = tokio::time::timeout(EXPLANATION_TIMEOUT, endings::find_reason(&mut client, &id));
-    reason.await.ok()?
+    let ending = tokio::time::timeout(EXPLANATION_TIMEOUT, endings::find(&mut client, &id));
+    ending.await.ok()?
 }
 
 fn not_acquired() -> CommandError {
@@ -268,10 +281,14 @@ async fn run_child(
     let end = supervisor.await.map_err(CommandError::error)?;
     let end = end.map_err(|error| CommandError(format!("Error waiting for handler: {error}")))?;
     if end.was_lost {
-        let reason = explain_ending(client, session).await.unwrap_or_else(|| {
-            let id = session.id();
-            format!("its key was released or deleted, or the agent or the leader did not respond; its session was {id}")
-        });
+        let ending = find_ending(client, session).await;
+        let reason = match &ending {
+            Some(ending) => endings::explain(ending),
+            None => format!(
+                "its key was released or deleted, or the agent or the leader did not respond; its session was {}",
+                session.id()
+            ),
+        };
         let _ = ui.warn(format_args!("Lost the lock: {reason}"));
     }
     let Some(reason) = subprocess::exit_error(end.status) else {
@@ -344,7 +361,7 @@ impl HeldLock {
     pub(in crate::commands) async fn release(mut self) {
         let release = async {
             let released = self.mutex.release().await;
-            self.session.destroy(&mut self.client).await;
+            self.session.destroy(&self.client).await;
             released
         };
         // Ignore errors, because the session expires anyway.
@@ -398,9 +415,10 @@ impl LossMonitor {
 /// Releases the lock, destroys the session, and deletes the lock key unless another client is using it.
 async fn release_and_clean_up(
     options: &LockOptions,
-    contender: &mut Contender,
-    session: &Session,
-    client: &mut Client,
+    Waiter {
+        contender, session, ..
+    }: &mut Waiter,
+    client: &Client,
     ui: &mut Ui<'_>,
 ) -> Result<(), CommandError> {
     let release = async {

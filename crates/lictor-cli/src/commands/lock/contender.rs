@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
-use tokio::time::{Instant, sleep, timeout_at};
+use lictor_client::Client;
+use tokio::time::{Instant, timeout_at};
 
 use super::mutex::Mutex;
 use super::semaphore::Semaphore;
@@ -14,10 +14,6 @@ pub(super) const BLOCKING_WAIT: &str = "15000ms";
 /// Delay before retrying when acquisition failed although the lock is free, which means that a lock-delay is
 /// in effect.
 pub(super) const LOCK_DELAY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before retrying a request after a transient error.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Time that the lock monitor allows for the response to its last retry.
-const LAST_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Result of trying to delete the lock key after releasing the lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,34 +102,4 @@ pub(super) async fn until<T>(deadline: Option<Instant>, wait: impl Future<Output
         Some(deadline) => timeout_at(deadline, wait).await.ok(),
         None => Some(wait.await),
     }
-}
-
-/// Sends one query of the lock monitor, which blocks if it has an `index`. Returns `None` if the lock must be
-/// considered lost.
-///
-/// After a transient error, the query is repeated without blocking up to `retries` times. The retries are also
-/// limited in time, because a server without a leader holds each one for 7 seconds, and by then another session
-/// could acquire the lock.
-pub(super) async fn query_with_retries<'a>(
-    client: &mut Client,
-    request: impl Fn() -> ApiRequest<'a>,
-    index: Option<u64>,
-    retries: u32,
-) -> Option<ApiResponse> {
-    let consistent = || request().with("consistent", "");
-    let blocking = consistent().with_optional("index", index.map(|index| index.to_string()));
-    let mut result = client.send(blocking).await;
-    let deadline = Instant::now() + RETRY_INTERVAL * retries + LAST_RETRY_TIMEOUT;
-    for _ in 0..retries {
-        let is_transient = |error: &ClientError| {
-            error.is_retryable()
-                || matches!(error, ClientError::Status { status, .. } if status.as_u16() == 429)
-        };
-        if !result.as_ref().is_err_and(is_transient) {
-            break;
-        }
-        sleep(RETRY_INTERVAL).await;
-        result = timeout_at(deadline, client.send(consistent())).await.ok()?;
-    }
-    result.ok()
 }

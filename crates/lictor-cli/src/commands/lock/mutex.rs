@@ -5,7 +5,8 @@ use lictor_client::{ApiRequest, ApiResponse, Client, ClientError};
 use tokio::time::{Instant, sleep};
 
 use super::LockError;
-use super::contender::{BLOCKING_WAIT, Cleanup, LOCK_DELAY_RETRY_INTERVAL, query_with_retries, until};
+use super::contender::{BLOCKING_WAIT, Cleanup, LOCK_DELAY_RETRY_INTERVAL, until};
+use super::monitor;
 
 /// KV flags value that identifies a key as a lock. Consul's client library sets and checks the same value.
 const LOCK_FLAGS: u64 = 0x2ddc_cbc0_58a5_0c18;
@@ -86,17 +87,14 @@ impl Mutex {
 
     /// Monitors the lock with blocking queries. Returns when the lock is lost or its state can no longer be
     /// read.
-    pub(super) async fn watch(mut self, retries: u32) {
-        let request = || ApiRequest::get(&self.path);
-        let mut index = None;
-        while let Some(response) = query_with_retries(&mut self.client, request, index, retries).await
-            && matches!(parse_entry(&response), Ok(Some(entry)) if entry.session == self.session)
-        {
-            index = response.index;
-        }
+    pub(super) async fn watch(self, retries: u32) {
+        let is_held = |response: &ApiResponse| matches!(parse_entry(response), Ok(Some(entry)) if entry.session == self.session);
+        monitor::wait_for_loss(self.client, ApiRequest::get(&self.path), retries, is_held).await;
     }
 
     pub(super) async fn release(&mut self) -> Result<(), LockError> {
+        // The connection has been idle since the acquisition, and may have vanished unnoticed.
+        self.client.disconnect();
         let request = ApiRequest::put(&self.path, "")
             .with("flags", LOCK_FLAGS.to_string())
             .with("release", &self.session);

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::LockError;
-use super::contender::{BLOCKING_WAIT, Cleanup, query_with_retries, until};
+use super::contender::{BLOCKING_WAIT, Cleanup, until};
+use super::monitor;
 
 /// KV flags value that identifies the keys of a semaphore. Consul's client library sets and checks the same
 /// value.
@@ -97,6 +98,10 @@ impl Semaphore {
                 return Ok(false);
             };
             let mut state = self.parse_state(&response.map_err(LockError::context("read lock"))?)?;
+            // An earlier attempt may have succeeded although its response was lost.
+            if state.holders.holders.contains_key(&self.session) {
+                return Ok(true);
+            }
             let held = u64::try_from(state.holders.holders.len()).unwrap_or(u64::MAX);
             if held >= self.limit {
                 let holders: Vec<_> = state.holders.holders.into_keys().collect();
@@ -117,19 +122,18 @@ impl Semaphore {
 
     /// Monitors the semaphore with blocking queries. Returns when this session's slot is lost or the state
     /// can no longer be read.
-    pub(super) async fn watch(mut self, retries: u32) {
-        let request = || ApiRequest::get(&self.prefix).with("recurse", "");
-        let mut index = None;
-        while let Some(response) = query_with_retries(&mut self.client, request, index, retries).await
-            && self
-                .parse_state(&response)
+    pub(super) async fn watch(self, retries: u32) {
+        let request = ApiRequest::get(&self.prefix).with("recurse", "");
+        let is_held = |response: &ApiResponse| {
+            self.parse_state(response)
                 .is_ok_and(|state| state.holders.holders.contains_key(&self.session))
-        {
-            index = response.index;
-        }
+        };
+        monitor::wait_for_loss(self.client.with_new_connection(), request, retries, is_held).await;
     }
 
     pub(super) async fn release(&mut self) -> Result<(), LockError> {
+        // The connection has been idle since the acquisition, and may have vanished unnoticed.
+        self.client.disconnect();
         loop {
             let mut state = self.read().await?;
             if state.holders.holders.remove(&self.session).is_none() || self.write(&state).await? {

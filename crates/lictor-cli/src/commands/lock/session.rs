@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{LockError, LossMonitor};
+use super::{LATE_AFTER, LockError, LossMonitor, RETRY_INTERVAL};
 
 /// Session TTL. Long enough to survive a leader election, and short enough that a crashed holder is replaced
 /// quickly.
@@ -16,8 +16,6 @@ const TTL: Duration = Duration::from_secs(15);
 const RENEW_INTERVAL: Duration = TTL
     .checked_div(2)
     .expect("dividing the session TTL by 2 cannot fail");
-/// Delay before retrying a failed request.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Deserialize)]
 struct CreateSessionResponse {
@@ -80,9 +78,12 @@ impl Session {
     }
 
     /// Destroys the session. Errors are ignored, because the session expires through its TTL anyway.
-    pub(super) async fn destroy(&self, client: &mut Client) {
+    pub(super) async fn destroy(&self, client: &Client) {
         let path = format!("session/destroy/{}", self.id);
-        let _ = client.send(ApiRequest::put(&path, "")).await;
+        let _ = client
+            .with_new_connection()
+            .send(ApiRequest::put(&path, ""))
+            .await;
     }
 }
 
@@ -99,7 +100,12 @@ async fn renew(mut client: Client, id: String, mut last_renewed: Instant) {
             return;
         }
         let sent_at = Instant::now();
-        match timeout(remaining, client.send(ApiRequest::put(&path, ""))).await {
+        match timeout(
+            remaining,
+            client.send_hedged(ApiRequest::put(&path, ""), LATE_AFTER),
+        )
+        .await
+        {
             Ok(Ok(_)) => (last_renewed, delay) = (sent_at, RENEW_INTERVAL),
             Ok(Err(ClientError::Status {
                 status: StatusCode::NOT_FOUND,

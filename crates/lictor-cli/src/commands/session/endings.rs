@@ -8,9 +8,14 @@ use crate::commands::kv::printable;
 
 /// Fetches the reason why a session ended. Returns `None` if the request fails or the server has no record.
 pub(in crate::commands) async fn find_reason(client: &mut Client, id: &str) -> Option<String> {
+    find(client, id).await.as_ref().map(explain)
+}
+
+/// Fetches the record of a session's ending. Returns `None` if the request fails or the server has none.
+pub(in crate::commands) async fn find(client: &mut Client, id: &str) -> Option<Value> {
     let request = ApiRequest::get("session/ended").with("session", id);
     let endings: Vec<Value> = client.fetch(request).await.ok()?;
-    endings.first().map(explain)
+    endings.into_iter().next()
 }
 
 /// Explains an ending in one clause.
