@@ -1,9 +1,12 @@
 //! Adjusts limits that Consul accepts but that are outside the range that Lictor supports. Such a value is
 //! usually a precaution that no request reaches, so it must not prevent the agent from starting.
 
+use std::time::Duration;
+
 use serde_json::{Map, Value};
 
-use crate::resolve_settings::VALUE_MAX_BYTES;
+use crate::merged_config::MergedConfig;
+use crate::resolve_settings::{Result, VALUE_MAX_BYTES};
 
 /// The keys with the smallest and largest positive value that Lictor supports.
 const RANGES: [(&str, usize, usize); 4] = [
@@ -40,4 +43,17 @@ pub(crate) fn clamp(merged: &mut Map<String, Value>, warnings: &mut Vec<String>)
     {
         merged.remove("retry_max");
     }
+}
+
+/// Returns `performance.rpc_hold_timeout`. It has a minimum, because it also bounds a follower's request for the read index.
+pub(crate) fn rpc_hold_timeout(merged: &MergedConfig, warnings: &mut Vec<String>) -> Result<Duration> {
+    const KEY: &str = "performance.rpc_hold_timeout";
+    const MIN: Duration = Duration::from_secs(1);
+    let timeout = merged.duration(KEY)?;
+    if timeout < MIN {
+        warnings.push(format!(
+            "{KEY}: {timeout:?} is outside the supported range; using {MIN:?}"
+        ));
+    }
+    Ok(timeout.max(MIN))
 }

@@ -100,6 +100,8 @@ pub(crate) fn resolve(
         autopilot: autopilot(&merged)?,
         failure_timeout: failure_timeout(&merged)?,
         advertise_reconnect_timeout: reconnect_timeout(&merged, server)?,
+        reconnect_timeout: merged.duration("reconnect_timeout")?,
+        rpc_hold_timeout: crate::clamped_limits::rpc_hold_timeout(&merged, &mut warnings)?,
         retry_join: retry_join(&merged, &mut warnings)?,
         encrypt: encrypt(&merged)?,
         persist_keyring: !merged.is_enabled("disable_keyring_file"),

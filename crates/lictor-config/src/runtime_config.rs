@@ -114,6 +114,10 @@ pub struct RuntimeConfig {
     pub failure_timeout: Duration,
     /// On a client agent, the time after its failure at which its node is deregistered. Zero selects the default.
     pub advertise_reconnect_timeout: Duration,
+    /// Time after a client agent's failure at which this server, as leader, deregisters it. Zero selects the default.
+    pub reconnect_timeout: Duration,
+    /// Time for which a request that does not block waits for a leader.
+    pub rpc_hold_timeout: Duration,
     /// The addresses to join and the retry policy.
     pub retry_join: RetryJoin,
     /// The cluster encryption key in base64.

@@ -182,7 +182,8 @@ pub(crate) const ROOT: &[Key] = &[
         "IP address advertised to other agents and to clients")
         .flag("advertise", "IP").default_description("`bind_addr`, the only private address, or that of the default route"),
     key("advertise_addr_wan", Text, "IP address in the `wan` tagged addresses of this node").flag("advertise-wan", "IP").default_description("`advertise_addr`"),
-    key("advertise_reconnect_timeout", Duration, "on a client agent, time after its failure at which its node is deregistered").default_description("72h"),
+    key("advertise_reconnect_timeout", Duration, "on a client agent, time after its failure at which its node is deregistered")
+        .default_description("the leader's `reconnect_timeout`"),
     key("alt_domain", Text, "second domain of the [DNS interface](../operations/dns.md)").flag("alt-domain", "DOMAIN"),
     key("audit", Object(AUDIT), ""),
     key("auto_config", Object(AUTO_CONFIG), ""),
@@ -275,6 +276,10 @@ pub(crate) const ROOT: &[Key] = &[
     key("ports", Object(PORTS), ""),
     key("primary_datacenter", Text,
         "must equal `datacenter` if ACLs are enabled, because ACLs are not replicated between datacenters").default_description("`datacenter`"),
+    key("reconnect_timeout", Duration,
+        "on a server, time after a client agent's failure at which its node is deregistered, unless the agent sets \
+         `advertise_reconnect_timeout`")
+        .default("72h"),
     key("recursors", Texts, "DNS servers, as `HOST` or `HOST:PORT`, to which queries for other domains are forwarded")
         .flag("recursor", "ADDRESS").default_description("none").reloadable(),
     key("rejoin_after_leave", Bool, "has no effect, because a server that left always rejoins at its next start")
@@ -373,7 +378,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("raft_trailing_logs"),
     ignored_flag("read_replica", "read-replica", Bool),
     ignored("reap"),
-    ignored("reconnect_timeout"),
     ignored("reconnect_timeout_wan"),
     ignored_flag("retry_interval_wan", "retry-interval-wan", Text),
     ignored_flag("retry_max_wan", "retry-max-wan", Int),
@@ -614,9 +618,12 @@ const PERFORMANCE: &[Key] = &[
         "factor from 1 to 10 for the Raft timeouts; at 1, a failed leader is replaced within 0.3 to \
          0.6 s (Consul's default is 5)")
         .default("1"),
+    key("rpc_hold_timeout", Duration,
+        "time for which writes, renewals and reads wait for a leader, at least `1s`; blocking queries, event streams and \
+         lock queues always wait for 7 seconds")
+        .default("7s").reloadable(),
     ignored("grpc_keepalive_interval"),
     ignored("grpc_keepalive_timeout"),
-    ignored("rpc_hold_timeout"),
 ];
 
 #[rustfmt::skip]

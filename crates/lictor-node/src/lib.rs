@@ -80,7 +80,7 @@ pub use peer_handler::PeerHandler;
 pub use pipeline::mem_checkpoint::MemCheckpoint;
 pub use pipeline::{InitialState, StartError};
 pub use published_state::rebuild_request::RebuildReason;
-pub use published_state::{RPC_HOLD_TIMEOUT, Status};
+pub use published_state::{RPC_HOLD_TIMEOUT, Status, hold_timeout, with_hold_timeout};
 pub use read::{Consistency, ReadError, ReadMeta};
 pub use session::RenewalAuthorizer;
 pub use session::endings::{describe_ending, ending_reason};

@@ -49,6 +49,7 @@ pub(crate) struct Members {
     autopilot: ArcSwap<AutopilotConfig>,
     /// The configured failure timeout, if any.
     pub(crate) configured_failure_timeout: OnceLock<Duration>,
+    pub(crate) reconnect_timeout: OnceLock<Duration>,
     /// Whether this server has finished leaving. It may never apply its own removal.
     has_left: AtomicBool,
 }
@@ -66,6 +67,7 @@ impl Members {
             discovery: Discovery::new(replica, transport),
             autopilot: ArcSwap::default(),
             configured_failure_timeout: OnceLock::new(),
+            reconnect_timeout: OnceLock::new(),
             has_left: AtomicBool::new(false),
         })
     }
@@ -243,6 +245,7 @@ impl Members {
                 nodes: monitored_nodes(&view, &membership),
                 autopilot: members.autopilot_config(),
                 failure_timeout: members.failure_timeout(),
+                reconnect_timeout: members.reconnect_timeout.get().copied().unwrap_or_default(),
                 replaced_at: view.replaced_at(),
                 survey,
                 updated_members,

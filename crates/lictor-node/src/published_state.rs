@@ -28,7 +28,7 @@ use crate::published_state::disk_monitor::DiskMonitor;
 use crate::published_state::raft_status::RaftStatus;
 use crate::published_state::rebuild_request::RebuildRequest;
 
-/// How long reads and writes wait for a leader (Consul: `rpc_hold_timeout`).
+/// How long reads and writes wait for a leader, unless they run within [`with_hold_timeout`].
 pub const RPC_HOLD_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay before retrying a request that did not reach the leader, unless the leader changes first.
 pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -37,6 +37,25 @@ const AVOID_LEADERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of events queued for the Raft thread. Further Raft messages are dropped, and Raft
 /// retransmits them.
 pub(crate) const INBOX_MAX: usize = 16 * 1024;
+
+tokio::task_local! {
+    static HOLD_TIMEOUT: Duration;
+}
+
+/// Runs `request`, whose reads, writes and renewals then wait for a leader for `timeout` (Consul: `rpc_hold_timeout`).
+///
+/// The timeout belongs to the request and not to the node. A blocking query on a lock must fail before the lock-delay
+/// ends, however long other requests may wait.
+pub fn with_hold_timeout<F: Future>(timeout: Duration, request: F) -> impl Future<Output = F::Output> {
+    HOLD_TIMEOUT.scope(timeout, request)
+}
+
+/// Returns how long the current request waits for a leader.
+pub fn hold_timeout() -> Duration {
+    HOLD_TIMEOUT
+        .try_with(|timeout| *timeout)
+        .unwrap_or(RPC_HOLD_TIMEOUT)
+}
 
 /// A summary of this server's Raft status.
 #[derive(Debug, Clone)]

@@ -11,7 +11,7 @@ use lictor_telemetry::request_trace;
 
 use crate::clock::now;
 use crate::published_state::raft_status::Stopped;
-use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT, Replica};
+use crate::published_state::{LEADER_RETRY_DELAY, Replica, hold_timeout};
 use crate::read::read_index::ReadIndexWaiters;
 
 /// The consistency mode of a read, as in Consul.
@@ -112,7 +112,7 @@ impl Reads {
         if raft_status.has_lease(|| self.replica.clock.now()) {
             return true;
         }
-        let confirmed = tokio::time::timeout(RPC_HOLD_TIMEOUT, self.read_index(ReadPolicy::LeaseRead)).await;
+        let confirmed = tokio::time::timeout(hold_timeout(), self.read_index(ReadPolicy::LeaseRead)).await;
         // The request also succeeds on a server that has become a follower in the meantime.
         matches!(confirmed, Ok(Some(_))) && is_serving()
     }
@@ -163,7 +163,7 @@ impl Reads {
             return Err(ReadError::Diverged);
         }
         let from = now();
-        let deadline = from + RPC_HOLD_TIMEOUT;
+        let deadline = from + hold_timeout();
         let ready = async {
             if consistency == Consistency::Stale {
                 // Box this rarely used, large future to keep the future of other reads small.

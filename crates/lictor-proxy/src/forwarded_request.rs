@@ -6,9 +6,12 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, Uri, Version};
+use lictor_node::{RPC_HOLD_TIMEOUT, hold_timeout};
 
 /// The time in milliseconds that a request has spent at a client agent, including earlier attempts.
 pub const X_WAITED_MS: HeaderName = HeaderName::from_static("x-lictor-waited-ms");
+/// The client agent's `performance.rpc_hold_timeout` in milliseconds, unless it is the default.
+pub const X_HOLD_MS: HeaderName = HeaderName::from_static("x-lictor-hold-ms");
 /// The headers that are forwarded with a read.
 const READ_HEADERS: [HeaderName; 8] = [
     HeaderName::from_static("x-consul-token"),
@@ -112,7 +115,15 @@ pub(crate) fn with_time_waited(mut request: Request<()>, waited: Duration) -> Re
     request
 }
 
-fn build_request(method: Method, target: Option<PathAndQuery>, headers: HeaderMap) -> Request<()> {
+fn build_request(method: Method, target: Option<PathAndQuery>, mut headers: HeaderMap) -> Request<()> {
+    match hold_timeout() {
+        // An API client must not choose the timeout.
+        RPC_HOLD_TIMEOUT => headers.remove(X_HOLD_MS),
+        timeout => headers.insert(
+            X_HOLD_MS,
+            u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).into(),
+        ),
+    };
     let mut request = Request::new(());
     *request.method_mut() = method;
     *request.headers_mut() = headers;

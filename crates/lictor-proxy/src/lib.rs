@@ -35,20 +35,18 @@ use hyper::Response;
 use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use lictor_http_transport::{RequestProgress, UnreadBody};
-use lictor_node::Node;
+use lictor_node::{Node, hold_timeout};
 use lictor_proto::RaftId;
 use lictor_telemetry::Counter;
 
 pub use self::connection_pool::RequestClass;
 use self::connection_pool::{ConnPool, StreamPermit};
 use self::event_stream_body::EventStreamBody;
-pub use self::forwarded_request::{ForwardedRead, X_WAITED_MS};
+pub use self::forwarded_request::{ForwardedRead, X_HOLD_MS, X_WAITED_MS};
 use self::http2_exchange::{UpstreamBody, WriteError};
 use self::read_deadline::{ReadDeadline, attempt_late};
 use self::request_body::ForwardedRequestBody;
 
-/// How long a request is retried while no server responds.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(7);
 /// Delay between two attempts to forward a request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Some API clients half-close their connection just to mark the end of a request. A half-close therefore
@@ -171,7 +169,7 @@ impl Proxy {
     ) -> Result<Response<UpstreamBody>, ForwardError> {
         let request = forwarded_request::write_request(parts);
         let arrived = Instant::now();
-        let deadline = arrived + RETRY_TIMEOUT;
+        let deadline = arrived + hold_timeout();
         loop {
             let conn_error = match self.pool.acquire(class, deadline).await {
                 Err(AttemptError::Busy) => return Err(ForwardError::Busy),
@@ -213,7 +211,7 @@ impl Proxy {
         {
             match self.try_read(permit, request, Duration::ZERO).await {
                 Ok(response) => return Ok(box_body(response, guard)),
-                Err(conn_error) => self.before_retry(conn_error, arrived + RETRY_TIMEOUT).await?,
+                Err(conn_error) => self.before_retry(conn_error, arrived + hold_timeout()).await?,
             }
         }
         // Box this path, so that it does not enlarge the future of the usual read.
@@ -257,7 +255,7 @@ impl Proxy {
         } else {
             arrived
         };
-        let mut give_up = started + RETRY_TIMEOUT;
+        let mut give_up = started + hold_timeout();
         let cluster = self
             .node
             .upstream_cluster()
@@ -283,7 +281,7 @@ impl Proxy {
                     };
                     if class == RequestClass::Blocking && sent.elapsed() > RETRY_DELAY {
                         // The time that the query spent blocking on a server was not spent looking for one.
-                        give_up = Instant::now() + RETRY_TIMEOUT;
+                        give_up = Instant::now() + hold_timeout();
                     }
                     conn_error
                 }

@@ -7,11 +7,10 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use lictor_node::Node;
+use lictor_node::{Node, hold_timeout};
 use tokio::time::{sleep, sleep_until};
 
 use crate::ForwardedRead;
-use crate::RETRY_TIMEOUT;
 use crate::connection_pool::ConnPool;
 
 /// Time allowed for the transit of a response that a server sends at the last moment.
@@ -73,7 +72,7 @@ impl ReadDeadline {
         if self.is_stale {
             return pending().await;
         }
-        let held_until = self.arrived + RETRY_TIMEOUT;
+        let held_until = self.arrived + hold_timeout();
         loop {
             node.leader_contact_lost().await;
             if Instant::now() >= held_until {
@@ -104,7 +103,7 @@ fn with_jitter(wait: Duration) -> Duration {
 
 /// Returns the longest time that a working server can take to respond to a query with this `?wait`.
 fn longest_response_time(wait: Duration) -> Duration {
-    with_jitter(wait).max(RETRY_TIMEOUT)
+    with_jitter(wait).max(hold_timeout())
 }
 
 #[cfg(test)]

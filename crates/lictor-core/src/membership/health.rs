@@ -77,6 +77,8 @@ pub struct AutopilotInput {
     pub autopilot: Arc<AutopilotConfig>,
     /// The silence after which a member is declared failed. At least [`crate::FAILURE_TIMEOUT_MIN`].
     pub failure_timeout: Duration,
+    /// The time after its failure at which a client agent is deregistered, unless it advertises its own. Zero selects 72 hours.
+    pub reconnect_timeout: Duration,
     /// The responses to probes that were sent after [`crate::Action::CollectHealth`].
     pub survey: Survey,
     /// The leader's [`State::replaced_at`].

@@ -180,6 +180,7 @@ impl Pair {
             membership,
             autopilot: Arc::default(),
             failure_timeout: crate::FAILURE_TIMEOUT_MIN,
+            reconnect_timeout: std::time::Duration::ZERO,
             survey: Survey::default(),
             replaced_at: LogIndex(0),
             updated_members: reported,

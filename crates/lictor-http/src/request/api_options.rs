@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header::HeaderMap;
@@ -36,6 +37,9 @@ pub struct Options {
     pub allow_write_from: Vec<IpNet>,
     /// Request rate limits across all clients.
     pub request_limits: RequestLimits,
+    /// How long a request that does not block waits for a leader (Consul's `performance.rpc_hold_timeout`). `None` selects
+    /// [`lictor_node::RPC_HOLD_TIMEOUT`].
+    pub hold_timeout: Option<Duration>,
     /// Origins that may read responses (CORS).
     pub cors: Cors,
     /// Host names that loopback clients may use in the `Host` header.

@@ -10,7 +10,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_auth::now_ns;
 use lictor_http_transport::{Caller, UnreadBody};
-use lictor_node::{Consistency, RPC_HOLD_TIMEOUT, ReadError, ReadMeta};
+use lictor_node::{Consistency, ReadError, ReadMeta, hold_timeout};
 use lictor_proxy::X_WAITED_MS;
 use lictor_state::State;
 use smallvec::SmallVec;
@@ -398,7 +398,7 @@ impl RequestContext {
     /// Returns how long this request may still wait for the leader. `wait` is its [`ReadOptions::wait`], or zero
     /// if it does not block.
     pub(crate) fn time_until_deadline(&self, wait: Duration) -> Duration {
-        let hold = RPC_HOLD_TIMEOUT.saturating_sub(self.waited());
+        let hold = hold_timeout().saturating_sub(self.waited());
         let left = (wait + wait / 16)
             .max(hold)
             .saturating_sub(self.arrived.elapsed());

@@ -22,6 +22,7 @@ use super::Server;
 use super::admission;
 use super::audit;
 use super::forwarding::Upstream;
+use super::request_defaults::Hold;
 use super::request_log;
 use super::request_timing::{self, Trace};
 use crate::request::api_state::ApiState;
@@ -255,7 +256,8 @@ fn dispatch(
     {
         let may_block = is_potentially_blocking(&parts.uri);
         let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
-        let forwarded = upstream.forward(api, route, verb, parts, body);
+        let hold = Hold::of(api, route, &parts, caller);
+        let forwarded = hold.apply(upstream.forward(api, route, verb, parts, body));
         return ResponseFuture::Forwarded(forwarded, None, trace);
     }
     let param = &decoded[param_at..];
@@ -270,7 +272,10 @@ fn dispatch(
     }
     let ctx = context(api, route, verb, param, &parts, body).sent_by(caller, &parts.headers);
     // The handler must not retain `parts`, because they keep hyper's read buffer allocated.
-    start_handler(ctx, is_stream.then_some(&parts.headers), timing)
+    if is_stream {
+        return start_event_stream(ctx, &parts.headers, timing);
+    }
+    start_handler(ctx, Hold::of(api, route, &parts, caller), timing)
 }
 
 /// Redirects a path that has empty or dot segments to its clean form. A recursive delete is rejected instead: cleaning
@@ -288,18 +293,14 @@ fn unclean_path_reply(parts: &Parts) -> Option<Reply> {
     Some(redirect(&parts.method, &path::cleaned(path)?, query))
 }
 
-/// Starts the route's handler. If `stream` holds the headers of an event stream request, serves the route as
-/// an event stream.
-fn start_handler(ctx: RequestContext, stream: Option<&HeaderMap>, timing: &RequestTiming) -> ResponseFuture {
-    if let Some(headers) = stream {
-        return start_event_stream(ctx, headers, timing);
-    }
+/// Starts the route's handler.
+fn start_handler(ctx: RequestContext, hold: Hold, timing: &RequestTiming) -> ResponseFuture {
     let api = Arc::clone(&ctx.api);
     let format = ctx.body_format();
     let configured = Arc::clone(&api.options().response_headers);
     let trace = Trace::local(&api, timing.labels, timing.started, ctx.shared_target());
     let is_expensive = ctx.verb == Verb::Get && kv_extensions::is_expensive_read(ctx.query());
-    let mut future = run(ctx);
+    let mut future = hold.apply(run(ctx));
     if is_expensive {
         future = Box::pin(offload(Arc::clone(&api), future));
     }
@@ -408,7 +409,8 @@ fn dispatch_demo(
     let format = ctx.body_format();
     let configured = Arc::clone(&api.options().response_headers);
     let trace = Trace::local(api, timing.labels, timing.started, ctx.shared_target());
-    ResponseFuture::Handler(run(ctx), format, AclPolicyHeader::Omit, configured, None, trace)
+    let future = Hold::of(api, route, parts, caller).apply(run(ctx));
+    ResponseFuture::Handler(future, format, AclPolicyHeader::Omit, configured, None, trace)
 }
 
 fn api_response(api: &ApiState, reply: Reply, reuse: HeaderMap) -> ResponseFuture {

@@ -111,6 +111,15 @@ impl Node {
             .get_or_init(|| timeout);
     }
 
+    /// Sets the time after a client agent's failure at which this server, as leader, deregisters it. Zero selects the
+    /// default. Call it once, before the server starts.
+    pub fn set_reconnect_timeout(&self, timeout: Duration) {
+        self.subsystems()
+            .members
+            .reconnect_timeout
+            .get_or_init(|| timeout);
+    }
+
     /// Adds `server` as a learner without contacting it. Must be called on the leader.
     ///
     /// # Errors

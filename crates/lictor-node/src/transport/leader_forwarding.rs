@@ -11,7 +11,7 @@ use lictor_telemetry::request_trace;
 use tokio::sync::watch;
 
 use crate::clock::now;
-use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT};
+use crate::published_state::{LEADER_RETRY_DELAY, RPC_HOLD_TIMEOUT, hold_timeout};
 use crate::transport::{Transport, leader_reply};
 
 /// How long to wait for the old leader's response after a leader change, if the old leader is unreachable.
@@ -131,15 +131,17 @@ impl Transport {
         // A removed server fails immediately: its request could be committed, but it would never see the
         // entry applied.
         let removed = self.replica.was_removed();
-        let wait = if removed { Duration::ZERO } else { RPC_HOLD_TIMEOUT };
+        let (started, wait) = (now(), if removed { Duration::ZERO } else { hold_timeout() });
+        // A short hold timeout must not turn a slow commit into an unknown outcome.
+        let deadline = started + if removed { wait } else { wait.max(RPC_HOLD_TIMEOUT) };
         let mut search = LeaderSearch {
             roles: self.replica.raft_status.subscribe_role(),
-            deadline: now() + wait,
+            deadline: started + wait,
             tried: removed,
         };
         loop {
             let leader = search.next().await?;
-            match attempt(leader, search.deadline).await {
+            match attempt(leader, deadline).await {
                 Err(ProposeError::NoLeader) => {}
                 done => return done,
             }

@@ -48,6 +48,7 @@ impl PendingServer {
         })?;
         node.configure_autopilot(autopilot(config));
         node.set_failure_timeout(config.failure_timeout);
+        node.set_reconnect_timeout(config.reconnect_timeout);
         node.set_session_ttl_min(config.limits.session_ttl_min);
         node.set_tombstone_ttl(config.limits.tombstone_ttl);
         node.set_state_quota(super::memory_limit::state_quota(config));

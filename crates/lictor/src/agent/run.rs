@@ -418,6 +418,7 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
         blocked_prefixes: config.block_endpoints.clone(),
         allow_write_from: config.allow_write_http_from.clone(),
         request_limits: request_limits(config.limits.request_limits),
+        hold_timeout: Some(config.rpc_hold_timeout),
         cors: Cors::new(config.cors.iter().cloned()),
         allowed_hosts: listeners::hosts(config),
         record_authors: config.record_modified_by,

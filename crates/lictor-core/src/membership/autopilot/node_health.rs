@@ -20,7 +20,7 @@ const FORMER_SERVER_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 /// Time after a restore during which the restored client agents do not count as silent. They may belong to a cluster
 /// that was lost, which they give up only after ten seconds.
 const RESTORE_GRACE: Duration = Duration::from_secs(10);
-/// Time after its failure at which a client agent's node is deregistered, unless it sets `advertise_reconnect_timeout`.
+/// Time after its failure at which a client agent's node is deregistered, unless the agent or the leader sets another.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(72 * 60 * 60);
 /// Maximum number of health updates that one autopilot run proposes. Later runs propose the rest.
 const HEALTH_UPDATES_MAX: usize = 1024;
@@ -78,7 +78,8 @@ impl NodeHealth {
                     input.failure_timeout.max(AGENT_FAILURE_TIMEOUT_MIN),
                 ),
             };
-            if matches!(kind, NodeKind::Agent(_)) && silence.saturating_sub(timeout) > reconnect_timeout(node)
+            if matches!(kind, NodeKind::Agent(_))
+                && silence.saturating_sub(timeout) > reconnect_timeout(node, input.reconnect_timeout)
             {
                 return Some(deregister_command(&node.node));
             }
@@ -100,15 +101,15 @@ impl NodeHealth {
     }
 }
 
-fn reconnect_timeout(agent: &NodeRow) -> Duration {
-    match agent
+fn reconnect_timeout(agent: &NodeRow, of_leader: Duration) -> Duration {
+    let advertised = agent
         .client
         .as_ref()
-        .map_or(0, |client| client.reconnect_timeout_ms)
-    {
-        0 => RECONNECT_TIMEOUT,
-        ms => Duration::from_millis(ms),
-    }
+        .map_or(0, |client| client.reconnect_timeout_ms);
+    let mut timeouts = [Duration::from_millis(advertised), of_leader].into_iter();
+    timeouts
+        .find(|timeout| !timeout.is_zero())
+        .unwrap_or(RECONNECT_TIMEOUT)
 }
 
 fn set_health(node: &NodeRow, check: &CheckRow, status: &str, output: &str) -> Command {

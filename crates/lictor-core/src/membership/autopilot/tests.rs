@@ -102,6 +102,7 @@ fn leader(voters: u64, learners: u64, silences: &[(u64, u64)]) -> Leader {
         membership: Arc::new(membership),
         autopilot: Arc::default(),
         failure_timeout: FAILURE_TIMEOUT_MIN,
+        reconnect_timeout: Duration::ZERO,
         survey: Survey {
             commit: COMMIT,
             replies: replies.collect(),
