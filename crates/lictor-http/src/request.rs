@@ -19,5 +19,6 @@ pub(crate) mod path;
 pub(crate) mod position;
 pub(crate) mod query_string;
 pub(crate) mod rate_limit;
+pub(crate) mod read_options;
 pub(crate) mod response_cache;
 pub(crate) mod route;

@@ -18,7 +18,8 @@ use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use crate::request::acl::{Access, Permit, Resource};
-use crate::request::context::{ReadOptions, RequestContext};
+use crate::request::context::RequestContext;
+use crate::request::read_options::ReadOptions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, FnView};

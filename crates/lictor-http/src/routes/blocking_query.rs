@@ -24,8 +24,9 @@ use tokio::time::Sleep;
 
 use crate::request::acl::ReadScope;
 use crate::request::api_state::ApiState;
-use crate::request::context::{ReadOptions, RequestContext};
+use crate::request::context::RequestContext;
 use crate::request::position::{Cursor, Position, X_NEXT, X_POSITION};
+use crate::request::read_options::ReadOptions;
 use crate::request::response_cache::Version;
 use crate::response::error::ApiError;
 use crate::response::quota::Charge;

@@ -13,7 +13,8 @@ use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 
 use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource};
-use crate::request::context::{ReadOptions, RequestContext};
+use crate::request::context::RequestContext;
+use crate::request::read_options::ReadOptions;
 use crate::response::error::ApiError;
 use crate::response::json_list_encoder::{self, ListWriter};
 use crate::response::reply::Reply;

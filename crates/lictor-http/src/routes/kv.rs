@@ -18,6 +18,7 @@ use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, RequestContext, Verb};
 use crate::request::kv_extensions::{self, HistoryRead, KvExtensions};
 use crate::request::query_string::Query;
+use crate::request::read_options;
 use crate::request::route::HandlerFuture;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
@@ -43,7 +44,7 @@ const SHARED_VALUE_MIN_BYTES: usize = 1024;
 /// example for a change, the leader or the disk. This is the server's hottest path.
 pub(crate) fn read_now(api: &ApiState, key: &[u8], query: Query<'_>, headers: &HeaderMap) -> Option<Reply> {
     let parsed_headers = ParsedHeaders::parse(headers);
-    let planned = context::read_options(query, parsed_headers, &api.limits).and_then(|options| {
+    let planned = read_options::parse(query, parsed_headers, &api.limits).and_then(|options| {
         // Use a placeholder authorizer for now. The token is resolved further down, once it is certain that
         // the read can be served without waiting.
         let view = plan(key, query, RequestAuthorizer::default())?;

@@ -8,7 +8,8 @@ use lictor_state::{State, WatchScope};
 use serde::Serialize;
 
 use crate::request::acl::{Access, Resource};
-use crate::request::context::{ReadOptions, RequestContext};
+use crate::request::context::RequestContext;
+use crate::request::read_options::ReadOptions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, View};

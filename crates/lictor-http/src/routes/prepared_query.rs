@@ -19,7 +19,8 @@ use serde_json::json;
 use uuid::Uuid;
 
 use crate::request::acl::{Permit, Resource};
-use crate::request::context::{ReadOptions, RequestContext, Verb};
+use crate::request::context::{RequestContext, Verb};
+use crate::request::read_options::ReadOptions;
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
 use crate::routes::blocking_query::{self, FnView};

@@ -3,7 +3,7 @@
 use lictor_node::ReadMeta;
 use serde::Serialize;
 
-use crate::request::context::ReadOptions;
+use crate::request::read_options::ReadOptions;
 
 /// The metadata of a read, with fields in Consul's order.
 #[derive(Debug, Serialize)]

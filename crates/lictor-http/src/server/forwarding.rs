@@ -21,6 +21,7 @@ use crate::request::body;
 use crate::request::context::{self, ParsedHeaders, Verb};
 use crate::request::query_string::Query;
 use crate::request::rate_limit::X_ABOVE_RPC_RATE;
+use crate::request::read_options;
 use crate::request::route::{LIST_PARAMS, Route, RunsOn};
 use crate::response::body::Body;
 use crate::response::error::ApiError;
@@ -98,7 +99,7 @@ impl Upstream {
                 client_response(&api, route, response.map(passed_through))
             });
         }
-        let is_stale = matches!(context::consistency(query), Ok(Consistency::Stale));
+        let is_stale = matches!(read_options::consistency(query), Ok(Consistency::Stale));
         let request = ForwardedRead::new(&parts, requested_wait(query), is_stale);
         if !reads_one_row(route, query) && !event_stream::is_requested(&parts.headers) {
             let target = query.canonical_target(parts.uri.path().as_bytes());
