@@ -102,6 +102,8 @@ pub(crate) fn resolve(
         advertise_reconnect_timeout: reconnect_timeout(&merged, server)?,
         reconnect_timeout: merged.duration("reconnect_timeout")?,
         rpc_hold_timeout: crate::clamped_limits::rpc_hold_timeout(&merged, &mut warnings)?,
+        discovery_max_stale: merged.duration("discovery_max_stale")?,
+        http_use_cache: merged.is_enabled("http_config.use_cache"),
         retry_join: retry_join(&merged, &mut warnings)?,
         encrypt: encrypt(&merged)?,
         persist_keyring: !merged.is_enabled("disable_keyring_file"),

@@ -118,6 +118,10 @@ pub struct RuntimeConfig {
     pub reconnect_timeout: Duration,
     /// Time for which a request that does not block waits for a leader.
     pub rpc_hold_timeout: Duration,
+    /// The `?max_stale` of catalog and health reads that choose no consistency mode, or zero.
+    pub discovery_max_stale: Duration,
+    /// Whether `?cached` has an effect.
+    pub http_use_cache: bool,
     /// The addresses to join and the retry policy.
     pub retry_join: RetryJoin,
     /// The cluster encryption key in base64.

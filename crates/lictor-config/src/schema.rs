@@ -230,6 +230,10 @@ pub(crate) const ROOT: &[Key] = &[
     key("disable_keyring_file", Bool, "do not persist the keyring, so that a restart reverts to the `encrypt` key")
         .flag("disable-keyring-file", "").default("false"),
     key("discard_check_output", Bool, "discard the output of health checks instead of storing it").default("false"),
+    key("discovery_max_stale", Duration,
+        "the [`?max_stale`](../concepts/consistency.md#service-discovery-during-an-outage) of catalog and health reads that choose \
+         no consistency mode; `0s` makes them default reads")
+        .default("0s").reloadable(),
     key("dns_config", Object(DNS_CONFIG), ""),
     key("domain", Text,
         "domain of the cluster's DNS names; server certificates must have the name `server.DATACENTER.DOMAIN`")
@@ -351,7 +355,6 @@ pub(crate) const ROOT: &[Key] = &[
     ignored("default_intention_policy"),
     ignored("disable_coordinates"),
     ignored("disable_remote_exec"),
-    ignored("discovery_max_stale"),
     ignored("enable_acl_replication"),
     ignored("enable_central_service_config"),
     ignored("enable_debug"),
@@ -555,7 +558,7 @@ const HTTP_CONFIG: &[Key] = &[
     key("response_headers", MapOf(&Text),
         "headers to add to every HTTP response; headers set by the API take precedence, except for `Vary`")
         .default_description("none").reloadable(),
-    ignored("use_cache"),
+    key("use_cache", Bool, "honour [`?cached`](../concepts/consistency.md#service-discovery-during-an-outage)").default("true").reloadable(),
 ];
 
 #[rustfmt::skip]

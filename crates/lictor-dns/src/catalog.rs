@@ -8,7 +8,7 @@ use std::time::Duration;
 use lictor_acl::{Access, Resource};
 use lictor_agent::{TokenKind, Tokens};
 use lictor_auth::{AclSettings, TokenError, TokenResolver};
-use lictor_node::{Consistency, Node, ReadError, ReadMeta};
+use lictor_node::{Consistency, Node, ReadError};
 use lictor_proto::v1::dns_lookup::Subject;
 use lictor_proto::v1::{DnsInstance, DnsLookup, DnsLookupReply, NodeRow, ServiceRow};
 use lictor_proto::{LogIndex, go_compat};
@@ -176,14 +176,7 @@ impl Catalog {
 
     /// Executes a lookup in the local state. `agent` is the node that received the query.
     async fn read(self: &Arc<Self>, lookup: &DnsLookup, agent: &str) -> Result<Found, LookupError> {
-        let staleness_ms = match self.node.leader_contact() {
-            // A server that has had no leader since it started cannot tell how old its state is.
-            ReadMeta {
-                known_leader: false,
-                last_contact_ms: 0,
-            } => u64::MAX,
-            contact => contact.last_contact_ms,
-        };
+        let staleness_ms = self.node.leader_contact().staleness_ms();
         let consistency = match lookup.max_stale_ms {
             Some(max_stale_ms) if staleness_ms <= max_stale_ms => Consistency::Stale,
             _ => Consistency::Default,

@@ -5,6 +5,7 @@ pub(crate) mod api_options;
 pub(crate) mod api_state;
 pub(crate) mod audit;
 pub(crate) mod body;
+pub(crate) mod cache_control;
 pub(crate) mod context;
 pub(crate) mod cors;
 pub(crate) mod effects;

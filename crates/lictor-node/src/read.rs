@@ -37,6 +37,17 @@ pub struct ReadMeta {
     pub last_contact_ms: u64,
 }
 
+impl ReadMeta {
+    /// Returns how old the state may be, in milliseconds. That is `u64::MAX` on a server that has had no leader since it
+    /// started.
+    pub fn staleness_ms(self) -> u64 {
+        if !self.known_leader && self.last_contact_ms == 0 {
+            return u64::MAX;
+        }
+        self.last_contact_ms
+    }
+}
+
 /// The reason why a read cannot be served.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]

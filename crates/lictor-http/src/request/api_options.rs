@@ -40,6 +40,10 @@ pub struct Options {
     /// How long a request that does not block waits for a leader (Consul's `performance.rpc_hold_timeout`). `None` selects
     /// [`lictor_node::RPC_HOLD_TIMEOUT`].
     pub hold_timeout: Option<Duration>,
+    /// The `?max_stale` of catalog and health reads that choose no consistency mode (Consul's `discovery_max_stale`), or zero.
+    pub discovery_max_stale: Duration,
+    /// Whether `?cached` is ignored (the opposite of Consul's `http_config.use_cache`).
+    pub ignores_cached: bool,
     /// Origins that may read responses (CORS).
     pub cors: Cors,
     /// Host names that loopback clients may use in the `Host` header.

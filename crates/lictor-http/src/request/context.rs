@@ -20,6 +20,7 @@ use uuid::Uuid;
 use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource};
 use crate::request::api_state::ApiState;
 use crate::request::body;
+use crate::request::cache_control::CacheControl;
 use crate::request::enterprise_params::EnterpriseHeaders;
 use crate::request::form_body;
 use crate::request::position::Cursor;
@@ -102,7 +103,7 @@ impl ParsedHeaders {
             enterprise: EnterpriseHeaders::parse(headers),
             bad_cache_control: headers
                 .get(header::CACHE_CONTROL)
-                .is_some_and(|v| !is_valid_cache_control(v.as_bytes())),
+                .is_some_and(|v| CacheControl::parse(v.as_bytes()).is_none()),
             content_type: headers.contains_key(header::CONTENT_TYPE),
             waited_ms: headers
                 .get(X_WAITED_MS)
@@ -469,6 +470,10 @@ impl RequestContext {
     /// Returns 400 with Consul's message for an invalid parameter.
     pub(crate) fn read_options(&self) -> Result<ReadOptions, ApiError> {
         let options = parse_read_options(self.query(), self.parsed_headers, &self.api.limits)?;
+        let mut options = options.for_route(self.route, self.param(), self.query());
+        if options.max_stale_ms != 0 && options.is_too_stale(self.api.node.leader_contact()) {
+            options.consistency = Consistency::Default;
+        }
         self.reject_enterprise_params()?;
         Ok(self.apply_stream_options(options))
     }
@@ -663,27 +668,6 @@ fn accepts_gzip(value: &[u8]) -> bool {
     })
 }
 
-/// Validates `Cache-Control` as Consul does: `max-age` and `stale-if-error` must be seconds, and other
-/// directives are ignored.
-fn is_valid_cache_control(value: &[u8]) -> bool {
-    let Ok(value) = std::str::from_utf8(value) else {
-        return false;
-    };
-    value
-        .split(',')
-        .all(|directive| match directive.trim().split_once('=') {
-            Some((name, seconds))
-                if matches!(
-                    name.trim().to_ascii_lowercase().as_str(),
-                    "max-age" | "stale-if-error"
-                ) =>
-            {
-                seconds.trim().parse::<u32>().is_ok()
-            }
-            _ => true,
-        })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -695,21 +679,6 @@ mod tests {
         }
         for value in ["", "gzip;q=0", "deflate", "*", "x-gzip2", "gzip;q=x"] {
             assert!(!accepts_gzip(value.as_bytes()), "{value}");
-        }
-    }
-
-    #[test]
-    fn cache_control_durations_must_be_numbers() {
-        for value in [
-            "max-age=30",
-            "must-revalidate",
-            "no-cache",
-            "max-age=0, must-revalidate",
-        ] {
-            assert!(is_valid_cache_control(value.as_bytes()), "{value}");
-        }
-        for value in ["max-age=junk", "stale-if-error=x"] {
-            assert!(!is_valid_cache_control(value.as_bytes()), "{value}");
         }
     }
 

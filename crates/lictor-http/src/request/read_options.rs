@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lictor_node::Consistency;
+use lictor_node::{Consistency, ReadMeta};
 use lictor_proto::go_compat;
 
 use crate::request::context::ParsedHeaders;
@@ -11,6 +11,7 @@ use crate::request::kv_extensions::invalid_param;
 use crate::request::limits::Limits;
 use crate::request::position::{Cursor, Position};
 use crate::request::query_string::Query;
+use crate::request::route::{MaxStale, Route};
 use crate::response::error::ApiError;
 
 /// Consistency mode and blocking query parameters. As in Consul, write endpoints also parse them.
@@ -20,16 +21,41 @@ pub(crate) struct ReadOptions {
     /// The `?position` parameter, or else `?index`.
     pub(crate) cursor: Cursor,
     pub(crate) wait: Duration,
+    /// The bound of a stale read, or 0 for none.
+    pub(crate) max_stale_ms: u32,
+    /// Whether only `?cached` makes the read stale.
+    is_cached: bool,
 }
 
 impl ReadOptions {
     /// Returns the value of the `X-Consul-Effective-Consistency` header.
     pub(crate) fn effective_consistency(self) -> &'static str {
         match self.consistency {
-            Consistency::Stale => "stale",
-            Consistency::Default => "leader",
+            Consistency::Stale if !self.is_cached => "stale",
+            // Consul reports the requested mode, although it fills its cache with stale reads.
+            Consistency::Stale | Consistency::Default => "leader",
             Consistency::Consistent => "consistent",
         }
+    }
+
+    /// Returns whether this is a stale read that does not accept the state of a server with this `contact`.
+    pub(crate) fn is_too_stale(self, contact: ReadMeta) -> bool {
+        self.consistency == Consistency::Stale
+            && self.max_stale_ms != 0
+            && contact.staleness_ms() > self.max_stale_ms.into()
+    }
+
+    /// Applies `?cached` and `?max_stale` as far as the route supports them. `path` may omit the route's prefix.
+    pub(crate) fn for_route(mut self, route: &Route, path: &[u8], query: Query<'_>) -> Self {
+        if self.consistency == Consistency::Default && route.is_cached(path, query) {
+            (self.consistency, self.is_cached) = (Consistency::Stale, true);
+        }
+        if route.max_stale != MaxStale::Unbounded
+            && let Ok(Some(bound)) = max_stale(query)
+        {
+            self.max_stale_ms = u32::try_from(bound.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX);
+        }
+        self
     }
 }
 
@@ -66,6 +92,8 @@ pub(super) fn parse_blocking_options(
         consistency,
         cursor: Cursor::default(),
         wait: limits.wait_default,
+        max_stale_ms: 0,
+        is_cached: false,
     };
     if let Some(wait) = query.non_empty("wait") {
         let nanos =
@@ -92,18 +120,22 @@ pub(super) fn parse_blocking_options(
     Ok(options)
 }
 
+/// Parses `?max_stale`. A zero or negative duration counts as absent.
+pub(crate) fn max_stale(query: Query<'_>) -> Result<Option<Duration>, ApiError> {
+    let Some(text) = query.non_empty("max_stale") else {
+        return Ok(None);
+    };
+    let nanos = go_compat::parse_duration(&text).map_err(|_| {
+        let quoted = go_compat::quote(text.as_bytes());
+        ApiError::bad_request(format!("Invalid max_stale value {quoted}"))
+    })?;
+    Ok((nanos > 0).then(|| Duration::from_nanos(nanos.unsigned_abs())))
+}
+
 /// Parses the consistency mode of a request.
 pub(crate) fn consistency(query: Query<'_>) -> Result<Consistency, ApiError> {
-    let mut stale = query.has("stale");
+    let stale = max_stale(query)?.is_some() || query.has("stale");
     let consistent = query.has("consistent");
-    if let Some(max_stale) = query.non_empty("max_stale") {
-        let nanos = go_compat::parse_duration(&max_stale).map_err(|_| {
-            let quoted = go_compat::quote(max_stale.as_bytes());
-            ApiError::bad_request(format!("Invalid max_stale value {quoted}"))
-        })?;
-        // A zero or negative `max_stale` does not enable stale reads.
-        stale |= nanos > 0;
-    }
     if stale && consistent {
         return Err(ApiError::bad_request(
             "Cannot specify ?stale with ?consistent, conflicting semantics.",

@@ -35,6 +35,9 @@ pub(crate) struct Route {
     pub(crate) may_wait: bool,
     /// Whether a read returns a single row, unless it has one of [`LIST_PARAMS`].
     pub(crate) reads_one_row: bool,
+    pub(crate) max_stale: MaxStale,
+    /// If reads support `?cached`, the text with which their path must end. It is usually empty.
+    pub(crate) cached_suffix: Option<&'static str>,
     pub(crate) enterprise: EnterpriseCheck,
     pub(crate) body: BodyKind,
     /// The name of Consul's metric for the latency of this route's writes, or empty.
@@ -125,6 +128,17 @@ pub(crate) enum Rate {
     ExceptLocks(fn(Verb, Query<'_>) -> bool),
 }
 
+/// The effect of `?max_stale` on a route's reads, as in Consul.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MaxStale {
+    /// The parameter allows a stale read of any age.
+    Unbounded,
+    /// Older data causes a default read.
+    Bounded,
+    /// Like `Bounded`, and `discovery_max_stale` is the default of the parameter.
+    Discovery,
+}
+
 /// The way in which Consul reads a route's body, which determines its error for a truncated one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyKind {
@@ -160,6 +174,12 @@ impl Route {
             allow.push_str(verb.name());
         }
         allow
+    }
+
+    /// Returns whether a read asks for `?cached`, and the route supports that. `path` may omit the route's prefix.
+    pub(crate) fn is_cached(&self, path: &[u8], query: Query<'_>) -> bool {
+        self.cached_suffix
+            .is_some_and(|suffix| query.has("cached") && path.ends_with(suffix.as_bytes()))
     }
 
     /// Returns whether a request with this method may change the state.

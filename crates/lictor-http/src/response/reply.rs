@@ -424,10 +424,10 @@ impl Reply {
         self
     }
 
-    /// Adds `X-Consul-Effective-Consistency` to the query metadata headers.
+    /// Adds `X-Consul-Effective-Consistency` to the query metadata headers, unless they have it.
     pub(crate) fn with_effective_consistency(mut self, consistency: &'static str) -> Self {
         if let Some(meta) = &mut self.meta {
-            meta.effective_consistency = Some(consistency);
+            meta.effective_consistency.get_or_insert(consistency);
         }
         self
     }

@@ -194,8 +194,27 @@ pub(crate) async fn read(
     } else {
         block(ctx, &options, topics, view).await?
     };
-    // Box this future to keep a sleeping query small.
+    // Box these futures to keep a sleeping query small.
+    if options.is_too_stale(due.meta) {
+        return Box::pin(respond_after_barrier(ctx, view, due)).await;
+    }
     Box::pin(respond(ctx, view, due)).await
+}
+
+/// Responds with a default read, because the server has lost contact with the leader while a query with `?max_stale` waited.
+async fn respond_after_barrier(
+    ctx: &RequestContext,
+    view: &impl View,
+    mut due: Due,
+) -> Result<Reply, ApiError> {
+    due.meta = ctx.read_barrier(Consistency::Default).await?;
+    ctx.authz().refresh()?;
+    let state = Arc::clone(&ctx.api.node.view());
+    due.is_changed |= view.index(&state) != view.index(&due.state);
+    due.state = state;
+    Ok(respond(ctx, view, due)
+        .await?
+        .with_effective_consistency("leader"))
 }
 
 /// Renders the response of a read that need not wait any longer.

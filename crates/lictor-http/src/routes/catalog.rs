@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hyper::header::{self, HeaderName, HeaderValue};
+use hyper::header::{self, HeaderValue};
 use lictor_filter::{Field, Filter, Row, Validate, catalog};
 use lictor_node::{Consistency, Topic};
 use lictor_proto::Command;
@@ -13,6 +13,7 @@ use lictor_state::{Outcome, State, WatchScope};
 use serde::Serialize;
 
 use crate::request::acl::{Access, Permit, ReadScope, RequestAuthorizer, Resource};
+use crate::request::cache_control::{X_CACHE, X_CACHE_UNTIL_NS};
 use crate::request::context::RequestContext;
 use crate::request::read_options::ReadOptions;
 use crate::response::error::ApiError;
@@ -31,22 +32,31 @@ const BODY_MAX_BYTES: usize = 512 * 1024;
 
 /// Handles `GET /v1/catalog/datacenters`: returns only the local datacenter.
 pub(crate) async fn datacenters(ctx: RequestContext) -> Result<Reply, ApiError> {
-    Ok(with_cache_headers(
-        &ctx,
-        Reply::json(&[&ctx.api.node.identity().datacenter]),
-    ))
+    let reply = Reply::json(&[&ctx.api.node.identity().datacenter]);
+    Ok(with_cache_headers(&ctx, ctx.authz(), reply))
 }
 
-/// Adds the headers of Consul's agent cache if the request has `?cached`. Lictor serves every read from
-/// current in-memory state, so it always reports a hit with age 0.
-fn with_cache_headers(ctx: &RequestContext, reply: Reply) -> Reply {
-    if !ctx.query().has("cached") {
+/// Adds the headers of Consul's agent cache if the request has `?cached`. A server's state serves as its cache, so it always
+/// reports a hit. `reader` has filtered the result; it is not the request's authorizer if a prepared query has a token.
+pub(super) fn with_cache_headers(
+    ctx: &RequestContext,
+    reader: &RequestAuthorizer,
+    mut reply: Reply,
+) -> Reply {
+    if !ctx.route.is_cached(ctx.param(), ctx.query()) {
         return reply;
     }
-    let hit = HeaderName::from_static("x-cache");
+    if ctx.caller.is_agent() {
+        let tokens = [ctx.authz(), reader]
+            .into_iter()
+            .filter_map(RequestAuthorizer::token);
+        let expires_ns = tokens.map(|token| token.expires_ns).filter(|ns| *ns != 0).min();
+        reply = reply.with_header(X_CACHE_UNTIL_NS, expires_ns.unwrap_or(u64::MAX).into());
+    }
+    let age_secs = reply.meta().map_or(0, |meta| meta.last_contact_ms / 1000);
     reply
-        .with_header(hit, HeaderValue::from_static("HIT"))
-        .with_header(header::AGE, HeaderValue::from_static("0"))
+        .with_header(X_CACHE, HeaderValue::from_static("HIT"))
+        .with_header(header::AGE, age_secs.into())
 }
 
 /// Handles `GET /v1/catalog/nodes`.
@@ -124,7 +134,7 @@ pub(crate) async fn services(ctx: RequestContext) -> Result<Reply, ApiError> {
         },
     };
     params
-        .read_cached(&ctx, Topic::Row(WatchScope::Services, b""), view)
+        .read(&ctx, Topic::Row(WatchScope::Services, b""), view)
         .await
 }
 
@@ -160,7 +170,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
         },
     };
     params
-        .read_cached(
+        .read(
             &ctx,
             Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
             view,
@@ -266,7 +276,7 @@ pub(super) async fn empty_mesh_list(ctx: &RequestContext, params: &ListParams) -
         render: |_: &Arc<State>| Reply::json_bytes(&b"[]"[..]),
     };
     params
-        .read_cached(ctx, Topic::Row(WatchScope::Services, b""), view)
+        .read(ctx, Topic::Row(WatchScope::Services, b""), view)
         .await
 }
 
@@ -546,21 +556,8 @@ impl ListParams {
             Sharing::new(ReadScope::Catalog, index(state).max(other))
         });
         let reply = blocking_query::read(ctx, self.options, topics, &view).await?;
-        Ok(reply.with_effective_consistency(self.options.effective_consistency()))
-    }
-
-    /// Like [`Self::read`], for endpoints that support `?cached`. See [`with_cache_headers`].
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`blocking::read`].
-    pub(super) async fn read_cached(
-        &self,
-        ctx: &RequestContext,
-        topic: Topic<'_>,
-        view: FnView<impl Fn(&State) -> u64, impl Fn(&Arc<State>) -> Reply>,
-    ) -> Result<Reply, ApiError> {
-        Ok(with_cache_headers(ctx, self.read(ctx, topic, view).await?))
+        let reply = reply.with_effective_consistency(self.options.effective_consistency());
+        Ok(with_cache_headers(ctx, ctx.authz(), reply))
     }
 }
 

@@ -146,7 +146,7 @@ pub(crate) async fn service(ctx: RequestContext) -> Result<Reply, ApiError> {
         },
     };
     params
-        .read_cached(
+        .read(
             &ctx,
             Topic::Row(WatchScope::Service, name.to_lowercase().as_bytes()),
             view,

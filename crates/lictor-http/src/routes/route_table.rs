@@ -13,7 +13,7 @@ use crate::request::context::RequestContext;
 use crate::request::context::Verb::{self, Delete, Get, Post, Put};
 use crate::request::enterprise_params::EnterpriseCheck::{self, Partitions, Skip};
 use crate::request::route::{
-    Audited, BodyKind, HandlerFuture, Keys, Leader, Policy, Rate, Redaction, Route, RunsOn,
+    Audited, BodyKind, HandlerFuture, Keys, Leader, MaxStale, Policy, Rate, Redaction, Route, RunsOn,
 };
 use crate::response::error::ApiError;
 use crate::response::reply::Reply;
@@ -131,20 +131,20 @@ const LISTED: &[Route] = &[
     // Catalog and health.
     route("/v1/catalog/register", &[Put], CLUSTER, to!(catalog::register)).summary("consul.catalog.register"),
     route("/v1/catalog/deregister", &[Put], CLUSTER, to!(catalog::deregister)).summary("consul.catalog.deregister"),
-    route("/v1/catalog/connect/", &[Get], CLUSTER, to!(catalog::connect_service)).filtered(),
-    route("/v1/catalog/datacenters", &[Get], ONE_SERVER, to!(catalog::datacenters)),
-    route("/v1/catalog/nodes", &[Get], CLUSTER, to!(catalog::nodes)).filtered().enterprise(Partitions),
-    route("/v1/catalog/services", &[Get], CLUSTER, to!(catalog::services)).filtered(),
-    route("/v1/catalog/service/", &[Get], CLUSTER, to!(catalog::service)).filtered(),
-    route("/v1/catalog/node/", &[Get], CLUSTER, to!(catalog::node)).filtered(),
-    route("/v1/catalog/node-services/", &[Get], CLUSTER, to!(catalog::node_services)).filtered(),
+    route("/v1/catalog/connect/", &[Get], CLUSTER, to!(catalog::connect_service)).discovery().cached(""),
+    route("/v1/catalog/datacenters", &[Get], ONE_SERVER, to!(catalog::datacenters)).cached(""),
+    route("/v1/catalog/nodes", &[Get], CLUSTER, to!(catalog::nodes)).discovery().enterprise(Partitions),
+    route("/v1/catalog/services", &[Get], CLUSTER, to!(catalog::services)).discovery().cached(""),
+    route("/v1/catalog/service/", &[Get], CLUSTER, to!(catalog::service)).discovery().cached(""),
+    route("/v1/catalog/node/", &[Get], CLUSTER, to!(catalog::node)).discovery(),
+    route("/v1/catalog/node-services/", &[Get], CLUSTER, to!(catalog::node_services)).discovery(),
     unsupported("/v1/catalog/gateway-services/", &[Get]),
-    route("/v1/health/node/", &[Get], CLUSTER, to!(health::node)).filtered(),
-    route("/v1/health/checks/", &[Get], CLUSTER, to!(health::service_checks)).filtered(),
-    route("/v1/health/state/", &[Get], CLUSTER, to!(health::state)).filtered(),
-    route("/v1/health/service/", &[Get], CLUSTER, to!(health::service)).filtered(),
-    route("/v1/health/connect/", &[Get], CLUSTER, to!(health::connect_service)).filtered(),
-    route("/v1/health/ingress/", &[Get], CLUSTER, to!(health::connect_service)).filtered(),
+    route("/v1/health/node/", &[Get], CLUSTER, to!(health::node)).discovery(),
+    route("/v1/health/checks/", &[Get], CLUSTER, to!(health::service_checks)).discovery(),
+    route("/v1/health/state/", &[Get], CLUSTER, to!(health::state)).discovery(),
+    route("/v1/health/service/", &[Get], CLUSTER, to!(health::service)).discovery().cached(""),
+    route("/v1/health/connect/", &[Get], CLUSTER, to!(health::connect_service)).discovery().cached(""),
+    route("/v1/health/ingress/", &[Get], CLUSTER, to!(health::connect_service)).discovery().cached(""),
     // Events and coordinates.
     route("/v1/event/fire/", &[Put], CLUSTER, to!(event::fire)).enterprise(Skip).body(BodyKind::Raw),
     route("/v1/event/list", &[Get], LOCAL, to!(event::list)).filtered().enterprise(Skip),
@@ -198,9 +198,9 @@ const LISTED: &[Route] = &[
     route("/v1/operator/adopt", &[Put], ANY_KEY, to!(session::adopt)),
     // Prepared queries.
     route("/v1/query", &[Get, Post], CLUSTER, to!(prepared_query::collection))
-        .filtered().enterprise(Skip).summary("consul.prepared-query.apply"),
+        .filtered().max_stale(MaxStale::Bounded).enterprise(Skip).summary("consul.prepared-query.apply"),
     route("/v1/query/", &[Get, Put, Delete], CLUSTER, to!(prepared_query::item))
-        .filtered().enterprise(Skip).summary("consul.prepared-query.apply"),
+        .filtered().max_stale(MaxStale::Bounded).cached("/execute").enterprise(Skip).summary("consul.prepared-query.apply"),
     // Service mesh, peering, and Consul's internal endpoints.
     unsupported("/v1/config", &[Put]),
     unsupported("/v1/config/", &[Get, Delete]),
@@ -368,6 +368,8 @@ const fn route(
         always_writes: false,
         may_wait: false,
         reads_one_row: false,
+        max_stale: MaxStale::Unbounded,
+        cached_suffix: None,
         enterprise: EnterpriseCheck::All,
         body: BodyKind::Json,
         write_summary: "",
@@ -410,6 +412,22 @@ impl Route {
     const fn one_row(self) -> Self {
         Self {
             reads_one_row: true,
+            ..self
+        }
+    }
+
+    const fn max_stale(self, max_stale: MaxStale) -> Self {
+        Self { max_stale, ..self }
+    }
+
+    /// A filtered list of the catalog or of health checks.
+    const fn discovery(self) -> Self {
+        self.filtered().max_stale(MaxStale::Discovery)
+    }
+
+    const fn cached(self, suffix: &'static str) -> Self {
+        Self {
+            cached_suffix: Some(suffix),
             ..self
         }
     }

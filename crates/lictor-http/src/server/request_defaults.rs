@@ -4,15 +4,59 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use hyper::Uri;
 use hyper::http::request::Parts;
 use lictor_http_transport::Caller;
 use lictor_node::{RPC_HOLD_TIMEOUT, with_hold_timeout};
 use lictor_proxy::X_HOLD_MS;
 
+use crate::request::api_options::Options;
 use crate::request::api_state::ApiState;
+use crate::request::path;
 use crate::request::query_string::Query;
-use crate::request::route::Route;
+use crate::request::read_options;
+use crate::request::route::{MaxStale, Route};
 use crate::routes::event_stream;
+use crate::routes::route_table::{self, RouteMatch};
+
+/// Rewrites the query of a request as `discovery_max_stale` and `http_config.use_cache` require.
+pub(super) fn apply_consistency(api: &ApiState, uri: &mut Uri) {
+    let options = api.options();
+    if (options.ignores_cached || !options.discovery_max_stale.is_zero())
+        && let Some(rewritten) = with_consistency(&options, uri)
+    {
+        *uri = rewritten;
+    }
+}
+
+fn with_consistency(options: &Options, uri: &Uri) -> Option<Uri> {
+    let RouteMatch::Route(route, _) = route_table::find(&path::decoded(uri.path()).ok()?) else {
+        return None;
+    };
+    let text = uri.query().unwrap_or_default();
+    let query = Query::new(text.as_bytes());
+    let drops_cached = options.ignores_cached && query.has("cached");
+    let adds_max_stale = route.max_stale == MaxStale::Discovery
+        && !options.discovery_max_stale.is_zero()
+        && !["stale", "consistent", "leader"]
+            .into_iter()
+            .any(|name| query.has(name))
+        && (drops_cached || !query.has("cached"))
+        && matches!(read_options::max_stale(query), Ok(None));
+    if !drops_cached && !adds_max_stale {
+        return None;
+    }
+    // The first of several parameters with one name counts.
+    let max_stale = format!("max_stale={}ns", options.discovery_max_stale.as_nanos());
+    let kept =
+        (text.split('&')).filter(|pair| !(pair.is_empty() || Query::new(pair.as_bytes()).has("cached")));
+    let pairs: Vec<_> = adds_max_stale
+        .then_some(&*max_stale)
+        .into_iter()
+        .chain(kept)
+        .collect();
+    format!("{}?{}", uri.path(), pairs.join("&")).parse().ok()
+}
 
 /// How long a request waits for a leader, if that differs from [`RPC_HOLD_TIMEOUT`].
 #[derive(Debug, Clone, Copy)]

@@ -22,7 +22,7 @@ use super::Server;
 use super::admission;
 use super::audit;
 use super::forwarding::Upstream;
-use super::request_defaults::Hold;
+use super::request_defaults::{self, Hold};
 use super::request_log;
 use super::request_timing::{self, Trace};
 use crate::request::api_state::ApiState;
@@ -207,6 +207,9 @@ fn dispatch(
     let api = &server.api;
     let (mut parts, body) = request.into_parts();
     context::apply_agent_default_token(api, caller.is_agent(), &mut parts);
+    if !caller.is_agent() {
+        request_defaults::apply_consistency(api, &mut parts.uri);
+    }
     let mut body = UnreadBody::new(body, &parts.headers);
     let path = parts.uri.path();
     if let Some(reply) = unclean_path_reply(&parts) {

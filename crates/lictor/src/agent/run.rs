@@ -419,6 +419,8 @@ pub(super) fn http_options(config: &RuntimeConfig, monitors: &Monitors) -> licto
         allow_write_from: config.allow_write_http_from.clone(),
         request_limits: request_limits(config.limits.request_limits),
         hold_timeout: Some(config.rpc_hold_timeout),
+        discovery_max_stale: config.discovery_max_stale,
+        ignores_cached: !config.http_use_cache,
         cors: Cors::new(config.cors.iter().cloned()),
         allowed_hosts: listeners::hosts(config),
         record_authors: config.record_modified_by,

@@ -14,6 +14,7 @@ use crate::request::acl::{Access, Resource};
 use crate::request::context::RequestContext;
 use crate::response::error::ApiError;
 use crate::response::reply::{QueryHeaders, Reply};
+use crate::routes::catalog::with_cache_headers;
 use crate::routes::query_meta::QueryMeta;
 use crate::wire;
 
@@ -74,7 +75,11 @@ pub(super) async fn execute(ctx: RequestContext, name: &str) -> Result<Reply, Ap
         failovers: 0,
         read: query_meta,
     };
-    Ok(Reply::json(&response).with_meta(meta))
+    Ok(with_cache_headers(
+        &ctx,
+        &reader,
+        Reply::json(&response).with_meta(meta),
+    ))
 }
 
 /// Handles `GET /v1/query/:id-or-name/explain`.
