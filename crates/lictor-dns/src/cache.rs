@@ -8,7 +8,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lictor_auth::now_ns;
 use lictor_proto::v1::DnsLookup;
+use lictor_proto::v1::dns_lookup::Subject;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::OnceCell;
@@ -29,13 +31,19 @@ type LookupResult = Result<Arc<Found>, LookupError>;
 
 /// The lookups that are in flight or have completed recently.
 #[derive(Default)]
-pub(crate) struct LookupCache(Mutex<Entries>);
+pub(crate) struct LookupCache {
+    entries: Mutex<Entries>,
+    /// Whether `acl.down_policy` forbids last answers.
+    denies_without_server: bool,
+}
 
 #[derive(Default)]
 struct Entries {
     by_lookup: HashMap<DnsLookup, Entry>,
     /// Estimated memory of the entries and results that were added since the last sweep.
     added_bytes: usize,
+    /// When a server last rejected the agent's token. That ends the earlier answers for all names.
+    denied_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -51,10 +59,19 @@ struct Entry {
 struct LastAnswer {
     found: Arc<Found>,
     received: Instant,
+    /// The state generation when its lookup began.
+    generation: u64,
     len_bytes: usize,
 }
 
 impl LookupCache {
+    pub(crate) fn new(denies_without_server: bool) -> Self {
+        Self {
+            entries: Mutex::default(),
+            denies_without_server,
+        }
+    }
+
     /// Returns the result of a recent or concurrent equal lookup, or else that of `execute`.
     pub(crate) async fn get<F: Future<Output = Result<Found, LookupError>>>(
         &self,
@@ -63,28 +80,45 @@ impl LookupCache {
         settings: &Settings,
         execute: impl FnOnce() -> F,
     ) -> LookupResult {
-        let cell = self.0.lock().cell(lookup, version);
+        let cell = self.entries.lock().cell(lookup, version);
         if let Some((_, result)) = cell.get() {
             return result.clone();
         }
         // The box keeps the future of a query that hits the cache small.
         let miss = Box::pin(cell.get_or_init(|| async {
             let result = execute().await.map(Arc::new);
-            (Instant::now(), self.record(lookup, result, settings))
+            (Instant::now(), self.record(lookup, version.0, result, settings))
         }));
         miss.await.1.clone()
     }
 
     /// Accounts for a result, and replaces it with the last answer if no server could execute the lookup.
-    fn record(&self, lookup: &DnsLookup, result: LookupResult, settings: &Settings) -> LookupResult {
+    fn record(
+        &self,
+        lookup: &DnsLookup,
+        generation: u64,
+        result: LookupResult,
+        settings: &Settings,
+    ) -> LookupResult {
         let len_bytes = result.as_ref().map_or(0, |found| estimated_bytes(found));
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         entries.added_bytes += len_bytes;
+        // A prepared query can also fail for its own token or its template.
+        if result.as_ref().is_err_and(|error| !error.is_unavailable())
+            && !matches!(lookup.subject, Some(Subject::PreparedQuery(_)))
+        {
+            entries.denied_at = Some(Instant::now());
+        }
+        let denied_at = entries.denied_at;
         let Some(entry) = entries.by_lookup.get_mut(lookup) else {
             return result;
         };
         let is_usable = |last: &&LastAnswer| {
             settings.use_cache
+                && !self.denies_without_server
+                && last.generation == generation
+                && denied_at.is_none_or(|denied_at| denied_at < last.received)
+                && (last.found.token_expires_ns == 0 || now_ns() < last.found.token_expires_ns)
                 && (settings.cache_max_age.is_zero() || last.received.elapsed() <= settings.cache_max_age)
         };
         match &result {
@@ -97,6 +131,7 @@ impl LookupCache {
                 entry.last_answer = Some(LastAnswer {
                     found: Arc::clone(found),
                     received: Instant::now(),
+                    generation,
                     len_bytes,
                 });
             }
@@ -149,7 +184,6 @@ fn estimated_bytes(found: &Found) -> usize {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use lictor_proto::LogIndex;
 
     use super::*;
     use crate::catalog::Instance;
@@ -179,7 +213,7 @@ mod tests {
         result: Result<Found, LookupError>,
     ) -> Option<usize> {
         let lookup = lookup(tag);
-        let result = cache.get(&lookup, (LogIndex(0), version), settings, || async { result });
+        let result = cache.get(&lookup, (0, version), settings, || async { result });
         Some(result.now_or_never().unwrap().ok()?.instances.len())
     }
 
@@ -236,6 +270,41 @@ mod tests {
     }
 
     #[test]
+    fn last_answer_ends_with_its_token_or_a_restore_and_obeys_the_down_policy() {
+        let settings = Settings {
+            use_cache: true,
+            ..Settings::default()
+        };
+        let filled = |denies_without_server, token_expires_ns| {
+            let (cache, mut found) = (LookupCache::new(denies_without_server), one_instance());
+            found.token_expires_ns = token_expires_ns;
+            count(&cache, (0, 1), &settings, Ok(found));
+            cache
+        };
+        let is_served = |cache: &LookupCache, generation| {
+            let failed = || async { Err(LookupError::NoServer) };
+            cache
+                .get(&lookup(0), (generation, 2), &settings, failed)
+                .now_or_never()
+                .unwrap()
+                .is_ok()
+        };
+
+        assert!(is_served(&filled(false, u64::MAX), 0));
+        assert!(!is_served(&filled(false, 1), 0), "the token has expired");
+        assert!(!is_served(&filled(false, 0), 1), "a snapshot was restored");
+        assert!(!is_served(&filled(true, 0), 0), "the down policy is deny");
+        let cache = filled(false, 0);
+        count(
+            &cache,
+            (1, 1),
+            &settings,
+            Err(lictor_auth::TokenError::NotFound.into()),
+        );
+        assert!(!is_served(&cache, 0), "the token was rejected for another name");
+    }
+
+    #[test]
     fn flood_of_names_is_bounded_and_unknown_names_displace_no_answer() {
         let cache = LookupCache::default();
         let settings = Settings {
@@ -247,7 +316,7 @@ mod tests {
         for tag in 1..10_000 {
             count(&cache, (tag, 1), &settings, Ok(Found::default()));
         }
-        assert!(cache.0.lock().by_lookup.len() <= SWEEP_AFTER_BYTES / OVERHEAD_BYTES + 2);
+        assert!(cache.entries.lock().by_lookup.len() <= SWEEP_AFTER_BYTES / OVERHEAD_BYTES + 2);
         assert_eq!(
             count(&cache, (0, 2), &settings, Err(LookupError::NoServer)),
             Some(1)
@@ -257,7 +326,8 @@ mod tests {
             count(&cache, (tag, 3), &settings, Ok(one_instance()));
         }
         assert!(
-            cache.0.lock().by_lookup.len() <= (LAST_ANSWERS_MAX_BYTES + SWEEP_AFTER_BYTES) / OVERHEAD_BYTES
+            cache.entries.lock().by_lookup.len()
+                <= (LAST_ANSWERS_MAX_BYTES + SWEEP_AFTER_BYTES) / OVERHEAD_BYTES
         );
     }
 }

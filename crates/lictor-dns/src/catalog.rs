@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use lictor_acl::{Access, Resource};
 use lictor_agent::{TokenKind, Tokens};
-use lictor_auth::{AclSettings, TokenError, TokenResolver};
+use lictor_auth::{AclSettings, DownPolicy, TokenError, TokenResolver};
 use lictor_node::{Consistency, Node, ReadError};
+use lictor_proto::go_compat;
 use lictor_proto::v1::dns_lookup::Subject;
 use lictor_proto::v1::{DnsInstance, DnsLookup, DnsLookupReply, NodeRow, ServiceRow};
-use lictor_proto::{LogIndex, go_compat};
 use lictor_query::{CanRead, ResolveError};
 use lictor_state::{State, WatchScope};
 use prost::Message as _;
@@ -53,6 +53,8 @@ pub(crate) struct Found {
     first_is_nearest: bool,
     /// Time since the server last heard from the leader.
     pub(crate) last_contact_ms: u64,
+    /// The Unix time at which the token that authorized the lookup expires, or 0 for never.
+    pub(crate) token_expires_ns: u64,
 }
 
 /// A node, or a service instance with its node.
@@ -94,8 +96,8 @@ impl LookupError {
     }
 }
 
-/// Changes whenever the result of a lookup in the local state can change.
-pub(crate) type StateVersion = (LogIndex, u64);
+/// The node's state generation, and an index that rises whenever the result of a lookup in the local state can change.
+pub(crate) type StateVersion = (u64, u64);
 
 /// Executes lookups.
 pub(crate) struct Catalog {
@@ -148,6 +150,12 @@ impl Catalog {
         }
     }
 
+    /// Returns whether `acl.down_policy` forbids answers that no server has authorized.
+    pub(crate) fn denies_without_server(&self) -> bool {
+        let resolver = self.resolver.as_ref().filter(|_| self.node.is_client());
+        resolver.is_some_and(|resolver| resolver.settings().down_policy == DownPolicy::Deny)
+    }
+
     pub(crate) fn state_version(&self) -> StateVersion {
         let state = self.node.view();
         let scopes = [
@@ -157,7 +165,7 @@ impl Catalog {
             WatchScope::AclPolicies,
         ];
         let indexes = scopes.into_iter().map(|scope| state.scope_index(scope).0);
-        (state.replaced_at(), indexes.max().unwrap_or_default())
+        (self.node.state_generation(), indexes.max().unwrap_or_default())
     }
 
     /// Executes a lookup for this agent.
@@ -197,6 +205,7 @@ impl Catalog {
         };
         Ok(Found {
             last_contact_ms,
+            token_expires_ns: self.earlier_expiry(&lookup.token, found.token_expires_ns),
             ..found
         })
     }
@@ -285,7 +294,18 @@ impl Catalog {
             instances: instances.into_iter().map(Instance::of_service).collect(),
             ttl_secs: ttl_nanos.map(|nanos| ttl_secs(Duration::from_nanos(nanos.unsigned_abs()))),
             last_contact_ms: 0,
+            token_expires_ns: self.earlier_expiry(&definition.token, 0),
         })
+    }
+
+    /// Returns the expiry of the token with this secret, or `other_ns` if that is earlier. 0 means never.
+    fn earlier_expiry(&self, secret: &str, other_ns: u64) -> u64 {
+        let expires_ns = (self.node.view().acl_token_by_secret(secret)).map_or(0, |token| token.expires_ns);
+        [expires_ns, other_ns]
+            .into_iter()
+            .filter(|ns| *ns != 0)
+            .min()
+            .unwrap_or(0)
     }
 
     /// Returns the read permissions of the token with this secret.
@@ -411,6 +431,7 @@ fn to_reply(result: Result<Found, LookupError>) -> DnsLookupReply {
         instances: instances.collect(),
         has_descendants: found.has_descendants,
         ttl_secs: found.ttl_secs,
+        token_expires_ns: found.token_expires_ns,
         first_is_nearest: found.first_is_nearest,
         last_contact_ms: found.last_contact_ms,
     }
@@ -437,6 +458,7 @@ fn from_reply(reply: DnsLookupReply) -> Result<Found, LookupError> {
         instances: instances.collect(),
         has_descendants: reply.has_descendants,
         ttl_secs: reply.ttl_secs,
+        token_expires_ns: reply.token_expires_ns,
         first_is_nearest: reply.first_is_nearest,
         last_contact_ms: reply.last_contact_ms,
     })

@@ -71,13 +71,13 @@ impl Handler {
         let parse = |text: &str| {
             name::absolute(&text.to_ascii_lowercase()).ok_or_else(|| InvalidDomain(text.to_owned()))
         };
-        let metrics = Metrics::default();
+        let (metrics, catalog) = (Metrics::default(), Catalog::new(node, acl));
         Ok(Self {
             domain: parse(domain)?,
             alt_domain: alt_domain.map(parse).transpose()?,
             settings: ArcSwap::from_pointee(settings),
-            catalog: Catalog::new(node, acl),
-            cache: LookupCache::default(),
+            cache: LookupCache::new(catalog.denies_without_server()),
+            catalog,
             recursors: Recursors::new(Arc::clone(&metrics.refused)),
             metrics,
             failure_log: LogLimiter::new(1, Duration::from_secs(10)),

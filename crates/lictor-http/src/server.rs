@@ -3,9 +3,10 @@
 mod admission;
 mod audit;
 mod forwarding;
+mod last_results;
 mod list_bases;
 pub(crate) mod request_defaults;
-mod request_dispatch;
+pub(crate) mod request_dispatch;
 mod request_log;
 mod request_timing;
 mod transport_service;
@@ -121,6 +122,7 @@ async fn expire_lists(api: &ApiState, upstream: Option<&Upstream>) {
         api.response_cache.expire();
         if let Some(upstream) = upstream {
             upstream.bases.expire();
+            upstream.last_results.expire(api.node.state_generation());
         }
     }
 }

@@ -39,7 +39,7 @@ const HOP_BY_HOP: [HeaderName; 10] = [
 ];
 
 /// A read request that can be retried.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ForwardedRead {
     target: Box<str>,
     /// Header values, each with the index of its name in [`READ_HEADERS`].

@@ -27,7 +27,7 @@ impl CacheControl {
             let seconds = seconds.map(|seconds| seconds.trim().parse::<u32>());
             match (name.unwrap_or(directive).trim(), seconds) {
                 ("max-age", Some(seconds)) => {
-                    fresh_secs = Some(seconds.ok()?.min(fresh_secs.unwrap_or(u32::MAX)))
+                    fresh_secs = Some(seconds.ok()?.min(fresh_secs.unwrap_or(u32::MAX)));
                 }
                 ("stale-if-error", Some(seconds)) => stale_secs = Some(seconds.ok()?),
                 ("must-revalidate" | "no-cache", None) => fresh_secs = Some(0),

@@ -13,6 +13,7 @@ use lictor_node::{Consistency, Node};
 use lictor_proto::go_compat;
 use lictor_proxy::{ForwardError, ForwardedRead, Guard, Proxy, RequestClass};
 
+use super::last_results::{CachedRead, LastResults, TokenDigest};
 use super::list_bases::{ListBases, ListRequest};
 use super::request_dispatch;
 use crate::request::acl::RequestAuthorizer;
@@ -39,6 +40,7 @@ const SMALL_MAX_BYTES: u64 = 64 * 1024;
 pub(crate) struct Upstream {
     pub(super) proxy: Proxy,
     pub(super) bases: Arc<ListBases>,
+    pub(super) last_results: Arc<LastResults>,
     /// The forwarded requests in flight, by request class and token.
     quotas: [Quota; RequestClass::ALL.len()],
 }
@@ -54,6 +56,7 @@ impl Upstream {
             .push(Box::new(move |encoder| exported.export(encoder)));
         Self {
             bases,
+            last_results: LastResults::new(),
             proxy: Proxy::new(node.clone(), Arc::clone(&api.forwarding)),
             quotas: Default::default(),
         }
@@ -84,6 +87,7 @@ impl Upstream {
         let class = classify(route, verb, &parts, body.size_hint().exact());
         let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
         let caller = RequestAuthorizer::new(&api.acl, || context::token(query, &parts.headers));
+        let token = self.last_results.token_of(&parts);
         if verb != Verb::Get {
             if route.policy.rate.is_left_to_handler(verb, query) && api.admit_rate(false, None).is_err() {
                 parts
@@ -96,10 +100,11 @@ impl Upstream {
                     Ok(guard) => this.proxy.write(class, parts, body, guard).await,
                     Err(error) => Err(error),
                 };
-                client_response(&api, route, response.map(passed_through))
+                this.client_response(&api, route, token, response.map(passed_through))
             });
         }
-        let is_stale = matches!(read_options::consistency(query), Ok(Consistency::Stale));
+        let is_cached = route.is_cached(parts.uri.path().as_bytes(), query);
+        let is_stale = is_cached || matches!(read_options::consistency(query), Ok(Consistency::Stale));
         let request = ForwardedRead::new(&parts, requested_wait(query), is_stale);
         if !reads_one_row(route, query) && !event_stream::is_requested(&parts.headers) {
             let target = query.canonical_target(parts.uri.path().as_bytes());
@@ -112,10 +117,19 @@ impl Upstream {
                     .is_enabled()
                     .then(|| CallerId::of(caller.secret().as_bytes())),
             };
+            if is_cached {
+                return match CachedRead::parse(&api, route, &parts) {
+                    Ok(read) => this.read_cached(api, route, read, (class, request, list, caller)),
+                    Err(error) => Box::pin(std::future::ready(with_agent_headers(
+                        &api,
+                        error_response(error),
+                    ))),
+                };
+            }
             drop((parts, body));
             return Box::pin(async move {
                 let response = this.read_list(&api, class, request, list, &caller).await;
-                client_response(&api, route, response)
+                this.client_response(&api, route, token, response)
             });
         }
         drop((parts, body));
@@ -124,8 +138,51 @@ impl Upstream {
                 Ok(guard) => this.proxy.read(class, &request, guard).await,
                 Err(error) => Err(error),
             };
-            client_response(&api, route, response.map(passed_through))
+            this.client_response(&api, route, token, response.map(passed_through))
         })
+    }
+
+    /// Forwards a read with `?cached`, and serves its last result if no server responds.
+    fn read_cached(
+        self: Arc<Self>,
+        api: Arc<ApiState>,
+        route: &'static Route,
+        read: CachedRead,
+        forwarded: (RequestClass, ForwardedRead, ListRequest, RequestAuthorizer),
+    ) -> BoxFuture<'static, Response<Body>> {
+        let inputs = (Arc::clone(&self), Arc::clone(&api), forwarded);
+        let forward = move || {
+            let (this, api, (class, request, list, caller)) = inputs.clone();
+            async move { this.read_list(&api, class, request, list, &caller).await }
+        };
+        Box::pin(async move {
+            let response = Arc::clone(&self.last_results)
+                .serve(Arc::clone(&api), read, forward)
+                .await;
+            self.client_response(&api, route, None, response)
+        })
+    }
+
+    /// Converts a forwarding result into the response for this agent's client. `token` is set if the request's token may
+    /// have last results.
+    fn client_response(
+        &self,
+        api: &ApiState,
+        route: &Route,
+        token: Option<Box<TokenDigest>>,
+        response: Result<Response<Body>, ForwardError>,
+    ) -> Response<Body> {
+        let response = match (response, token) {
+            (Ok(response), Some(token)) => self.last_results.watch_for_denial(*token, response),
+            (Ok(response), None) => response,
+            (Err(error), _) => error_response(match error {
+                ForwardError::Busy => ApiError::too_many("forwarded requests", error.to_string()),
+                ForwardError::Stopping => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+                ForwardError::BodyAborted => body::unexpected_eof(route.body),
+                ForwardError::Failed(reason) => ApiError::internal(reason),
+            }),
+        };
+        with_agent_headers(api, response)
     }
 
     /// Forwards a read that names this agent's copy of the list. If the response cannot be completed from that copy,
@@ -210,24 +267,12 @@ fn passed_through(response: Response<lictor_proxy::Body>) -> Response<Body> {
     response.map(Body::Forwarded)
 }
 
-/// Converts a forwarding result into the response for this agent's client, adding the operator-configured
-/// headers.
-fn client_response(
-    api: &ApiState,
-    route: &Route,
-    response: Result<Response<Body>, ForwardError>,
-) -> Response<Body> {
-    let mut response = response.unwrap_or_else(|error| {
-        let error = match error {
-            ForwardError::Busy => ApiError::too_many("forwarded requests", error.to_string()),
-            ForwardError::Stopping => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-            ForwardError::BodyAborted => body::unexpected_eof(route.body),
-            ForwardError::Failed(reason) => ApiError::internal(reason),
-        };
-        error
-            .into_reply()
-            .into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
-    });
+fn error_response(error: ApiError) -> Response<Body> {
+    (error.into_reply()).into_response(HeaderMap::new(), AclPolicyHeader::Allow, &HeaderMap::new())
+}
+
+/// Adds the operator-configured headers to a response for this agent's client.
+fn with_agent_headers(api: &ApiState, mut response: Response<Body>) -> Response<Body> {
     for (name, value) in &*api.options().response_headers {
         response
             .headers_mut()

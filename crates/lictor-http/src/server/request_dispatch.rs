@@ -206,10 +206,7 @@ fn dispatch(
 ) -> ResponseFuture {
     let api = &server.api;
     let (mut parts, body) = request.into_parts();
-    context::apply_agent_default_token(api, caller.is_agent(), &mut parts);
-    if !caller.is_agent() {
-        request_defaults::apply_consistency(api, &mut parts.uri);
-    }
+    apply_defaults(api, caller, &mut parts);
     let mut body = UnreadBody::new(body, &parts.headers);
     let path = parts.uri.path();
     if let Some(reply) = unclean_path_reply(&parts) {
@@ -236,9 +233,7 @@ fn dispatch(
         }
         RouteMatch::NotFound => {
             let reply = no_route(api, &parts, &decoded, caller);
-            let configured = &api.options().response_headers;
-            let response = reply.into_response(parts.headers, AclPolicyHeader::Omit, configured);
-            return ResponseFuture::Ready(Some(response));
+            return not_found_response(api, reply, parts.headers);
         }
     };
     timing.labels.route = route.number;
@@ -259,8 +254,8 @@ fn dispatch(
     {
         let may_block = is_potentially_blocking(&parts.uri);
         let trace = Trace::forwarded(api, timing.labels, timing.started, may_block);
-        let hold = Hold::of(api, route, &parts, caller);
-        let forwarded = hold.apply(upstream.forward(api, route, verb, parts, body));
+        let forwarded =
+            Hold::of(api, route, &parts, caller).apply(upstream.forward(api, route, verb, parts, body));
         return ResponseFuture::Forwarded(forwarded, None, trace);
     }
     let param = &decoded[param_at..];
@@ -279,6 +274,24 @@ fn dispatch(
         return start_event_stream(ctx, &parts.headers, timing);
     }
     start_handler(ctx, Hold::of(api, route, &parts, caller), timing)
+}
+
+/// Fills in the token and the consistency mode that this agent's configuration gives to a request without them.
+fn apply_defaults(api: &ApiState, caller: &Caller, parts: &mut Parts) {
+    context::apply_agent_default_token(api, caller.is_agent(), parts);
+    if !caller.is_agent() {
+        request_defaults::apply_consistency(api, &mut parts.uri);
+    }
+}
+
+/// Responds to a path without a route. As in Consul, that response has the configured headers but not the ACL policy.
+fn not_found_response(api: &ApiState, reply: Reply, headers: HeaderMap) -> ResponseFuture {
+    let configured = &api.options().response_headers;
+    ResponseFuture::Ready(Some(reply.into_response(
+        headers,
+        AclPolicyHeader::Omit,
+        configured,
+    )))
 }
 
 /// Redirects a path that has empty or dot segments to its clean form. A recursive delete is rejected instead: cleaning

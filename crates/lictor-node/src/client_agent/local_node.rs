@@ -13,6 +13,8 @@ pub(super) struct LocalNode {
     /// Whether the next rows replace the copy regardless of their index. That is so before the first fetch, and
     /// after a snapshot restore or a recovery from quorum loss, which can lose writes and reuse their indexes.
     pub(super) is_obsolete: bool,
+    /// Rises whenever the servers' state may have been replaced.
+    pub(super) generation: u64,
 }
 
 impl LocalNode {
@@ -20,6 +22,7 @@ impl LocalNode {
     pub(super) fn invalidate(&mut self) {
         // No node has this index.
         (self.is_obsolete, self.node_index) = (true, u64::MAX);
+        self.generation += 1;
     }
 }
 

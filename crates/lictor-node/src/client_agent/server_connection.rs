@@ -261,6 +261,11 @@ impl Upstream {
         let _ = current.wait_for(|current| *current != Some(known)).await;
     }
 
+    /// Returns a number that rises whenever this client agent learns that the servers' state may have been replaced.
+    pub(crate) fn state_generation(&self) -> u64 {
+        self.local_node.lock().generation
+    }
+
     /// Waits until this client agent has tried all known servers without success.
     pub(crate) async fn isolated(&self) {
         // The wait fails only if the sender was dropped together with the `Node`.
@@ -745,6 +750,7 @@ impl Upstream {
             .replaced_at
             .replace(reply.replaced_at)
             .is_some_and(|before| before < reply.replaced_at);
+        local_node.generation += u64::from(was_replaced);
         if reply.rows_omitted {
             // Anti-entropy does not wait for the first fetch, so it must run again once the rows have arrived.
             local_node.is_obsolete |= was_replaced || local_node.node_index == 0;

@@ -309,6 +309,15 @@ impl NodeReader {
         self.inner.upstream.get().is_some()
     }
 
+    /// Returns a number that changes when the cluster's state is replaced, for example by a restore. Results from an earlier
+    /// generation must not be served. A client agent learns of a restore with its next heartbeat.
+    pub fn state_generation(&self) -> u64 {
+        match self.inner.upstream.get() {
+            Some(upstream) => upstream.state_generation(),
+            None => self.view().replaced_at().0,
+        }
+    }
+
     /// Returns this client agent's upstream server, or `None` while it has none.
     pub fn upstream_server(&self) -> Option<RaftId> {
         self.inner.upstream.get()?.current_server()

@@ -141,14 +141,14 @@ fn try_run(sources: ConfigSources, demo: Option<RaftKvDemoConfig>) -> anyhow::Re
         let control = Control::new(sources);
         lifecycle::watch_signals(control.handle(), hangup, &config)?;
         watcher.start(&config, control.handle());
-        run::run(StartContext {
+        Box::pin(run::run(StartContext {
             config,
             data_dir,
             control,
             log_level: log_level.clone(),
             monitors,
             watches: Watches::default(),
-        })
+        }))
         .await
     });
     runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
