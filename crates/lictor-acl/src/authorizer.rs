@@ -91,11 +91,6 @@ impl Authorizer {
         }
     }
 
-    /// Returns an authorizer that allows all access.
-    pub fn management() -> Self {
-        Self::new([], DefaultPolicy::Manage)
-    }
-
     /// Returns whether `access` to the named resource is allowed. Pass an empty `name` for a resource that
     /// has only one instance, such as `acl` or `operator`.
     pub fn allows(&self, resource: Resource, access: Access, name: &[u8]) -> bool {

@@ -17,6 +17,7 @@ mod rule_sources;
 mod secret_comparison;
 mod settings;
 mod token;
+mod token_cache;
 
 pub use method::error::{BindingRuleError, ConfigError, LoginError};
 pub use method::identity::Identity;

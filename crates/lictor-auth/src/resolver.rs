@@ -1,28 +1,32 @@
 //! Resolves token secrets to permissions, and caches the results. A server reads its own state; a client
 //! agent asks a server.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lictor_acl::{Access as Level, Authorizer, DefaultPolicy, Policy as Rules, Resource as Kind};
+use lictor_acl::{Access as Level, DefaultPolicy, Policy as Rules, Resource as Kind};
 use lictor_agent::TokenKind;
 use lictor_node::NodeReader;
 use lictor_proto::builtin_acl::{ANONYMOUS_SECRET, MANAGEMENT_POLICY_ID};
-use lictor_proto::go_compat;
 use lictor_proto::v1::{AclPolicyRow, AclTokenRow};
+use lictor_proto::{Sha256, go_compat};
 use lictor_state::State;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use crate::rule_sources::RuleSource;
 use crate::secret_comparison::Secret;
 use crate::settings::{AclSettings, DownPolicy};
-use crate::token::{ResolvedToken, TokenError, is_expired};
+use crate::token::{Permissions, ResolvedToken, TokenError, is_expired};
+use crate::token_cache::{RulesDigest, TokenCache};
 
-/// Maximum number of cached tokens, and separately of cached policies. A full cache is cleared entirely;
-/// resolving a token again takes a few microseconds.
-const CACHE_MAX_ENTRIES: usize = 64 * 1024;
+/// The number of calls of [`TokenResolver::expire`] after which a server drops an unused token.
+const SERVER_UNUSED_MAX: u32 = 1;
+/// The same for a client agent, which needs a round trip to resolve the token again.
+const CLIENT_UNUSED_MAX: u32 = 6;
+/// The number of recently used tokens that a client agent keeps regardless, for `acl.down_policy`. Consul's cache has this size.
+const CLIENT_KEPT_MIN: usize = 1024;
 
 /// Resolves the tokens of all requests to one agent. It is shared by all threads.
 pub struct TokenResolver {
@@ -30,22 +34,17 @@ pub struct TokenResolver {
     settings: AclSettings,
     /// The ACL tokens configured for this agent itself, such as its default token and its recovery token.
     agent_tokens: Arc<lictor_agent::Tokens>,
-    /// Cache of resolved tokens by secret. The map's hasher uses a random per-process key.
-    token_cache: RwLock<HashMap<Secret, Arc<ResolvedToken>>>,
-    /// Cache of parsed policies by ID, each with the text from which it was parsed. The modify index does not
-    /// identify that text, because a snapshot restore can bring the same index with other rules.
-    policy_cache: Mutex<HashMap<Bytes, (String, Arc<Rules>)>>,
+    token_cache: RwLock<TokenCache>,
 }
 
 impl TokenResolver {
-    /// Creates a resolver with empty caches. `agent_tokens` provides the default and recovery tokens.
+    /// Creates a resolver with an empty cache. `agent_tokens` provides the default and recovery tokens.
     pub fn new(node: &NodeReader, agent_tokens: Arc<lictor_agent::Tokens>, settings: AclSettings) -> Self {
         Self {
             node: node.clone(),
             settings,
             agent_tokens,
             token_cache: RwLock::default(),
-            policy_cache: Mutex::default(),
         }
     }
 
@@ -137,19 +136,22 @@ impl TokenResolver {
             .map(|token| state.acl_expand_roles(token))
             .unwrap_or_default();
         let policies = expanded.policies.iter().filter_map(|id| state.acl_policy(id));
-        let authorizer = self.authorizer(&expanded, policies.map(|policy| &**policy))?;
-        let resolved = ResolvedToken::from_state(token.cloned(), authorizer, &state);
-        Ok(self.cache(secret.clone(), resolved))
+        let compiled = self.compile(&expanded, policies.map(|policy| &**policy))?;
+        let resolve = |permissions| ResolvedToken::from_state(token.cloned(), permissions, &state);
+        let is_obsolete = |other: &ResolvedToken| !other.is_valid(&state);
+        Ok(self
+            .token_cache
+            .write()
+            .insert(secret.clone(), compiled, resolve, is_obsolete))
     }
 
-    fn cache(&self, secret: Secret, resolved: ResolvedToken) -> Arc<ResolvedToken> {
-        let resolved = Arc::new(resolved);
-        let mut cached = self.token_cache.write();
-        if cached.len() >= CACHE_MAX_ENTRIES {
-            cached.clear();
+    /// Drops the cached tokens that have not been used for a while. Call it every ten seconds.
+    pub fn expire(&self) {
+        if !self.node.is_client() {
+            self.token_cache.write().sweep(SERVER_UNUSED_MAX, 0);
+        } else if self.node.upstream_server().is_some() {
+            self.token_cache.write().sweep(CLIENT_UNUSED_MAX, CLIENT_KEPT_MIN);
         }
-        cached.insert(secret, Arc::clone(&resolved));
-        resolved
     }
 
     /// Returns the permissions of the agent recovery token if `secret` is that token.
@@ -163,7 +165,7 @@ impl TokenResolver {
         let rules = Rules::parse(&rules).ok()?;
         Some(Arc::new(ResolvedToken::with_ttl(
             None,
-            Authorizer::new([&rules], DefaultPolicy::Deny),
+            Permissions::new(&[rules], DefaultPolicy::Deny),
             Duration::ZERO,
         )))
     }
@@ -204,7 +206,7 @@ impl TokenResolver {
             return match (self.settings.down_policy, cached) {
                 (DownPolicy::Allow, _) => Ok(Arc::new(ResolvedToken::with_ttl(
                     None,
-                    Authorizer::management(),
+                    Permissions::new(&[], DefaultPolicy::Manage),
                     ttl,
                 ))),
                 (DownPolicy::ExtendCache | DownPolicy::AsyncCache, Some(cached)) => Ok(cached),
@@ -222,62 +224,48 @@ impl TokenResolver {
             self.token_cache.write().remove(&secret);
             return Err(TokenError::NotFound);
         }
-        // Restore the secret in the token that the server returned, because the anonymous token is recognized
-        // by its secret.
+        let compiled = self.compile(&token.clone().unwrap_or_default(), &granted.policies)?;
+        // Keep only the fields that requests need. The IDs are slices of the response, and would keep its policies in memory.
         let token = token.map(|token| AclTokenRow {
+            accessor: Bytes::copy_from_slice(&token.accessor),
+            // The server omits the secret, but the anonymous token is recognized by it.
             secret: secret.as_str().to_owned(),
-            ..token
+            description: token.description,
+            expires_ns: token.expires_ns,
+            ..AclTokenRow::default()
         });
-        let authorizer = self.authorizer(&token.clone().unwrap_or_default(), &granted.policies)?;
-        Ok(self.cache(secret, ResolvedToken::with_ttl(token, authorizer, ttl)))
+        let resolve = |permissions| ResolvedToken::with_ttl(token, permissions, ttl);
+        Ok(self
+            .token_cache
+            .write()
+            .insert(secret, compiled, resolve, ResolvedToken::is_expired))
     }
 
-    /// Builds the authorizer for a token whose roles have already been expanded into `token` and `policies`.
-    fn authorizer<'a>(
+    /// Returns the permissions of a token whose roles have already been expanded into `token` and `policies`. They are
+    /// compiled only if no cached token has the same rules.
+    fn compile<'a>(
         &self,
-        token: &AclTokenRow,
+        token: &'a AclTokenRow,
         policies: impl IntoIterator<Item = &'a AclPolicyRow>,
-    ) -> Result<Authorizer, TokenError> {
-        let mut rules = Vec::new();
-        self.add_policies(policies, &mut rules)?;
-        rules.extend(RuleSource::attached_to(token).filter_map(|source| self.templated_rules(source)));
-        Ok(Authorizer::new(
-            rules.iter().map(|rules| &**rules),
-            self.default_policy(),
-        ))
-    }
-
-    /// Appends the parsed rules of the policies that apply in the local datacenter.
-    pub(crate) fn add_policies<'a>(
-        &self,
-        policies: impl IntoIterator<Item = &'a AclPolicyRow>,
-        to: &mut Vec<Arc<Rules>>,
-    ) -> Result<(), TokenError> {
-        for policy in policies {
-            if !self.applies_to_local_dc(&policy.datacenters) {
-                continue;
-            }
-            let mut cache = self.policy_cache.lock();
-            let rules = match cache.get(&policy.id) {
-                Some((text, rules)) if *text == policy.rules => Arc::clone(rules),
-                _ => {
-                    let rules = Rules::parse(&policy.rules).map_err(|reason| {
-                        TokenError::InvalidPolicy(format!(
-                            "failed to parse the rules of ACL policy {:?}: {reason}",
-                            policy.name
-                        ))
-                    })?;
-                    let rules = Arc::new(rules);
-                    if cache.len() >= CACHE_MAX_ENTRIES {
-                        cache.clear();
-                    }
-                    cache.insert(policy.id.clone(), (policy.rules.clone(), Arc::clone(&rules)));
-                    rules
-                }
-            };
-            to.push(rules);
+    ) -> Result<(RulesDigest, Arc<Permissions>), TokenError> {
+        let sources = policies
+            .into_iter()
+            .map(RuleSource::Policy)
+            .chain(RuleSource::attached_to(token));
+        let sources: BTreeMap<_, _> = sources
+            .filter(|source| self.applies_here(*source))
+            .map(|source| (digest(source), source))
+            .collect();
+        let mut rules = Sha256::default();
+        for digest in sources.keys() {
+            rules.update(digest);
         }
-        Ok(())
+        let rules = rules.finalize();
+        if let Some(shared) = self.token_cache.read().permissions(&rules) {
+            return Ok((rules, shared));
+        }
+        let policies: Result<Vec<_>, _> = sources.into_values().map(RuleSource::rules).collect();
+        Ok((rules, Permissions::new(&policies?, self.default_policy())))
     }
 
     /// Returns the policy that applies when no rule matches.
@@ -289,15 +277,27 @@ impl TokenResolver {
         }
     }
 
-    /// Returns the rules of an identity or templated policy, if it applies in the local datacenter.
-    pub(crate) fn templated_rules(&self, source: RuleSource<'_>) -> Option<Arc<Rules>> {
-        let (template, name, datacenters) = source.template()?;
-        self.applies_to_local_dc(datacenters)
-            .then(|| Arc::new(template.policy(name)))
-    }
-
-    /// Returns `true` if a datacenter restriction is empty or includes the local datacenter.
-    fn applies_to_local_dc(&self, datacenters: &[String]) -> bool {
+    /// Returns whether the rules of `source` apply in the local datacenter.
+    pub(crate) fn applies_here(&self, source: RuleSource<'_>) -> bool {
+        let datacenters = match (source, source.template()) {
+            (RuleSource::Policy(policy), _) => &policy.datacenters[..],
+            (_, Some((.., datacenters))) => datacenters,
+            (_, None) => return false,
+        };
         datacenters.is_empty() || datacenters.contains(&self.node.identity().datacenter)
     }
+}
+
+/// Identifies the rules of `source` by their content. A policy's modify index would not, because a snapshot restore can
+/// bring the same index with other rules.
+fn digest(source: RuleSource<'_>) -> RulesDigest {
+    let (kind, text) = match (source, source.template()) {
+        (RuleSource::Policy(policy), _) => (0, &*policy.rules),
+        (_, Some((template, name, _))) => (1 + template as u8, name),
+        (_, None) => (0, ""),
+    };
+    let mut digest = Sha256::default();
+    digest.update([kind]);
+    digest.update(text);
+    digest.finalize()
 }

@@ -2,7 +2,6 @@
 //! computed on demand for `/v1/acl/explain`; the token cache stores only the compiled authorizer.
 
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use lictor_acl::{
@@ -51,6 +50,21 @@ impl<'s> RuleSource<'s> {
             )),
         }
     }
+
+    /// Parses the policy, or instantiates the template.
+    pub(crate) fn rules(self) -> Result<Rules, TokenError> {
+        match (self, self.template()) {
+            (Self::Policy(policy), _) => Rules::parse(&policy.rules).map_err(|reason| {
+                let name = &policy.name;
+                TokenError::InvalidPolicy(format!(
+                    "failed to parse the rules of ACL policy {name:?}: {reason}"
+                ))
+            }),
+            (_, template) => Ok(template
+                .map(|(template, name, _)| template.policy(name))
+                .unwrap_or_default()),
+        }
+    }
 }
 
 impl fmt::Display for RuleSource<'_> {
@@ -75,7 +89,7 @@ impl fmt::Display for RuleSource<'_> {
 
 /// A set of rules attached to a token, with its source.
 struct AttachedRules<'s> {
-    rules: Arc<Rules>,
+    rules: Rules,
     source: RuleSource<'s>,
     /// The role through which the token has the rules. `None` if they are attached directly.
     role: Option<&'s AclRoleRow>,
@@ -118,7 +132,7 @@ impl<'s> TokenPermissions<'s> {
         (kind, is_prefix, name): (Kind, bool, &[u8]),
         level: Level,
     ) -> (bool, Option<SourcedRule<'s>>) {
-        let rules = self.attached.iter().map(|attached| &*attached.rules);
+        let rules = self.attached.iter().map(|attached| &attached.rules);
         let authorizer = Authorizer::new(rules, self.default_policy);
         let decision = if is_prefix {
             authorizer.explain_prefix(kind, level, name)
@@ -202,19 +216,15 @@ impl TokenResolver {
                 .chain(role.templates.iter().map(RuleSource::Template))
                 .map(|source| (source, Some(&**role)))
         });
-        let mut attached = Vec::new();
-        for (source, role) in direct.map(|source| (source, None)).chain(via_roles) {
-            let mut rules = Vec::new();
-            if let RuleSource::Policy(policy) = source {
-                self.add_policies([policy], &mut rules)?;
-            }
-            rules.extend(self.templated_rules(source));
-            attached.extend(
-                rules
-                    .into_iter()
-                    .map(|rules| AttachedRules { rules, source, role }),
-            );
-        }
-        Ok(attached)
+        let all = direct.map(|source| (source, None)).chain(via_roles);
+        all.filter(|(source, _)| self.applies_here(*source))
+            .map(|(source, role)| {
+                Ok(AttachedRules {
+                    rules: source.rules()?,
+                    source,
+                    role,
+                })
+            })
+            .collect()
     }
 }

@@ -1,11 +1,11 @@
 //! A token with its compiled permissions, and the rules for how long a cached one stays valid.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use lictor_acl::{Access, Authorizer, Resource};
+use lictor_acl::{Access, Authorizer, DefaultPolicy, Policy, Resource};
 use lictor_proto::LogIndex;
 use lictor_proto::v1::AclTokenRow;
 use lictor_state::{KeyMask, State, WatchScope};
@@ -39,13 +39,37 @@ pub enum TokenError {
     DisabledOnServers,
 }
 
+/// Estimated memory of compiled permissions without their rules, and of each rule without its name.
+const PERMISSIONS_BYTES: usize = 1024;
+const RULE_BYTES: usize = 160;
+
+/// Compiled rules. All tokens with the same rules share them.
+pub(crate) struct Permissions {
+    authorizer: Authorizer,
+    /// The results of [`ResolvedToken::hidden_names`] by resource, each computed on first use.
+    hidden_names: [OnceLock<Arc<[Bytes]>>; Resource::ALL.len()],
+    /// Estimated memory, including that of `hidden_names`.
+    pub(crate) size_bytes: usize,
+}
+
+impl Permissions {
+    pub(crate) fn new(policies: &[Policy], default_policy: DefaultPolicy) -> Arc<Self> {
+        let rules = policies.iter().flat_map(|policy| &policy.rules);
+        Arc::new(Self {
+            authorizer: Authorizer::new(policies, default_policy),
+            hidden_names: Default::default(),
+            size_bytes: PERMISSIONS_BYTES + rules.map(|rule| RULE_BYTES + 3 * rule.name.len()).sum::<usize>(),
+        })
+    }
+}
+
 /// A token with its compiled permissions. It also records the indexes of the ACL tables at that time, to
 /// detect when a cached copy is out of date.
 pub struct ResolvedToken {
     token: Option<Arc<AclTokenRow>>,
-    authorizer: Authorizer,
-    /// The results of [`Self::hidden_names`] by resource, each computed on first use.
-    hidden_names: [OnceLock<Arc<[Bytes]>>; Resource::ALL.len()],
+    permissions: Arc<Permissions>,
+    /// The sweep of the token cache after which the token was last used.
+    pub(crate) used_after_sweep: AtomicU32,
     policies_index: u64,
     replaced_at: LogIndex,
     /// Modify index of the ACL token table when this cached token was last confirmed to be unchanged.
@@ -65,7 +89,7 @@ impl ResolvedToken {
     /// Returns the compiled permissions of the token.
     #[inline]
     pub fn authorizer(&self) -> &Authorizer {
-        &self.authorizer
+        &self.permissions.authorizer
     }
 
     /// Returns the keys that the token may not read.
@@ -76,19 +100,23 @@ impl ResolvedToken {
     /// Returns the names of this kind of resource that the token may not read, as boundaries like those of a [`KeyMask`].
     /// Tokens that may read the same names have the same boundaries, whatever their policies.
     pub fn hidden_names(&self, resource: Resource) -> &Arc<[Bytes]> {
-        self.hidden_names[resource as usize].get_or_init(|| {
-            let boundaries = self.authorizer.denied_boundaries(resource, Access::Read);
+        self.permissions.hidden_names[resource as usize].get_or_init(|| {
+            let boundaries = self.authorizer().denied_boundaries(resource, Access::Read);
             boundaries.into_iter().map(Bytes::from).collect()
         })
     }
 
     /// Creates a resolved token for a server's token cache. It stays valid until the token or a policy in
     /// `state` changes.
-    pub(crate) fn from_state(token: Option<Arc<AclTokenRow>>, authorizer: Authorizer, state: &State) -> Self {
+    pub(crate) fn from_state(
+        token: Option<Arc<AclTokenRow>>,
+        permissions: Arc<Permissions>,
+        state: &State,
+    ) -> Self {
         Self {
             token,
-            authorizer,
-            hidden_names: Default::default(),
+            permissions,
+            used_after_sweep: AtomicU32::new(0),
             policies_index: state.scope_index(WatchScope::AclPolicies).0,
             replaced_at: state.replaced_at(),
             tokens_index: AtomicU64::new(state.scope_index(WatchScope::AclTokens).0),
@@ -125,11 +153,11 @@ impl ResolvedToken {
     }
 
     /// Creates a resolved token for a client agent's token cache. It stays valid for `ttl`.
-    pub(crate) fn with_ttl(token: Option<AclTokenRow>, authorizer: Authorizer, ttl: Duration) -> Self {
+    pub(crate) fn with_ttl(token: Option<AclTokenRow>, permissions: Arc<Permissions>, ttl: Duration) -> Self {
         Self {
             token: token.map(Arc::new),
-            authorizer,
-            hidden_names: Default::default(),
+            permissions,
+            used_after_sweep: AtomicU32::new(0),
             policies_index: 0,
             replaced_at: LogIndex(0),
             tokens_index: AtomicU64::new(0),

@@ -106,7 +106,7 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     let upstream = server.upstream.clone();
     transport.spawn_until_drain(async move {
         tokio::join!(
-            expire_lists(&api, upstream.as_deref()),
+            expire_caches(&api, upstream.as_deref()),
             event::receive_events(&api, &agent),
             blocking_query::wake_on_leader_loss(&api),
             api.collector.run(&*api),
@@ -115,11 +115,12 @@ pub fn serve(listeners: Vec<Listener>, api: Api, limits: Limits) -> io::Result<H
     Ok(Handle { server, transport })
 }
 
-/// Frees the cached lists that are no longer used. Never returns.
-async fn expire_lists(api: &ApiState, upstream: Option<&Upstream>) {
+/// Frees the cached lists and tokens that are no longer used. Never returns.
+async fn expire_caches(api: &ApiState, upstream: Option<&Upstream>) {
     loop {
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         api.response_cache.expire();
+        api.acl.expire_tokens();
         if let Some(upstream) = upstream {
             upstream.bases.expire();
             upstream.last_results.expire(api.node.state_generation());

@@ -119,7 +119,7 @@ fn legacy_names_are_prefixes() {
 fn default_allow_excludes_acl_resource() {
     let open = Authorizer::new([], DefaultPolicy::Allow);
     assert!(open.key_write(b"a") && open.operator_write() && !open.acl_read());
-    let all = Authorizer::management();
+    let all = Authorizer::new([], DefaultPolicy::Manage);
     assert!(all.key_write_prefix(b"") && all.acl_write());
     assert_eq!(all.explain(Resource::Key, Access::Write, b"a").rule, None);
 }

@@ -163,6 +163,13 @@ impl Acl {
         resolver.allows_cached_key_read(state, &resolver.secret_or_default(secret()), key)
     }
 
+    /// Drops the cached tokens that have not been used for a while. Call it every ten seconds.
+    pub(crate) fn expire_tokens(&self) {
+        if let Some(resolver) = &self.0 {
+            resolver.expire();
+        }
+    }
+
     /// Returns `true` if the leader has yet to create the configured initial management token.
     pub(crate) fn is_initial_token_pending(&self) -> bool {
         self.0
