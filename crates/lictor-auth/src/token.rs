@@ -70,6 +70,7 @@ pub struct ResolvedToken {
     permissions: Arc<Permissions>,
     /// The sweep of the token cache after which the token was last used.
     pub(crate) used_after_sweep: AtomicU32,
+    rules_changed_at: u64,
     policies_index: u64,
     replaced_at: LogIndex,
     /// Modify index of the ACL token table when this cached token was last confirmed to be unchanged.
@@ -90,6 +91,12 @@ impl ResolvedToken {
     #[inline]
     pub fn authorizer(&self) -> &Authorizer {
         &self.permissions.authorizer
+    }
+
+    /// Returns the index of the last change to the token, its roles or its policies, or 0 if there was none since the token
+    /// was created. Always 0 on a client agent.
+    pub fn rules_changed_at(&self) -> u64 {
+        self.rules_changed_at
     }
 
     /// Returns the keys that the token may not read.
@@ -114,6 +121,7 @@ impl ResolvedToken {
         state: &State,
     ) -> Self {
         Self {
+            rules_changed_at: token.as_ref().map_or(0, |token| rules_changed_at(token, state)),
             token,
             permissions,
             used_after_sweep: AtomicU32::new(0),
@@ -158,6 +166,7 @@ impl ResolvedToken {
             token: token.map(Arc::new),
             permissions,
             used_after_sweep: AtomicU32::new(0),
+            rules_changed_at: 0,
             policies_index: 0,
             replaced_at: LogIndex(0),
             tokens_index: AtomicU64::new(0),
@@ -168,6 +177,24 @@ impl ResolvedToken {
     #[inline]
     pub(crate) fn is_expired(&self) -> bool {
         self.token.as_ref().is_some_and(|token| is_expired(token))
+    }
+}
+
+fn rules_changed_at(token: &AclTokenRow, state: &State) -> u64 {
+    let roles = || token.roles.iter().map(|id| state.acl_role(id));
+    let policies = token
+        .policies
+        .iter()
+        .chain(roles().flatten().flat_map(|role| &role.policies));
+    let policies = policies.map(|id| state.acl_policy(id).map(|policy| policy.modify_index));
+    let linked = policies.chain(roles().map(|role| role.map(|role| role.modify_index)));
+    // A deleted role or policy leaves no row, so it counts as deleted at the last change to any of them.
+    let linked = linked.map(|index| index.unwrap_or(state.scope_index(WatchScope::AclPolicies).0));
+    let changed_at = linked.fold(token.modify_index, u64::max);
+    if changed_at > token.create_index {
+        changed_at
+    } else {
+        0
     }
 }
 

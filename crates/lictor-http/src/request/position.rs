@@ -2,7 +2,8 @@
 //!
 //! An index identifies a state only within one *history*. A new history begins when a cluster is created or
 //! recovered, and when a snapshot is restored. A [`Position`] names both, so a server can tell whether the
-//! client's copy of the data is an earlier version of its own.
+//! client's copy of the data is an earlier version of its own. A client that may not read everything sees
+//! a history of its own, which also ends when more or fewer rows become readable.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -39,11 +40,11 @@ pub(crate) struct Cursor {
 }
 
 impl Position {
-    /// Returns the position of a state that `node` has published.
-    pub(crate) fn of(node: &NodeReader, state: &State) -> Self {
+    /// Returns the position of a state that `node` has published, for a client with this `visibility_digest`.
+    pub(crate) fn of(node: &NodeReader, state: &State, visibility_digest: u64) -> Self {
         // Cluster IDs are random, so the sums of two clusters are practically never equal.
         let (high, low) = node.cluster_id().as_u64_pair();
-        let history = (high ^ low).wrapping_add(state.restored_at());
+        let history = (high ^ low).wrapping_add(state.restored_at()) ^ visibility_digest;
         Self {
             history: History(NonZeroU64::new(history).unwrap_or(NonZeroU64::MAX)),
             index: state.consul_index(state.applied().0).0.max(1),

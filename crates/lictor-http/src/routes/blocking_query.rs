@@ -18,11 +18,11 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use lictor_node::{Consistency, ReadError, ReadMeta, Topic, Waiter};
 use lictor_proto::LogIndex;
-use lictor_state::{Dirty, State};
+use lictor_state::{Dirty, State, WatchScope};
 use tokio::sync::watch;
 use tokio::time::Sleep;
 
-use crate::request::acl::ReadScope;
+use crate::request::acl::{ReadScope, RequestAuthorizer};
 use crate::request::api_state::ApiState;
 use crate::request::context::RequestContext;
 use crate::request::position::{Cursor, Position, X_NEXT, X_POSITION};
@@ -56,6 +56,11 @@ pub(crate) trait View {
     /// whether a change has ended the request's wait.
     fn sharing(&self, _state: &State, _is_woken: bool) -> Option<Sharing<'_>> {
         None
+    }
+
+    /// Returns [`RequestAuthorizer::visibility_digest`] for the rows that this query reads.
+    fn visibility_digest(&self, reader: &RequestAuthorizer) -> u64 {
+        reader.visibility_digest(None)
     }
 
     /// Returns the kind of response that this query has.
@@ -253,8 +258,13 @@ async fn block(
     topics: &[Topic<'_>],
     view: &impl View,
 ) -> Result<Due, ApiError> {
-    let mut wait = Wait::register(ctx, options.wait, topics)?;
     let mut seen = Seen::new(options.cursor, ctx.api.node.view().replaced_at());
+    seen.follows_permissions = uses_positions(ctx, view) || options.cursor.history.is_some();
+    let mut wait = if seen.follows_permissions {
+        Wait::register_with_permissions(ctx, options.wait, topics)?
+    } else {
+        Wait::register(ctx, options.wait, topics)?
+    };
     loop {
         if let Some(due) = seen.evaluate(ctx, options.consistency, view, &wait) {
             return Ok(due);
@@ -352,12 +362,16 @@ fn with_headers(
     let page_end = next.and_then(|next| next.to_str().ok()?.parse().ok());
     let index = page_end.unwrap_or_else(|| match view.kind() {
         ViewKind::Consul => view.index(state),
-        // A client that sends this index back must not appear to have missed the restore.
-        ViewKind::Rows | ViewKind::Changes => view.index(state).max(state.restored_at()),
+        // A client that sends this index back must not appear to have missed the restore, or the change of its rules.
+        ViewKind::Rows | ViewKind::Changes => {
+            let reset_at = state.restored_at().max(ctx.authz().rules_changed_at());
+            view.index(state)
+                .max(reset_at.min(Position::of(&ctx.api.node, state, 0).index))
+        }
     });
     let reply = reply.with_meta(QueryHeaders::new(index, meta));
     let position = uses_positions(ctx, view).then(|| {
-        let mut position = Position::of(&ctx.api.node, state);
+        let mut position = Position::of(&ctx.api.node, state, view.visibility_digest(ctx.authz()));
         // The position of the whole state would reveal writes to the keys that the token cannot read.
         if page_end.is_some()
             || view.kind() != ViewKind::Consul && !ctx.authz().key_filter().mask().is_empty()
@@ -392,6 +406,8 @@ struct Seen {
     replaced_at: LogIndex,
     /// Whether the queried object was missing at the previous evaluation.
     was_missing: bool,
+    /// Whether the query responds when its token may read more or fewer rows. Consul's queries do not.
+    follows_permissions: bool,
 }
 
 impl Seen {
@@ -400,6 +416,7 @@ impl Seen {
             cursor,
             replaced_at,
             was_missing: false,
+            follows_permissions: false,
         }
     }
 
@@ -439,7 +456,10 @@ impl Seen {
         state: &State,
         index: u64,
     ) -> bool {
-        let now = Position::of(&ctx.api.node, state);
+        let visibility = self
+            .follows_permissions
+            .then(|| view.visibility_digest(ctx.authz()));
+        let now = Position::of(&ctx.api.node, state, visibility.unwrap_or(0));
         let is_ahead = self.cursor.index > now.index;
         // After a read barrier, this server has every state of its history that a client can have seen.
         let is_impossible = is_ahead && consistency != Consistency::Stale;
@@ -448,7 +468,9 @@ impl Seen {
             Some(history) if history != now.history => true,
             // On Consul's routes, a query may wait for an index that is ahead of the server.
             Some(_) => is_impossible && uses_positions(ctx, view),
-            None if uses_positions(ctx, view) => predates_restore || is_ahead,
+            None if uses_positions(ctx, view) => {
+                predates_restore || is_ahead || self.cursor.index < ctx.authz().rules_changed_at()
+            }
             // Restored rows keep their indexes, so a client that has the current result also sends an index
             // from before the restore. It must wait, or it would poll in a busy loop.
             None => predates_restore && self.cursor.index != index,
@@ -483,6 +505,25 @@ impl Wait {
             timer: None,
             is_expired: duration.is_zero(),
         })
+    }
+
+    /// Like [`Self::register`], but a change to the request's token, or to any role or policy, also wakes the query.
+    fn register_with_permissions(
+        ctx: &RequestContext,
+        duration: Duration,
+        topics: &[Topic<'_>],
+    ) -> Result<Self, ApiError> {
+        let Some(token) = ctx.authz().token() else {
+            return Self::register(ctx, duration, topics);
+        };
+        let rules = [
+            Topic::Row(WatchScope::AclTokens, &token.accessor),
+            Topic::Row(WatchScope::AclPolicies, b""),
+        ];
+        let wait = Self::register(ctx, duration, &[topics, &rules].concat())?;
+        // The rules may have changed between the resolution of the token and the registration.
+        ctx.authz().refresh()?;
+        Ok(wait)
     }
 
     /// Returns whether the query must respond even without a change.

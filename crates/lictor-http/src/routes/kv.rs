@@ -260,6 +260,13 @@ impl View for KvView<'_> {
             && self.history_read().is_none()
     }
 
+    fn visibility_digest(&self, reader: &RequestAuthorizer) -> u64 {
+        reader.visibility_digest(Some(&[match self.mode {
+            ReadMode::Single { .. } => KeySelector::Key(self.key),
+            _ => KeySelector::Prefix(self.key),
+        }]))
+    }
+
     fn kind(&self) -> ViewKind {
         match &self.extensions {
             Some(extensions) if extensions.is_changed => ViewKind::Changes,

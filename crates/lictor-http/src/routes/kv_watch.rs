@@ -126,6 +126,10 @@ impl View for WatchView<'_> {
         changed.max().unwrap_or_default().max(1)
     }
 
+    fn visibility_digest(&self, reader: &RequestAuthorizer) -> u64 {
+        reader.visibility_digest(Some(self.spans))
+    }
+
     fn kind(&self) -> ViewKind {
         self.kind
     }

@@ -74,6 +74,8 @@ impl Apply<'_> {
         });
         self.state.acl.tokens.add(&row);
         self.acl_changed(WatchScope::AclTokens);
+        // A change list waits for changes to its own token only, because other tokens are created all day.
+        self.mark_dirty(WatchScope::AclTokens, row.accessor.clone());
         self.record_put(TableRow::AclToken(row));
         Ok(())
     }

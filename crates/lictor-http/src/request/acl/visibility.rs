@@ -12,8 +12,8 @@ use bytes::Bytes;
 use lictor_acl::{Access as Level, Resource as Kind};
 use lictor_agent::{AliasAuthorizer, AliasPermissions, AliasTarget};
 use lictor_auth::ResolvedToken;
-use lictor_proto::ConsulIndex;
 use lictor_proto::builtin_acl::ANONYMOUS_SECRET;
+use lictor_proto::{ConsulIndex, Sha256};
 use lictor_state::{KeyMask, KeySelector, State};
 
 use super::{Access, Acl, Permission, RequestAuthorizer, Resource};
@@ -95,6 +95,42 @@ impl RequestAuthorizer {
             is_anonymous: self.is_anonymous() && hidden.iter().any(Option::is_some),
             hidden,
         })
+    }
+
+    /// Returns a number that identifies the part of `spans` that the token may read. Without `spans`, it covers all
+    /// resources that lists are filtered by. It is 0 if nothing is hidden, and the same on every server.
+    pub(crate) fn visibility_digest(&self, spans: Option<&[KeySelector<'_>]>) -> u64 {
+        let Some(Ok(resolved)) = self.0.as_ref().map(|inner| inner.resolve()) else {
+            return 0;
+        };
+        let hidden: Vec<Arc<[Bytes]>> = match spans {
+            Some(spans) => vec![resolved.hidden_keys().within(spans.iter().copied()).into()],
+            None => [Kind::Key, Kind::Node, Kind::Service, Kind::Session, Kind::Query]
+                .map(|kind| Arc::clone(resolved.hidden_names(kind)))
+                .into(),
+        };
+        if hidden.iter().all(|names| names.is_empty()) {
+            return 0;
+        }
+        let mut digest = Sha256::default();
+        for names in hidden {
+            digest.update((names.len() as u64).to_le_bytes());
+            for name in names.iter() {
+                digest.update((name.len() as u64).to_le_bytes());
+                digest.update(name);
+            }
+        }
+        digest
+            .finalize()
+            .first_chunk()
+            .copied()
+            .map_or(0, u64::from_le_bytes)
+    }
+
+    /// Returns the index of the last change to the token, its roles or its policies since it was created, or 0.
+    pub(crate) fn rules_changed_at(&self) -> u64 {
+        let resolved = self.0.as_ref().and_then(|inner| inner.resolve().ok());
+        resolved.map_or(0, |resolved| resolved.rules_changed_at())
     }
 
     /// Returns the filter for the keys that the token may read.
