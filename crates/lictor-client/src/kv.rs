@@ -30,6 +30,8 @@ pub struct KvEntry {
     /// Whether this earlier version of the key had a TTL. Only reads with `?explain` return it.
     #[serde(default, rename = "HadTTL")]
     pub had_ttl: bool,
+    /// The fencing token of the lock's holder. Only reads with `?explain` return it.
+    pub fencing_token: Option<u64>,
 }
 
 impl KvEntry {

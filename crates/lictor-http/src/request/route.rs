@@ -35,6 +35,8 @@ pub(crate) struct Route {
     pub(crate) may_wait: bool,
     /// Whether a read returns a single row, unless it has one of [`LIST_PARAMS`].
     pub(crate) reads_one_row: bool,
+    /// The members of [`WRITE_PARAMS`] that this route supports, each with a method.
+    pub(crate) write_params: &'static [(Verb, &'static str)],
     pub(crate) max_stale: MaxStale,
     /// If reads support `?cached`, the text with which their path must end. It is usually empty.
     pub(crate) cached_suffix: Option<&'static str>,
@@ -152,6 +154,10 @@ pub(crate) enum BodyKind {
 /// The parameters with which a KV request addresses all keys that have a prefix.
 pub(crate) const LIST_PARAMS: [&str; 5] = ["recurse", "keys", "export", "import", "deleted"];
 
+/// Lictor's parameters that change the effect of a write. If a route ignored one, a key that was meant to expire would be
+/// permanent, or a client that meant to wait for a lock would not.
+pub(crate) const WRITE_PARAMS: [&str; 2] = ["ttl", "queue"];
+
 impl Route {
     /// Resolves the request's token, then runs the handler.
     pub(crate) async fn handle(&self, mut ctx: RequestContext) -> Result<Reply, ApiError> {
@@ -174,6 +180,27 @@ impl Route {
             allow.push_str(verb.name());
         }
         allow
+    }
+
+    /// Rejects a write that has one of [`WRITE_PARAMS`], unless the route supports it.
+    ///
+    /// # Errors
+    ///
+    /// Returns 400 with the name of the parameter.
+    pub(crate) fn check_write_params(&self, verb: Verb, query: Query<'_>) -> Result<(), ApiError> {
+        let is_unsupported = |name: &&str| query.has(name) && !self.write_params.contains(&(verb, name));
+        match WRITE_PARAMS
+            .into_iter()
+            .filter(|_| self.writes(verb))
+            .find(is_unsupported)
+        {
+            Some(name) => Err(ApiError::bad_request(format!(
+                "Unsupported parameter: {} {} does not support ?{name}; nothing was changed\n",
+                verb.name(),
+                self.path
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns whether a read asks for `?cached`, and the route supports that. `path` may omit the route's prefix.

@@ -430,7 +430,7 @@ async fn put(mut ctx: RequestContext) -> Result<Reply, ApiError> {
     let wait = ctx.read_options()?.wait;
     let exclusive_count = EXCLUSIVE.iter().filter(|name| query.has(name)).count();
     if query.has("import") {
-        if exclusive_count > 0 || query.has("flags") || query.has("ttl") {
+        if exclusive_count > 0 || ["flags", "ttl", "queue"].iter().any(|name| query.has(name)) {
             return Err(conflicting_flags(query));
         }
         return import::put(ctx).await;

@@ -71,7 +71,8 @@ pub(crate) const KV_PATH: &str = "/v1/kv/";
 
 #[rustfmt::skip]
 const LISTED: &[Route] = &[
-    route(KV_PATH, &[Get, Put, Delete], KV, kv::serve).one_row().body(BodyKind::Raw).summary("consul.kvs.apply"),
+    route(KV_PATH, &[Get, Put, Delete], KV, kv::serve)
+        .params(&[(Put, "ttl"), (Put, "queue")]).one_row().body(BodyKind::Raw).summary("consul.kvs.apply"),
     // Transactions, sessions, status.
     route("/v1/txn", &[Put], TRANSACTION, to!(txn::apply))
         .enterprise(Skip).body(BodyKind::Transaction).summary("consul.txn.apply"),
@@ -88,8 +89,10 @@ const LISTED: &[Route] = &[
     route("/v1/status/peers", &[Get], STATUS, to!(status::peers)).one_row().enterprise(Skip),
     route("/v1/snapshot", &[Get, Put], SNAPSHOT, to!(snapshot::serve)).enterprise(Skip).body(BodyKind::Snapshot),
     // etcd-compatible FIFO locks and leader election.
-    route("/mod/v2/lock/", &[Get, Put, Post, Delete], FAIR_LOCK, etcd_modules::lock::serve).waiting(),
-    route("/mod/v2/leader/", &[Get, Put, Delete], FAIR_LOCK, etcd_modules::leader_election::serve).waiting(),
+    route("/mod/v2/lock/", &[Get, Put, Post, Delete], FAIR_LOCK, etcd_modules::lock::serve)
+        .waiting().params(&[(Put, "ttl"), (Post, "ttl"), (Delete, "ttl")]),
+    route("/mod/v2/leader/", &[Get, Put, Delete], FAIR_LOCK, etcd_modules::leader_election::serve)
+        .waiting().params(&[(Put, "ttl"), (Delete, "ttl")]),
     route("/v1/fair-locks", &[Get], CLUSTER, to!(etcd_modules::list_fair_locks::list)).filtered(),
     // Lictor extension: one blocking query on several keys and prefixes.
     route("/v1/kv-watch", &[Get], ANY_KEY, to!(kv_watch::get)),
@@ -368,6 +371,7 @@ const fn route(
         always_writes: false,
         may_wait: false,
         reads_one_row: false,
+        write_params: &[],
         max_stale: MaxStale::Unbounded,
         cached_suffix: None,
         enterprise: EnterpriseCheck::All,
@@ -414,6 +418,10 @@ impl Route {
             reads_one_row: true,
             ..self
         }
+    }
+
+    const fn params(self, write_params: &'static [(Verb, &'static str)]) -> Self {
+        Self { write_params, ..self }
     }
 
     const fn max_stale(self, max_stale: MaxStale) -> Self {

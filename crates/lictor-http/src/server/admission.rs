@@ -15,7 +15,7 @@ use crate::routes::route_table::KV_PATH;
 ///
 /// # Errors
 ///
-/// Returns 403 if the caller may not use the route, and 429 or 503 if a rate limit is exceeded.
+/// Returns 403 if the caller may not use the route, 400 for a parameter that the route would ignore, and 429 or 503 if a rate limit is exceeded.
 pub(super) fn admit(
     api: &ApiState,
     route: &Route,
@@ -40,6 +40,7 @@ pub(super) fn admit(
     if (route.writes(verb) || route.policy.runs_on == RunsOn::KeyHolder) && !may_write() {
         return Err(ApiError::forbidden("Access is restricted").at_limit("http_config.allow_write_http_from"));
     }
+    route.check_write_params(verb, query)?;
     if options.request_limits.is_enabled() {
         check_rate(api, route, verb, query, caller)?;
     }

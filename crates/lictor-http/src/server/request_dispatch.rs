@@ -416,7 +416,8 @@ fn dispatch_demo(
     timing: &RequestTiming,
 ) -> ResponseFuture {
     let (path, verb) = (route.path.as_bytes(), raft_kv_demo::verb(route, &parts.method));
-    let verb = match admission::admit(api, route, path, Query::new(b""), verb, caller) {
+    let query = Query::new(parts.uri.query().unwrap_or_default().as_bytes());
+    let verb = match admission::admit(api, route, path, query, verb, caller) {
         Ok(Some(verb)) => verb,
         Ok(None) => return non_api_response(wrong_method(route, parts), HeaderMap::new()),
         Err(rejection) => return non_api_response(rejection.into_reply(), HeaderMap::new()),

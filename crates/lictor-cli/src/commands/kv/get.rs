@@ -32,7 +32,7 @@ pub(super) async fn run(args: GetArgs, ui: &mut Ui<'_>) -> CommandResult {
     let is_json = args.format == OutputFormat::Json;
     let has_entries = !keys_only || lists_details;
     let request = request
-        .with_optional("explain", (is_json && has_entries).then_some(""))
+        .with_optional("explain", ((is_json || detailed) && has_entries).then_some(""))
         .with_optional("novalue", (is_json && lists_details).then_some(""));
     let response = match args.at {
         Some(index) => history::read(&mut client, request.with("at", index.to_string())).await?,
@@ -131,6 +131,12 @@ fn print_details(entry: &KvEntry, value: Option<&Vec<u8>>, ui: &mut Ui<'_>) -> i
         ui.line(format_args!("{name:LABEL_WIDTH$}{field}"))?;
     }
     ui.line(format_args!("{:LABEL_WIDTH$}{session}", "Session"))?;
+    if let Some(token) = entry.fencing_token {
+        ui.line(format_args!("{:LABEL_WIDTH$}{token}", "FencingToken"))?;
+    }
+    if let Some(ttl) = &entry.ttl {
+        ui.line(format_args!("{:LABEL_WIDTH$}{ttl}", "TTL"))?;
+    }
     // Like Consul, print an empty line in place of an omitted value.
     let Some(value) = value else { return ui.line("") };
     if value.is_empty() {

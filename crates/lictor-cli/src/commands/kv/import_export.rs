@@ -62,7 +62,7 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     let spinner = progress_bar(ui, None, "waiting for the server to send the keys to export");
     let path = format!("kv/{prefix}");
     let stream = client
-        .stream_keys(ApiRequest::get(&path).with("recurse", ""))
+        .stream_keys(ApiRequest::get(&path).with("recurse", "").with("explain", ""))
         .await;
     let mut stream = stream.map_err(query_failed)?;
     // From here on, each key redraws the spinner.
@@ -71,7 +71,7 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
         // The exported keys show the progress, and the spinner would overwrite them.
         spinner.finish_and_clear();
     }
-    let mut exported_count = 0;
+    let (mut exported_count, mut expiring_count, mut first_expiring) = (0, 0, None);
     let invalid = |error: &dyn Display| CommandError(format!("Error querying Consul agent: {error}"));
     let write_failed = |error| CommandError::error(format_args!("Failed to write the output: {error}"));
     let tabs = serde_json::ser::PrettyFormatter::with_indent(b"\t");
@@ -84,6 +84,10 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
             let mut rest = &chunk[..];
             while let Some(object) = objects.next(&mut rest).map_err(|error| invalid(&error))? {
                 let entry: KvEntry = serde_json::from_slice(&object).map_err(|error| invalid(&error))?;
+                if entry.ttl.is_some() {
+                    expiring_count += 1;
+                    first_expiring.get_or_insert_with(|| entry.key.clone());
+                }
                 let exported = ExportedEntry {
                     value: Some(entry.value.unwrap_or_default()),
                     key: entry.key,
@@ -101,6 +105,13 @@ pub(super) async fn export(args: ExportArgs, ui: &mut Ui<'_>) -> CommandResult {
     spinner.finish_and_clear();
     array.end().map_err(write_failed)?;
     ui.line("")?;
+    if let Some(key) = first_expiring {
+        ui.warn(format_args!(
+            "Warning: the export has {} with a TTL, such as {key:?}. Its format has no TTLs, so an import makes such keys \
+             permanent. A snapshot keeps the TTLs.",
+            count(expiring_count, "key")
+        ))?;
+    }
     let acl_headers = AclHeaders {
         is_filtered: stream.is_filtered,
         is_default_deny: stream.is_default_allow == Some(false),
