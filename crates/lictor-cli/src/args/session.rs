@@ -57,7 +57,7 @@ pub(crate) struct CreateArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct SessionIdArgs {
-    /// ID of the session.
+    /// ID of the session, or a unique prefix of it.
     #[arg(value_name = "SESSION")]
     pub(crate) id: String,
     /// Output format of the command's result.

@@ -3,8 +3,11 @@
 
 pub(super) mod endings;
 
+use std::collections::BTreeSet;
+
 use hyper::StatusCode;
 use lictor_client::{ApiRequest, ApiResponse, ClientError};
+use lictor_proto::SessionId;
 use serde_json::{Map, Value, json};
 
 use super::incomplete_results::{OutageReader, warn_about_acls};
@@ -80,13 +83,58 @@ async fn create(args: CreateArgs, ui: &mut Ui<'_>) -> CommandResult {
     Ok(())
 }
 
-async fn destroy(id: &str, format: OutputFormat, args: &ClientArgs, ui: &mut Ui<'_>) -> CommandResult {
+/// Returns the ID of the only session that starts with `prefix`, among those that the API paths in `lists` return. A whole ID
+/// needs no request.
+async fn resolve_id(
+    prefix: &str,
+    lists: &[&str],
+    args: &ClientArgs,
+    ui: &mut Ui<'_>,
+) -> Result<String, CommandError> {
+    if SessionId::parse(prefix).is_some() {
+        return Ok(prefix.to_owned());
+    }
+    // An unset shell variable must not select the only session.
+    if prefix.is_empty() {
+        return Err(CommandError::error("The session ID must not be empty"));
+    }
+    let (mut reader, lowercase) = (
+        OutageReader::connect(args, ui).await?,
+        prefix.to_ascii_lowercase(),
+    );
+    for path in lists {
+        let (sessions, acls) = reader.list::<Value>(path, &[], ui).await?;
+        let ids = sessions.iter().filter_map(|session| session["ID"].as_str());
+        let ids: BTreeSet<_> = ids.filter(|id| id.starts_with(&lowercase)).collect();
+        match Vec::from_iter(ids)[..] {
+            [] if lists.last() == Some(path) => warn_about_acls(&mut reader.client, acls, ui).await?,
+            [] => {}
+            [id] => return Ok(id.to_owned()),
+            [first, second, ..] => {
+                return Err(CommandError::error(format_args!(
+                    "Several sessions have an ID that starts with {prefix}, such as {first} and {second}; use more of the ID"
+                )));
+            }
+        }
+    }
+    Err(not_found(prefix))
+}
+
+async fn destroy(prefix: &str, format: OutputFormat, args: &ClientArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let id = resolve_id(prefix, &["session/list"], args, ui).await?;
     let mut client = ui.client(args)?;
-    let path = format!("session/destroy/{id}");
+    let failed = |error| request_failed("destroy session", error);
+    // The API reports success for a session that does not exist.
+    let found = client.fetch(ApiRequest::get(&format!("session/info/{id}"))).await;
+    let found: Option<Vec<Value>> = found.map_err(failed)?;
+    // This is sent in any case. If ACLs have hidden the session, its error names the missing permission.
     let response = client
-        .send(ApiRequest::put(&path, ""))
-        .await
-        .map_err(|error| request_failed("destroy session", error))?;
+        .send(ApiRequest::put(&format!("session/destroy/{id}"), ""))
+        .await;
+    let response = response.map_err(failed)?;
+    if found.unwrap_or_default().is_empty() {
+        return Err(not_found(&id).because(endings::find_reason(&mut client, &id).await));
+    }
     let result = parse(&response)?;
     match format {
         OutputFormat::Json => ui.line(result)?,
@@ -101,45 +149,43 @@ fn request_failed(operation: &str, error: impl std::fmt::Display) -> CommandErro
 
 /// Shows a session. One that has ended is shown too, but the command fails, so that scripts can tell the difference.
 async fn info(args: &SessionIdArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let id = resolve_id(&args.id, &["session/list", "session/ended"], &args.client, ui).await?;
     let mut reader = OutageReader::connect(&args.client, ui).await?;
-    let (sessions, mut acls) = reader.list(&format!("session/info/{}", args.id), &[], ui).await?;
+    let (sessions, mut acls) = reader.list(&format!("session/info/{id}"), &[], ui).await?;
     if let Some(session) = sessions.first() {
         return print_session(session, args.format, ui);
     }
     let endings = reader
-        .list::<Value>("session/ended", &[("session", &args.id)], ui)
+        .list::<Value>("session/ended", &[("session", &id)], ui)
         .await;
     let (endings, ending_acls) = endings.map_err(|error| {
         let reason = format!("unknown, because the request for it failed: {}", error.0);
-        not_found(&args.id).because(Some(reason))
+        not_found(&id).because(Some(reason))
     })?;
     let Some(ending) = endings.first() else {
         acls.is_filtered |= ending_acls.is_filtered;
         warn_about_acls(&mut reader.client, acls, ui).await?;
-        return Err(not_found(&args.id));
+        return Err(not_found(&id));
     };
     match args.format {
         OutputFormat::Json => ui.line(format_args!("{ending:#}"))?,
         OutputFormat::Pretty => print_table(ui, &endings::details(ending))?,
     }
-    Err(CommandError::error(format_args!("Session {} has ended", args.id)))
+    Err(CommandError::error(format_args!("Session {id} has ended")))
 }
 
 async fn renew(args: &SessionIdArgs, ui: &mut Ui<'_>) -> CommandResult {
+    let id = resolve_id(&args.id, &["session/list", "session/ended"], &args.client, ui).await?;
     let mut client = ui.client(&args.client)?;
-    let path = format!("session/renew/{}", args.id);
+    let path = format!("session/renew/{id}");
     match client.send(ApiRequest::put(&path, "")).await {
         Err(ClientError::Status {
             status: StatusCode::NOT_FOUND,
             ..
-        }) => Err(not_found(&args.id).because(endings::find_reason(&mut client, &args.id).await)),
+        }) => Err(not_found(&id).because(endings::find_reason(&mut client, &id).await)),
         response => {
             let sessions = parse(&response.map_err(query_failed)?)?;
-            print_session(
-                sessions.get(0).ok_or_else(|| not_found(&args.id))?,
-                args.format,
-                ui,
-            )
+            print_session(sessions.get(0).ok_or_else(|| not_found(&id))?, args.format, ui)
         }
     }
 }
@@ -276,9 +322,16 @@ mod tests {
 
     #[test]
     fn info_shows_every_field() {
-        let result = run("lictor session info s-1", "", &[LEADER, (200, ONE_SESSION)]);
+        let result = run(
+            "lictor session info 4c12b4b4-0000-4000-8000-000000000001",
+            "",
+            &[LEADER, (200, ONE_SESSION)],
+        );
 
-        assert_eq!(result.requests[1], "GET /v1/session/info/s-1");
+        assert_eq!(
+            result.requests[1],
+            "GET /v1/session/info/4c12b4b4-0000-4000-8000-000000000001"
+        );
         for row in [
             "ID             s-1\n",
             "NodeChecks     serfHealth\n",
@@ -291,15 +344,21 @@ mod tests {
 
     #[test]
     fn missing_session_is_an_error() {
-        let not_found = Some("Error! No session exists with ID: s-1".to_owned());
+        let not_found =
+            Some("Error! No session exists with ID: 4c12b4b4-0000-4000-8000-000000000001".to_owned());
 
         assert_eq!(
-            run("lictor session info s-1", "", &[LEADER, (200, "[]"), (200, "[]")]).failure,
+            run(
+                "lictor session info 4c12b4b4-0000-4000-8000-000000000001",
+                "",
+                &[LEADER, (200, "[]"), (200, "[]")]
+            )
+            .failure,
             not_found
         );
         assert_eq!(
             run(
-                "lictor session renew s-1",
+                "lictor session renew 4c12b4b4-0000-4000-8000-000000000001",
                 "",
                 &[(404, "Session id 's-1' not found")]
             )
@@ -312,11 +371,15 @@ mod tests {
     fn info_reads_stale_if_the_leader_is_lost_and_reports_a_failed_lookup() {
         let responses = [LEADER, (500, "No cluster leader"), (200, "[]"), (429, "busy")];
 
-        let result = run("lictor session info s-1", "", &responses);
+        let result = run(
+            "lictor session info 4c12b4b4-0000-4000-8000-000000000001",
+            "",
+            &responses,
+        );
 
         let stale = [
-            "GET /v1/session/info/s-1?stale",
-            "GET /v1/session/ended?session=s-1&stale",
+            "GET /v1/session/info/4c12b4b4-0000-4000-8000-000000000001?stale",
+            "GET /v1/session/ended?session=4c12b4b4-0000-4000-8000-000000000001&stale",
         ];
         assert_eq!(result.requests[2..], stale);
         assert!(result.err.contains("no leader"), "{}", result.err);
@@ -329,19 +392,30 @@ mod tests {
 
     #[test]
     fn destroy_and_renew_send_put_requests() {
-        let result = run("lictor session destroy s-1", "", &[(200, "true")]);
+        let result = run(
+            "lictor session destroy 4c12b4b4-0000-4000-8000-000000000001",
+            "",
+            &[(200, ONE_SESSION), (200, "true")],
+        );
         assert_eq!(
-            (result.requests, result.out.as_str()),
+            (result.requests[1..].to_vec(), result.out.as_str()),
             (
-                vec!["PUT /v1/session/destroy/s-1".to_owned()],
-                "Session destroyed: s-1\n"
+                vec!["PUT /v1/session/destroy/4c12b4b4-0000-4000-8000-000000000001".to_owned()],
+                "Session destroyed: 4c12b4b4-0000-4000-8000-000000000001\n"
             )
         );
 
-        let result = run("lictor session renew s-1", "", &[(200, ONE_SESSION)]);
+        let result = run(
+            "lictor session renew 4c12b4b4-0000-4000-8000-000000000001",
+            "",
+            &[(200, ONE_SESSION)],
+        );
         assert_eq!(
             (result.requests, result.failure),
-            (vec!["PUT /v1/session/renew/s-1".to_owned()], None)
+            (
+                vec!["PUT /v1/session/renew/4c12b4b4-0000-4000-8000-000000000001".to_owned()],
+                None
+            )
         );
     }
 }
